@@ -19,6 +19,8 @@ Pixels = npt.NDArray[np.uint8]
 
 MOST_PIXELS: Final = 1 << 28
 """Pixels of the largest image that is decoded: 16,384 x 16,384."""
+TABLES: Final = 1024
+"""Bytes of a JPEG's coding tables, behind which a few programs put EXIF's segment."""
 
 cv2.setNumThreads(0)  # images are decoded side by side: threads within one would only get into each other's way
 cv2.utils.logging.setLogLevel(0)  # what is wrong with a file is said once, with the file's name
@@ -65,12 +67,9 @@ def _resized(data: bytes, choose: Callable[[int, int], Box] | None, shape: tuple
     """Return an image, at a reduced size where that will do for `shape`, and the chosen rectangle in it."""
     kind = kind_of(data)
     if kind == "JPEG":
-        try:
-            height, width, colours, _ = simplejpeg.decode_jpeg_header(data)
-        except ValueError as error:
-            raise ImageError(f"is damaged or cut off ({_said(error)})") from None
+        height, width, usual = _header(data)
         _check_size(height, width)
-        if colours in {"Gray", "YCbCr", "RGB"}:
+        if usual:
             turn = orientation(data)
             seen = (width, height) if turn > 4 else (height, width)
             box = choose(*seen) if choose else Box(0, 0, *seen)
@@ -82,6 +81,19 @@ def _resized(data: bytes, choose: Callable[[int, int], Box] | None, shape: tuple
             return pixels, _scaled(box, seen, pixels.shape)
     pixels = _others(data, kind)
     return pixels, choose(*pixels.shape[:2]) if choose else Box(0, 0, *pixels.shape[:2])
+
+
+def _header(jpeg: bytes) -> tuple[int, int, bool]:
+    """Return a JPEG's height and width, and whether it is one for simplejpeg: no CMYK, no stray bytes in its header."""
+    try:
+        height, width, colours, _ = simplejpeg.decode_jpeg_header(jpeg)
+    except ValueError as error:
+        try:
+            height, width, _, _ = simplejpeg.decode_jpeg_header(jpeg, strict=False)
+        except (ValueError, KeyError):  # KeyError: the header ends before it names the colours
+            raise ImageError(f"is damaged or cut off ({_said(error)})") from None
+        return height, width, False
+    return height, width, colours in {"Gray", "YCbCr", "RGB"}
 
 
 def _jpeg(data: bytes, height: int, width: int) -> Pixels:
@@ -207,7 +219,7 @@ def orientation(data: bytes) -> int:
     """Return how an image is turned, by EXIF's numbers 1 to 8; 1: upright, or not said."""
     jpeg = data.startswith(b"\xff\xd8")
     for mark, gap in ((b"Exif\0\0", 6),) if jpeg else ((b"eXIf", 4), (b"EXIF", 8)):
-        found = data.find(mark, 0, 4096 if jpeg else None)
+        found = data.find(mark, 0, _metadata_end(data) + TABLES if jpeg else None)
         if found < 0:
             continue
         at = found + gap
@@ -219,6 +231,14 @@ def orientation(data: bytes) -> int:
         except struct.error:  # cut off: as if it were not there
             return 1
     return 1
+
+
+def _metadata_end(jpeg: bytes) -> int:
+    """Return where a JPEG's comments and application segments end. A colour profile may come before EXIF's."""
+    at = 2
+    while jpeg[at : at + 2] >= b"\xff\xe0":
+        at += 2 + int.from_bytes(jpeg[at + 2 : at + 4])
+    return at
 
 
 def _tag(data: bytes, at: int, order: str) -> int:

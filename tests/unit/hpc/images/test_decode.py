@@ -78,6 +78,19 @@ def test_a_turned_image_comes_out_upright(kind, turn):
     assert np.abs(out - np.asarray(near, int)).max() <= 8
 
 
+def test_the_orientation_is_found_behind_long_metadata():
+    exif = Image.Exif()
+    exif[0x0112] = 6
+    data = saved(smooth(), "JPEG", exif=exif)
+    comment = b"\xff\xfe" + (60_002).to_bytes(2) + b"c" * 60_000
+    assert np.array_equal(decode(data[:2] + 2 * comment + data[2:]), as_pillow(data))
+
+
+def test_stray_bytes_in_the_header_of_a_jpeg_are_passed_over():
+    data = KINDS["jpeg"]
+    assert np.array_equal(decode(data.replace(b"\xff\xdb", b"\0\0\0\xff\xdb", 1)), as_pillow(data))
+
+
 def test_transparency_is_shown_on_white():
     pixels = np.dstack([smooth(), np.full((90, 120), 255, np.uint8)])
     pixels[:45, :, 3] = 0
