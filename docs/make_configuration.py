@@ -18,7 +18,7 @@ from structlearn.hpc.config.files import PUBLISHED
 from structlearn.hpc.config.layout import MAX_BYTES, MAX_DEPTH, MAX_VALUES
 from structlearn.hpc.config.read import NOT_IDENTITY, schema
 from structlearn.hpc.config.root import Config
-from structlearn.hpc.config.suited import CAREFUL, SCALED
+from structlearn.hpc.config.suited import CAREFUL, SCALED, SIGMOID
 from structlearn.jobs.sweep.expansion import MAX_RUNS, Sweep
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.methods.options import describe
@@ -68,8 +68,8 @@ Some defaults depend on other keys (`--print-config` shows them):
 
 - With `pruning.name: scala` or `scalp`, unless a learning rate is given:
 {scaled}.
-- `optimizer.lr` of `sgd` is {activation:g} with `model.activation` `maxmin`, `selu` or `identity`, and {dropout:g}
-  with the regularisers `dropout` and `dropconnect`.
+- `optimizer.lr` of `sgd` is {activation:g} with `model.activation` `maxmin`, `selu` or `identity`, {sigmoid:g} with
+  `sigmoid`, and else {dropout:g} with the regularisers `dropout` and `dropconnect`.
 
 Some keys are checked together, before a rank starts:
 
@@ -119,7 +119,7 @@ def page() -> str:
     )
     scaled = textwrap.fill(rates, 110, initial_indent="  ", subsequent_indent="  ")
     limits = {"megabytes": MAX_BYTES // 10**6, "levels": MAX_DEPTH, "values": MAX_VALUES, "runs": MAX_RUNS}
-    head = _HEAD.format(free=free, changing=changing, scaled=scaled, **CAREFUL, **limits)
+    head = _HEAD.format(free=free, changing=changing, scaled=scaled, sigmoid=SIGMOID, **CAREFUL, **limits)
     return "\n".join([head, *_sections(root), *_sweeps(), _FILES_HEAD, *_files()]) + "\n"
 
 

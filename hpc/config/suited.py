@@ -34,7 +34,7 @@ def suiting(config: Config, given: Collection[str]) -> dict[str, Any]:
     if isinstance(config.pruning, Scaled) and not {"optimizer.lr", "optimizer.lr_max"} & set(given):
         found |= SCALED[config.optimizer.name]
     elif isinstance(config.optimizer, Sgd):
-        found |= _careful(config)
+        found |= _sgd_rate(config)
     if isinstance(config.data, Tabular | CustomData) and config.data.task in {"regression", "auto"}:
         found["data.standardize_targets"] = True
     if isinstance(config.data, TextFiles) and isinstance(config.model, Lstm):
@@ -57,11 +57,16 @@ LARGE: Final = frozenset({"maxmin", "identity", "selu"})
 """Activations that leave about twice as much of the squares as ReLU does."""
 CAREFUL: Final = {"activation": 0.005, "dropout": 0.01}
 """Learning rates of SGD where layers have larger inputs than usual: by the activation, or by dropout's scaling."""
+SIGMOID: Final = 0.1
+"""Learning rate of SGD with sigmoids, whose slope is a quarter of ReLU's at most."""
 
 
-def _careful(config: Config) -> dict[str, float]:
-    """Return a lower rate where with the usual one some runs go astray."""
-    if getattr(config.model, "activation", "") in LARGE:
+def _sgd_rate(config: Config) -> dict[str, float]:
+    """Return another rate where with the usual one some runs go astray, or all learn slowly."""
+    activation = getattr(config.model, "activation", "")
+    if activation == "sigmoid":
+        return {"optimizer.lr": SIGMOID}
+    if activation in LARGE:
         return {"optimizer.lr": CAREFUL["activation"]}
     dropped = any(isinstance(each, methods.dropout | methods.dropconnect) for each in config.regularizers)
     return {"optimizer.lr": CAREFUL["dropout"]} if dropped else {}

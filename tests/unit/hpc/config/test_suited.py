@@ -39,6 +39,12 @@ def test_large_inputs_have_a_lower_rate() -> None:
     assert understood(maxmin | {"optimizer": {"lr": 0.1}}).optimizer.lr == 0.1
 
 
+def test_sigmoids_have_a_higher_rate_unless_layers_are_scaled() -> None:
+    sigmoid = {"model": {"activation": "sigmoid"}}
+    assert understood(sigmoid).optimizer.lr == 0.1
+    assert understood(sigmoid | {"pruning": {"name": "scala"}}).optimizer.lr == 1.0
+
+
 def test_the_command_line_counts_as_given() -> None:
     optimizer = read(None, ["--pruning.name", "scala", "--optimizer.lr", "0.3"]).optimizer
     assert (optimizer.lr, optimizer.momentum) == (0.3, 0.9)
