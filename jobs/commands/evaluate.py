@@ -23,7 +23,7 @@ def evaluate(run_dir: Path, overrides: Sequence[str], *, as_json: bool) -> int:
 
     Args:
         run_dir: the run's folder.
-        overrides: ``--data.KEY VALUE`` for other data than the run's.
+        overrides: ``--data PATH`` or ``--data.KEY VALUE`` for other data than the run's.
         as_json: print one JSON object.
 
     Raises:
@@ -32,6 +32,10 @@ def evaluate(run_dir: Path, overrides: Sequence[str], *, as_json: bool) -> int:
     """
     check_trained(run_dir, "evaluate", "train")
     given = dict(parse_overrides(overrides))
+    if "data" in given:
+        data = given.pop("data")
+        section = data if isinstance(data, dict) else {"root": data}
+        given = {f"data.{key}": value for key, value in section.items()} | given
     if others := [key for key in given if not key.startswith("data.")]:
         raise ConfigError(f"--{others[0]}: only the data can be others than the run's: --data.KEY VALUE")
     from structlearn.hpc.scores import evaluate as score
