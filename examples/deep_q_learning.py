@@ -69,6 +69,7 @@ class Settings:
     lr_min: float = option(1e-5, "alrao: lower end of the interval of rates")
     lr_max: float = option(10.0, "alrao: its upper end")
     heads: int = option(10, "alrao: output layers")
+    clip_units: float = option(1.0, "alrao: longest step of a unit, relative to its weights; 0: any, as published")
     answer: str = option("best", "alrao: what it answers: its best head's values, or the mixture's mean")
     seed: int = option(0, "of everything that is drawn")
     episodes: int = option(80, "episodes to learn from")
@@ -98,7 +99,8 @@ class Settings:
             value = getattr(self, each.name)
             if isinstance(each.default, int) and each.name not in {"seed", "warm_up"}:
                 check_count(each.name, value)
-        for name, value in (("seed", self.seed), ("warm_up", self.warm_up), ("reward_scale", self.reward_scale)):
+        for name in ("seed", "warm_up", "reward_scale", "clip_units"):
+            value = getattr(self, name)
             if not (math.isfinite(value) and value >= 0):
                 raise ValueError(f"{name} must be at least 0, got {value!r}")
         if self.validate_every > self.episodes:

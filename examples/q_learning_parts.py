@@ -91,6 +91,7 @@ class Learner:
             self.network = mlp((inputs,), actions, widths=widths, activation=settings.activation)
             if settings.method == "alrao":
                 rates: dict[str, Any] = {"lr_min": settings.lr_min, "lr_max": settings.lr_max, "seed": seed}
+                rates["clip_units"] = settings.clip_units or None
                 self.network, self.optimizer = alrao.adopt(
                     self.network, task="regression", heads=settings.heads, **rates
                 )

@@ -4,8 +4,8 @@ common: {episodes: 80, hidden: 128, torques: 5, batch_size: 32, update_every: 2,
 environments: [pendulum]
 seeds: [10, 11, 12, 13, 14]
 sides:
-  - {method: alrao}
-  - {method: alrao, answer: mean}   # the mixture's mean, as the source has it
+  - {method: alrao, clip_units: 0}   # steps of any length, as in the source
+  - {method: alrao, clip_units: 0, answer: mean}   # the mixture's mean, as the source has it
   - {method: adam, lr: 0.001}       # torch's default
   - {method: sgd, lr: 1.0e-5}
   - {method: sgd, lr: 1.0e-4}

@@ -116,6 +116,11 @@ def test_a_soft_update_copies_the_state_of_the_switch(parts):
     assert target.switch.steps == 1
 
 
+def test_alrao_bounds_the_steps_of_units_unless_told_otherwise(example, parts):
+    for given, bound in (({}, 1.0), ({"clip_units": 0.0}, None)):
+        assert parts.Learner(example.Settings(**given), 3, 5).optimizer.param_groups[0]["clip_units"] == bound
+
+
 def test_all_methods_start_from_the_same_weights(example, parts):
     learners = [parts.Learner(example.Settings(method=method, seed=3), 3, 5) for method in example.METHODS]
     hidden = [learner.network.get_parameter("features.1.weight") for learner in learners[1:]]
@@ -208,6 +213,7 @@ def test_validation_and_test_episodes_start_the_same_for_every_method(example):
         ("--tau=1", "tau must be at least 0 and below 1, got 1.0"),
         ("--discount=1.1", "discount must be between 0 and 1, got 1.1"),
         ("--torques=1", "torques must be at least 2, got 1"),
+        ("--clip_units=-1", "clip_units must be at least 0, got -1.0"),
         ("--seed=-1", "seed must be at least 0, got -1"),
         ("--validate_every=100", "validate_every must be at most episodes (80), got 100"),
         ("--heads=x", "argument --heads: invalid int value: 'x'"),
