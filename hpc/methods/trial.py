@@ -11,7 +11,8 @@ from structlearn.hpc.config.root import Config
 from structlearn.hpc.data.chance import seeded
 from structlearn.hpc.errors import ConfigError
 from structlearn.methods.method import Task
-from structlearn.structure.trace import copied, moved
+from structlearn.structure.example import moved
+from structlearn.structure.trial import copied
 
 _AXES: Final[Mapping[Task, tuple[str, ...]]] = {
     "classification": ("samples",),

@@ -15,8 +15,9 @@ from structlearn.maxmin.functions import run
 from structlearn.maxmin.match import matched
 from structlearn.models.activations import MaxMin
 from structlearn.structure import Structure
-from structlearn.structure.trace import copied
+from structlearn.structure.example import Example, arguments_of
 from structlearn.structure.tracker import tensors
+from structlearn.structure.trial import copied
 from structlearn.structure.verify import TOLERANCE
 
 if TYPE_CHECKING:
@@ -44,7 +45,7 @@ class Conversion:
 
 def convert(
     model: nn.Module,
-    example: Tensor | tuple[Any, ...],
+    example: Example,
     *,
     keep: Literal["width", "parameters"] = "width",
     activations: tuple[type[nn.Module], ...] = (nn.ReLU,),
@@ -64,7 +65,7 @@ def convert(
 
     Args:
         model: The network. It is not changed.
-        example: A batch, or a tuple of arguments, that the network can be called with, on its device.
+        example: A batch for the network, or a tuple or dict of its arguments, on its device.
         keep: What stays equal: "width", the number of units in each layer; or "parameters", their total number (Blot
             2018, table 3.1). With "parameters" all hidden widths are multiplied by one factor, and the layers get new
             initial weights. The difference that is left is at most half of the parameters of one unit in some layer.
@@ -89,7 +90,7 @@ def convert(
     elif not draw and (keep == "parameters" or not same):
         why = "with other widths" if keep == "parameters" else "of activations other than nn.ReLU"
         raise ValueError(f"draw=False keeps the network's function, but {why} it cannot stay; leave draw out")
-    arguments = example if isinstance(example, tuple) else (example,)
+    arguments = arguments_of(model, example)
     _unregularised(model)
     trial = copied(model)
     names = _replaceable(trial, activations, skip)

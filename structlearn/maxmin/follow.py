@@ -13,6 +13,7 @@ from torch.nn.modules.conv import _ConvNd
 
 from structlearn.maxmin.modules import Within, called, within
 from structlearn.maxmin.widen import inputs_of, widen
+from structlearn.structure.example import call
 from structlearn.structure.labels import Labels, Same
 from structlearn.structure.trace import Watching
 from structlearn.structure.tracker import Axes, Tracker, tensors
@@ -63,7 +64,7 @@ def follow(model: nn.Module, arguments: tuple[Any, ...], activations: Sequence[s
                 stack.callback(module.register_forward_hook(following.after_convolution).remove)
         try:
             with torch.no_grad(), _Blaming(tracker, following):
-                return model(*arguments)
+                return call(model, arguments)
         except _RefusedError:
             raise
         except Exception as error:

@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from structlearn.maxmin.modules import called, within
+from structlearn.structure.example import call
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -71,7 +72,7 @@ def run(model: nn.Module, arguments: tuple[Any, ...], kinds: tuple[type[nn.Modul
 
         try:
             with torch.no_grad(), _Listening(hear):
-                answer = model(*arguments)
+                answer = call(model, arguments)
         except Exception as error:
             raise ValueError(
                 f"the network cannot be run with the example: {error}; give a batch as it takes it"

@@ -1,7 +1,7 @@
 """The interface of methods: what each may do to a network, and around the steps of its training."""
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, ClassVar, Literal
 
 from structlearn.methods.learnt import has_learnt
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from structlearn.acting import Acting
     from structlearn.pruning import Pruner
     from structlearn.regularizers import Regularizer
-    from structlearn.structure import Structure
+    from structlearn.structure import Example, Structure
 
 Task = Literal["classification", "regression", "sequence"]
 
@@ -27,7 +27,7 @@ class Setting:
     """Kind of problem that the network is trained for."""
     samples: int | None = None
     """Number of answers in the training samples: one for each sample, in sequences one for each place."""
-    inputs: "Tensor | tuple[Any, ...] | None" = None
+    inputs: "Example | None" = None
     """A batch that the network can be called with, or None where nobody has given one."""
     trained: bool | None = None
     """Whether the network was trained before, and must keep what it has learnt; None: its weights show it."""
@@ -35,7 +35,7 @@ class Setting:
     """Standard deviation by which the targets of a regression were divided; None: they are in their own units."""
 
     @property
-    def example(self) -> "Tensor | tuple[Any, ...]":
+    def example(self) -> "Example":
         """A batch that the network can be called with; raises ValueError where there is none."""
         if self.inputs is None:
             raise MissingError("it follows an example through the network; give one: prepare(..., example=inputs[:2])")

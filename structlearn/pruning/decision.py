@@ -13,9 +13,8 @@ from structlearn.structure.absorb import absorb
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from torch import Tensor
-
     from structlearn.pruning.pruner import Pruner
+    from structlearn.structure.example import Example
 
 
 @dataclass(frozen=True)
@@ -45,7 +44,7 @@ class Decision:
 
 
 @torch.no_grad()
-def decide(pruner: Pruner, samples: Tensor | tuple[Any, ...] | None) -> tuple[Decision, int]:
+def decide(pruner: Pruner, samples: Example | None) -> tuple[Decision, int]:
     """Decide on a cut of the current network, without changing it.
 
     What the biases absorb is computed from this network and returned as plain numbers. Other processes add these to

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
 
 from structlearn.alrao import Heads
 from structlearn.checks import check_count, check_positive
@@ -21,7 +22,8 @@ class InputNoise(Regularizer):
     """Normal noise on the network's inputs.
 
     Args:
-        model: The network. All tensors among its positional arguments must hold floating-point numbers.
+        model: The network. All tensors among its positional arguments must hold floating-point numbers. If there are
+            none, floating-point tensors get noise that are given by name, or in a list or dict.
         deviation: The noise's standard deviation, in the inputs' own units.
 
     Raises:
@@ -35,7 +37,7 @@ class InputNoise(Regularizer):
         hooks = model._forward_pre_hooks.values()  # noqa: SLF001
         if any(isinstance(getattr(hook, "__self__", None), _Added) for hook in hooks):
             raise ValueError("this network has noise on its inputs already; attach it once")
-        model.register_forward_pre_hook(_Added(self.deviation).before)
+        model.register_forward_pre_hook(_Added(self.deviation).before, with_kwargs=True)
 
     def remove(self) -> None:
         """Remove the hook."""
@@ -46,9 +48,13 @@ class _Added:
     def __init__(self, deviation: float) -> None:
         self._deviation = deviation
 
-    def before(self, model: nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...] | None:
+    def before(self, model: nn.Module, inputs: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Add noise to the inputs when the network is called in training."""
-        return tuple(self._noisy(each) for each in inputs) if model.training else None
+        if not model.training:
+            return None
+        if any(isinstance(each, Tensor) for each in inputs):
+            return tuple(self._noisy(each) for each in inputs), named
+        return tree_map_only(Tensor, lambda x: self._noisy(x) if x.is_floating_point() else x, (inputs, named))
 
     def _noisy(self, given: Any) -> Any:
         if not isinstance(given, Tensor):

@@ -14,13 +14,14 @@ from structlearn.shrinknets.attach import attach
 from structlearn.shrinknets.fold import LINEAR
 from structlearn.shrinknets.switch import INITS, Switch
 from structlearn.structure import Structure
+from structlearn.structure.example import Example, arguments_of, call
 from structlearn.structure.modes import evaluating
 from structlearn.structure.tracker import tensors
 
 NORMS: Final = (_NormBase, nn.GroupNorm)
 
 
-def adopt(model: nn.Module, example: Tensor | tuple[Any, ...], *, init: str = "positive") -> nn.Module:
+def adopt(model: nn.Module, example: Example, *, init: str = "positive") -> nn.Module:
     """Put switches into a network, in place; its modules and their parameters keep their names.
 
     A switch goes behind a BatchNorm, before the activation, or behind a linear layer or convolution without a
@@ -37,7 +38,7 @@ def adopt(model: nn.Module, example: Tensor | tuple[Any, ...], *, init: str = "p
 
     Args:
         model: Any network.
-        example: A batch of inputs, or a tuple of the network's arguments, on its device.
+        example: A batch of inputs, or a tuple or dict of the network's arguments, on its device.
         init: "positive" (U(0, 1]), "uniform" (U(-1, 1)) or "normal" (N(0, 1)).
 
     Raises:
@@ -60,8 +61,9 @@ def adopt(model: nn.Module, example: Tensor | tuple[Any, ...], *, init: str = "p
     return model
 
 
-def places(model: nn.Module, example: Tensor | tuple[Any, ...]) -> list[str]:
+def places(model: nn.Module, example: Example) -> list[str]:
     """Return the names of the layers that get a switch behind them, in the order of the network."""
+    example = arguments_of(model, example)
     structure = Structure(model, example)
     modules = dict(model.named_modules())
     units = _units(structure, modules)
@@ -124,9 +126,7 @@ def _eligible(structure: Structure, modules: dict[str, nn.Module]) -> set[str]:
     return found
 
 
-def _reaching(
-    model: nn.Module, example: Tensor | tuple[Any, ...], points: dict[str, set[str]], takers: set[str]
-) -> list[str]:
+def _reaching(model: nn.Module, example: Example, points: dict[str, set[str]], takers: set[str]) -> list[str]:
     """Return the points whose output reaches a taker, or the network's output, with no other point on the way.
 
     The example passes through the network. Behind each point a new graph of autograd begins, so that gradients show
@@ -157,7 +157,7 @@ def _reaching(
             stack.callback(modules[name].register_forward_pre_hook(arrive, with_kwargs=True).remove)
         stack.enter_context(evaluating(model))
         stack.enter_context(torch.enable_grad())
-        answer = model(*example) if isinstance(example, tuple) else model(example)
+        answer = call(model, arguments_of(model, example))
     ends = [*arrived, *(each for each in tensors(answer) if each.requires_grad)]
     gradients = torch.autograd.grad([each.sum() for each in ends], [leaf for _, leaf in begun], allow_unused=True)
     return list(

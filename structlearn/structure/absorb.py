@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
+from structlearn.structure.example import Example, arguments_of, call
 from structlearn.structure.modes import evaluating
 
 if TYPE_CHECKING:
@@ -39,7 +40,7 @@ class Absorbed:
 
 
 @torch.no_grad()
-def absorb(structure: Structure, plan: Plan, example: Tensor | tuple[Any, ...]) -> Absorbed:
+def absorb(structure: Structure, plan: Plan, example: Example) -> Absorbed:
     """Add the constant outputs of units that a plan removes to the biases of the next layers.
 
     A unit with zero incoming weights still has a constant output, which depends on its bias and activation. A unit
@@ -52,7 +53,7 @@ def absorb(structure: Structure, plan: Plan, example: Tensor | tuple[Any, ...]) 
     Args:
         structure: The network's structure.
         plan: The plan that will be applied.
-        example: A batch, or a tuple of arguments, that the network can be called with, on its device. Inputs count as
+        example: A batch for the network, or a tuple or dict of its arguments, on its device. Inputs count as
             constant if they are constant in this batch, so it must be large enough.
 
     Raises:
@@ -139,9 +140,9 @@ def _given(inputs: tuple[Any, ...], named: dict[str, Any]) -> Tensor:
     return given
 
 
-def _observe(model: nn.Module, layers: dict[str, nn.Module], example: Tensor | tuple[Any, ...]) -> _Seen:
+def _observe(model: nn.Module, layers: dict[str, nn.Module], example: Example) -> _Seen:
     """Run the network on the example, in evaluation mode, and return what its layers got."""
-    seen = _Seen()
+    seen, arguments = _Seen(), arguments_of(model, example)
     with ExitStack() as stack:
         for name, layer in layers.items():
             stack.callback(layer.register_forward_hook(partial(seen.look, name), with_kwargs=True).remove)
@@ -150,7 +151,7 @@ def _observe(model: nn.Module, layers: dict[str, nn.Module], example: Tensor | t
                 hook = partial(seen.meet, name)
                 stack.callback(module.register_forward_pre_hook(hook, with_kwargs=True).remove)
         stack.enter_context(evaluating(model))
-        model(*example) if isinstance(example, tuple) else model(example)
+        call(model, arguments)
     return seen
 
 
@@ -174,9 +175,9 @@ def _contribution(layer: nn.Module, given: Tensor, *, switched: bool) -> Tensor:
         weight = layer.weight_ih_l0
         assert isinstance(weight, Tensor)
         return weight @ given
-    call: Callable[[Tensor], Tensor] = layer if switched else layer.forward
+    apply: Callable[[Tensor], Tensor] = layer if switched else layer.forward
     if not isinstance(layer, CONVOLUTIONS):
-        both = call(torch.stack([given, torch.zeros_like(given)]))
+        both = apply(torch.stack([given, torch.zeros_like(given)]))
         return both[0] - both[1]
     sides, at = [], []
     for axis, kernel in enumerate(layer.kernel_size):
@@ -187,7 +188,7 @@ def _contribution(layer: nn.Module, given: Tensor, *, switched: bool) -> Tensor:
         at.append(first)
         sides.append(max(first * layer.stride[axis] - pad + span, pad + 1))  # reflected padding asks for more than pad
     maps = given.view(1, -1, *[1] * len(sides)).expand(1, -1, *sides)
-    answers = call(torch.cat([maps, torch.zeros_like(maps)]))
+    answers = apply(torch.cat([maps, torch.zeros_like(maps)]))
     for place in at:
         answers = answers.select(2, place)
     return answers[0] - answers[1]

@@ -2,9 +2,20 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.conv import _ConvNd
+
+if TYPE_CHECKING:
+    from structlearn.structure.cut import Cut
+
+
+def resize(model: nn.Module, cut: Cut) -> None:
+    """Correct the attributes of all layers whose tensors a cut has changed."""
+    for name in dict.fromkeys(name.rpartition(".")[0] for name in cut.names):
+        set_sizes(model.get_submodule(name), depthwise=f"{name}.weight" in cut.along)
 
 
 def set_sizes(module: nn.Module, *, depthwise: bool) -> None:

@@ -41,6 +41,10 @@ class Cut:
         self.factors: dict[str, Tensor] = {}
         """Factors that tensors were multiplied with after the cut, if a pruner has changed their scale (ScaLa's
         sigmas)."""
+        self.lengths = {(each.tensor, each.axis): len(each.units) for each in axes}
+        """The length before the cut of each axis that may be cut, by the tensor's name and the axis."""
+        self.along = {each.tensor for each in axes if each.axis == 0 and each.role == "along"}
+        """Names of tensors whose first axis acts on units on their way, such as depthwise filters."""
         count = max((numbers.stop for numbers in sets.values()), default=0)
         source = np.arange(count)  # for each old place: the unit that is there now, or -1 if the place is gone
         for name, units in plan.keep.items():

@@ -72,3 +72,20 @@ def _whole(name: str, units: Iterable[Any]) -> tuple[int, ...]:
     if text or any(not isinstance(unit, Integral) or isinstance(unit, bool) for unit in given):
         raise ValueError(f"a plan's units are whole numbers, such as (0, 2, 3); for {name} it got {units!r}")
     return tuple(int(unit) for unit in given)
+
+
+def further(done: Plan, wanted: Plan) -> Plan:
+    """Return the cut that leads from one plan to another. Raise ValueError if units are gone that are wanted."""
+    keep = {}
+    for name in {**done.keep, **wanted.keep}:
+        have, want = done.keep.get(name), wanted.keep.get(name)
+        if have is None and want is not None:
+            keep[name] = want
+        elif have != want:
+            if want is None or have is None or not set(want) <= set(have):
+                raise ValueError(
+                    f"this training has removed units of {name} that the state has; prepare the network again, as it "
+                    f"was at first, then load the state"
+                )
+            keep[name] = tuple(have.index(unit) for unit in want)
+    return Plan(keep)

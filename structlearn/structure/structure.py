@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
 from structlearn.checks import check_choice
-from structlearn.structure.attributes import set_sizes
+from structlearn.structure.attributes import resize
 from structlearn.structure.coupling import Axis, Coupled, coupled, resolve
 from structlearn.structure.cut import Cut
 from structlearn.structure.labels import FREE
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
     from torch.optim import Optimizer
 
+    from structlearn.structure.example import Example
     from structlearn.structure.trace import Traced
     from structlearn.structure.tracker import Role
 
@@ -43,13 +44,13 @@ class Structure:
 
     Args:
         model: The network.
-        example: A batch, or a tuple of arguments, that the network can be called with. Only shapes matter.
+        example: A batch for the network, or a tuple or dict of its arguments. Only shapes matter.
 
     Raises:
         ValueError: the network cannot be copied, or cannot be run with the example.
     """
 
-    def __init__(self, model: nn.Module, example: Tensor | tuple[Any, ...]) -> None:
+    def __init__(self, model: nn.Module, example: Example) -> None:
         self.model = model
         traced = trace(model, example)
         self._axes, self._sets = resolve(traced)
@@ -147,7 +148,8 @@ class Structure:
         that has other state cuts it in its own method `restructure(cut)`.
 
         Returns:
-            The cut, for other tensors that have the shape of parameters (see :meth:`Cut.select`).
+            The cut, for other tensors that have the shape of parameters (see :meth:`Cut.select`), and for copies of
+            the network, such as torch's AveragedModel (see :func:`structlearn.structure.cut_copy`).
 
         Raises:
             ValueError: the plan does not fit the network, or the optimiser's state has parts that cannot be cut. Then
@@ -159,12 +161,8 @@ class Structure:
         self.version += 1
         cut = Cut(plan, self.version, self._axes, self._sets, parameters)
         self.plan = self.plan.then(plan)
-        modules = dict(self.model.named_modules())
-        touched = dict.fromkeys(name.rpartition(".")[0] for name in cut.names)
         operate(self.model, cut, state)
-        along = {each.tensor for each in self._axes if each.axis == 0 and each.role == "along"}
-        for name in touched:
-            set_sizes(modules[name], depthwise=f"{name}.weight" in along)
+        resize(self.model, cut)
         self._renumber(plan, cut)
         if optimizer is not None and hasattr(optimizer, "restructure"):
             optimizer.restructure(cut)

@@ -12,8 +12,6 @@ as lists in Python, does not cut the optimiser's state or stacked recurrent laye
 
 from __future__ import annotations
 
-import copy
-from collections import OrderedDict
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
@@ -22,9 +20,11 @@ import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from structlearn.structure.example import Example, arguments_of, call, moved
 from structlearn.structure.labels import FREE, Labels, Same
 from structlearn.structure.operators import rule_of
 from structlearn.structure.tracker import Axes, Call, Role, Tracker, tensors
+from structlearn.structure.trial import copied
 from structlearn.structure.writes import write
 
 if TYPE_CHECKING:
@@ -66,8 +66,8 @@ class Watching(TorchDispatchMode):
         changed = args[0] if args and isinstance(args[0], Tensor) and results[0] is args[0] else None
         if changed is not None:
             write(tracker, name, changed, tensors(args[1:], kwargs))
-        call = Call(name, args, kwargs, results)
-        for result, axes in zip(results, rule_of(func)(tracker, call), strict=True):
+        made = Call(name, args, kwargs, results)
+        for result, axes in zip(results, rule_of(func)(tracker, made), strict=True):
             tracker.put(result, axes)
         return answer
 
@@ -90,7 +90,7 @@ def _in_short(func: Any, args: Any) -> Any:
     return same if name in _SAME else (same, args[0].new_empty(0), args[0].new_empty(0))
 
 
-def trace(model: nn.Module, example: Tensor | tuple[Any, ...]) -> Traced:
+def trace(model: nn.Module, example: Example) -> Traced:
     """Follow the channels of a network through one forward pass, in evaluation.
 
     The pass runs on the meta device, with a copy without values, and takes milliseconds whatever the network's size. If
@@ -99,12 +99,12 @@ def trace(model: nn.Module, example: Tensor | tuple[Any, ...]) -> Traced:
 
     Args:
         model: Any network. It is not changed.
-        example: The network's input: a tensor, or a tuple of arguments.
+        example: The network's input: a tensor, a tuple of arguments, or a dict of them by name.
 
     Raises:
         ValueError: the network cannot be copied, cannot be run with the example, or returns no tensor.
     """
-    arguments = example if isinstance(example, tuple) else (example,)
+    arguments = arguments_of(model, example)
     where = next((each.device for each in [*model.parameters(), *model.buffers()]), torch.device("cpu"))
     with torch.random.fork_rng([where] if where.type == "cuda" else []):  # training draws random numbers
         try:
@@ -158,7 +158,7 @@ def _used(tracker: Tracker, found: dict[str, Axes]) -> dict[tuple[str, int], boo
 
 def _pass(tracker: Tracker, model: nn.Module, arguments: tuple[Any, ...]) -> None:
     with torch.no_grad(), Watching(tracker):
-        answer = tensors(model(*arguments))
+        answer = tensors(call(model, arguments))
     if not answer:
         raise ValueError("there is no tensor in its answer")
     for each in answer:
@@ -208,49 +208,3 @@ def _beside(model: nn.Module) -> dict[str, str]:
         for tensor, buffers in getattr(module, "beside", {}).items():
             found.update({prefix + buffer: prefix + tensor for buffer in buffers})
     return found
-
-
-def copied(model: nn.Module, device: str | None = None) -> nn.Module:
-    """Return a copy of a network, in evaluation mode; on the meta device, the values are never copied.
-
-    Hooks that are methods of an object with a false attribute `structural` are left out: they act in training, and do
-    not matter for the structure.
-
-    Raises:
-        ValueError: the network cannot be copied.
-    """
-    memo: dict[int, Any] = {}
-    for module in model.modules():
-        for value in vars(module).values():
-            if isinstance(value, Tensor) and not value.is_leaf:
-                memo[id(value)] = value.detach().clone()  # computed by a hook, such as a masked weight
-            elif type(value) in (dict, OrderedDict) and not value:
-                memo[id(value)] = type(value)()  # a module has a dozen: copying them would take half of the time
-    if device is not None:
-        for parameter in model.parameters():
-            empty = torch.empty_like(parameter, device=device)
-            memo[id(parameter)] = nn.Parameter(empty, requires_grad=False)
-        for buffer in model.buffers():
-            memo[id(buffer)] = torch.empty_like(buffer, device=device)
-    try:
-        other = copy.deepcopy(model, memo).eval()
-    except Exception as error:
-        raise ValueError(
-            f"the network cannot be copied, and only a copy of it is tried out: {error}; make what has no copy (a "
-            f"lock, an open file, a generator) in the forward pass, or keep it outside of the network"
-        ) from error
-    for module in other.modules():
-        _without_training(module._forward_pre_hooks)  # noqa: SLF001  torch has no other list of them
-        _without_training(module._forward_hooks)  # noqa: SLF001
-    return other
-
-
-def _without_training(hooks: dict[int, Any]) -> None:
-    for number, hook in list(hooks.items()):
-        if not getattr(getattr(hook, "__self__", None), "structural", True):
-            del hooks[number]
-
-
-def moved(arguments: tuple[Any, ...], device: Any) -> tuple[Any, ...]:
-    """Return the arguments, with their tensors on a device."""
-    return tuple(each.to(device) if isinstance(each, Tensor) else each for each in arguments)

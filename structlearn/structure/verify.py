@@ -8,11 +8,13 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from structlearn.structure.example import Example, arguments_of, call
+from structlearn.structure.factors import Factors
 from structlearn.structure.modes import exact
 from structlearn.structure.plan import Plan
 from structlearn.structure.structure import Structure
-from structlearn.structure.trace import copied
 from structlearn.structure.tracker import tensors
+from structlearn.structure.trial import copied
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -21,24 +23,27 @@ TOLERANCE = 1e-3
 """Largest change, relative to the largest output; float32 rounding in a deep network is a hundred times smaller."""
 
 
-def verify(model: nn.Module, example: Tensor | tuple[Any, ...], seed: int = 0) -> None:
+def verify(model: nn.Module, example: Example, seed: int = 0) -> None:
     """Cut a copy of a network, and compare its output before and after: at random, then to one unit in each set.
 
     This finds fixed sizes in a forward pass (`x.view(-1, 400)`, `x[:, :64]` of what could be cut), which cannot be seen
     from outside. It takes four forward passes of the example, in evaluation. Call it before training: otherwise such a
     size shows only after hours, at the first cut.
 
+    A network may multiply or divide by a function of its widths, as in `x / x.shape[1] ** 0.5`. A cut changes such a
+    factor by the network's own definition, so the outputs are compared with the factors from before the cut.
+
     Args:
         model: The network. It is not changed.
-        example: A batch, or a tuple of arguments, that the network can be called with.
+        example: A batch for the network, or a tuple or dict of its arguments.
         seed: Seed of the random plan.
 
     Raises:
         ValueError: the network cannot be cut.
     """
     trial = copied(model)
-    arguments = example if isinstance(example, tuple) else (example,)
-    structure = Structure(trial, example)
+    arguments = arguments_of(model, example)
+    structure = Structure(trial, arguments)
     _stir(trial, seed)
     with exact():
         answers = _compare(structure, random_plan(structure, np.random.default_rng(seed)), arguments)
@@ -57,21 +62,32 @@ def _compare(structure: Structure, plan: Plan, arguments: tuple[Any, ...]) -> li
     """
     trial = structure.model
     silence(outgoing(structure, plan))
-    before = tensors(trial(*arguments))
+    with Factors() as factors:
+        before = tensors(call(trial, arguments))
     structure.apply(plan)
     try:
-        after = tensors(trial(*arguments))
+        after = tensors(call(trial, arguments))
+        if _difference(before, after):
+            with Factors(factors):
+                after = tensors(call(trial, arguments))
     except Exception as error:
         raise ValueError(_wrong(f"it fails when its layers are smaller ({error})")) from error
+    if difference := _difference(before, after):
+        raise ValueError(_wrong(difference))
+    return before
+
+
+def _difference(before: list[Tensor], after: list[Tensor]) -> str | None:
+    """Return how the answer after a cut differs from the one before; None: only by rounding."""
     for one, other in zip(before, after, strict=True):
         if one.shape != other.shape:
-            raise ValueError(_wrong(f"its answer has the shape {tuple(other.shape)}, not {tuple(one.shape)}"))
+            return f"its answer has the shape {tuple(other.shape)}, not {tuple(one.shape)}"
         if not one.is_floating_point() or not one.numel():
             continue
         scale = float(one.abs().max())
         if not float((one - other).abs().max()) <= max(TOLERANCE, 32 * torch.finfo(one.dtype).eps) * scale:
-            raise ValueError(_wrong("its answer changes when units are cut that do nothing"))
-    return before
+            return "its answer changes when units are cut that do nothing"
+    return None
 
 
 @torch.no_grad()

@@ -6,11 +6,10 @@ import copy
 import weakref
 from contextlib import contextmanager
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import cross_entropy, mse_loss
 from torch.optim import SGD, Optimizer
 
 from structlearn.alrao import Alrao
@@ -23,8 +22,12 @@ from structlearn.pruning.decision import Decision, decide
 from structlearn.regularizers import Regularizer, Regularizers
 from structlearn.seeding import seed_for
 from structlearn.structure import Plan, Structure, verify
+from structlearn.structure.example import Example, arguments_of, moved
+from structlearn.structure.plan import further
 from structlearn.training.agreement import Evidence, agree
+from structlearn.training.copies import Copies
 from structlearn.training.fit import blaming, check_methods, check_optimizer, is_scaled, refuse_others
+from structlearn.training.losses import LOSSES, Criterion
 from structlearn.training.plain import plain
 from structlearn.training.steps import Steps
 
@@ -35,9 +38,6 @@ if TYPE_CHECKING:
     from structlearn.decay import Decay
     from structlearn.pruning import Pruner
     from structlearn.structure import Cut
-
-    Inputs = Tensor | tuple[Any, ...]
-    Criterion = Callable[[Any, Any], Tensor]
 
 
 class Epoch(NamedTuple):
@@ -57,7 +57,7 @@ class Epoch(NamedTuple):
 def prepare(
     model: nn.Module,
     *methods: Method,
-    example: Inputs | None = None,
+    example: Example | None = None,
     task: Task = "classification",
     criterion: Criterion | None = None,
     samples: int | None = None,
@@ -82,7 +82,7 @@ def prepare(
     Args:
         model: The network, on any device. It is not changed, except with `inplace`.
         *methods: Methods, each with its options.
-        example: A batch, or a tuple of arguments, that the network can be called with; methods that change or follow
+        example: A batch for the network, or a tuple or dict of its arguments; methods that change or follow
             its layers need one.
         task: What the network is trained for. It decides the loss: cross-entropy, or the mean squared error. In a
             "sequence", each place has a class.
@@ -99,26 +99,6 @@ def prepare(
     check_choice("task", task, LOSSES)
     setting = Setting(task, samples, tuple(example) if isinstance(example, list) else example, trained)
     return Training(model if inplace else copy.deepcopy(model), methods, setting, criterion=criterion, seed=seed)
-
-
-def _sequence(answer: Tensor, targets: Tensor) -> Tensor:
-    return cross_entropy(answer.flatten(0, -2), targets.flatten(0, answer.dim() - 2))  # classes, or probabilities
-
-
-def _regression(answer: Tensor, targets: Tensor) -> Tensor:
-    if answer.shape != targets.shape:  # torch would compare every answer with every target
-        raise ValueError(
-            f"the network answers with the shape {tuple(answer.shape)}, and the targets have {tuple(targets.shape)}; "
-            f"give both one shape: targets[:, None], say"
-        )
-    return mse_loss(answer, targets)
-
-
-LOSSES: Final[Mapping[str, Criterion]] = {
-    "classification": cross_entropy,
-    "sequence": _sequence,
-    "regression": _regression,
-}
 
 
 class Training:
@@ -166,6 +146,7 @@ class Training:
         self._has_forward = "forward" in vars(model)
         self.regularizers = Regularizers([made for each in self.methods if (made := self._attached(each))])
         self.acting: list[Acting] = []
+        self._copies = Copies(model)
         self._optimizer: Optimizer | None = None
         self._last: weakref.ref[Tensor] | None = None
         self._epochs, self._best = 0, -inf
@@ -220,7 +201,7 @@ class Training:
         trained = [each for each in self.model.parameters() if each.requires_grad]
         return self.begin(make(grouped(trained, spared(self.model, decay)), **options))
 
-    def begin(self, optimizer: Optimizer, samples: Callable[[], Inputs] | None = None) -> Optimizer:
+    def begin(self, optimizer: Optimizer, samples: Callable[[], Example] | None = None) -> Optimizer:
         """Put the methods around the steps of an optimiser that was made for :attr:`model`, and return it.
 
         Args:
@@ -230,13 +211,14 @@ class Training:
         if self._optimizer is not None:
             raise ValueError("this training has an optimiser already; prepare the network again for another one")
         check_optimizer(optimizer, self.model, self.methods)
-        self._samples = samples or (lambda: self._moved(self.setting.example))
+        self._samples = samples or self._example
         for each in self.methods:
             if isinstance(each, UnitPruning):
                 with blaming(each, self.model):
-                    self.structure = Structure(self.model, self._moved(self.setting.example))
+                    self.structure = Structure(self.model, self._example())
                     self.pruner = each.prune(self.structure, self.setting, optimizer)
-                    verify(self.model, _two(self._samples()))
+                    typical = self._samples()
+                    verify(self.model, typical[:2] if isinstance(typical, Tensor) else typical)
         for each in self.methods:
             with blaming(each, self.model):
                 if (made := each.act(self.model, self.setting)) is not None:
@@ -250,11 +232,9 @@ class Training:
     def _here(self) -> torch.device:
         return next(self.model.parameters()).device
 
-    def _moved(self, inputs: Inputs) -> Inputs:
-        device = self._here()
-        if isinstance(inputs, tuple):
-            return tuple(each.to(device) if isinstance(each, Tensor) else each for each in inputs)
-        return inputs.to(device)
+    def _example(self) -> Example:
+        given, device = self.setting.example, self._here()
+        return given.to(device) if isinstance(given, Tensor) else moved(arguments_of(self.model, given), device)
 
     # --- one step --------------------------------------------------------------------------------------
 
@@ -323,6 +303,14 @@ class Training:
         self.pruner.after_epoch(score)
         return Epoch(bool(decision.plan), self.pruner.best, self.pruner.phase)
 
+    def add_copy(self, other: nn.Module) -> None:
+        """Cut a copy of :attr:`model`, such as torch's AveragedModel, whenever the network is cut.
+
+        Raises:
+            ValueError: it is no copy of the network in its present shape.
+        """
+        self._copies.add(other)
+
     def drop_heads(self, best: int | None = None) -> None:
         """Remove all of Alrao's output layers but one, with all that the optimiser and the methods hold for them.
 
@@ -355,6 +343,7 @@ class Training:
             cut = self.model.keep(decision.head, self._optimizer)
             if self.structure is not None:
                 self.structure.version += 1  # so that a pruner's penalty is made anew
+            self._copies.keep(decision.head)
             self.followed(cut, {})
             return cut
         assert self.pruner is not None
@@ -363,6 +352,7 @@ class Training:
         for name, shift in shifts.items():
             tensors[name].add_(shift)
         cut = self.pruner.cut(decision.plan, self._optimizer)
+        self._copies.follow(cut, shifts)
         self.followed(cut, shifts)
         return cut
 
@@ -413,7 +403,7 @@ class Training:
             )
         if (state["optimizer"] is None) != (self._optimizer is None):
             raise ValueError("this state needs an optimiser: call run.optimizer(...) as before, then load it")
-        if self.structure is not None and (plan := _further(self.structure.plan, Plan.from_dict(state["plan"]))):
+        if self.structure is not None and (plan := further(self.structure.plan, Plan.from_dict(state["plan"]))):
             self.follow(Decision(plan))
         self._keep_as(state.get("head"))
         self.model.load_state_dict(state["model"])
@@ -435,28 +425,3 @@ class Training:
                 "first, then load the state"
             )
         self.follow(Decision(head=head))
-
-
-def _further(done: Plan, wanted: Plan) -> Plan:
-    """Return the cut that leads from one plan to another. Raise ValueError if units are gone that are wanted."""
-    keep = {}
-    for name in {**done.keep, **wanted.keep}:
-        have, want = done.keep.get(name), wanted.keep.get(name)
-        if have is None and want is not None:
-            keep[name] = want
-        elif have != want:
-            if want is None or have is None or not set(want) <= set(have):
-                raise ValueError(
-                    f"this training has removed units of {name} that the state has; prepare the network again, as it "
-                    f"was at first, then load the state"
-                )
-            keep[name] = tuple(have.index(unit) for unit in want)
-    return Plan(keep)
-
-
-def _two(inputs: Inputs) -> Inputs:
-    return (
-        tuple(each[:2] if isinstance(each, Tensor) else each for each in inputs)
-        if isinstance(inputs, tuple)
-        else inputs[:2]
-    )

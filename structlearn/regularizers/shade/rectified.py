@@ -12,7 +12,8 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from structlearn.models.activations import MaxMin
-from structlearn.structure.trace import copied, moved
+from structlearn.structure.example import Example, arguments_of, call, moved
+from structlearn.structure.trial import copied
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -51,13 +52,13 @@ class Calls:
     functions: list[tuple[int, int]] = field(default_factory=list)
 
 
-def calls(model: nn.Module, example: Tensor | tuple[Any, ...]) -> Calls:
+def calls(model: nn.Module, example: Example) -> Calls:
     """Run an example through a copy of the network, on the meta device if possible, and return calls of rectifiers.
 
     Raises:
         ValueError: the network cannot be copied, or cannot be run with the example.
     """
-    arguments = example if isinstance(example, tuple) else (example,)
+    arguments = arguments_of(model, example)
     where = next((each.device for each in [*model.parameters(), *model.buffers()]), torch.device("cpu"))
     for device, training in (("meta", True), (None, True)):  # training may call more, and may want larger batches
         with contextlib.suppress(Exception):  # the last attempt, below, tells what is wrong
@@ -91,7 +92,7 @@ def _watch(model: nn.Module, arguments: tuple[Any, ...]) -> Calls:
         elif next(module.children(), None) is None and next(module.parameters(), None) is not None:
             module.register_forward_hook(observer.made)
     with torch.no_grad(), Functions(observer.called):
-        model(*arguments)
+        call(model, arguments)
     return observer.found
 
 

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from structlearn.regularizers.shade.rectified import Calls
+    from structlearn.structure.example import Example
 
 NAME: Final = "shade"
 """Name of a rectifier's running averages: `features.1` has `features.1.shade.0.mean1`."""
@@ -145,7 +146,7 @@ class Shade(Regularizer):
 
     Args:
         model: A network with rectifiers, as modules or functions: ReLU and related activations, and MaxMin.
-        example: A batch, or a tuple of arguments, that the network can be called with. Only shapes matter. The length
+        example: A batch for the network, or a tuple or dict of its arguments. Only shapes matter. The length
             of sequences matters, too, where a rectifier is called once per step.
         strength: The factor in the loss of a mini-batch.
         logits: Also cover the outputs of the last layer, which a softmax follows.
@@ -158,9 +159,7 @@ class Shade(Regularizer):
             do so), or second derivatives of SHADE's own term are asked for.
     """
 
-    def __init__(
-        self, model: nn.Module, example: Tensor | tuple[Any, ...], *, strength: float, logits: bool = False
-    ) -> None:
+    def __init__(self, model: nn.Module, example: Example, *, strength: float, logits: bool = False) -> None:
         super().__init__(model)
         self._strength = check_positive("strength", strength, zero=True)
         found = calls(model, example)

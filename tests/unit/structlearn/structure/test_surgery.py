@@ -317,7 +317,7 @@ class Written(nn.Module):
             case "mean":
                 x = x - x.sum(1, keepdim=True) / 8
             case "number":
-                x = x * (1 + len(self.first.weight))
+                x = x + len(self.first.weight)
         y: Tensor = self.second(x)
         return y
 

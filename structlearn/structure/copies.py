@@ -1,0 +1,68 @@
+"""Copies of a network that follow its cuts: running averages, teachers, target networks."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import torch
+
+from structlearn.structure.attributes import resize
+from structlearn.structure.surgery import operate
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from torch import Tensor, nn
+
+    from structlearn.structure.cut import Cut
+
+
+@torch.no_grad()
+def cut_copy(copy: nn.Module, cut: Cut, shifts: Mapping[str, Tensor] | None = None) -> None:
+    """Cut a copy of a network in place, as the network was cut. The units that stay keep the copy's own values.
+
+    Call it once after each cut::
+
+        cut_copy(averaged, structure.apply(plan, optimizer))
+
+    Args:
+        copy: The copy, or a module that holds it, such as torch's AveragedModel; on any device.
+        cut: The result of `Structure.apply` or `Pruner.cut`.
+        shifts: Values that were added to the network's biases before the cut, by the bias's name.
+
+    Raises:
+        ValueError: it is no copy of the network as that was before the cut. Then nothing has changed.
+    """
+    inner = copy_in(copy, {name: parameter for parameter, name in cut.name_of.items()})
+    tensors = _tensors(inner)
+    for (name, axis), length in cut.lengths.items():
+        shape = tuple(tensors[name].shape) if name in tensors else ()
+        if shape[axis : axis + 1] != (length,):
+            raise ValueError(
+                f"the copy's {name} {f'has the shape {shape}' if shape else 'is missing'}, but the network's had "
+                f"{length} entries on axis {axis} before this cut; give a copy every cut once, in their order"
+            )
+    for name, shift in (shifts or {}).items():
+        tensors[name].add_(shift.to(tensors[name]))
+    operate(inner, cut, {})
+    tensors = _tensors(inner)
+    for name, factor in cut.factors.items():
+        tensors[name].mul_(factor.to(tensors[name]))
+    resize(inner, cut)
+
+
+def copy_in(holder: nn.Module, parameters: Mapping[str, nn.Parameter]) -> nn.Module:
+    """Return the module in `holder` that is a copy of the network with these parameters. Raises ValueError."""
+    for module in holder.modules():
+        own = dict(module.named_parameters())
+        if own.keys() == parameters.keys() and not any(own[name] is each for name, each in parameters.items()):
+            return module
+    raise ValueError(
+        f"this {type(holder).__name__} holds no copy of the network, with parameters of its own by the same names "
+        f"({', '.join(list(parameters)[:2])}, ...); make one by AveragedModel or copy.deepcopy of the network that is "
+        f"cut, which after prepare is run.model"
+    )
+
+
+def _tensors(model: nn.Module) -> dict[str, Tensor]:
+    return {**dict(model.named_parameters()), **dict(model.named_buffers())}

@@ -1,0 +1,36 @@
+"""The single numbers that a forward pass multiplies and divides by, such as the root of a layer's width."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
+
+_SCALING: Final = frozenset({"aten.mul", "aten.mul_", "aten.div", "aten.div_"})
+
+
+class Factors(TorchDispatchMode):
+    """Records the factors and divisors of a forward pass, or replaces them by those of an earlier pass.
+
+    Args:
+        earlier: The record of the earlier pass; None: nothing is replaced.
+    """
+
+    def __init__(self, earlier: Factors | None = None) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.seen: list[dict[int, Any]] = []
+        """For each product or quotient, its single numbers by their position."""
+        self._earlier = iter(earlier.seen if earlier else ())
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if str(func.overloadpacket) in _SCALING:
+            single = {place: each for place, each in enumerate(args) if _is_single(each)}
+            self.seen.append(single if len(single) < len(args) else {})  # else it only computes a factor
+            held = next(self._earlier, {})
+            args = [held.get(place, each) if place in single else each for place, each in enumerate(args)]
+        return func(*args, **(kwargs or {}))
+
+
+def _is_single(value: Any) -> bool:
+    return not isinstance(value, Tensor) or value.shape in {(), (1,)}

@@ -1,0 +1,47 @@
+"""The user's copies of a network, kept in its shape while it is trained."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from structlearn.alrao import Alrao
+from structlearn.structure.copies import copy_in, cut_copy
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from torch import Tensor, nn
+
+    from structlearn.structure import Cut
+
+
+class Copies:
+    """Copies that lose the units and output layers that a network loses."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        self._copies: list[nn.Module] = []
+
+    def add(self, holder: nn.Module) -> None:
+        """Add a copy, or the one in a wrapper. Raise ValueError if it is not in the network's present shape."""
+        parameters = dict(self._model.named_parameters())
+        inner = copy_in(holder, parameters)
+        for name, own in inner.named_parameters():
+            if own.shape != parameters[name].shape:
+                raise ValueError(
+                    f"the copy's {name} has the shape {tuple(own.shape)}, the network's "
+                    f"{tuple(parameters[name].shape)}; add a copy right after it is made, before the next cut"
+                )
+        if inner not in self._copies:
+            self._copies.append(inner)
+
+    def follow(self, cut: Cut, shifts: Mapping[str, Tensor]) -> None:
+        """Remove the units that the network has lost."""
+        for each in self._copies:
+            cut_copy(each, cut, shifts)
+
+    def keep(self, head: int) -> None:
+        """Remove all of Alrao's output layers but one."""
+        for each in self._copies:
+            assert isinstance(each, Alrao)
+            each.keep(head)
