@@ -8,7 +8,7 @@ import yaml
 
 MAX_BYTES: Final = 5_000_000
 MAX_DEPTH: Final = 100
-MAX_VALUES: Final = 1_000_000
+MAX_VALUES: Final = 200_000
 """Limits of a file: its size, its levels, and its values, of which those behind an alias count each time."""
 
 
@@ -26,10 +26,17 @@ class _Open:
 
     event: Any
     size: int = 1
+    depth: int = 0
+    """Levels below it."""
     entries: int = 0
     keys: set[str] = field(default_factory=set)
     in_brackets: list[Any] = field(default_factory=list)
     """Its entries, where it is in brackets."""
+
+    def add(self, inner: "_Open") -> None:
+        """Count a list or mapping that is one of its entries."""
+        self.size += inner.size
+        self.depth = max(self.depth, inner.depth + 1)
 
 
 def verify(text: str, loader: Any) -> None:
@@ -38,26 +45,26 @@ def verify(text: str, loader: Any) -> None:
     Events come one by one. To make values of them, PyYAML calls itself for each level, and aliases of aliases multiply:
     a few lines could take all memory.
     """
-    sizes: dict[str | None, int] = {}
+    anchors: dict[str | None, _Open] = {}
     levels = [_Open(None)]
     for event in yaml.parse(text, loader):
         if isinstance(event, yaml.NodeEvent):
             _enter(levels[-1], event)
         if isinstance(event, yaml.CollectionStartEvent):
             levels.append(_Open(event))
-            if len(levels) > MAX_DEPTH + 1:
-                raise LayoutError(f"more than {MAX_DEPTH} levels of lists and mappings; write it flatter", event)
         elif isinstance(event, yaml.CollectionEndEvent):
             ended = levels.pop()
             _leave(ended)
-            sizes[ended.event.anchor] = ended.size
-            levels[-1].size += ended.size
+            anchors[ended.event.anchor] = ended
+            levels[-1].add(ended)
         elif isinstance(event, yaml.AliasEvent):
             if any(level.event.anchor == event.anchor for level in levels[1:]):
                 raise LayoutError(f"*{event.anchor} is a part of &{event.anchor} itself; write its value out", event)
-            levels[-1].size += sizes.get(event.anchor, 1)
+            levels[-1].add(anchors.get(event.anchor) or _Open(event, depth=-1))  # else a single value
         else:
             levels[-1].size += 1
+        if len(levels) + levels[-1].depth > MAX_DEPTH + 1:
+            raise LayoutError(f"more than {MAX_DEPTH} levels of lists and mappings; write it flatter", event)
         if levels[-1].size > MAX_VALUES:
             raise LayoutError(f"more than {MAX_VALUES:,} values, each alias as many as it stands for; use fewer", event)
 
@@ -95,17 +102,19 @@ def _leave(level: _Open) -> None:
     if isinstance(level.event, yaml.MappingStartEvent) or not firsts or len(firsts) != len(seconds):
         return
     pairs = all(map(_cut, firsts, seconds)) and not any(map(_cut, seconds, firsts[1:]))
-    below_one = pairs and all(_digits(first) == "0" for first in firsts)
+    below_one = (
+        pairs and all(_digits(first) == "0" for first in firsts) and all(each.value.isdecimal() for each in seconds)
+    )
     if below_one and (len(firsts) > 1 or re.match(r"0\d", seconds[0].value)):  # [0,1] may well be two numbers
         raise _comma_error(firsts[0], seconds[0])
 
 
 def _digits(event: Any) -> str | None:
-    """Return a whole number without quotes as it is written, and nothing as an empty text; None: something else."""
+    """Return digits without quotes, and their exponent, as written, and nothing as ""; None: something else."""
     if not isinstance(event, yaml.ScalarEvent) or event.style:
         return None
     text = event.value.lstrip("+-")
-    return text if text.isdecimal() or not event.value else None
+    return text if re.fullmatch(r"\d+([eE][-+]?\d+)?", text) or not event.value else None
 
 
 def _cut(first: Any, second: Any) -> bool:

@@ -53,7 +53,10 @@ def values_in(path: Path | None, overrides: Sequence[str] = ()) -> dict[str, Any
         if values is None:
             raise ConfigError(f"{path}: there is no key in this file; write one, such as epochs: 10, or give no file")
     if not isinstance(values, dict):
-        raise ConfigError(f"{path}: got {type(values).__name__}, but a configuration is a mapping of keys to values")
+        advice = "; write them as epochs: 10, with a colon and a space" if isinstance(values, str) else ""
+        raise ConfigError(
+            f"{path}: got {type(values).__name__}, but a configuration is a mapping of keys to values{advice}"
+        )
     for key, value in parse_overrides(overrides):
         put(values, key, value)
     return values
@@ -97,14 +100,16 @@ def put(values: dict[str, Any], dotted: str, value: Any) -> None:
         if isinstance(inner, list) or (not inner and rest[0].isdigit()):
             raise ConfigError(_whole(dotted, ".".join(path[:depth]), rest, value))
         if inner is None:
-            inner = node[key] = {}
+            inner = {}
         elif not isinstance(inner, dict):
             where = ".".join(path[:depth])
             raise ConfigError(f"--{dotted}: {where} is {inner!r} in the file, which has no keys below it")
-        node = inner
-    if last == "name" and "name" in node and not _same(node["name"], value):
+        node[key] = dict(inner)  # an alias, or another run of a sweep, may hold the same section
+        node = node[key]
+    key = _there(node, last)
+    if key.lower() == "name" and key in node and not _same(node[key], value):
         node.clear()
-    node[_there(node, last)] = value
+    node[key] = value
 
 
 def _same(name: Any, other: Any) -> bool:

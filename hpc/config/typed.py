@@ -45,7 +45,7 @@ def meant(values: Any, hint: Any = Config) -> Any:
         kinds = [get_args(kind) for _, kind in members(hint) if get_origin(kind) in {tuple, list}]
         items = [kind for kind in kinds[0] if kind is not Ellipsis] if kinds else [hint]
         return [meant(each, items[min(place, len(items) - 1)]) for place, each in enumerate(values)]
-    return _text(values, hint) if isinstance(values, str) else values
+    return _text(values, hint) if isinstance(values, str) and hint is not Any else values
 
 
 def alike(word: str, known: Iterable[str]) -> str | None:
@@ -53,11 +53,12 @@ def alike(word: str, known: Iterable[str]) -> str | None:
     known = list(known)
     if word in known:
         return word
-    found = [each for each in known if _bare(each) == _bare(word)]
+    found = [each for each in known if bare(each) == bare(word)]
     return found[0] if len(found) == 1 else None
 
 
-def _bare(word: str) -> str:
+def bare(word: str) -> str:
+    """Return a word in lower case, without hyphens, underscores and spaces."""
     return re.sub(r"[-_ ]", "", word).lower()
 
 
@@ -121,7 +122,7 @@ def _word(word: Word, kinds: list[Any]) -> Any:
     if word.lower() in _BOOLEANS and (not text or bool in kinds):
         return _BOOLEANS[word.lower()]
     if not text and re.fullmatch(r"[-+]?[0-9_]+", word):
-        return int(word)
+        return int(word.replace("_", ""))
     if options:  # a function of the user's own would get a text for a number
         return Refused(word, f"write {comma(word) if ',' in word else 'a number'}, or quotes for a text")
     return str(word)
@@ -137,4 +138,8 @@ def _place(path: str) -> Any:
     unset = [name for name in re.findall(r"\$\{?(\w+)", path) if name not in os.environ]
     if unset and not os.path.exists(path):  # noqa: PTH110 - a name may be too long
         return Refused(repr(str(path)), f"the variable {unset[0]} is not set here; set it, or write the path out")
-    return os.path.expanduser(os.path.expandvars(path))  # noqa: PTH111 - the rest stays as it was typed
+    found = os.path.expanduser(os.path.expandvars(path))  # noqa: PTH111 - the rest stays as it was typed
+    first = found.partition("/")[0]
+    if first.startswith("~") and not os.path.exists(first):  # noqa: PTH110
+        return Refused(repr(str(path)), f"{first} is no user's home here; write ~/{found[1:]}, or ./{found}")
+    return found

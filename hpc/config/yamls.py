@@ -69,17 +69,30 @@ def parse(text: str, source: str) -> Any:
         mark = getattr(error, "problem_mark", None)
         where = f"{source}, line {mark.line + 1}, column {mark.column + 1}" if mark else source
         problem = getattr(error, "problem", None) or str(error)
-        if mark and (tab := _tab(text, mark.line)):
-            raise ConfigError(f"{source}, line {tab}: not valid YAML: it begins with a tab; use spaces") from None
+        if mark and (slip := _slip(text, mark.line)):
+            raise ConfigError(f"{source}, {slip}") from None
         raise ConfigError(f"{where}: not valid YAML ({problem})") from None
+    except (LookupError, AttributeError):  # PyYAML trusts a tag: !!bool x
+        raise ConfigError(f"{source}: a value is not what its tag (!!) says; leave the tag out") from None
     except (ValueError, RecursionError) as error:  # a number of 5000 digits
         raise ConfigError(f"{source}: not understood ({error})") from None
 
 
-def _tab(text: str, line: int) -> int | None:
-    """Return the number of the first line, up to one (from 0), that is indented with a tab; None if none is."""
-    lines = text.splitlines()[: line + 1]
-    return next((number for number, each in enumerate(lines, 1) if re.match(r" *\t\s*\S", each)), None)
+_SLIPS: Final = {
+    r" *\t\s*\S": "it begins with a tab; use spaces",
+    r" *(-|[^#'\"]*:)?\xa0": "it has a no-break space, as text from a web page may; type its spaces again",
+    r"```": "it is a fence of Markdown; remove the lines with ```",
+}
+"""Starts of lines whose fault PyYAML does not name, and what to say."""
+
+
+def _slip(text: str, line: int) -> str | None:
+    """Return the message for the first such line up to one (from 0); None if there is none."""
+    for number, each in enumerate(text.splitlines()[: line + 1], 1):
+        for start, advice in _SLIPS.items():
+            if re.match(start, each[:200]):
+                return f"line {number}: not valid YAML: {advice}"
+    return None
 
 
 def load(path: Path) -> Any:

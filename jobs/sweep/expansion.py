@@ -21,6 +21,7 @@ from structlearn.hpc.config.root import Config
 from structlearn.hpc.config.typed import meant
 from structlearn.hpc.errors import ConfigError
 from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.spelling import as_varied, check_distinct, with_sections
 from structlearn.methods.options import Count, Natural, Text, section
 
 _Values = dict[Text, Annotated[list[Any], Field(min_length=1)]]
@@ -91,7 +92,7 @@ def read(path: Path, overrides: Sequence[str] = ()) -> Expanded:
     Raises:
         ConfigError: one message for every problem found, with its key and the runs that have it.
     """
-    values = meant(values_in(path, overrides))
+    values = meant(with_sections(values_in(path, overrides)))
     own: dict[str, Any] = {key: values.pop(key) for key in OF_SWEEPS if key in values}
     for key in values.keys() - {each.name for each in fields(Config)}:
         if near := difflib.get_close_matches(key, OF_SWEEPS, n=1):
@@ -99,6 +100,7 @@ def read(path: Path, overrides: Sequence[str] = ()) -> Expanded:
     file = _file(own)
     if "run_dir" not in values:
         raise ConfigError("run_dir: missing; give the folder that the sweep's runs are to lie in, such as runs/rates")
+    file = replace(file, sweep=_spelled(file.sweep, values))
     _check_sweep(file.sweep)
     return _expanded(values, own, file)
 
@@ -111,7 +113,7 @@ def resources(path: Path | None, overrides: Sequence[str] = ()) -> tuple[Resourc
     Raises:
         ConfigError: one message for every problem found.
     """
-    own = meant(values_in(path, overrides).get("resources"), Resources)
+    own = meant(with_sections(values_in(path, overrides)).get("resources"), Resources)
     return _file({"resources": own}).resources, frozenset(own or ())
 
 
@@ -121,6 +123,14 @@ def _file(values: Mapping[str, Any]) -> File:
         return TypeAdapter(File).validate_python(given)
     except ValidationError as error:
         raise ConfigError(explain(error, File)) from None
+
+
+def _spelled(sweep: Sweep, values: Mapping[str, Any]) -> Sweep:
+    """Return the section `sweep` with one spelling for each key and value."""
+    grid, together = with_sections(sweep.grid), with_sections(sweep.zip)
+    varied = grid | together
+    check_distinct(varied, values)
+    return replace(sweep, grid=grid, zip=together, exclude=[as_varied(rule, varied) for rule in sweep.exclude])
 
 
 def _check_sweep(sweep: Sweep) -> None:

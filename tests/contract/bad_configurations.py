@@ -142,7 +142,7 @@ FILES: Final = [
         "aliases that multiply",
         "a: &a [1, 1]\n"
         + "\n".join(f"{b}: &{b} [{', '.join([f'*{a}'] * 20)}]" for a, b in zip("abcde", "bcdef", strict=True)),
-        "bad.yaml, line 6: more than 1,000,000 values",
+        "bad.yaml, line 5: more than 200,000 values",
         "use fewer",
         given="aliases of aliases, twenty in each of six lines",
     ),

@@ -197,3 +197,47 @@ def test_a_time_limit_may_be_written_as_slurm_takes_it(time: str, minutes: int, 
 def test_an_empty_list_has_a_label(tmp_path) -> None:
     found = sweep(tmp_path, sweep={"grid": {"regularizers": [[], [{"name": "shade"}]]}})
     assert [run.label for run in found.runs] == ["regularizers=none", "regularizers=shade"]
+
+
+def typed(folder: Path, text: str):
+    (folder / "sweep.yaml").write_text(f"run_dir: runs/s\n{text}")
+    return read(folder / "sweep.yaml").runs
+
+
+@pytest.mark.parametrize(
+    ("varied", "rule", "left"),
+    [
+        ("grid: {optimizer.name: [SGD, Adam]}", "optimizer.name: sgd", "optimizer=Adam"),
+        ("grid: {optimizer: [{name: sgd}, {name: adam}]}", "Optimizer: {name: SGD}", "optimizer=adam"),
+        ("seeds: [01, 02]", "Seed: 01", "seed=2"),
+        ("grid: {model.batch_norm: [true, false]}", "model.batch_norm: yes", "batch_norm=False"),
+        ("zip: {data.batch_size: [08, 16]}", "data.batch-size: 8", "batch_size=16"),
+    ],
+)
+def test_a_rule_excludes_however_it_is_spelled(tmp_path, varied, rule, left) -> None:
+    assert [run.label for run in typed(tmp_path, f"sweep: {{{varied}, exclude: [{{{rule}}}]}}")] == [left]
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("sweep: {grid: {data.batch-size: [8], data.Batch_size: [4]}}", "are the same key"),
+        ("sweep: {grid: {epochs: [8], Epochs: [4]}}", "for the second time"),
+        ("sweep: {grid: {run-dir: [a, b]}}", "run_dir cannot vary"),
+        ("sweep: {seeds: 2, grid: {Seed: [5, 6]}}", "there is sweep.seeds"),
+        ("1: 2", "1: unknown key"),
+    ],
+)
+def test_a_wrong_key_is_told_however_it_is_spelled(tmp_path, text, message) -> None:
+    with pytest.raises(ConfigError, match=message):
+        typed(tmp_path, text)
+
+
+def test_letter_case_of_the_sections_of_a_sweep_does_not_matter(tmp_path) -> None:
+    text = "Sweep: {Grid: {Resources.ranks: [1, 2]}}\nResources: {Timeout-Min: 2:00:00}"
+    assert typed(tmp_path, text) == typed(tmp_path, text.lower())
+
+
+def test_a_value_of_one_run_does_not_reach_the_next(tmp_path) -> None:
+    runs = typed(tmp_path, "sweep: {grid: {optimizer: [{name: sgd, lr: 0.1}], optimizer.lr: [0.5, null]}}")
+    assert [run.config.optimizer.lr for run in runs] == [0.5, 0.1]

@@ -118,3 +118,28 @@ def test_the_command_line_finds_the_files_keys_however_they_are_spelled(tmp_path
     config = read(path, ["--optimizer.weight_decay=0.2", "--optimizer.name=sgd", "--data.batch-size", "8"])
     assert (config.optimizer.weight_decay, config.optimizer.lr, config.data.batch_size) == (0.2, 0.5, 8)  # type: ignore[union-attr]
     assert read(path, ["--optimizer.name", "Adam"]).optimizer.weight_decay == 0, "another name starts the section anew"
+
+
+def test_an_override_changes_its_own_section_alone_however_it_is_spelled(tmp_path):
+    path = tmp_path / "a.yaml"
+    path.write_text("checkpoint: &a {every_epochs: 2}\nevaluation: *a\noptimizer: {Name: sgd, momentum: 0.5}")
+    config = read(path, ["--checkpoint.every_epochs", "05_", "--optimizer.name", "Adam"])
+    assert (config.checkpoint.every_epochs, config.evaluation.every_epochs, config.optimizer.name) == (5, 2, "adam")
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("optimizer: {lr: 1,5e-3}", "write 1.5e-3"),
+        ("run_dir: ~runs/a", "write ~/runs/a"),
+        ("epochs:\xa03\nseed: 1", "line 1: .* no-break space"),
+        ("```yaml\nseed: 1\n```", "line 1: .* fence of Markdown"),
+        ("epochs:3", "with a colon and a space"),
+        ("seed: !!bool x", "leave the tag out"),
+        (f"a: &a {'[' * 60}{']' * 60}\nb: {'[' * 60}*a{']' * 60}", "line 2: more than 100 levels"),
+    ],
+)
+def test_a_slip_is_told_with_what_to_write(tmp_path, text, message):
+    (tmp_path / "a.yaml").write_text(text)
+    with pytest.raises(ConfigError, match=message):
+        read(tmp_path / "a.yaml")

@@ -124,7 +124,7 @@ LEVELS = range(1, 10)
     ],
 )
 def test_aliases_that_multiply_are_refused(lines: list[str]) -> None:
-    with pytest.raises(ConfigError, match=r"more than 1,000,000 values, each alias as many as it stands for"):
+    with pytest.raises(ConfigError, match=r"more than 200,000 values, each alias as many as it stands for"):
         yamls.parse("\n".join(lines), "file")
     assert len(yamls.parse("\n".join(lines[:4]), "file")) == 4
 

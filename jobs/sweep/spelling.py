@@ -1,0 +1,64 @@
+"""Keys and values that stand in several places of a sweep file, and are typed differently there."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import fields
+from typing import Any, Final
+
+from structlearn.hpc.config.explain import OF_SWEEPS
+from structlearn.hpc.config.root import Config
+from structlearn.hpc.config.typed import alike, bare, meant
+from structlearn.hpc.config.yamls import Word
+from structlearn.hpc.errors import ConfigError
+
+_SECTIONS: Final = (*(each.name for each in fields(Config)), *OF_SWEEPS)
+
+
+def with_sections(values: Mapping[Any, Any]) -> dict[str, Any]:
+    """Return values whose keys begin with the section's own spelling. Raise ConfigError if two keys are then one."""
+    found = {}
+    for key, value in values.items():
+        first, dot, rest = str(key).partition(".")
+        spelled = (alike(first, _SECTIONS) or first) + dot + rest
+        if spelled in found:
+            raise ConfigError(f"{spelled} is given for the second time, as {key}; keep one")
+        found[spelled] = value
+    return found
+
+
+def check_distinct(varied: Mapping[str, Any], values: Mapping[str, Any]) -> None:
+    """Raise ConfigError if two keys that vary are one. Options of a user's own function have their letter case."""
+    own = {key.partition(".")[0] for key, value in [*values.items(), *varied.items()] if _names_own(key, value)}
+    seen: dict[str, str] = {}
+    for key in varied:
+        first = seen.setdefault(key.replace("-", "_") if key.partition(".")[0] in own else bare(key), key)
+        if first != key:
+            raise ConfigError(f"sweep: {first} and {key} are the same key; leave one of them")
+
+
+def _names_own(key: str, value: Any) -> bool:
+    if isinstance(value, list):
+        return any(_names_own(key, each) for each in value)
+    if isinstance(value, Mapping):
+        return ":" in str(value.get("name"))
+    return key.endswith(".name") and ":" in str(value)
+
+
+def as_varied(rule: Mapping[str, Any], varied: Mapping[str, Sequence[Any]]) -> dict[str, Any]:
+    """Return a rule of `exclude` with its keys and values spelled as they are where they vary."""
+    found = {}
+    for word, value in with_sections(rule).items():
+        key = alike(word, varied) or word
+        column, plain = varied.get(key, ()), _plain(value)
+        found[key] = value if value in column else next((each for each in column if _plain(each) == plain), plain)
+    return found
+
+
+def _plain(value: Any) -> Any:
+    """Return a value in a form that is equal for all its spellings: SGD and sgd, 01 and 1, yes and true."""
+    if isinstance(value, Mapping):
+        return {_plain(key): _plain(each) for key, each in value.items()}
+    if isinstance(value, list):
+        return [_plain(each) for each in value]
+    if isinstance(value, Word):
+        value = meant(value, int)
+    return bare(value) if isinstance(value, str) else value
