@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pandas as pd
 
-from structlearn.analysis.places import find, is_collection
+from structlearn.analysis.places import expanded, find, is_collection
 from structlearn.analysis.schema import (
     ADDED,
     ANSWER,
@@ -119,7 +119,7 @@ def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> 
         RecordError: If there is nothing to read, or if a run that cannot be read is an error.
     """
     given = [source] if isinstance(source, str | Path) else list(source)
-    sources = [Path(each) for each in given]
+    sources = [expanded(each) for each in given]
     if len(sources) > 1:  # only absolute paths show what they have in common
         sources = [path.absolute() for path in sources]
     root = _root(sources)

@@ -81,6 +81,11 @@ class InCollection:
             )
 
 
+def expanded(path: Path | str) -> Path:
+    """Return a path with ``~`` and variables replaced, unless a file has just that name."""
+    return Path(path if os.path.lexists(path) else os.path.expanduser(os.path.expandvars(path)))  # noqa: PTH111 - never raises
+
+
 def find(path: Path) -> Iterator[Place]:
     """Yield the runs at a path in natural order, run2 before run10.
 

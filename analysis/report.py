@@ -15,7 +15,9 @@ from structlearn.analysis.figures import folds, learning_curves, time_profile
 from structlearn.analysis.groups import broken, grouped
 from structlearn.analysis.load import load
 from structlearn.analysis.page import context
+from structlearn.analysis.places import expanded
 from structlearn.analysis.provenance import write_provenance
+from structlearn.analysis.sheets import csv_text
 from structlearn.analysis.style import save
 from structlearn.analysis.widths import layer_widths
 
@@ -70,7 +72,7 @@ def report(
     records = load(source, strict=strict)
     if with_failed:
         records = replace(records, runs=records.runs.assign(averaged=records.runs["state"] == "done"))
-    out = Path(out)
+    out = expanded(out)
     page = out / "index.html"
     try:
         out.mkdir(parents=True, exist_ok=True)
@@ -96,10 +98,10 @@ def _write_tables(records: Records, out: Path) -> None:
     }
     for name, frame in frames.items():
         tables.write_table(frame, out, name)
-    text = records.epochs.to_csv(index=False, float_format="%.10g", lineterminator="\n")
+    text = csv_text(records.epochs)
     (out / "epochs.csv").write_text(text, encoding="utf-8", newline="\n")
     if len(records.structure):
-        text = records.structure.to_csv(index=False, lineterminator="\n")
+        text = csv_text(records.structure)
         (out / "widths.csv").write_text(text, encoding="utf-8", newline="\n")
 
 

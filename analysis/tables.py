@@ -21,6 +21,7 @@ from structlearn.analysis.groups import (
     value_text,
 )
 from structlearn.analysis.schema import PHASES
+from structlearn.analysis.sheets import csv_text
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -143,7 +144,7 @@ def write_table(frame: pd.DataFrame, out_dir: Path, name: str) -> list[Path]:
     right = [formats.column(str(column)).write is not None for column in frame.columns]
     numeric = dict(zip((formats.column(str(column)).heading for column in frame.columns), right, strict=True))
     texts = {
-        "csv": frame.to_csv(index=False, float_format="%.10g", lineterminator="\n"),
+        "csv": csv_text(frame),
         "md": _markdown(shown, numeric),
         "tex": _tex(shown, numeric),
     }

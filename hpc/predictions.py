@@ -2,6 +2,7 @@
 
 import csv
 import io
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -13,14 +14,15 @@ import torch
 
 from structlearn.hpc.config.data import TextFiles
 from structlearn.hpc.config.folder import write_atomically
+from structlearn.hpc.config.paths import expanded
 from structlearn.hpc.data.dataset import Part
 from structlearn.hpc.data.inputs import read
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.trained import Trained
 
 Arrays = dict[str, npt.NDArray[Any]]
-FORMULA: Final = ("=", "+", "-", "@", "\t", "\r")
-"""First characters of a cell that spreadsheets take for a formula."""
+FORMULA: Final = re.compile(r"(?![-+](?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?\Z)(?:\s*[=+\-@]|[\t\r])", re.ASCII)
+"""Start of a text that is no number, and that spreadsheets take for a formula. `analysis/sheets.py` has the same."""
 
 
 def predict(run_dir: Path | str, inputs: Any = None, *, probabilities: bool = False) -> Arrays:
@@ -43,7 +45,7 @@ def predict(run_dir: Path | str, inputs: Any = None, *, probabilities: bool = Fa
         RunError: the run has not ended, its data have changed, or a file is damaged.
         ConfigError: there is no run, or the inputs do not suit the network.
     """
-    network = Trained(Path(run_dir))
+    network = Trained(expanded(run_dir))
     config, labels = network.config.data, np.array(network.about["labels"])
     found: Arrays = {}
     if inputs is None:
@@ -55,7 +57,9 @@ def predict(run_dir: Path | str, inputs: Any = None, *, probabilities: bool = Fa
             raise ConfigError("the run has no test samples; name inputs")
         found["sample"] = np.arange(len(samples))
     else:
-        samples, found["sample"] = read(inputs, config, network.about)
+        samples, found["sample"] = read(
+            expanded(inputs) if isinstance(inputs, str | Path) else inputs, config, network.about
+        )
     apart = replace(config, carry=False) if isinstance(config, TextFiles) else config  # in order, each by itself
     objective, answers, targets = network.objective(), [], []
     with torch.no_grad():
@@ -134,14 +138,7 @@ def _cell(value: Any) -> Any:
     """Return a cell as it is written: a text that looks like a formula behind an apostrophe, so that it stays one."""
     if isinstance(value, float):
         return f"{value:.10g}"
-    if isinstance(value, str) and value.startswith(FORMULA) and not _is_number(value):
-        return f"'{value}"
-    return value
-
-
-def _is_number(text: str) -> bool:
-    try:
-        float(text)
-    except ValueError:
-        return False
-    return True
+    if not isinstance(value, str):
+        return value
+    text = value.replace("\r\n", "\n").replace("\r", "\n")  # csv may leave \r without quotes, where it begins a row
+    return f"'{text}" if FORMULA.match(value) else text

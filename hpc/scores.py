@@ -11,6 +11,7 @@ from torch import Tensor
 from structlearn.hpc import data as datasets
 from structlearn.hpc.comm.alone import Alone
 from structlearn.hpc.config.data import DataConfig
+from structlearn.hpc.config.paths import expanded
 from structlearn.hpc.config.read import put, to_values, validate
 from structlearn.hpc.config.typed import meant
 from structlearn.hpc.data.batches import Batch
@@ -40,7 +41,7 @@ def evaluate(run_dir: Path | str, data: Mapping[str, Any] | None = None) -> dict
         RunError: the run has not ended, or its data have changed.
         ConfigError: there is no run, or the data do not suit the network.
     """
-    network = Trained(Path(run_dir))
+    network = Trained(expanded(run_dir))
     values = to_values(network.config)
     for key, value in (data or {}).items():
         put(values, f"data.{key}", value)

@@ -14,6 +14,7 @@ from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.output import lead_nowhere, say
 from structlearn.jobs.commands.export import Format
 from structlearn.jobs.commands.export import export as write_export
+from structlearn.jobs.commands.group import Group
 
 # The base class of Typer's errors for a wrong command line. It is click's class, or that of the copy of click that
 # newer versions of Typer include; no public name works for both.
@@ -24,7 +25,7 @@ _UsageError: Any = typer.BadParameter.__bases__[0]
 Cluster = Literal["slurm", "local", "debug"]
 Progress = Literal["auto", "bar", "plain", "none"]
 
-app = typer.Typer(
+app = Group(
     name="structlearn",
     help="Train networks whose structure, learning rates and regularisation look after themselves.",
     pretty_exceptions_enable=False,
@@ -235,7 +236,9 @@ def report(
 def export(
     run_dir: Annotated[Path, typer.Argument(help="The folder of a run that has ended.")],
     out: Annotated[Path, typer.Option(help="The file; one that is there is replaced.")],
-    kind: Annotated[Format | None, typer.Option("--format", help="What kind of file; left out: as it ends.")] = None,
+    kind: Annotated[
+        Format | None, typer.Option("--format", help="What kind of file; left out: as it ends.", case_sensitive=False)
+    ] = None,
 ) -> None:
     """Write the network that a run has ended with: small, plain layers only, for torch, ONNX or safetensors."""
     typer.echo(write_export(run_dir, kind, out))
@@ -281,7 +284,7 @@ def models(
     raise typer.Exit(show(as_json=as_json))
 
 
-data = typer.Typer(invoke_without_command=True)
+data = Group(invoke_without_command=True)
 app.add_typer(data, name="data")
 
 _Images = Annotated[Path, typer.Argument(help="A folder with a folder for each class, or a packed file.")]

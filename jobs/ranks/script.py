@@ -20,6 +20,7 @@ from typing import Any, Final, get_args
 from structlearn.hpc.config.check import check
 from structlearn.hpc.config.folder import CONFIG, RECORD, check_goes_on, configured, freeze, read_status, resumable
 from structlearn.hpc.config.launcher import OUR_LAUNCHER, promise
+from structlearn.hpc.config.paths import expanded
 from structlearn.hpc.config.read import put, values_in
 from structlearn.hpc.config.root import Progress
 from structlearn.hpc.errors import STOPPED, ConfigError, RunError
@@ -100,7 +101,7 @@ def _values(config: Mapping[str, Any] | str | Path | None, keys: Mapping[str, An
     if isinstance(config, Mapping):
         values = _plain(config)
     elif config is None or isinstance(config, str | Path):
-        values = values_in(None if config is None else Path(config))
+        values = values_in(None if config is None else expanded(config))
     else:
         raise ConfigError(f"got {type(config).__name__}, but a configuration is a dict, or the path of a YAML file")
     for key, value in keys.items():

@@ -267,3 +267,17 @@ def test_a_missing_package_is_named_with_how_to_get_it() -> None:
         [sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=False, timeout=60
     )
     assert "analysis needs pandas, which is not installed: pip install 'structlearn[analysis]'" in done.stderr
+
+
+def test_a_run_whose_name_is_a_formula_is_text_in_every_csv_file(tmp_path: Path, write_run: Make) -> None:
+    write_run(tmp_path / "runs" / "=1+1")
+    report(tmp_path / "runs", tmp_path / "out")
+    texts = {file.name: file.read_text(encoding="utf-8") for file in (tmp_path / "out").glob("*.csv")}
+    assert "'=1+1" in texts["epochs.csv"]
+    assert not [name for name, text in texts.items() if re.search(r'(^|[\n,])"?=', text)]
+
+
+def test_home_is_replaced_in_paths(tmp_path: Path, write_run: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    write_run(tmp_path / "run")
+    assert report("$HOME/run", "~/out") == tmp_path / "out" / "index.html"

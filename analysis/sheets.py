@@ -1,0 +1,27 @@
+"""Frames as csv that a spreadsheet shows as it is: text stays text, and numbers stay numbers."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+import pandas as pd
+
+_FORMULA: Final = re.compile(r"(?![-+](?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?\Z)(?:\s*[=+\-@]|[\t\r])", re.ASCII)
+"""Start of a text that is no number, and that spreadsheets take for a formula. `hpc/predictions.py` has the same."""
+
+
+def csv_text(frame: pd.DataFrame) -> str:
+    """Return a frame as csv; a text or heading that would be taken for a formula gets an apostrophe in front."""
+    safe = frame.rename(columns=_cell)
+    for place, (_, column) in enumerate(frame.items()):
+        if not pd.api.types.is_numeric_dtype(column):
+            safe.isetitem(place, pd.array([_cell(each) for each in column.tolist()], dtype=object))
+    return safe.to_csv(index=False, float_format="%.10g", lineterminator="\n")
+
+
+def _cell(value: Any) -> Any:
+    if not isinstance(value, str):
+        return value
+    text = value.replace("\r\n", "\n").replace("\r", "\n")  # csv may leave \r without quotes, where it begins a row
+    return f"'{text}" if _FORMULA.match(value) else text
