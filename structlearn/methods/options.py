@@ -58,11 +58,13 @@ def section(cls: type[T]) -> type[T]:
             init(self, *args, **options)
         except ValidationError as error:
             raise ValueError("; ".join(_told(made, error))) from None
+        finally:  # pydantic builds the class in its first call, and replaces both then
+            made.__init__, made.__signature__ = checked, signature
 
     SECTIONS.setdefault(cls.__name__, made)
     made.__init__ = checked  # for calls in Python; a configuration explains its errors itself, by their keys
     options = [field for field in fields(made) if field.name != "name"]
-    made.__signature__ = inspect.Signature(
+    made.__signature__ = signature = inspect.Signature(
         [inspect.Parameter(each.name, inspect.Parameter.KEYWORD_ONLY, default=_default(each)) for each in options]
     )
     return made  # type: ignore[no-any-return]
