@@ -1,7 +1,8 @@
 """Training objective: the loss of a batch, and the score of a network's answers."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -19,6 +20,19 @@ TOP: Final = 5
 
 Model = Callable[[torch.Tensor], torch.Tensor]
 """A network, or its compiled form."""
+
+
+@contextmanager
+def _autocast(device: torch.device, precision: torch.dtype) -> Iterator[None]:
+    """Compute in bfloat16. Switch oneDNN off on CPUs where it cannot (AVX2): torch would give it LSTMs, and fail."""
+    before = torch.backends.mkldnn.enabled
+    if before and torch.backends.mkldnn.is_available():
+        torch.backends.mkldnn.enabled = torch.ops.mkldnn._is_mkldnn_bf16_supported()  # noqa: SLF001 - none is public
+    try:
+        with torch.autocast(device.type, dtype=precision):
+            yield
+    finally:
+        torch.backends.mkldnn.enabled = before
 
 
 @dataclass(frozen=True)
@@ -62,7 +76,7 @@ class Objective:
         if self.precision == torch.float32:
             answer = model(inputs)
         else:
-            with torch.autocast(self.device.type, dtype=self.precision):
+            with _autocast(self.device, self.precision):
                 answer = model(inputs).float()
         if answer.dim() < 2 or answer.shape[-1] < self.outputs:
             raise RunError(
