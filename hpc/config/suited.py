@@ -47,7 +47,7 @@ SCALED: Final[Mapping[str, Mapping[str, float]]] = {
     "adam": {"optimizer.lr": 0.01},
     "adagrad": {"optimizer.lr": 0.1},
     "rmsprop": {"optimizer.lr": 0.01},
-    "alrao": {"optimizer.lr_min": 1e-4, "optimizer.lr_max": 100.0},
+    "alrao": {"optimizer.lr_min": 0.01},  # not a higher lr_max: BatchNorms are not scaled, and at 100 some runs fail
     "alrao-adam": {},
 }
 """Learning rates for layers behind a scaling, whose weights are larger than those of plain layers, by optimiser."""

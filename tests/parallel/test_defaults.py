@@ -18,7 +18,11 @@ ALONE = {
     "group_lasso": (0.93, "--penalties", "[{name: group_lasso}]"),
     "dropconnect": (0.9, "--regularizers", "[{name: dropconnect}]", *MAXMIN),
     "alrao-maxmin-shade": (0.93, "--optimizer.name", "alrao", "--regularizers", "[{name: shade}]", *MAXMIN),
-}
+    "alrao-scalp": (
+        0.9, "--optimizer.name", "alrao", "--pruning.name", "scalp", "--penalties", "[{name: l2}]",
+        "--regularizers", "[{name: input_noise}]", *MAXMIN, "--seed", "2",
+    ),
+}  # fmt: skip
 TOGETHER = {
     "downpour": (0.93, "--exchange", "{name: downpour, tau: 10}"),
     **{
