@@ -119,7 +119,8 @@ def _start(config: Config, comm: Communicator, stop: StopRequest, progress: str,
             place = engine.state.place
             since = "the run ends here" if place.ended_by else f"from epoch {place.epoch + 1} on"
             shown.tell(f"{since}: {told(changed)}")
-        warnings = (*cautions(config, comm.size), *parts.pruning.outlook(config.epochs))
+        steps = config.epochs * parts.feed.steps_per_epoch
+        warnings = (*cautions(config, comm.size, steps), *parts.pruning.outlook(config.epochs))
         for text in () if engine.state.place.ended_by else warnings:
             shown.tell(text)
     return engine, shown

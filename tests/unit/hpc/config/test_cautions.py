@@ -1,4 +1,4 @@
-"""Weak choices are told when a run starts; defaults are never among them."""
+"""Weak choices are told when a run starts."""
 
 from typing import Any
 
@@ -15,12 +15,13 @@ SUM = {"name": "downpour", "tau": 10, "updates": "sum"}
     [
         ({"optimizer": {"name": "alrao-adam"}}, 1, "optimizer.name: alrao-adam"),
         ({"pruning": {"name": "scalp"}, "optimizer": {"lr": 0.02}}, 1, "optimizer.lr: 0.02 is low"),
+        ({"pruning": {"name": "norm"}, "penalties": [{"name": "l2"}]}, 1, "penalties add to"),
         ({"exchange": SUM}, 4, "steps of 4 ranks"),
         ({"exchange": {**SUM, "master": "own"}}, 4, "steps of 3 ranks"),
     ],
 )
 def test_weak_choices_are_told(values: dict[str, Any], ranks: int, words: str) -> None:
-    (text,) = cautions(understood(values), ranks)
+    (text,) = cautions(understood(values), ranks, 10_000)
     assert words in text
 
 
@@ -37,4 +38,12 @@ def test_weak_choices_are_told(values: dict[str, Any], ranks: int, words: str) -
     ],
 )
 def test_other_choices_are_not(values: dict[str, Any], ranks: int) -> None:
-    assert not list(cautions(understood(values), ranks))
+    assert not list(cautions(understood(values), ranks, 10_000))
+
+
+def test_a_short_run_is_told_where_scaled_layers_start_slowly() -> None:
+    scaled = {"pruning": {"name": "scala"}}
+    (text,) = cautions(understood(scaled), 1, 400)
+    assert text.startswith("400 steps are few")
+    for values in ({}, scaled | {"optimizer": {"name": "adam"}}, scaled | {"optimizer": {"momentum": 0.9}}):
+        assert not list(cautions(understood(values), 1, 400))
