@@ -53,6 +53,7 @@ NEWER: Final[dict[str, object]] = {
     "data.columns.ignore": [],
     "data.day_first": None,
     "data.decimal": None,
+    "data.header": None,
     "data.missing": None,
     "data.standardize_targets": False,
     "data.unlabelled": "refuse",

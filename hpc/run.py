@@ -150,7 +150,8 @@ def assemble(config: Config, comm: Communicator, stop: Stop, tell: Callable[[str
     device.prepare(config.compute, comm)
     here = device.choose(config.compute, comm)
     pointers.choose(config, comm, here)
-    dataset = data.load(_staged(config.data, comm, tell), config.seed, look=comm.rank == 0)
+    begun = trained(Path(config.run_dir))
+    dataset = data.load(_staged(config.data, comm, tell), config.seed, look=comm.rank == 0, begun=begun)
     for note in dataset.notes:
         tell(note)
     fingerprint = dataset.fingerprint()

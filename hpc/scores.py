@@ -59,7 +59,7 @@ def _parts(network: Trained, config: DataConfig, *, given: bool) -> dict[PartNam
     """Return the number of samples of each part that is scored, and its batches."""
     try:
         own = network.data(config)
-    except ConfigError:
+    except (ConfigError, RunError):
         if not given:
             raise
         own = None  # too few to be split, say

@@ -62,7 +62,7 @@ class Trained:
 
     def data(self, config: DataConfig) -> DataSet | None:
         """Return the samples of the run, split as they were; None if a configuration names others."""
-        found = data.load(config, self.config.seed, look=False)
+        found = data.load(config, self.config.seed, look=False, begun=True)
         return found if found.fingerprint() == self._fingerprint else None
 
     def batches(self, samples: Samples, config: DataConfig, scaler: Scaler | None = None) -> Iterator[Batch]:

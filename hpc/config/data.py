@@ -67,11 +67,12 @@ class TextFiles(Common):
 
 
 def _as_text(value: Any) -> Any:
-    """Return the number of a column, which is its name where a file names none, as text."""
-    return str(value) if isinstance(value, int) and not isinstance(value, bool) else value
+    """Return a number as text: that of a column without a name, or one that stands for a missing cell."""
+    return str(value) if isinstance(value, int | float) and not isinstance(value, bool) else value
 
 
 ColumnName = Annotated[Text, BeforeValidator(_as_text)]
+Cell = Annotated[str, BeforeValidator(_as_text)]
 
 
 @section
@@ -111,8 +112,11 @@ class Tabular(Common):
     """Share of the rows held out for the test when `root` is a single file."""
     columns: Columns = Columns()
     """Columns to leave out or to take for categories."""
-    missing: tuple[Text, ...] | None = None
-    """Cells that hold nothing, such as ["", "-999"]; null: empty ones, NA, N/A, NaN, null, None and ?."""
+    header: Flag | None = None
+    """Whether the first row of the table has the names of the columns; null: found in the file."""
+    missing: tuple[Cell, ...] | None = None
+    """Cells that hold nothing besides empty ones, such as [-999]; null: NA, N/A, NaN, null and ?. Among numbers and
+    dates these always do, and so do None, a dash and the errors of spreadsheets."""
     decimal: Literal[".", ","] | None = None
     """Decimal mark of the numbers; null: found in the file."""
     day_first: Flag | None = None

@@ -188,6 +188,9 @@ def _table(config: Tabular) -> dict[str, Path]:
             raise ConfigError(f"data.root: got {root}; a table ends in {', '.join(TABLES)}: rename or convert it")
         return {"all": root}
     _must_be_folder(root, "a table such as a .csv file, or a folder with files that have train and test in their names")
+    pairs = [path for path in root.glob("[!.]*.data") if path.with_suffix(".test").is_file()]
+    if len(pairs) == 1 and not any("train" in path.name.lower() for path in root.iterdir()):  # as UCI publishes them
+        return {"train": pairs[0], "test": pairs[0].with_suffix(".test")}
     return _by_words(root, TABLES, needed=("train", "test"), welcome=("valid",))
 
 
@@ -211,6 +214,20 @@ def _must_be_folder(root: Path, needed: str) -> None:
         raise ConfigError(f"data.root: {root.absolute()} {kind}; give the place of {needed}")
 
 
+def _fitting(files: list[Path], word: str, training: Path | None) -> list[Path]:
+    """Return the files of a part: not notes or copies beside a table, and not dev_train.csv for the validation."""
+    usual = [path for path in files if path.suffix.lower() in {".csv", ".npz"}]
+    if word == "valid" and training is not None:
+        files = [path for path in files if path in usual or _ending(path) == _ending(training)]
+    for some in (usual, files):
+        whole = [path for path in some if set(WORDS[word][:2]) & set(_words(path))]
+        short = [path for path in some if not re.search("train|test", path.name.lower())]
+        inside = [path for path in some if word in path.name.lower()]
+        if fitting := whole or inside or [path for path in short if set(WORDS[word]) & set(_words(path))]:
+            return fitting
+    return []
+
+
 def _by_words(
     root: Path, endings: tuple[str, ...], needed: tuple[str, ...], welcome: tuple[str, ...] = ()
 ) -> dict[str, Path]:
@@ -223,8 +240,7 @@ def _by_words(
     )
     found: dict[str, Path] = {}
     for word in (*needed, *welcome):
-        fitting = [path for path in files if not set(WORDS[word]).isdisjoint(_words(path))]
-        fitting = fitting or [path for path in files if word in path.name.lower()]
+        fitting = _fitting(files, word, found.get("train"))
         if len(fitting) > 1:
             raise ConfigError(
                 f"data.root: {len(fitting)} files in {root} have {word!r} in their names: "

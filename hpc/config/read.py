@@ -216,6 +216,7 @@ NEWER: Final[Mapping[str, Any]] = {
     "data.columns.ignore": [],
     "data.day_first": None,
     "data.decimal": None,
+    "data.header": None,
     "data.missing": None,
     "data.standardize_targets": False,
     "data.unlabelled": "refuse",

@@ -31,7 +31,7 @@ MEASURED: Final = 1000
 """Samples of a user's object from which their mean and standard deviation are taken."""
 
 
-def load(config: DataConfig, seed: int, *, look: bool = True) -> DataSet:
+def load(config: DataConfig, seed: int, *, look: bool = True, begun: bool = False) -> DataSet:
     """Read the data set a configuration names, verify it, and split it from the seed.
 
     The test set is the published one, else a share of all samples. Validation samples are held out next, then
@@ -41,12 +41,13 @@ def load(config: DataConfig, seed: int, *, look: bool = True) -> DataSet:
         config: the section ``data``.
         seed: the master seed; the same seed gives the same split on every rank and machine.
         look: look through a folder of images for damaged files. One rank does that for all.
+        begun: the run has trained on these data already, so that the classes of a table are not asked about.
 
     Raises:
         ConfigError: files are missing, or the data have fewer samples than are asked for.
         RunError: a file is damaged, or of another form than expected.
     """
-    source = read(config, seed, look=look)
+    source = read(config, seed, look=look, begun=begun)
     scaler: Scaler | None = None
     train, valid, test = _split(source, config, source.task, seed)
     details, notes = source.details, source.notes
@@ -80,7 +81,9 @@ def load(config: DataConfig, seed: int, *, look: bool = True) -> DataSet:
     )  # fmt: skip
 
 
-def read(config: DataConfig, seed: int, *, look: bool = True, about: Mapping[str, Any] | None = None) -> Source:
+def read(
+    config: DataConfig, seed: int, *, look: bool = True, about: Mapping[str, Any] | None = None, begun: bool = False
+) -> Source:
     """Read the samples that a configuration names, before any split. Other arguments and errors are as for `load`.
 
     Each reader is imported when it is needed, with the libraries it needs.
@@ -90,6 +93,7 @@ def read(config: DataConfig, seed: int, *, look: bool = True, about: Mapping[str
         seed: the master seed.
         look: look through a folder of images for damaged files.
         about: facts about the data that a network was trained on: the inputs of a table are then as it takes them.
+        begun: the run has trained on these data already, so that the classes of a table are not asked about.
     """
     files = locate(config)
     match config:
@@ -108,7 +112,7 @@ def read(config: DataConfig, seed: int, *, look: bool = True, about: Mapping[str
         case Tabular():
             from structlearn.hpc.data import tabular
 
-            return tabular.read(config, files, about)
+            return tabular.read(config, files, about, begun=begun)
         case CustomData():
             from structlearn.hpc.data import own
 

@@ -1,36 +1,38 @@
-"""Cells of tables: texts that stand for numbers, dates, or nothing."""
+"""Cells of tables: texts that stand for numbers, or for nothing."""
 
 import re
+import unicodedata
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
+import pandas as pd
 
-from structlearn.hpc.data.marks import Mark, in_doubt, marks
-
-if TYPE_CHECKING:
-    import pandas as pd
+from structlearn.hpc.data.marks import Mark, in_doubt, is_number, marks
 
 Floats = npt.NDArray[np.float64]
 
-MISSING: Final = ("", "NA", "N/A", "#N/A", "<NA>", "NaN", "-NaN", "null", "None", "?")
-"""Cells that hold nothing, in any case of letters."""
-_NOTHING: Final = frozenset(
-    [*map(str.lower, MISSING), "-", "--", ".", "..", "#div/0!", "#value!", "#ref!", "#null!", "#num!", "#name?"]
+_MISSING: Final = frozenset(
+    form(text)
+    for text in ("", "NA", "N/A", "#N/A", "<NA>", "NaN", "-NaN", "null", "?", r"\N")
+    for form in (str, str.lower, str.upper)
 )
-"""The same among numbers, with what spreadsheets write where they cannot compute one."""
+_NOTHING: Final = _MISSING | {
+    "none", "nat", "n.a.", "-", "--", "\u2013", "\u2014", ".", "..", "#div/0!", "#value!", "#ref!", "#null!", "#num!",
+    "#name?",
+}  # fmt: skip
+"""Cells that hold nothing among numbers and dates; among words, None and - are words."""
 _TRUTH: Final = ({"false": 0.0, "true": 1.0}, {"no": 0.0, "yes": 1.0}, {"f": 0.0, "t": 1.0}, {"n": 0.0, "y": 1.0})
 _WORDS: Final = {word: value for words in _TRUTH for word, value in words.items()}
 
-_AMOUNT: Final = re.compile(r"([-+]?)\s*[$€£¥]?\s*([-+]?[\d.,'’ \u00a0\u202f]*\d[.,]?([eE][-+]?\d+)?)\s*[%$€£¥]?")
-_BETWEEN_THOUSANDS: Final = re.compile(r"(?<=\d)['’ \u00a0\u202f](?=\d{3}(\D|$))")
-_TIME: Final = re.compile(r"(\d{1,3}):(\d{2})(?::(\d{2}([.,]\d+)?))?")
-_DATE: Final = re.compile(r"(\d{4}|\d{1,2})([-/.])(\d{1,2})\2(\d{4}|\d{1,2})([T ]\d{1,2}:\d{2}.*)?")
-_MONTHS: Final = (
-    "%d %b %Y", "%d-%b-%Y", "%d-%b-%y", "%d %B %Y", "%b %d, %Y", "%B %d, %Y", "%b %Y", "%b-%Y", "%b-%y", "%B %Y",
-)  # fmt: skip
-"""Forms of dates with the name of a month."""
+_AMOUNT: Final = re.compile(r"([-+]?)(?:[$€£¥] ?)?([-+]?[\d.,][\d.,'’ ]{0,400}?(?:[eE][-+]?\d+)?) ?[%$€£¥]?")
+_TYPED: Final = str.maketrans("\u2212\u00a0\u202f\u2009\uff0e", "-   .")
+_NEGATIVE: Final = re.compile(r"\((.+)\)|(.+)-")  # as accountants write it
+_BETWEEN_THOUSANDS: Final = re.compile(r"(?<=\d)['’ ](?=\d{3}(\D|$))")
+_TIME: Final = re.compile(
+    r"(\d{1,3})(?::|\.(?=\d\d\.\d\d$))([0-5]\d)(?:(?::|(?<=\.\d\d)\.)([0-5]\d(?:[.,]\d+)?))?(?: ?([AaPp])[Mm])?"
+)
 
 
 class UnclearError(Exception):
@@ -57,33 +59,56 @@ class Texts(NamedTuple):
 Contents = Floats | Texts
 
 
-def contents(series: "pd.Series[Any]") -> Contents:
-    """Return the cells of a column of any type: numbers and truth values as float64, dates as days since 1970."""
-    import pandas as pd
+def missing_cells(told: Sequence[str] | None) -> frozenset[str]:
+    """Return the cells that hold nothing in any column: the usual ones, or those that the user has listed."""
+    return _MISSING if told is None else frozenset(["", *told])
 
-    if pd.api.types.is_datetime64_any_dtype(series.dtype):
-        return _days(pd.to_datetime(series, utc=True))
-    if pd.api.types.is_numeric_dtype(series.dtype):  # truth values, too
-        return series.to_numpy(np.float64, na_value=np.nan)
-    places, found = pd.factorize(series)
-    texts = [str(each).strip() for each in found]
-    if len(set(texts)) == len(texts):
-        return Texts(places, texts)
-    merged, again = np.unique(np.array(texts, object), return_inverse=True)  # they differed in blanks
-    return Texts(np.where(places < 0, -1, again[places]), merged.tolist())
+
+def contents(series: "pd.Series[Any]", missing: Sequence[str] | None) -> Contents:
+    """Return the cells of a column of any type: numbers, dates as days since 1970, or texts."""
+    kind = series.dtype.kind
+    if kind == "M":
+        return since_1970(pd.to_datetime(series, utc=True))
+    if kind in "iuf":
+        exact = series.dtype in (np.int64, np.float64)  # these are not copied
+        values: Floats = np.asarray(series.values) if exact else series.to_numpy(np.float64, na_value=np.nan)
+        codes = [float(text) for text in missing or () if re.fullmatch(r"-?\d+(\.\d+)?", text)]
+        return np.where(np.isin(values, codes), np.nan, values) if codes else values
+    try:
+        places, found = pd.factorize(np.asarray(series.array))
+    except TypeError:  # parquet has lists, too
+        places, found = pd.factorize(series.map(str).to_numpy())
+    empty, kept = missing_cells(missing), dict[str, int]()
+    again = [-1 if (text := str(each).strip()) in empty else kept.setdefault(text, len(kept)) for each in found]
+    return Texts(places if len(kept) == len(found) else np.array([*again, -1])[places], list(kept))
+
+
+def since_1970(times: "pd.Series[Any]") -> Floats:
+    """Return times of pandas as days since 1970."""
+    return np.asarray((times.to_numpy("datetime64[us]") - np.datetime64(0, "us")) / np.timedelta64(1, "D"), np.float64)
 
 
 def as_texts(cells: Contents) -> Texts:
     """Return cells as texts."""
     if isinstance(cells, Texts):
         return cells
-    found, places = np.unique(cells, return_inverse=True)
-    return Texts(np.where(np.isnan(cells), -1, places), [f"{each:.15g}" for each in found])
+    places, found = pd.factorize(cells)
+    return Texts(places, [repr(each).removesuffix(".0") for each in found.tolist()])
 
 
 def is_missing(text: str) -> bool:
-    """Return whether a text among numbers or categories stands for nothing."""
+    """Return whether a text among numbers or dates stands for nothing."""
     return text.lower() in _NOTHING
+
+
+def folded(text: str) -> str:
+    """Return what is common to spellings of a word: in any letter case and form of Unicode, with a full stop."""
+    return unicodedata.normalize("NFKC", text).strip().casefold().removesuffix(".")
+
+
+def short(text: str) -> str:
+    """Return a text in quotation marks, cut where it is long."""
+    return repr(text if len(text) <= 40 else f"{text[:40]}...")
 
 
 # --- numbers ---------------------------------------------------------------------------------------------------------
@@ -95,8 +120,8 @@ def is_truth(texts: Sequence[str]) -> bool:
 
 
 def is_amount(text: str) -> bool:
-    """Return whether a text is a number, which may have a unit or marks between thousands, or a time."""
-    return bool(_AMOUNT.fullmatch(text) or _TIME.fullmatch(text))
+    """Return whether a text is a number, which may have a currency, a % or marks between thousands, or a time."""
+    return bool(_bare(text) or _TIME.fullmatch(text))
 
 
 def no_number(text: str) -> UnclearError:
@@ -133,9 +158,11 @@ def numbers(cells: Texts, decimal: Mark) -> Floats:
         if text.lower() in _WORDS:
             return _WORDS[text.lower()]
         if time := _TIME.fullmatch(text):
-            return int(time[1]) + int(time[2]) / 60 + float((time[3] or "0").replace(",", ".")) / 3600
-        bare = _bare(text)
-        if marks([bare])[0] == {other}:  # such as 5.1 among 5,25 and 1.234,5
+            hour = int(time[1]) % 12 + 12 * (time[4] in "Pp") if time[4] else int(time[1])
+            return hour + int(time[2]) / 60 + float((time[3] or "0").replace(",", ".")) / 3600
+        if not (bare := _bare(text)):
+            raise no_number(text)
+        if other in bare and marks([bare])[0] == {other}:  # such as 5.1 among 5,25 and 1.234,5
             return float(bare.replace(decimal, "").replace(other, "."))
         return float(bare.replace(other, "").replace(decimal, "."))
 
@@ -143,66 +170,12 @@ def numbers(cells: Texts, decimal: Mark) -> Floats:
 
 
 def _bare(text: str) -> str:
-    """Return a number without its unit and blanks."""
-    if _TIME.fullmatch(text):
-        return ""
-    if (found := _AMOUNT.fullmatch(text)) is None:
-        raise no_number(text)
-    return _BETWEEN_THOUSANDS.sub("", found[1] + found[2])
-
-
-# --- dates -----------------------------------------------------------------------------------------------------------
-
-
-def date_form(texts: Sequence[str], day_first: bool | None) -> str:
-    """Return the form of dates: which part is first, or as strptime has it; "" if texts are none.
-
-    Raises:
-        UnclearError: day and month may be either.
-    """
-    if not _DATE.fullmatch(texts[0]):
-        return next((form for form in _MONTHS if not np.isnan(_parsed(texts[:100], form)).any()), "")
-    parts = [found for text in texts if (found := _DATE.fullmatch(text))]
-    if len(parts) < len(texts):
-        return ""
-    if len(parts[0][1]) == 4:
-        return "year"
-    first, second = (max(int(found[i]) for found in parts) for i in (1, 3))
-    if max(first, second) > 12:
-        return "day" if first > 12 else "month"
-    odd = next((found[0] for found in parts if found[1] != found[3]), None)
-    if day_first is None and odd is not None:
-        raise UnclearError(odd, "may have the day first, or the month; set data.day_first: true, or false")
-    return "day" if day_first else "month"
-
-
-def dates(cells: Texts, form: str) -> Floats:
-    """Return dates as days since 1970, NaN where a cell is missing."""
-    texts = [None if is_missing(text) else text for text in cells.found]
-    days = _parsed(texts, form)
-    if bad := [text for text, day in zip(texts, days, strict=True) if text is not None and np.isnan(day)]:
-        raise UnclearError(bad[0], "where a date like those of the other rows is needed; mend it")
-    return np.append(days, np.nan)[cells.places]
-
-
-def _parsed(texts: Sequence[str | None], form: str) -> Floats:
-    """Return dates as days since 1970, NaN where a text is none of this form."""
-    import pandas as pd
-
-    order = {"year": (1, 3, 4), "day": (4, 3, 1), "month": (4, 1, 3)}.get(form)
-
-    def iso(text: str | None) -> str | None:
-        if order is None or text is None or (found := _DATE.fullmatch(text)) is None:
-            return text
-        year, month, day = (found[i] for i in order)
-        century = "" if len(year) == 4 else "20" if int(year) < 69 else "19"  # as strptime has it
-        return f"{century}{year}-{month:0>2}-{day:0>2}{found[5] or ''}"
-
-    plain = pd.Series([iso(text) for text in texts], dtype=object)
-    return _days(pd.to_datetime(plain, format="ISO8601" if order else form, errors="coerce", utc=True))
-
-
-def _days(times: "pd.Series[Any]") -> Floats:
-    import pandas as pd
-
-    return np.asarray((times - pd.Timestamp(0, tz="UTC")) / pd.Timedelta(days=1), np.float64)
+    """Return a number without its unit and blanks; "" if the text is none."""
+    if is_number(text):
+        return text
+    text = text.translate(_TYPED)
+    if negative := _NEGATIVE.fullmatch(text):
+        text = f"-{negative[1] or negative[2]}"
+    found = _AMOUNT.fullmatch(text)
+    bare = _BETWEEN_THOUSANDS.sub("", found[1] + found[2]).strip() if found else ""
+    return bare if is_number(bare) else ""

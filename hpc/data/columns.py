@@ -5,14 +5,15 @@ cell stands the median of the training samples, and a further input says that it
 """
 
 import re
+from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 
 import numpy as np
 import numpy.typing as npt
 
-from structlearn.hpc.data import cells
+from structlearn.hpc.data import cells, dates
 from structlearn.hpc.data.cells import Contents, Floats, Texts
 from structlearn.hpc.data.marks import Mark
 
@@ -21,6 +22,9 @@ MOST: Final = 100
 """Different texts in a column that is taken for categories."""
 LONG: Final = 200
 """Characters of a text that is no category."""
+SOME: Final = 1000
+"""Rows, evenly spread, that stand for all: for a column's kind, and for its median if no cell of it is missing."""
+_BLOCK: Final = 6000  # rows that are encoded at once, in a CPU's cache
 
 
 @dataclass(frozen=True)
@@ -30,7 +34,7 @@ class Column:
     Attributes:
         name: its name.
         kind: what it holds; truth values are numbers, too.
-        form: the decimal mark of numbers that are written as texts; the form of dates.
+        form: the decimal mark of numbers that are written as texts; of dates, which of day and month is first.
         values: the categories.
         minus: subtracted from each number, so that float32 keeps the digits that differ.
         fill: stands for a missing cell.
@@ -52,8 +56,7 @@ class Column:
 
     def about(self) -> dict[str, Any]:
         """Return what is not usual, as plain values."""
-        found = {field.name: getattr(self, field.name) for field in fields(self)}
-        found = {key: value for key, value in found.items() if value != getattr(Column, key, ...)}
+        found = {key: value for key, value in vars(self).items() if value != getattr(Column, key, ...)}
         return found | ({"values": list(self.values)} if self.values else {})
 
     def inputs(self) -> list[str]:
@@ -61,12 +64,10 @@ class Column:
         own = [f"{self.name}={value}" for value in self.values] if self.kind == "category" else [self.name]
         return [*own, f"{self.name} is missing"] if self.flag else own
 
-
-def known(about: Mapping[str, Any]) -> tuple[Column, ...]:
-    """Return the columns that a network was trained on, from the facts about its data."""
-    if "encoding" in about:
-        return tuple(map(Column.of, about["encoding"]))
-    return tuple(Column(name, fill=mean) for name, mean in zip(about["columns"], about["mean"], strict=True))
+    def centred(self, values: Floats) -> "Column":
+        """Return the column with what to subtract from these values."""
+        minus = float(np.nanmin(values)) if self.kind == "date" else _origin(values)
+        return replace(self, minus=minus) if minus else self
 
 
 def understood(name: str, found: Contents, decimal: Mark | None, day_first: bool | None) -> Column | str:
@@ -82,22 +83,23 @@ def understood(name: str, found: Contents, decimal: Mark | None, day_first: bool
         UnclearError: a cell is no number, but almost all others are; or it can be read in two ways.
     """
     if not isinstance(found, Texts):
-        return "empty" if np.isnan(found).all() else Column(name, minus=origin(found))
+        return "empty" if np.isnan(found[0]) and np.isnan(found).all() else Column(name)
     texts = [text for text in found.found if not cells.is_missing(text)]
     if not texts:
         return "empty"
-    if cells.is_truth(texts):
+    some, rows = texts[:: 1 + len(texts) // SOME], int((found.places >= 0).sum())
+    if len(texts) < 10 and cells.is_truth(texts):
         return Column(name)
-    odd = [text for text in texts if not cells.is_amount(text)]
-    if not odd:
-        mark = cells.mark(texts, decimal)
-        return Column(name, form=mark, minus=origin(cells.numbers(found, mark)))
-    rows = int((found.places >= 0).sum())
-    if len(odd) <= max(1, len(texts) // 10) < len(texts) and len(texts) > min(20, rows // 2):
-        raise cells.no_number(odd[0])
-    if form := cells.date_form(texts, day_first):
-        return Column(name, "date", form, minus=float(np.nanmin(cells.dates(found, form))))
-    return _of_texts(name, texts, rows)
+    if sum(map(dates.is_date, some)) >= 0.9 * len(some):
+        return Column(name, "date", dates.order(texts, day_first))
+    if 2 * sum(map(cells.is_amount, some)) >= len(some):
+        odd = [text for text in texts if not cells.is_amount(text)]
+        if not odd:
+            return Column(name, form=cells.mark(texts, decimal))
+        codes = len(odd) >= 10 and all(re.fullmatch(r"[A-Z]+\d[A-Z\d]*", text) for text in odd)  # such as postcodes
+        if not codes and len(odd) <= max(1, len(texts) // 10) and len(texts) > min(20, rows // 2):
+            raise cells.no_number(odd[0])
+    return _of_texts(name, found.found, rows)
 
 
 def _of_texts(name: str, texts: Sequence[str], rows: int) -> Column | str:
@@ -111,15 +113,35 @@ def _of_texts(name: str, texts: Sequence[str], rows: int) -> Column | str:
 
 def categories(name: str, texts: Sequence[str]) -> Column:
     """Return a column whose values are categories."""
-    return Column(name, "category", values=tuple(sorted({plain(text) for text in texts if not cells.is_missing(text)})))
+    return Column(name, "category", values=tuple(sorted({plain(text) for text in texts})))
 
 
 def plain(text: str) -> str:
     """Return the name of a category or class: a whole number in its shortest form, so that 1 and 1.0 are one."""
-    return re.sub(r"\.0+$", "", text) if re.fullmatch(r"-?(0|[1-9]\d*)\.0+", text) else text
+    if whole := re.fullmatch(r"([-+]?(?:0|[1-9]\d{0,30}))(\.0*|,00?)?", text):
+        return str(int(whole[1]))
+    if re.fullmatch(r"-?\d\.\d+[eE][-+]\d\d", text):  # as numpy writes all numbers
+        return repr(float(text) + 0.0).removesuffix(".0")
+    return text
 
 
-def numbers(column: Column, found: Contents) -> Floats:
+def among(texts: Sequence[str], values: Sequence[str]) -> list[int]:
+    """Return the place of each text among categories or classes, or of the one that is spelled alike; else -1."""
+    place = {value: i for i, value in enumerate(values)}
+    alike = {key: place[group[0]] for key, group in spellings(values).items() if len(group) == 1}
+    return [place.get(plain(text), alike.get(cells.folded(text), -1)) for text in texts]
+
+
+def spellings(values: Sequence[str]) -> dict[str, list[str]]:
+    """Return the words among categories or classes, grouped by what their spellings have in common."""
+    found: dict[str, list[str]] = {}
+    for value in values:
+        if len(value) > 2:  # a and A are two letters, Aa and AA two genotypes
+            found.setdefault(cells.folded(value), []).append(value)
+    return found
+
+
+def numbers(column: Column, found: Contents, decimal: Mark | None) -> Floats:
     """Return the cells of a column as numbers, NaN where they are missing: of categories, their places in its values.
 
     A category that is not among these is -1.
@@ -128,24 +150,26 @@ def numbers(column: Column, found: Contents) -> Floats:
         UnclearError: a cell is of another kind than the column.
     """
     if column.kind == "category":
-        place = {value: float(i) for i, value in enumerate(column.values)}
-        return cells.as_texts(found).each(
-            lambda text: np.nan if cells.is_missing(text) else place.get(plain(text), -1.0)
-        )
-    if isinstance(found, Texts) and column.kind == "date":
-        found = cells.dates(found, column.form)
-    elif isinstance(found, Texts):
-        found = cells.numbers(found, "," if column.form == "," else ".")
-    return found - column.minus if column.minus else found
+        texts = cells.as_texts(found)
+        return np.array([*among(texts.found, column.values), np.nan])[texts.places]
+    if not isinstance(found, Texts):
+        return found
+    if column.kind == "date":
+        return dates.days(found, column.form)
+    return cells.numbers(found, cells.mark(found.found, decimal or ("," if column.form == "," else ".")))
 
 
-def origin(values: Floats) -> float:
+def _origin(values: Floats) -> float:
     """Return what to subtract from numbers before they become float32: 0 where that keeps all digits that matter."""
+    first = values[:8].tolist()
+    if max(first) - min(first) > 2e-4 * len(values) ** 0.5 * abs(first[0]):  # they alone make the deviation large
+        return 0.0
+    least, most = float(np.fmin.reduce(values)), float(np.fmax.reduce(values))
+    if not least < most or least <= 0 <= most:
+        return 0.0
     with np.errstate(over="ignore", invalid="ignore"):
-        worst = np.nanmax(np.abs(values - values.astype(np.float32)), initial=0.0)
-        if not worst or not np.isfinite(worst) or worst <= 1e-3 * np.nanstd(values):
-            return 0.0
-        return float(np.nanmin(values))
+        worst = np.nanmax(np.abs(values - values.astype(np.float32)))
+        return least if worst and np.isfinite(worst) and worst > 1e-3 * np.nanstd(values) else 0.0
 
 
 def learnt(columns: Sequence[Column], rows: Rows) -> tuple[Column, ...]:
@@ -155,15 +179,19 @@ def learnt(columns: Sequence[Column], rows: Rows) -> tuple[Column, ...]:
         columns: what the columns hold.
         rows: (N, C), what :func:`numbers` made of the training samples.
     """
+    some = np.ascontiguousarray(rows[:: -(-len(rows) // SOME)].T)
+    some.sort()
+    middle = some[:, [(some.shape[1] - 1) // 2, some.shape[1] // 2]].mean(1, dtype=np.float64).tolist()
     found = []
-    for column, each in zip(columns, rows.T, strict=True):
-        there = each[~np.isnan(each)]
-        flag = len(there) < len(each)
+    for column, each, flag, median in zip(columns, rows.T, _gaps(rows), middle, strict=True):
+        there = (whole := each.copy())[~np.isnan(whole)] if flag else each
         if column.kind == "category":
-            seen = np.unique(there).astype(int).tolist()
+            seen = np.flatnonzero(np.bincount(there.astype(np.intp)))
             found.append(replace(column, values=tuple(column.values[i] for i in seen), flag=flag))
+        elif flag:
+            found.append(replace(column, fill=float(np.median(there)) if len(there) else 0.0, flag=True))
         else:
-            found.append(replace(column, fill=float(np.median(there)) if len(there) else 0.0, flag=flag))
+            found.append(replace(column, fill=median))
     return tuple(found)
 
 
@@ -175,21 +203,32 @@ def encoded(rows: Rows, columns: Sequence[Column], learnt: Sequence[Column]) -> 
         columns: those by which it did.
         learnt: the same, with what the training samples tell.
     """
-    plain = not any(column.flag or column.kind == "category" for column in learnt)
-    if plain and not np.isnan(rows.sum()):  # a sum says it in a tenth of the time
+    gaps = _gaps(rows)
+    if not any(gaps) and not any(column.flag or column.kind == "category" for column in learnt):
         return rows, {}
-    found = np.zeros((len(rows), sum(len(column.inputs()) for column in learnt)), np.float32)
-    place, unknown = 0, {}
-    for before, column, each in zip(columns, learnt, rows.T, strict=True):
-        absent = np.isnan(each)
-        if column.kind == "category":
-            for i, value in enumerate(column.values, place):
-                found[:, i] = each == before.values.index(value)
-            if lost := int((~absent & ~found[:, place : place + len(column.values)].any(1)).sum()):
-                unknown[column.name] = lost
-        else:
-            found[:, place] = np.where(absent, np.float32(column.fill), each)
-        place += len(column.inputs())
-        if column.flag:
-            found[:, place - 1] = absent
-    return found, unknown
+    widths = [len(column.inputs()) for column in learnt]
+    found = np.empty((len(rows), sum(widths)), np.float32)
+    codes = {}
+    for before, column in zip(columns, learnt, strict=True):
+        place = {value: i for i, value in enumerate(before.values)}
+        codes[column.name] = np.array([place[value] for value in column.values], np.float32)[:, None]
+    unknown = Counter[str]()
+    for top in range(0, len(rows), _BLOCK):
+        made = []
+        for column, each, gap in zip(learnt, rows[top : top + _BLOCK].T, gaps, strict=True):
+            if column.kind == "category":
+                made.append(each == codes[column.name])
+                unknown[column.name] += int(np.count_nonzero(~np.isnan(each)) - np.count_nonzero(made[-1]))
+            else:
+                made.append(np.where(np.isnan(each), np.float32(column.fill), each) if gap else each)
+            if column.flag:
+                made.append(np.isnan(each))
+        found[top : top + _BLOCK] = np.vstack(made).T
+    return found, dict(+unknown)
+
+
+def _gaps(rows: Rows) -> list[bool]:
+    """Return for each column whether a cell is missing."""
+    if not np.isnan(rows.max(initial=0.0)):  # far quicker than by columns
+        return [False] * rows.shape[1]
+    return list(map(bool, np.isnan(rows).any(axis=0)))

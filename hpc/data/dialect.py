@@ -8,21 +8,27 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import chain, islice
 from pathlib import Path
-from typing import IO, Final, NamedTuple, cast
+from typing import IO, Final, cast
 
+from structlearn.hpc.data import header as headers
+from structlearn.hpc.data.cells import short
+from structlearn.hpc.data.header import Row
 from structlearn.hpc.data.marks import Mark, in_doubt, is_number, marks
 from structlearn.hpc.errors import ConfigError, RunError
 
 BLANKS: Final = r"\s+"
 """The separator of columns that any number of blanks and tabs divide."""
-_SEPARATORS: Final = ("\t", ";", "|", ",", BLANKS)  # a comma may be a decimal mark, and a blank be in a text
+_SEPARATORS: Final = ("\t", ";", "|", ",")  # a comma may be a decimal mark
 _NAMES: Final = {"\t": "tabs", ";": "semicolons", BLANKS: "blanks"}
 _TOLD: Final = re.compile(r"sep=(.)\s*")  # Excel's way to name the separator
-_PART: Final = 1 << 20  # bytes
+_PART: Final = 1 << 16  # bytes
 _ROWS: Final = 200
 _COLUMNS: Final = 100_000
-_COMMENT: Final = re.compile(r"\s*#(?!(N/A|NA|REF|VALUE|DIV|NAME|NUM|NULL)\b)")  # the exceptions are errors of Excel
+_CELLS: Final = 2000  # of which the decimal mark is taken
+COMMENT: Final = re.compile(r"\s*(```|#(?!(N/A|NA|REF|VALUE|DIV|NAME|NUM|NULL)\b))")
+"""The start of a line that may be a comment, or the fence of Markdown; the exceptions are errors of Excel."""
 _FOREIGN: Final = {
     b"PK\x03\x04": "a workbook or a zip file",
     b"\xd0\xcf\x11\xe0": "a workbook of Excel",
@@ -39,13 +45,6 @@ _FOREIGN: Final = {
 """First bytes of files that are no text tables, and what they are."""
 
 
-class Row(NamedTuple):
-    """The cells of a row, and the number of its last line in the file."""
-
-    line: int
-    cells: list[str]
-
-
 @dataclass(frozen=True)
 class Dialect:
     """The form of a text table.
@@ -55,7 +54,7 @@ class Dialect:
         separator: the character between cells, or ``BLANKS``.
         decimal: the decimal mark; None: no number of the first part tells it.
         skipped: lines before the first row of values.
-        comments: whether lines that begin with # are to be passed over.
+        hashes: whether the first column has texts, so that a row may begin with #, as #1 or #ff0000 do.
         names: the names of the columns; numbers from 0 where the file has none.
         notes: what was guessed, for the user.
     """
@@ -64,17 +63,19 @@ class Dialect:
     separator: str
     decimal: Mark | None
     skipped: int
-    comments: bool
+    hashes: bool
     names: tuple[str, ...]
     notes: tuple[str, ...]
 
 
-def find(path: Path, decimal: Mark | None = None) -> Dialect:
+def find(path: Path, decimal: Mark | None, usual: Mark | None, *, header: bool | None) -> Dialect:
     """Return the form of a text table.
 
     Args:
         path: the file; it may be compressed with gzip.
         decimal: the decimal mark, if the user has said it.
+        usual: the decimal mark where the file leaves doubt.
+        header: whether it has a row of names, if the user has said it.
 
     Raises:
         RunError: the file holds no table, or its first line is neither names nor values.
@@ -82,7 +83,7 @@ def find(path: Path, decimal: Mark | None = None) -> Dialect:
     """
     head, whole = _head(path)
     for magic, kind in _FOREIGN.items():
-        if head.startswith(magic):
+        if head.lstrip().startswith(magic):
             raise RunError(f"{path}: this is no text table, but {kind}; save the table as csv")
     encoding = _encoding(path, head)
     text = codecs.getincrementaldecoder(encoding)(errors="replace").decode(head, final=whole)
@@ -90,43 +91,52 @@ def find(path: Path, decimal: Mark | None = None) -> Dialect:
     if not whole and len(lines) > 1:
         lines.pop()  # it may be cut
     told = _TOLD.fullmatch(lines[0]) if lines else None
-    commented = [_COMMENT.match(line) is not None for line in lines]
-    comments = any(commented) and 2 * sum(commented) < sum(map(bool, map(str.strip, lines)))
-    kept = [i for i in range(len(lines)) if not (comments and commented[i]) and not (told and i == 0)]
-    separator = told[1] if told else _separator([lines[i] for i in kept])
-    found = [Row(kept[row.line - 1] + 1, row.cells) for row in _first([lines[i] for i in kept], separator)]
+    if told:
+        lines[0] = "\n"
+    plain = [line for line in lines if line.strip() and not COMMENT.match(line)]
+    separator = told[1] if told else _separator(plain if len(plain) > 1 else lines)
+    found, hashes = _first(lines, separator)
     if not found:
         raise RunError(f"{path}: empty; give it one row a line")
     width = _width(found)
     if width > _COLUMNS:
         raise RunError(f"{path}: it has {width} columns, and at most {_COLUMNS} can be read; put samples into rows")
-    start = next((i for i, row in enumerate(found) if _fits(row.cells, width)), 0)
-    names, rows = _header(path, found[start:], width)
-    above = found[start - 1].line if start else int(told is not None)
-    mark = decimal or _decimal(path, rows, separator)
-    notes = [f"passed over line {row.line}, {short(' '.join(row.cells).strip())}" for row in found[:start]]
+    above = [line for line in lines[: found[0].line - 1] if line.strip()][-1:]
+    comment = [cell for row in _split([line.removeprefix("# ") for line in above], separator) for cell in row.cells]
+    top = headers.find(path, found, width, comment, told=header)
+    skipped = found[top.rows - 1].line if top.rows else 0
+    while skipped < len(lines) and (
+        not lines[skipped].strip() or _is_comment(lines[skipped], separator, hashes * width)
+    ):
+        skipped += 1
+    mark = decimal or _decimal(path, found[top.rows :], separator, usual)
+    notes = [
+        f"passed over line {row.line}, {short(said)}" for row in top.passed if (said := " ".join(row.cells).strip())
+    ]
+    if top.names[0] == "0":
+        named = top.rows > len(top.passed)
+        notes.append(
+            "the first row names the columns by numbers" if named else "no header, columns are numbered from 0"
+        )
     if not encoding.startswith("utf"):
         notes.append(f"not in UTF-8, read as {encoding}")
-    if separator != ",":
+    if separator != "," and width > 1:
         notes.append(f"divided by {_NAMES.get(separator, separator)}")
     if mark == ",":
         notes.append("with decimal commas")
-    return Dialect(
-        encoding, separator, mark, above if names is None else found[start].line, comments,
-        names or tuple(map(str, range(width))), tuple(notes),
-    )  # fmt: skip
+    return Dialect(encoding, separator, mark, skipped, hashes, top.names, tuple(notes))
 
 
 def _head(path: Path) -> tuple[bytes, bool]:
     """Return the first part of a file, with some lines however long they are; and whether it is the whole."""
-    head = b""
+    parts, lines = list[bytes](), 0
     with binary(path) as file:
-        while len(head) < 64 * _PART and head.count(b"\n") < 20:
-            more = file.read(_PART)
-            head += more
-            if len(more) < _PART:
-                return head, True
-    return head, False
+        while len(parts) < 1024 and lines < (_ROWS if len(parts) < 8 else 12):
+            parts.append(file.read(_PART))
+            lines += parts[-1].count(b"\n") or parts[-1].count(b"\r")
+            if len(parts[-1]) < _PART:
+                return b"".join(parts), True
+    return b"".join(parts), False
 
 
 def binary(path: Path) -> IO[bytes]:
@@ -147,32 +157,14 @@ def opened(path: Path, dialect: Dialect) -> IO[str]:
     file = io.TextIOWrapper(binary(path), encoding=dialect.encoding, newline="")
     for _ in range(dialect.skipped):
         file.readline()
-    if not dialect.comments:
-        return file
-    with file:
-        return io.StringIO("".join(line for line in file if not _COMMENT.match(line)), newline="")
+    return file
 
 
 def records(path: Path, dialect: Dialect) -> Iterator[Row]:
     """Yield the rows of values one by one, with their lines: slower than pandas, which does not know these."""
-    with io.TextIOWrapper(binary(path), encoding=dialect.encoding, newline="") as file:
-        for _ in range(dialect.skipped):
-            file.readline()
-        numbers = [dialect.skipped]
-
-        def lines() -> Iterator[str]:
-            for number, line in enumerate(file, dialect.skipped + 1):
-                if not (dialect.comments and _COMMENT.match(line)):
-                    numbers[0] = number
-                    yield line
-
-        for row in _split(lines(), dialect.separator):
-            yield Row(numbers[0], row.cells)
-
-
-def short(text: str) -> str:
-    """Return a text in quotation marks, cut where it is long."""
-    return repr(text if len(text) <= 40 else f"{text[:40]}...")
+    with opened(path, dialect) as file:
+        for row in _split(file, dialect.separator, dialect.hashes * len(dialect.names)):
+            yield Row(dialect.skipped + row.line, row.cells)
 
 
 def _encoding(path: Path, head: bytes) -> str:
@@ -195,100 +187,78 @@ def _encoding(path: Path, head: bytes) -> str:
     return "latin-1"
 
 
-def _split(lines: Iterable[str], separator: str) -> Iterator[Row]:
-    """Yield the rows that are not blank; the lines are counted from 1."""
-    if separator == BLANKS:
-        lines = (f"{' '.join(line.split())}\n" for line in lines)
-    reader = csv.reader(lines, delimiter=" " if separator == BLANKS else separator, skipinitialspace=True)
+def _split(lines: Iterable[str], separator: str, width: int | None = None) -> Iterator[Row]:
+    """Yield the rows that are not blank, with lines from 1; given a width for :func:`_is_comment`, no comments."""
+    csv.field_size_limit(2**31 - 1)  # pandas takes cells of any length, too
+    ended = 0
+
+    def kept() -> Iterator[str]:
+        for number, line in enumerate(lines):
+            if width is not None and number == ended and _is_comment(line, separator, width):  # not inside a cell
+                yield "\n"
+            else:
+                yield f"{' '.join(line.split())}\n" if separator == BLANKS else line
+
+    reader = csv.reader(kept(), delimiter=" " if separator == BLANKS else separator, skipinitialspace=True)
     for cells in reader:
+        ended = reader.line_num
         if len(cells) > 1 or (cells and cells[0].strip()):
-            yield Row(reader.line_num, cells)
+            yield Row(ended, cells)
 
 
-def _first(lines: Iterable[str], separator: str) -> list[Row]:
-    """Return the first rows, up to one that Python's reader cannot take, such as one with a cell of 200,000 letters."""
-    found: list[Row] = []
-    try:
-        for row in _split(lines, separator):
-            found.append(row)
-            if len(found) == _ROWS:
-                break
-    except csv.Error:
-        pass
-    return found
+def _is_comment(line: str, separator: str, width: int) -> bool:
+    """Return whether a line is a comment. One with `width` cells and no blank behind its # is a row."""
+    if not COMMENT.match(line):
+        return False
+    return line.lstrip().startswith("# ") or len(next(_split([line], separator)).cells) != width
+
+
+def _first(lines: Sequence[str], separator: str) -> tuple[list[Row], bool]:
+    """Return the first rows, and whether rows may begin with #."""
+    found = list(islice(_split(lines, separator, 0), _ROWS))
+    if 2 * sum(is_number(row.cells[0].strip()) for row in found) >= len(found) > 0:
+        return found, False
+    width = _width(found or list(_split(lines, separator)))
+    return list(islice(_split(lines, separator, width), _ROWS)), True
 
 
 def _width(rows: Sequence[Row]) -> int:
     """Return the number of cells that most rows have; of several, the largest."""
-    counts = Counter(len(row.cells) for row in rows)
-    return max(counts, key=lambda width: (counts[width], width))
+    counts = Counter(len(row.cells) for row in rows[len(rows) // 2 if len(rows) > 10 else 0 :])  # below titles
+    return max(counts, key=lambda width: (counts[width], width), default=1)
 
 
 def _separator(lines: Sequence[str]) -> str:
     """Return the separator that makes the most numbers of the lines, and rows of one width."""
 
-    def score(separator: str) -> tuple[int, int]:
-        rows = _first(lines, separator)
-        width = _width(rows) if rows else 1
-        alike = [row.cells for row in rows if len(row.cells) == width]
-        return (sum(is_number(cell.strip()) for cells in alike for cell in cells), len(alike)) if width > 1 else (-1, 0)
+    def score(separator: str) -> tuple[int, int, int]:
+        """Return the numbers, rows and cells in the rows that have the usual width."""
+        rows = list(islice(_split(lines, separator), _ROWS))
+        width = _width(rows)
+        alike = [row.cells[:20] for row in rows if len(row.cells) == width > 1]
+        return sum(is_number(cell.strip()) for cell in chain(*alike)), len(alike), sum(map(len, alike))
 
-    best = max(_SEPARATORS, key=score)
-    return best if score(best)[0] >= 0 else ","
-
-
-def _fits(cells: list[str], width: int) -> bool:
-    """Return whether cells are a row of the table, rather than a title above it."""
-    filled = [cell for cell in cells if cell.strip()]
-    return len(cells) in {width, width - 1} and (len(filled) > 1 or width < 3)
-
-
-def _header(path: Path, rows: Sequence[Row], width: int) -> tuple[tuple[str, ...] | None, list[list[str]]]:
-    """Return the names of the columns, None where the first row has values; and the rows of values.
-
-    Raises:
-        RunError: the first row is neither.
-    """
-    first, others = [cell.strip() for cell in rows[0].cells], [row.cells for row in rows[1:] if len(row.cells) == width]
-    if len(first) < width and others:  # R names no column of row names; others end each row with a separator
-        first = ["", *first] if any(cells[-1].strip() for cells in others) else [*first, ""]
-    numbers = [cell for cell in first if is_number(cell)]
-    words = [(cell, {row[i].strip() for row in others}) for i, cell in enumerate(first) if cell and cell not in numbers]
-    again = [cell in column for cell, column in words]
-    if _are_names(numbers, again):
-        return tuple(first), others
-    over = [cell for cell, column in words if cell[0].isalpha() and len(cell) > 1 and all(map(is_number, column))]
-    if over and others and numbers and not any(again):
-        if len(numbers) > 1 and numbers == sorted(set(filter(str.isdecimal, numbers)), key=int):
-            return tuple(first), others  # such as years
-        raise RunError(
-            f"{path}: line {rows[0].line} has {short(over[0])} over a column of numbers, but also {numbers[0]}: it is "
-            f"neither names nor values; remove it, or put the names of the columns there"
-        )
-    return None, [first, *others]
+    text = "".join(lines[:_ROWS])
+    there = [separator for separator in _SEPARATORS if separator in text] or [","]
+    if len(there) == 1 and " " not in text and "\t" not in text:
+        return there[0]
+    scores = {separator: score(separator) for separator in there}
+    best = max(scores, key=lambda separator: scores[separator][:2])
+    (numbers, rows, cells), others = score(BLANKS), scores[best]
+    if rows and (not others[1] or (numbers > others[0] and rows >= others[1] and 2 * numbers > cells)):
+        return BLANKS  # else they are blanks in texts
+    return best
 
 
-def _are_names(numbers: Sequence[str], again: Sequence[bool]) -> bool:
-    """Return whether a first row has names for sure.
-
-    Args:
-        numbers: its numbers.
-        again: for each of its texts, whether it is in its column again.
-    """
-    if not numbers:
-        return not again or not all(again)
-    as_pandas = list(numbers) == [str(i) for i in range(len(numbers))]  # names columns that have none
-    return as_pandas and not any(again) and len(numbers) > (1 if again else 2)
-
-
-def _decimal(path: Path, rows: Iterable[list[str]], separator: str) -> Mark | None:
+def _decimal(path: Path, rows: Iterable[Row], separator: str, usual: Mark | None) -> Mark | None:
     """Return the decimal mark of a file's numbers, if one tells it."""
-    numbers = [cell.strip() for cells in rows for cell in cells if is_number(cell.strip())]
+    marked = (cell.strip() for row in rows for cell in row.cells if "." in cell or "," in cell)
+    numbers = list(islice(filter(is_number, marked), _CELLS))
     sure, doubtful = marks(numbers)
     if len(sure) == 1:
         return sure.pop()
     if sure or (separator in {",", BLANKS} and any("." in number for number in numbers)):
         return "."  # with commas or blanks between cells, nobody writes 1.234 for 1234
-    if doubtful is not None and separator != ",":
+    if doubtful is not None and separator != "," and usual is None:
         raise ConfigError(f"{path}: {doubtful!r} {in_doubt(doubtful)}")
-    return None
+    return usual if doubtful else None

@@ -1,32 +1,33 @@
 """Files of rows and columns, read by pandas: text tables of any form, and parquet."""
 
 import csv
+import io
 import warnings
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
+from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import IO, Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
+import pandas as pd
 
 from structlearn.hpc.data import dialect as dialects
-from structlearn.hpc.data.cells import MISSING
-from structlearn.hpc.data.dialect import BLANKS, Dialect
+from structlearn.hpc.data.cells import missing_cells
+from structlearn.hpc.data.dialect import BLANKS, COMMENT, Dialect
 from structlearn.hpc.data.marks import Mark
+from structlearn.hpc.data.names import UNNAMED
 from structlearn.hpc.errors import RunError
-
-if TYPE_CHECKING:
-    import pandas as pd
 
 
 class Frame(NamedTuple):
     """The rows of a file."""
 
     names: tuple[str, ...]
-    """Names of the columns; "" where one has none."""
-    cells: "pd.DataFrame"
-    """The columns, named by their places; those asked for are texts."""
+    """Names of the columns."""
+    cells: pd.DataFrame
+    """The columns that were read, named by their places."""
     decimal: Mark | None
     """The decimal mark of the file, if it is known."""
     place: Callable[[int, int], tuple[str, str]]
@@ -34,48 +35,24 @@ class Frame(NamedTuple):
     notes: tuple[str, ...] = ()
     """What was guessed, for the user."""
 
-    def labelled(self, targets: Sequence[int]) -> "Frame":
-        """Return the rows in which no target is missing."""
-        rows = np.flatnonzero(self.cells[list(targets)].notna().all(axis=1))
-        if len(rows) == len(self.cells):
-            return self
-        return self._replace(
-            cells=self.cells.iloc[rows].reset_index(drop=True),
-            place=lambda row, column: self.place(int(rows[row]), column),
-            notes=(*self.notes, f"left out {len(self.cells) - len(rows)} rows without a target"),
-        )
+    def at(self, rows: npt.NDArray[np.intp]) -> "Frame":
+        """Return some of the rows."""
+        return self._replace(cells=self.cells.iloc[rows], place=lambda row, column: self.place(int(rows[row]), column))
 
 
-def read(
-    path: Path, texts: Callable[[Sequence[str]], Collection[int]], missing: Sequence[str] | None, decimal: Mark | None
-) -> Frame:
-    """Read a file.
+class Wanted(NamedTuple):
+    """The cells to read of a text table."""
 
-    Args:
-        path: the file.
-        texts: called with the names of the columns; returns the places of those that are to stay texts.
-        missing: cells that hold nothing; None: the usual ones.
-        decimal: the decimal mark, if the user has said it.
-
-    Raises:
-        RunError: the file is damaged, or no table.
-        ConfigError: it can be read in two ways.
-    """
-    if path.suffix.lower() == ".parquet":
-        return _parquet(path)
-    dialect = dialects.find(path, decimal)
-    while True:
-        try:
-            return _text(path, dialect, texts, missing)
-        except UnicodeDecodeError:  # the first part was plain
-            later = "cp1252" if dialect.encoding == "utf-8" else "latin-1"
-            note = f"not in UTF-8, read as {later}"
-            dialect = replace(dialect, encoding=later, notes=(*dialect.notes, note))
+    columns: Collection[int]
+    """Places of the columns that are needed."""
+    texts: Collection[int]
+    """Places of the columns that are to stay texts."""
+    missing: Sequence[str] | None
+    """Cells that hold nothing; None: the usual ones."""
 
 
-def _parquet(path: Path) -> Frame:
-    import pandas as pd
-
+def parquet(path: Path) -> Frame:
+    """Read a parquet file. Raises RunError."""
     try:
         cells = pd.read_parquet(path)
     except ImportError:
@@ -85,86 +62,90 @@ def _parquet(path: Path) -> Frame:
     return of(cells)
 
 
-def of(cells: "pd.DataFrame") -> Frame:
+def of(cells: pd.DataFrame) -> Frame:
     """Return a frame of pandas as one that was read."""
-    import pandas as pd
-
-    if not isinstance(cells.index, pd.RangeIndex) and any(name is not None for name in cells.index.names):
+    if all(name is not None and name not in cells.columns for name in cells.index.names):
         cells = cells.reset_index()
-    names = tuple(map(str, cells.columns))
+    names = tuple(str(name).strip() for name in cells.columns)
     cells = cells.set_axis(range(len(names)), axis=1)
-    return Frame(names, cells, ".", lambda row, column: (f"row {row + 1}", str(cells.iloc[row, column])))
+    return Frame(names, cells, None, lambda row, column: (f"row {row + 1}", str(cells.iloc[row, column])))
 
 
-def _text(
-    path: Path, dialect: Dialect, texts: Callable[[Sequence[str]], Collection[int]], missing: Sequence[str] | None
-) -> Frame:
-    import pandas as pd
-
-    width, kept = len(dialect.names), set(texts(dialect.names))
+def text(path: Path, dialect: Dialect, wanted: Wanted) -> Frame:
+    """Read a text table. Raises RunError if it is damaged."""
     try:
-        cells = _parsed(path, dialect, kept, missing)
-        mixed = {i for i in range(width) if _is_mixed(cells[i])}  # pandas reads in parts, each by its own types
-        if mixed - kept:
-            cells = _parsed(path, dialect, kept | mixed, missing)
-    except pd.errors.EmptyDataError:
-        cells = pd.DataFrame(columns=range(width), dtype=np.float64)
-    except pd.errors.ParserError as error:
-        _check_widths(path, dialect, None)
-        raise RunError(f"{path}: not a readable table ({error}); mend it") from None
-    rows: npt.NDArray[np.intp] | None = None
-    if len(ends := np.flatnonzero(cells[width - 1].isna())):  # a row without its last cell may be short, or empty
-        _check_widths(path, dialect, int(ends[-1]))
-        if len(blank := ends[cells.iloc[ends].isna().all(axis=1)]):
-            rows = np.delete(np.arange(len(cells)), blank)
-            cells = cells.iloc[rows].reset_index(drop=True)
+        cells = _regular(path, dialect, wanted)
+        if cells is None:
+            cells = _tidied(path, dialect, wanted)
+    except UnicodeDecodeError as error:  # the first part was plain
+        if (later := {"utf-8": "cp1252", "cp1252": "latin-1"}.get(dialect.encoding)) is None:
+            raise RunError(f"{path}: a part of it is not in {error.encoding}; save it as csv in UTF-8") from None
+        notes = (*dialect.notes, f"not in UTF-8, read as {later}")
+        return text(path, replace(dialect, encoding=later, notes=notes), wanted)
 
     def place(row: int, column: int) -> tuple[str, str]:
-        wanted = row if rows is None else int(rows[row])
-        try:
-            found = next(each for i, each in enumerate(dialects.records(path, dialect)) if i == wanted)
-        except (csv.Error, StopIteration):
-            return f"row {row + 1}", str(cells.iloc[row, column])
-        return f"line {found.line}", found.cells[column].strip()
+        for found in islice(dialects.records(path, dialect), row, None):
+            return f"line {found.line}", "".join(found.cells[column : column + 1]).strip()
+        return f"row {row + 1}", str(cells[column].iloc[row])
 
-    return Frame(dialect.names, cells, dialect.decimal, place, dialect.notes)
-
-
-def _parsed(path: Path, dialect: Dialect, kept: Collection[int], missing: Sequence[str] | None) -> "pd.DataFrame":
-    """Return the cells of a text table; columns that are to be kept stay texts."""
-    import pandas as pd
-
-    empty = missing if missing is not None else {form(each) for each in MISSING for form in (str, str.lower, str.upper)}
-    exact: dict[str, Any] = {"float_precision": "round_trip"}
-    if tuple(map(int, pd.__version__.split(".")[:2])) >= (3, 1):  # it reads numbers to the last bit by itself
-        exact = {}
-    with dialects.opened(path, dialect) as file, warnings.catch_warnings():
-        warnings.simplefilter("ignore", pd.errors.DtypeWarning)
-        found: pd.DataFrame = pd.read_csv(
-            file, sep=dialect.separator, header=None, names=list(range(len(dialect.names))), index_col=False,
-            dtype=dict.fromkeys(kept, str), decimal=dialect.decimal or ".", na_values=list(empty),
-            keep_default_na=False, skipinitialspace=dialect.separator != BLANKS, **exact,
-        )  # fmt: skip
-    return found
+    frame = Frame(dialect.names, cells, dialect.decimal, place, dialect.notes)
+    blank = np.flatnonzero(cells.iloc[:, 0].isna())
+    if len(blank) and len(blank := blank[cells.iloc[blank].isna().all(axis=1)]):
+        if cells.shape[1] < len(dialect.names):  # the other columns tell whether these rows are empty
+            return text(path, dialect, wanted._replace(columns=range(len(dialect.names))))
+        return frame.at(np.delete(np.arange(len(cells)), blank))
+    return frame
 
 
-def _is_mixed(cells: "pd.Series[Any]") -> bool:
-    """Return whether a column has texts beside other values."""
-    import pandas as pd
-
-    return cells.dtype == object and pd.api.types.infer_dtype(cells, skipna=True) not in {"string", "boolean", "empty"}
-
-
-def _check_widths(path: Path, dialect: Dialect, last: int | None) -> None:
-    """Raise RunError for a row up to this one that has more or fewer cells than there are columns."""
+def _regular(path: Path, dialect: Dialect, wanted: Wanted) -> pd.DataFrame | None:
+    """Return the cells of a file; None if it has comments among its rows, or rows of other widths."""
     width = len(dialect.names)
     try:
-        for number, row in enumerate(dialects.records(path, dialect)):
-            if len(row.cells) != width:
-                raise RunError(
-                    f"{path}: line {row.line} has {len(row.cells)} values, but the first line has {width}; mend it"
-                )
-            if number == last:
-                return
-    except csv.Error:  # a cell that is longer than Python's reader takes
-        return
+        cells = _parsed(lambda: dialects.opened(path, dialect), dialect, wanted)
+    except (pd.errors.ParserError, pd.errors.ParserWarning) as error:
+        if "EOF inside string" in str(error):
+            lines = [dialect.skipped, *(row.line for row in dialects.records(path, dialect))]
+            raise RunError(f"{path}: a quotation mark in line {lines[-2] + 1} is never closed; mend it") from None
+        return None
+    if cells[0].dtype.kind == "O" and any(COMMENT.match(str(each)) for each in pd.unique(np.asarray(cells[0]))):
+        return None
+    if cells.shape[1] == width and not cells[width - 1].hasnans:
+        return cells
+    # pandas fills short rows up, and with a choice of columns it cuts long ones.
+    with dialects.opened(path, dialect) as file:
+        separators = sum(part.count(dialect.separator) for part in iter(lambda: file.read(1 << 20), ""))
+    whole = separators == len(cells) * (width - 1)
+    return cells if whole or all(len(row.cells) == width for row in dialects.records(path, dialect)) else None
+
+
+def _tidied(path: Path, dialect: Dialect, wanted: Wanted) -> pd.DataFrame:
+    """Return the cells without comments and spare separators. Raises RunError for a row of another width."""
+    width, tidy = len(dialect.names), io.StringIO(newline="")
+    least = next((i for i in range(width, 0, -1) if not dialect.names[i - 1].startswith(UNNAMED)), width)
+    writer = csv.writer(tidy, delimiter=";")
+    for line, cells in dialects.records(path, dialect):
+        if any(map(str.strip, cells if len(cells) < least else cells[width:])):
+            raise RunError(f"{path}: line {line} has {len(cells)} values, but the first line has {width}; mend it")
+        writer.writerow([*cells[:width], *[""] * (width - len(cells))])
+    return _parsed(lambda: io.StringIO(tidy.getvalue(), newline=""), replace(dialect, separator=";"), wanted)
+
+
+def _parsed(opened: Callable[[], IO[str]], dialect: Dialect, wanted: Wanted) -> pd.DataFrame:
+    """Return the cells as pandas reads them. The first column is always among them: it tells comments."""
+    width, used = len(dialect.names), sorted({0, *wanted.columns})
+    options: dict[str, Any] = {"usecols": used} if len(used) < width else {}
+    if tuple(map(int, pd.__version__.split(".")[:2])) < (3, 1):  # later ones read numbers to the last bit anyway
+        options["float_precision"] = "round_trip"
+    with opened() as file, warnings.catch_warnings():
+        warnings.simplefilter("ignore", pd.errors.DtypeWarning)
+        warnings.simplefilter("error", pd.errors.ParserWarning)
+        found: pd.DataFrame = pd.read_csv(
+            file, sep=dialect.separator, header=None, names=list(range(width)), index_col=False,
+            dtype=dict.fromkeys(wanted.texts, object) or None, decimal=dialect.decimal or ".", keep_default_na=False,
+            na_values=list(missing_cells(wanted.missing)), skipinitialspace=dialect.separator != BLANKS, **options,
+        )  # fmt: skip
+    objects = [i for i, kind in zip(used, found.dtypes, strict=True) if kind == np.object_ and i not in wanted.texts]
+    if mixed := [i for i in objects if pd.api.types.infer_dtype(found[i]) not in {"string", "boolean", "empty"}]:
+        del found  # pandas reads in parts, each with its own types
+        return _parsed(opened, dialect, wanted._replace(texts=[*wanted.texts, *mixed]))
+    return found

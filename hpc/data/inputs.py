@@ -7,15 +7,18 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
+import pandas as pd
 import torch
 
 from structlearn.hpc.config.data import DataConfig
 from structlearn.hpc.config.files import is_table
 from structlearn.hpc.config.images import ImageFolders
-from structlearn.hpc.data import arrays
-from structlearn.hpc.data.columns import known
+from structlearn.hpc.data import arrays, frames
+from structlearn.hpc.data.conversion import Reading
 from structlearn.hpc.data.dataset import Part, Samples
-from structlearn.hpc.data.tables import Reading, of_frame, read_table
+from structlearn.hpc.data.names import Layout
+from structlearn.hpc.data.tables import of_frame, read_table
+from structlearn.hpc.data.tabular import as_inputs
 from structlearn.hpc.errors import ConfigError
 
 
@@ -41,25 +44,33 @@ def read(given: Any, config: DataConfig, about: dict[str, Any]) -> Inputs:
         ConfigError: there is nothing there, or the samples have another form.
         RunError: a file is damaged.
     """
+    known = Layout.of(about)
+    reading = Reading.of(config)._replace(plain=known is None)
     if not isinstance(given, str | Path):
-        if hasattr(given, "iloc") and hasattr(given, "columns") and "columns" in about:  # a frame of pandas
-            from structlearn.hpc.data import frames
-
-            given = of_frame("the inputs", frames.of(given), (), numeric=False, columns=known(about)).encoded()
+        if known and isinstance(given, pd.DataFrame):
+            given = as_inputs(of_frame("the inputs", frames.of(given), (), numeric=False, known=known, reading=reading))
+        elif known:
+            given = _centred(given, known)
         return _in_memory(given, "the inputs", about)
     path = Path(given).expanduser()
     if not path.exists():
         raise ConfigError(f"{path}: there is no such file or folder; give a table, an image or a folder of images")
-    if is_table(path) or (path.is_file() and "columns" in about):
-        columns = known(about) if "columns" in about else None
-        table = read_table(path, (), numeric=False, columns=columns, reading=Reading.of(config))
-        return _in_memory(table.encoded(), f"{path}: the samples", about)
+    if is_table(path) or (path.is_file() and known):
+        table = read_table(path, (), numeric=False, known=known, reading=reading)
+        return _in_memory(as_inputs(table), f"{path}: the samples", about)
     if isinstance(config, ImageFolders):
         return _images(path, config, tuple(about["labels"]))
     raise ConfigError(
         f"{path}: this network takes samples of the form {tuple(about['input_shape'])}; give them as rows of a .csv "
         f"file, or as the array x of an .npz file"
     )
+
+
+def _centred(given: Any, known: Layout) -> Any:
+    """Return an array of a table's inputs less what the training has subtracted from them."""
+    minus = np.array([0.0 if i else column.minus for column in known.columns for i in range(len(column.inputs()))])
+    values = arrays.array(given, "the inputs")
+    return values - minus if minus.any() and values.dtype.kind != "U" and values.shape[1:] == minus.shape else given
 
 
 def _in_memory(values: Any, what: str, about: dict[str, Any]) -> Inputs:

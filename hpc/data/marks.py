@@ -6,8 +6,9 @@ from typing import Final, Literal
 
 Mark = Literal[".", ","]
 _NUMBER: Final = re.compile(
-    r"[-+]?(\d+(\.\d*|,\d+)?|[.,]\d+|\d{1,3}((,\d{3})+(\.\d*)?|(\.\d{3})+(,\d*)?))([eE][-+]?\d+)?"
+    r"[-+]?(\d+(\.\d*|,\d+)?|[.,]\d+|[1-9]\d{0,2}((,\d{3})+(\.\d*)?|(\.\d{3})+(,\d*)?))([eE][-+]?\d+)?"
 )
+_MARK: Final = re.compile(r"[.,]")
 _GROUPED: Final = re.compile(r"[-+]?[1-9]\d{0,2}([.,]\d{3})+")
 
 
@@ -21,7 +22,7 @@ def marks(numbers: Iterable[str]) -> tuple[set[Mark], str | None]:
     sure: set[Mark] = set()
     doubtful = None
     for number in numbers:
-        found = re.sub(r"[^.,]", "", number)
+        found = _MARK.findall(number)
         if not found:
             continue
         last: Mark = "," if found[-1] == "," else "."

@@ -1,10 +1,12 @@
 """Statistics of the training samples, by which inputs, and the targets of a regression, are scaled."""
 
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import Any, Final, Self
 
 import torch
 from torch import Tensor
+
+_PIECE: Final = 1 << 16  # numbers that fit into a CPU's cache
 
 
 @dataclass(frozen=True, eq=False)
@@ -49,7 +51,7 @@ def learnt(targets: Tensor, scaler: Scaler | None = None) -> Tensor:
 
 def statistics(inputs: Tensor) -> tuple[Tensor, Tensor]:
     """Return mean and standard deviation of inputs, as :func:`exact_statistics` does, in float32."""
-    mean, std = exact_statistics(inputs)
+    mean, std = _of_rows(inputs) if inputs.dim() == 2 and inputs.numel() > _PIECE else exact_statistics(inputs)
     return mean.float(), std.float()
 
 
@@ -69,6 +71,18 @@ def exact_statistics(samples: Tensor) -> tuple[Tensor, Tensor]:
     mean, std = (_of_pixels if samples.dtype == torch.uint8 else _of_numbers)(channels)
     shape = (-1, *[1] * (samples.dim() - 2))
     return mean.view(shape), std.view(shape)
+
+
+def _of_rows(rows: Tensor) -> tuple[Tensor, Tensor]:
+    """Return both for each column, some rows at a time: only these are copied in double precision."""
+    pieces = rows.split(max(1, _PIECE // rows.shape[1]))
+    mean, squares = torch.zeros(2, rows.shape[1], dtype=torch.float64)
+    for piece in pieces:
+        mean += piece.double().sum(0)
+    mean /= len(rows)  # of a constant it is exact, for float32 leaves 29 bits to spare
+    for piece in pieces:
+        squares += piece.to(torch.float64, copy=True).sub_(mean).square_().sum(0)
+    return mean, torch.where(squares == 0, 1.0, (squares / len(rows)).sqrt())
 
 
 def _of_pixels(channels: tuple[Tensor, ...]) -> tuple[Tensor, Tensor]:

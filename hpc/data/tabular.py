@@ -3,28 +3,35 @@
 Targets of a regression keep the values of the file; `load` standardises them.
 """
 
-import re
+import sys
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
+import numpy.typing as npt
 import torch
-from torch import Tensor
 
 from structlearn.hpc.config.data import Tabular
-from structlearn.hpc.data.cells import Texts
-from structlearn.hpc.data.columns import Column, encoded, known, learnt, plain
+from structlearn.hpc.data import classes
+from structlearn.hpc.data.cells import folded, short
+from structlearn.hpc.data.columns import Column, encoded, learnt, spellings
+from structlearn.hpc.data.conversion import Reading, UnlabelledError, counted
 from structlearn.hpc.data.dataset import Finished, Part, Source
-from structlearn.hpc.data.tables import Reading, Table, read_table
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.data.names import Layout
+from structlearn.hpc.data.tables import Table, read_table
+from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.output import say
 
-MOST: Final = 20
-"""Different numbers in a target that are taken for classes without a doubt."""
+MOST_BYTES: Final = 8 << 30
+"""Memory that the inputs of one column of categories may take."""
 
 
-def read(config: Tabular, files: Mapping[str, Path], about: Mapping[str, Any] | None = None) -> Source:
+def read(
+    config: Tabular, files: Mapping[str, Path], about: Mapping[str, Any] | None = None, *, begun: bool = False
+) -> Source:
     """Read one table, or one each for training, test and, if there is one, validation.
 
     Inputs are float32 (N, C), of which ``Source.finish`` makes those of a network once it is known which samples train
@@ -36,134 +43,131 @@ def read(config: Tabular, files: Mapping[str, Path], about: Mapping[str, Any] | 
         config: the section ``data``.
         files: as ``structlearn.hpc.config.files.locate`` returns them.
         about: facts about the data that a network was trained on, if the inputs are to be as it takes them.
+        begun: whether the run has trained on these data already, so that its classes are not asked about.
 
     Raises:
         ConfigError: there is no such target column, or a file can be read in two ways.
         RunError: a file is damaged or has unsuitable values, or the files do not go together.
     """
+    known = Layout.of(about or {})
+    reading = Reading.of(config)._replace(plain=about is not None and known is None)
+    try:
+        tables = _tables(config, files, known, reading)
+    except UnlabelledError:
+        if not begun or config.missing is not None:
+            raise
+        tables = _tables(config, files, known, reading._replace(missing=()))  # earlier versions took NA for a class
+    first, main = next(iter(tables.items()))
+    targets: dict[str, Any]
+    if config.task == "regression":
+        labels = main.target_names
+        targets = {part: np.ascontiguousarray(table.targets) for part, table in tables.items()}
+    else:
+        labels = classes.found(main)
+        if about is None:
+            told = folded(main.target_names[0]) in map(folded, config.columns.categorical)
+            classes.check(main, labels, sure=begun or told)
+        targets = {part: classes.numbered(table, labels, main) for part, table in tables.items()}
+        labels = classes.as_trained(labels, about["labels"]) if about else labels
+    parts = {
+        part: Part(torch.from_numpy(as_inputs(table) if known else table.inputs), torch.from_numpy(targets[part]))
+        for part, table in tables.items()
+    }
+    notes = list(main.notes)
+    for table in list(tables.values())[1:]:
+        notes += [f"{table.path.name}: {note}" for note in table.notes if note not in main.notes]
+    finish = partial(_finish, main.path if first == "all" else main.path.parent, main.layout, labels, notes)
+    return Source(parts[first], parts.get("valid"), parts.get("test"), labels, config.task, finish=finish)
+
+
+def as_inputs(table: Table) -> npt.NDArray[Any]:
+    """Return the inputs of the network whose columns a table was read by; tell the user of categories it lacks."""
+    if not table.columns:
+        return table.inputs
+    rows, unknown = encoded(table.inputs, table.columns, table.columns)
+    if unknown:
+        say(f"structlearn: {table.path}: {_unseen(unknown)}", sys.stderr)
+    return rows
+
+
+def _tables(config: Tabular, files: Mapping[str, Path], known: Layout | None, reading: Reading) -> dict[str, Table]:
+    """Return the table of each part, that of the training first."""
     targets = (config.target,) if isinstance(config.target, str) else config.target or None
-    regression = config.task == "regression"
-    reading = Reading.of(config)
-    columns = known(about) if about and "columns" in about else None
+    one = partial(read_table, targets=targets, numeric=config.task == "regression", reading=reading)
     first = "train" if "train" in files else "all"
-    main = read_table(files[first], targets, numeric=regression, columns=columns, reading=reading)
+    main = one(files[first], known=known)
     tables = {first: main}
     for part, path in files.items():
         if part != first:
-            tables[part] = read_table(
-                path, main.target_names if path.suffix != ".npz" else targets, numeric=regression,
-                columns=main.columns or None, reading=reading,
-            )  # fmt: skip
+            tables[part] = one(path, known=known or (main.layout if main.columns else None))
             _same_form(main, tables[part])
-    if regression:
-        labels = main.target_names
-        encodings = {part: torch.from_numpy(np.ascontiguousarray(t.targets)) for part, t in tables.items()}
-    else:
-        labels = _classes(main, asked=main.target_names[0] in config.columns.categorical)
-        encodings = {part: _encode(table, labels, main.path) for part, table in tables.items()}
-    inputs = {part: table.encoded() if columns else table.inputs for part, table in tables.items()}
-    parts = {part: Part(torch.from_numpy(inputs[part]), encodings[part]) for part in tables}
-    return Source(
-        parts[first], parts.get("valid"), parts.get("test"), labels, config.task, finish=partial(_finish, main, labels)
-    )
+    return tables
 
 
 def _same_form(one: Table, other: Table) -> None:
     if (one.inputs.shape[1:], one.inputs.dtype) != (other.inputs.shape[1:], other.inputs.dtype):
         here, there = (f"{each.inputs.dtype} {each.inputs.shape[1:]}" for each in (one, other))
         raise RunError(f"{other.path}: a sample is {there}, but {here} in {one.path}; make both files alike")
+    if len(one.target_names) != len(other.target_names):
+        raise RunError(
+            f"{other.path}: its targets are {_some(other.target_names)}, but those of {one.path} are "
+            f"{_some(one.target_names)}; make both files alike"
+        )
 
 
-# --- inputs ----------------------------------------------------------------------------------------------------------
-
-
-def _finish(table: Table, labels: Sequence[str], parts: Sequence[Part]) -> Finished:
+def _finish(path: Path, layout: Layout, labels: Sequence[str], notes: Sequence[str], parts: Sequence[Part]) -> Finished:
     """Return the parts with the inputs of a network, as the first of them, the training samples, tells to make them."""
-    notes = list(table.notes)
     details: dict[str, Any] = {}
-    if table.columns:
-        columns = learnt(table.columns, parts[0].inputs.numpy())
-        made = [encoded(part.inputs.numpy(), table.columns, columns) for part in parts]
+    if layout.columns:
+        columns = learnt(layout.columns, parts[0].inputs.numpy())
+        widest = max(columns, key=lambda column: len(column.values))
+        if (size := 4 * len(widest.values) * sum(map(len, parts))) > MOST_BYTES:
+            raise ConfigError(
+                f"data.columns: an input for each of the {len(widest.values):,} values of {widest.name!r} takes "
+                f"{size / 2**30:.1f} GiB, and at most {MOST_BYTES >> 30} are allowed; name it in data.columns.ignore"
+            )
+        made = [encoded(part.inputs.numpy(), layout.columns, columns) for part in parts]
         parts = [Part(torch.from_numpy(rows), part.targets) for (rows, _), part in zip(made, parts, strict=True)]
-        notes += _told(columns, [unknown for _, unknown in made])
-        details = {
-            "columns": [name for column in columns for name in column.inputs()],
-            "encoding": [column.about() for column in columns],
-        }
-    return Finished(parts, details, ("; ".join([_summary(table, labels, parts), *notes]),))
+        notes = [*notes, *_told(columns, sum((Counter(unknown) for _, unknown in made), Counter[str]()))]
+        details = layout._replace(columns=columns).about()
+    words = [labels, *(column.values for column in layout.columns if column.values)]
+    alike = [group for values in words for group in spellings(values).values() if len(group) > 1]
+    notes = [*notes, *(f"{short(one)} and {short(other)} count as two values" for one, other, *_ in alike[:3])]
+    return Finished(parts, details, ("; ".join([f"{path}: {_summary(layout, labels, parts)}", *notes]),))
 
 
-def _told(columns: Sequence[Column], unknown: Sequence[Mapping[str, int]]) -> list[str]:
+def _told(columns: Sequence[Column], unknown: Mapping[str, int]) -> list[str]:
     """Return sentences on what has become of columns that are not just numbers."""
     notes = []
-    for kind, text in (("category", "a column for each value of"), ("date", "days for"), ("time", "hours for")):
+    for kind, text in (("category", "a column for each value of"), ("date", "days for")):
         if names := [column.name for column in columns if column.kind == kind]:
             notes.append(f"{text} {_some(names)}")
     if names := [column.name for column in columns if column.flag]:
         notes.append(f"missing cells in {_some(names)}")
-    lost = {column.name: sum(each.get(column.name, 0) for each in unknown) for column in columns}
-    return notes + [f"{rows} rows with a {name} that no training sample has" for name, rows in lost.items() if rows]
+    return [*notes, _unseen(unknown)] if unknown else notes
 
 
-def _summary(table: Table, labels: Sequence[str], parts: Sequence[Part]) -> str:
+def _unseen(unknown: Mapping[str, int]) -> str:
+    where = [f"{name} ({counted(rows, 'row')})" for name, rows in unknown.items()]
+    return f"values that no training sample has in {_some(where)}"
+
+
+def _summary(layout: Layout, labels: Sequence[str], parts: Sequence[Part]) -> str:
     """Return what a table was understood as."""
-    rows, shape = sum(map(len, parts)), tuple(parts[0].inputs.shape[1:])
-    inputs = f"{shape[0]} inputs" if len(shape) == 1 else f"inputs {shape}"
+    shape = tuple(parts[0].inputs.shape[1:])
+    inputs = counted(shape[0], "input") if len(shape) == 1 else f"inputs {shape}"
+    names = [f"column {name}" if name.isdecimal() else _some([name]) for name in layout.targets]
     if parts[0].targets.is_floating_point():
-        ranges = [
-            f"{name} from {least:g} to {most:g}"
-            for name, least, most in zip(
-                labels, parts[0].targets.amin(0).tolist(), parts[0].targets.amax(0).tolist(), strict=True
-            )
-        ]
-        learns = f"predicts {_some(ranges)}"
+        values = torch.cat([part.targets for part in parts]).T
+        ranges = [f"{name} from {each.min():g} to {each.max():g}" for name, each in zip(names, values, strict=True)]
+        learns = f"predicts {_some(ranges, 100)}"
     else:
-        learns = f"{table.target_names[0]} has {len(labels)} classes ({_some(labels)})"
-    return f"{table.path}: {rows:,} rows, {inputs}, {learns}"
+        learns = f"{names[0]} has {len(labels)} classes ({_some(labels)})"
+    return f"{counted(sum(map(len, parts)), 'row')}, {inputs}, {learns}"
 
 
-def _some(names: Sequence[str]) -> str:
-    return ", ".join(name if len(name) <= 40 else f"{name[:40]}..." for name in names[:5]) + (
-        f", ... ({len(names)})" if len(names) > 5 else ""
-    )
-
-
-# --- classes ---------------------------------------------------------------------------------------------------------
-
-
-def _classes(table: Table, *, asked: bool) -> tuple[str, ...]:
-    """Return the distinct values of the target as text, in order: numbers by size, else alphabetically."""
-    assert isinstance(table.targets, Texts)
-    found = {plain(text) for text in table.targets.found}
-    target = f"{table.path}: the target {table.target_names[0]!r}"
-    if len(found) < 2:
-        raise RunError(f"{target} is {found.pop()!r} in every row; name a column with two classes or more")
-    numbers = {name: float(name) for name in found if re.fullmatch(r"[-+]?\d+(\.\d*)?([eE][-+]?\d+)?|[-+]?\.\d+", name)}
-    if len(numbers) < len(found):
-        return tuple(sorted(found))
-    if not asked and _measured(sorted(numbers.values()), len(table.inputs)):
-        raise RunError(
-            f"{target} has {len(found)} distinct values in {len(table.inputs)} rows, such as {min(found)}: these look "
-            f"like measurements, not classes; set data.task: regression, or name it in data.columns.categorical"
-        )
-    return tuple(sorted(found, key=lambda name: (numbers[name], name)))
-
-
-def _measured(values: Sequence[float], rows: int) -> bool:
-    """Return whether the distinct numbers of a target look like measurements rather than classes."""
-    if any(value % 1 for value in values):
-        return len(values) > min(MOST, rows / 2)
-    numbered = values[0] in {0, 1} and len(values) >= 0.9 * (values[-1] - values[0] + 1)
-    return (len(values) >= 10 and len(values) > rows / 2) or (len(values) > MOST and not numbered)
-
-
-def _encode(table: Table, classes: tuple[str, ...], training: Path) -> Tensor:
-    assert isinstance(table.targets, Texts)
-    places, names = table.targets
-    number = {name: i for i, name in enumerate(classes)}
-    if unknown := [name for name in names if plain(name) not in number]:
-        raise RunError(
-            f"{table.path}: class {unknown[0]!r} does not occur in {training}; "
-            f"remove its rows, or add some of them to the training file"
-        )
-    return torch.from_numpy(np.array([number[plain(name)] for name in names], dtype=np.int64)[places])
+def _some(names: Sequence[str], longest: int = 40) -> str:
+    """Return the first of some names, on one line."""
+    shown = [name if name.isprintable() else repr(name) for name in names[:5]]
+    more = f", ... ({len(names)})" if len(names) > 5 else ""
+    return ", ".join(name if len(name) <= longest else f"{name[:longest]}..." for name in shown) + more

@@ -1,0 +1,91 @@
+"""The classes of a table: the distinct values of its target, unless these look like measurements."""
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+import numpy as np
+import numpy.typing as npt
+
+from structlearn.hpc.data import cells
+from structlearn.hpc.data.cells import Texts
+from structlearn.hpc.data.columns import among, plain
+from structlearn.hpc.data.tables import Table
+from structlearn.hpc.errors import RunError
+
+MOST: Final = 20
+"""Different numbers in a target that are taken for classes without a doubt."""
+_CLASS: Final = re.compile(r"class|label|categor", re.IGNORECASE)
+_QUANTITY: Final = re.compile(r"score|price|points|percent|(?<![a-z])(age|count)(?![a-z])", re.IGNORECASE)
+
+
+def found(table: Table) -> tuple[str, ...]:
+    """Return the distinct values of the target as text, in order: numbers by size, else alphabetically."""
+    assert isinstance(table.targets, Texts)
+    names = sorted({plain(text) for text in table.targets.found})
+    return tuple(sorted(names, key=float) if all(map(_is_float, names)) else names)
+
+
+def check(table: Table, names: Sequence[str], *, sure: bool) -> None:
+    """Raise RunError if there is one class only, or if the values look like none and the user is not `sure`."""
+    target, rows = f"{table.path}: the target {table.target_names[0]!r}", len(table.inputs)
+    if len(names) < 2:
+        raise RunError(f"{target} is {names[0]!r} in every row; name a column with two classes or more")
+    if sure:
+        return
+    many = f"{target} has {len(names)} distinct values in {rows} rows, such as {names[0][:40]}"
+    amounts = [name for name in names if cells.is_amount(name)]
+    if len(amounts) >= 0.9 * len(names) and _measured(table, amounts):
+        raise RunError(
+            f"{many}: these look like measurements, not classes; set data.task: regression, or name it in "
+            f"data.columns.categorical"
+        )
+    if len(names) > max(MOST, rows / 2):
+        raise RunError(
+            f"{many}: too many for classes; name another column as data.target, or this one in data.columns.categorical"
+        )
+
+
+def as_trained(names: Sequence[str], known: Sequence[str]) -> tuple[str, ...]:
+    """Return classes as a network calls them, where it knows them; earlier versions called 01 and 0.50 1 and 0.5."""
+    numbers = {float(name): name for name in known if _is_float(name)}
+    return tuple(
+        known[i] if i >= 0 else numbers.get(float(name), name) if _is_float(name) else name
+        for name, i in zip(names, among(names, known), strict=True)
+    )
+
+
+def numbered(table: Table, names: Sequence[str], training: Table) -> npt.NDArray[np.int64]:
+    """Return the number of each row's class. Raises RunError for one that is not among the names."""
+    assert isinstance(table.targets, Texts)
+    places, texts = table.targets
+    numbers = among(texts, names)
+    if -1 in numbers:
+        raise RunError(
+            f"{table.path}: class {texts[numbers.index(-1)]!r} does not occur in {training.path}; "
+            f"remove its rows, or add some of them to the training file"
+        )
+    return np.array(numbers, np.int64)[places]
+
+
+def _is_float(name: str) -> bool:
+    return re.fullmatch(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?", name) is not None
+
+
+def _measured(table: Table, amounts: list[str]) -> bool:
+    """Return whether the distinct numbers of a target look like measurements.
+
+    Many classes are numbered without gaps and are of similar sizes; scores, ages and counts thin out at their ends.
+    """
+    assert isinstance(table.targets, Texts)
+    values = cells.numbers(Texts(np.arange(len(amounts)), amounts), table.layout.decimal or ".")
+    name, rows = table.target_names[0], len(table.inputs)
+    if (values % 1).any():
+        return len(values) > min(MOST, rows / 2)
+    if len(values) >= 10 and len(values) > rows / 2:
+        return True
+    if len(values) <= MOST or _CLASS.search(name) or any(re.match(r"0\d", each) for each in amounts):
+        return False
+    sizes = np.bincount(table.targets.places)
+    in_a_row = values.min() in {0, 1} and len(values) >= 0.9 * (np.ptp(values) + 1)
+    return bool(not in_a_row or sizes.max() > 10 * sizes.min() or _QUANTITY.search(name))

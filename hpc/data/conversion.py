@@ -1,0 +1,219 @@
+"""Numbers and classes from the columns of a frame, with errors that name the line and column of a cell."""
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final, Literal, NamedTuple, NoReturn, TypeVar
+
+import numpy as np
+import numpy.typing as npt
+
+from structlearn.hpc.config.data import DataConfig, Tabular
+from structlearn.hpc.data import cells, columns
+from structlearn.hpc.data.cells import Contents, Floats, Texts, UnclearError, short
+from structlearn.hpc.data.columns import Column, Rows
+from structlearn.hpc.data.frames import Frame
+from structlearn.hpc.data.marks import Mark
+from structlearn.hpc.data.names import UNNAMED, Roles, listed
+from structlearn.hpc.errors import RunError
+
+T = TypeVar("T")
+_TOTAL: Final = re.compile(r"((grand )?totals?|sum|summe|gesamt|totale|totaal):?", re.IGNORECASE)
+_FINITE: Final = "where a finite number is needed; mend it or remove the row"
+_BLOCK: Final = (4000, 64)
+"""Rows and columns that are turned from columns into rows at once: they fit into a CPU's cache."""
+
+
+class Reading(NamedTuple):
+    """How to read a table; see the keys of the same names in the section ``data``."""
+
+    ignore: Sequence[str] = ()
+    categorical: Sequence[str] = ()
+    missing: Sequence[str] | None = None
+    decimal: Mark | None = None
+    day_first: bool | None = None
+    unlabelled: Literal["refuse", "drop"] = "refuse"
+    header: bool | None = None
+    plain: bool = False
+    """Take the inputs as numbers, just as they are: for a trained network whose columns are not known."""
+
+    @classmethod
+    def of(cls, config: DataConfig) -> "Reading":
+        """Return what a section ``data`` says."""
+        if not isinstance(config, Tabular):
+            return cls()
+        return cls(
+            config.columns.ignore, config.columns.categorical, config.missing, config.decimal, config.day_first,
+            config.unlabelled, config.header,
+        )  # fmt: skip
+
+
+class UnlabelledError(RunError):
+    """Raised for a row without a target."""
+
+
+class Converter:
+    """Converts the columns of a frame.
+
+    Attributes:
+        notes: what was guessed or left out, for the user.
+    """
+
+    def __init__(self, path: str, frame: Frame, roles: Roles, reading: Reading, *, numeric: bool) -> None:
+        """Take the rows that have targets, which are `numeric` or classes; `path` names the frame in errors."""
+        self._path, self._frame, self._roles, self._reading = path, frame, roles, reading
+        self.notes = list(frame.notes)
+        self._cells = self._contents()
+        self._refuse_total()
+        absent = {i: _absent(self._cells[i], numeric=numeric, told=reading.missing is not None) for i in roles.targets}
+        for number, rows in absent.items():
+            if rows.any() and (reading.unlabelled == "refuse" or rows.all()):
+                self._refuse_unlabelled(number, int(rows.argmax()), numeric=numeric)
+        if (lacking := np.any(list(absent.values()), axis=0)).any():
+            self.notes.append(f"left out {counted(int(lacking.sum()), 'row')} without a target")
+            self._frame = frame.at(np.flatnonzero(~lacking))
+            self._cells = self._contents()
+
+    def inputs(self, known: Sequence[Column] | None) -> tuple[tuple[Column, ...], Rows]:
+        """Return what the columns of the inputs hold, unless that is known, and their values, NaN where missing."""
+        places = self._roles.inputs
+        kinds = self._understood() if known is None else dict(zip(places, known, strict=True))
+        values = [self._numbers(number, column) for number, column in kinds.items()]
+        found = list(kinds.values())
+        if known is None and not self._reading.plain:
+            found = [column.centred(each) for column, each in zip(found, values, strict=True)]
+        values = [each - column.minus if column.minus else each for column, each in zip(found, values, strict=True)]
+        rows = _as_rows(values, len(self._frame.cells))
+        if (bad := ~np.isfinite(rows) if self._reading.plain else np.isinf(rows)).any():
+            row, place = divmod(int(bad.argmax()), len(found))
+            self._refuse(list(kinds)[place], row, _FINITE)
+        return tuple(found), rows
+
+    def target(self, number: int) -> Floats:
+        """Return a target of a regression."""
+        column = self._kind(number)
+        if not isinstance(column, Column) or column.kind == "category":
+            column = Column(self._frame.names[number])
+        try:
+            values = columns.numbers(column, self._cells[number], self._frame.decimal).astype(np.float64)
+        except UnclearError as error:
+            advice = "where a number is needed; mend it, name another data.target, or set data.task: classification"
+            self._refuse(number, self._row(number, error.text), advice)
+        if (bad := np.abs(values) > np.finfo(np.float32).max).any():
+            self._refuse(number, int(bad.argmax()), _FINITE)
+        return values
+
+    def classes(self, number: int) -> Texts:
+        """Return the target of a classification."""
+        return cells.as_texts(self._cells[number])
+
+    def _contents(self) -> dict[int, Contents]:
+        used = {*self._roles.inputs, *self._roles.targets}
+        every: Iterable[tuple[Any, Any]] = self._frame.cells.items()
+        return {number: cells.contents(series, self._reading.missing) for number, series in every if number in used}
+
+    def _understood(self) -> dict[int, Column]:
+        """Return what the columns hold that can be trained on, by their places."""
+        found, left = {}, dict[str, list[str]]()
+        for number in self._roles.inputs:
+            name, there = self._frame.names[number], self._cells[number]
+            column: Column | str
+            if number in self._roles.categories:
+                column = columns.categories(name, cells.as_texts(there).found)
+            elif name.startswith(f"{UNNAMED}0") and _is_index(there):
+                column = "it numbers the rows"
+            else:
+                column = Column(name) if self._reading.plain else self._kind(number)
+            if isinstance(column, Column):
+                found[number] = column
+            elif column != "empty" or not name.startswith(UNNAMED):
+                left.setdefault(column, []).append(name)
+        self.notes += [f"left out {listed(names)} ({reason})" for reason, names in left.items()]
+        if 0 in found and _counts(self._cells[0]):
+            self.notes.append(f"the input {found[0].name} only counts the rows (data.columns.ignore leaves it out)")
+        return found
+
+    def _kind(self, number: int) -> Column | str:
+        name, decimal = self._frame.names[number], self._frame.decimal
+        return self._made(number, lambda there: columns.understood(name, there, decimal, self._reading.day_first))
+
+    def _numbers(self, number: int, column: Column) -> Floats:
+        there = self._cells[number]
+        if column.kind == "date" and self._frame.cells[number].dtype.kind in "iuf":  # such as a spreadsheet's days
+            self._cells[number] = cells.as_texts(there)
+        return self._made(number, lambda there: columns.numbers(column, there, self._frame.decimal))
+
+    def _made(self, number: int, make: Callable[[Contents], T]) -> T:
+        """Return what is made of a column. Raises RunError with the place of a cell that does not fit."""
+        try:
+            return make(self._cells[number])
+        except UnclearError as error:
+            self._refuse(number, self._row(number, error.text), error.advice)
+
+    def _row(self, number: int, text: str) -> int:
+        there = self._cells[number]
+        assert isinstance(there, Texts)
+        return int((there.places == there.found.index(text)).argmax())
+
+    def _refuse(self, number: int, row: int, advice: str) -> NoReturn:
+        line, text = self._frame.place(row, number)
+        shown = short(text) if text else "a missing value"
+        raise RunError(f"{self._path}: {line}, column {self._frame.names[number]!r}: {shown} {advice}")
+
+    def _refuse_unlabelled(self, number: int, row: int, *, numeric: bool) -> NoReturn:
+        line, text = self._frame.place(row, number)
+        told = f" ({text!r})" if text else ""
+        other = "; if it is a class, set data.missing: []" if text and not numeric else ""
+        advice = "set data.unlabelled: drop, which leaves out all such rows"
+        if self._reading.unlabelled == "drop":
+            line, advice = "every row", "name another data.target"
+        raise UnlabelledError(
+            f"{self._path}: the target {self._frame.names[number]!r} is missing{told} in {line}; fill it in, or "
+            f"{advice}{other}"
+        )
+
+    def _refuse_total(self) -> None:
+        """Raise RunError if the last row has the sums of the others."""
+        first = self._cells.get(0)
+        if not isinstance(first, Texts) or len(first.places) < 3 or (last := first.places[-1]) < 0:
+            return
+        numbers = (each for each in self._cells.values() if not isinstance(each, Texts))
+        if _TOTAL.fullmatch(first.found[last]) and any(np.isclose(x[-1], np.nansum(x[:-1]), 0.01) for x in numbers):
+            self._refuse(0, len(first.places) - 1, "begins a row of sums, which is no sample; remove it")
+
+
+def counted(count: int, noun: str) -> str:
+    """Return a number with its noun: 1 row, 2,000 rows."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def _absent(there: Contents, *, numeric: bool, told: bool) -> npt.NDArray[np.bool_]:
+    """Return where a target is missing. Among words, or if the user has `told` what is missing, None is a class."""
+    if not isinstance(there, Texts):
+        return np.isnan(there)
+    others = [text for text in there.found if not cells.is_missing(text)]
+    if numeric or (not told and len(others) > 1 and all(map(cells.is_amount, others))):
+        return np.array([*map(cells.is_missing, there.found), True])[there.places]
+    return there.places < 0
+
+
+def _is_index(there: Contents) -> bool:
+    """Return whether a column has whole numbers that seldom come again, as the index of joined frames has."""
+    if isinstance(there, Texts):
+        return False
+    return _counts(there) or (bool((there == np.floor(there)).all()) and 4 * len(np.unique(there)) >= len(there))
+
+
+def _counts(there: Contents) -> bool:
+    return not isinstance(there, Texts) and len(there) > 10 and there[0] in {0, 1} and bool((np.diff(there) == 1).all())
+
+
+def _as_rows(values: Sequence[Floats], count: int) -> Rows:
+    """Return columns as the rows of a float32 array; numbers beyond its range become infinite."""
+    rows = np.empty((count, len(values)), np.float32)
+    height, width = _BLOCK
+    with np.errstate(over="ignore"):
+        for left in range(0, len(values), width):
+            for top in range(0, count, height):
+                block = np.array([each[top : top + height] for each in values[left : left + width]], np.float32)
+                rows[top : top + height, left : left + width] = block.T
+    return rows

@@ -1,0 +1,151 @@
+"""The top of a text table: which rows are titles, names of columns, units, and values."""
+
+from collections.abc import Sequence
+from itertools import pairwise, takewhile
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from structlearn.hpc.data.cells import is_amount, is_missing, short
+from structlearn.hpc.data.dates import is_date
+from structlearn.hpc.data.names import UNNAMED
+from structlearn.hpc.errors import RunError
+
+_EDGE: Final = 20
+"""Columns at each side of a wide table that are looked at."""
+
+
+class Row(NamedTuple):
+    """The cells of a row, and the number of its last line in the file."""
+
+    line: int
+    cells: list[str]
+
+
+class Header(NamedTuple):
+    """The rows above the values."""
+
+    names: tuple[str, ...]
+    """Names of the columns; numbers from 0 where the file has none."""
+    rows: int
+    """Number of these rows."""
+    passed: Sequence[Row]
+    """The rows among them that are not the names."""
+
+
+def find(path: Path, rows: Sequence[Row], width: int, comment: Sequence[str], *, told: bool | None) -> Header:
+    """Return the header of a table.
+
+    Args:
+        path: the file, for errors.
+        rows: its first rows.
+        width: the number of its columns.
+        comment: the cells of a comment line right above the rows, where numpy writes names.
+        told: whether there is a row of names, if the user has said it.
+
+    Raises:
+        RunError: the first row is neither names nor values.
+    """
+    start = next((i for i, row in enumerate(rows) if _fits(row.cells, width)), 0)
+    body = _Body(rows[start + 1 :], width)
+    for i, row in enumerate(takewhile(lambda row: not body.has(row.cells), rows[start:]), start):
+        if _filled(row.cells) > _filled(rows[start].cells) and body.is_words(row.cells):
+            start = i  # above it are titles, or names of groups of columns
+    body = _Body(rows[start + 1 :], width)
+    first = [cell.strip() for cell in rows[start].cells[:width]]
+    while len(first) < width:  # R names no column of row names; others end each row with a separator
+        first = [*first, ""] if body.is_empty(len(first)) else ["", *first]
+    if told if told is not None else _are_names(path, Row(rows[start].line, first), body):
+        units = [row for row in rows[start + 1 : start + 2] if _Body(rows[start + 2 :], width).is_words(row.cells)]
+        names = [name or (str(i) if i and not body.is_empty(i) else f"{UNNAMED}{i}") for i, name in enumerate(first)]
+        return Header(tuple(names), start + 1 + len(units), [*rows[:start], *units])
+    if told is None and len(comment) == width and not any(map(_is_value, comment)):
+        names = [name.strip().lstrip("# ") or name.strip() or f"{UNNAMED}{i}" for i, name in enumerate(comment)]
+    else:
+        used = next((i for i in range(width, 0, -1) if first[i - 1] or not body.is_empty(i - 1)), width)
+        names = [str(i) if i < used else f"{UNNAMED}{i}" for i in range(width)]
+    return Header(tuple(names), start, rows[:start])
+
+
+class _Body:
+    """The rows below a row that may have the names."""
+
+    def __init__(self, rows: Sequence[Row], width: int) -> None:
+        self._rows, self._width = [row.cells for row in rows if len(row.cells) == width], width
+        self.places = [i for i in range(width) if not _EDGE <= i < width - _EDGE]
+        last = self._rows[len(self._rows) // 2 :][-8:]
+        there = {i: [cell for cells in last if not is_missing(cell := cells[i].strip())] for i in self.places}
+        self.numeric = [i for i, cells in there.items() if cells and all(map(_is_value, cells))]
+
+    def column(self, place: int) -> list[str]:
+        return [cells[place].strip() for cells in self._rows]
+
+    def is_empty(self, place: int) -> bool:
+        return not any(self.column(place))
+
+    def has(self, cells: Sequence[str]) -> bool:
+        """Return whether cells are a row of values for sure."""
+        return len(cells) == self._width and all(_is_value(cells[i].strip()) for i in self.numeric)
+
+    def is_words(self, cells: Sequence[str]) -> bool:
+        """Return whether cells have words over the numbers, and nothing that is a value."""
+        if len(cells) != self._width:
+            return False
+        there = {i: cell for i in self.places if not is_missing(cell := cells[i].strip())}
+        others = [row for row in self._rows if row is not cells]
+        return any(i in there for i in self.numeric) and not any(
+            _is_value(cell) or any(row[i].strip() == cell for row in others) for i, cell in there.items()
+        )
+
+
+def _is_value(cell: str) -> bool:
+    return is_amount(cell) or is_date(cell)
+
+
+def _filled(cells: Sequence[str]) -> int:
+    return sum(bool(cell.strip()) for cell in cells)
+
+
+def _fits(cells: Sequence[str], width: int) -> bool:
+    """Return whether cells are a row of the table, rather than a title above it."""
+    return len(cells) >= width - 1 and not _filled(cells[width:]) and _filled(cells) > (width > 2)
+
+
+def _are_names(path: Path, row: Row, body: _Body) -> bool:
+    """Return whether a first row has the names of the columns. Raises RunError if it has neither these nor values."""
+    first = row.cells
+    there = [i for i in body.places if not is_missing(first[i])]
+    values = [i for i in there if _is_value(first[i])]
+    words = {i: body.column(i) for i in there if i not in values}
+    again = [i for i, column in words.items() if first[i] in column]
+    over = [first[i] for i in words if i in body.numeric and i not in again]
+    if not values:
+        return bool(over) or 2 * len(again) <= len(words)
+    if again:
+        return False
+    numbers = [cell for cell in first if _is_value(cell)]
+    strange = bool(over) or any(0 < 2 * len(set(column)) <= len(column) for column in words.values())
+    if numbers == [str(i) for i in range(len(numbers))]:  # as pandas names columns that have no names
+        unusual = any(first[i] not in body.column(i) for i in values)
+        if strange or not first[0] or len(numbers) > 5 or (unusual and len(numbers) + len(words) > 2):
+            return True
+    if strange and _is_scale(numbers, 2 if over else 3):
+        return True
+    if over and not any(number.lstrip("+-").replace(".", "", 1).isdecimal() for number in numbers):
+        return True  # such as 25%, 12:00 or a date
+    if over:
+        raise RunError(
+            f"{path}: line {row.line} has {short(over[0])} over a column of numbers, but also {numbers[0]}: it is "
+            f"neither names nor values; remove it, or set data.header: true if it has the names, false if values"
+        )
+    return False
+
+
+def _is_scale(numbers: Sequence[str], least: int) -> bool:
+    """Return whether so many numbers or more go on in equal steps, as years or wavelengths that name columns do."""
+    try:
+        steps = [after - before for before, after in pairwise(float(each.replace(",", ".")) for each in numbers)]
+    except ValueError:
+        return False
+    if len(numbers) < least or (len(steps) == 1 and (steps[0] < 0 or not "".join(numbers).isdecimal())):
+        return False
+    return all(abs(step - steps[0]) < 0.1 * abs(steps[0]) for step in steps)
