@@ -59,7 +59,7 @@ def differences(data: dict[str, Any], form: dict[str, Any]) -> str:
             alike = np.allclose(values.astype(float) + column.minus, right, rtol=1e-6, equal_nan=True)
         elif column.kind == "category":
             there = theirs[column.name].notna().to_numpy()
-            texts = [column.values[int(value)] for value in values[there]]
+            texts = np.array(column.about()["values"])[values[there].astype(int)].tolist()
             alike = texts == theirs[column.name][there].str.strip().tolist()
         else:
             continue

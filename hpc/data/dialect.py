@@ -81,15 +81,7 @@ def find(path: Path, decimal: Mark | None, usual: Mark | None, *, header: bool |
         RunError: the file holds no table, or its first line is neither names nor values.
         ConfigError: the decimal mark is in doubt.
     """
-    head, whole = _head(path)
-    for magic, kind in _FOREIGN.items():
-        if head.lstrip().startswith(magic):
-            raise RunError(f"{path}: this is no text table, but {kind}; save the table as csv")
-    encoding = _encoding(path, head)
-    text = codecs.getincrementaldecoder(encoding)(errors="replace").decode(head, final=whole)
-    lines = list(io.StringIO(text, newline=""))
-    if not whole and len(lines) > 1:
-        lines.pop()  # it may be cut
+    encoding, lines = _lines(path)
     told = _TOLD.fullmatch(lines[0]) if lines else None
     if told:
         lines[0] = "\n"
@@ -125,6 +117,20 @@ def find(path: Path, decimal: Mark | None, usual: Mark | None, *, header: bool |
     if mark == ",":
         notes.append("with decimal commas")
     return Dialect(encoding, separator, mark, skipped, hashes, top.names, tuple(notes))
+
+
+def _lines(path: Path) -> tuple[str, list[str]]:
+    """Return the encoding of a file and its first lines. Raises RunError if it is no text."""
+    head, whole = _head(path)
+    for magic, kind in _FOREIGN.items():
+        if head.lstrip().startswith(magic):
+            raise RunError(f"{path}: this is no text table, but {kind}; save the table as csv")
+    encoding = _encoding(path, head)
+    text = codecs.getincrementaldecoder(encoding)(errors="replace").decode(head, final=whole)
+    lines = list(io.StringIO(text, newline=""))
+    if not whole and len(lines) > 1:
+        lines.pop()  # it may be cut
+    return encoding, lines
 
 
 def _head(path: Path) -> tuple[bytes, bool]:

@@ -3,7 +3,7 @@
 import csv
 import io
 import warnings
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
@@ -113,7 +113,7 @@ def _regular(path: Path, dialect: Dialect, wanted: Wanted) -> pd.DataFrame | Non
         return cells
     # pandas fills short rows up, and with a choice of columns it cuts long ones.
     with dialects.opened(path, dialect) as file:
-        separators = sum(part.count(dialect.separator) for part in iter(lambda: file.read(1 << 20), ""))
+        separators = sum(part.count(dialect.separator) for part in _parts(file))
     whole = separators == len(cells) * (width - 1)
     return cells if whole or all(len(row.cells) == width for row in dialects.records(path, dialect)) else None
 
@@ -130,19 +130,25 @@ def _tidied(path: Path, dialect: Dialect, wanted: Wanted) -> pd.DataFrame:
     return _parsed(lambda: io.StringIO(tidy.getvalue(), newline=""), replace(dialect, separator=";"), wanted)
 
 
+def _parts(file: IO[str]) -> Iterator[str]:
+    return iter(lambda: file.read(1 << 16), "")
+
+
 def _parsed(opened: Callable[[], IO[str]], dialect: Dialect, wanted: Wanted) -> pd.DataFrame:
     """Return the cells as pandas reads them. The first column is always among them: it tells comments."""
     width, used = len(dialect.names), sorted({0, *wanted.columns})
     options: dict[str, Any] = {"usecols": used} if len(used) < width else {}
     if tuple(map(int, pd.__version__.split(".")[:2])) < (3, 1):  # later ones read numbers to the last bit anyway
         options["float_precision"] = "round_trip"
+    with opened() as file:  # to skip blanks takes pandas up to half as long again
+        options["skipinitialspace"] = dialect.separator != BLANKS and any(" " in part for part in _parts(file))
     with opened() as file, warnings.catch_warnings():
         warnings.simplefilter("ignore", pd.errors.DtypeWarning)
         warnings.simplefilter("error", pd.errors.ParserWarning)
         found: pd.DataFrame = pd.read_csv(
             file, sep=dialect.separator, header=None, names=list(range(width)), index_col=False,
             dtype=dict.fromkeys(wanted.texts, object) or None, decimal=dialect.decimal or ".", keep_default_na=False,
-            na_values=list(missing_cells(wanted.missing)), skipinitialspace=dialect.separator != BLANKS, **options,
+            na_values=list(missing_cells(wanted.missing)), **options,
         )  # fmt: skip
     objects = [i for i, kind in zip(used, found.dtypes, strict=True) if kind == np.object_ and i not in wanted.texts]
     if mixed := [i for i in objects if pd.api.types.infer_dtype(found[i]) not in {"string", "boolean", "empty"}]:

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from structlearn.hpc.data.cells import is_amount, is_missing, short
 from structlearn.hpc.data.dates import is_date
+from structlearn.hpc.data.marks import is_number
 from structlearn.hpc.data.names import UNNAMED
 from structlearn.hpc.errors import RunError
 
@@ -107,6 +108,8 @@ def _filled(cells: Sequence[str]) -> int:
 
 def _fits(cells: Sequence[str], width: int) -> bool:
     """Return whether cells are a row of the table, rather than a title above it."""
+    if len(cells) > width and 2 * sum(map(is_number, cells)) > len(cells):  # a damaged one, which is refused later
+        return True
     return len(cells) >= width - 1 and not _filled(cells[width:]) and _filled(cells) > (width > 2)
 
 
@@ -124,13 +127,14 @@ def _are_names(path: Path, row: Row, body: _Body) -> bool:
         return False
     numbers = [cell for cell in first if _is_value(cell)]
     strange = bool(over) or any(0 < 2 * len(set(column)) <= len(column) for column in words.values())
-    if numbers == [str(i) for i in range(len(numbers))]:  # as pandas names columns that have no names
-        unusual = any(first[i] not in body.column(i) for i in values)
-        if strange or not first[0] or len(numbers) > 5 or (unusual and len(numbers) + len(words) > 2):
-            return True
-    if strange and _is_scale(numbers, 2 if over else 3):
+    unusual = bool(body.numeric) and 2 * sum(first[i] not in body.column(i) for i in values) >= len(values)
+    counted = numbers == [str(i) for i in range(len(numbers))]  # as pandas names columns that have no names
+    if counted and (over or (not first[0] and len(numbers) > 1) or len(numbers) > 5 or (unusual and (strange or len(first) > 2))):
         return True
-    if over and not any(number.lstrip("+-").replace(".", "", 1).isdecimal() for number in numbers):
+    if strange and unusual and _is_scale(numbers, 2 if over else 3):
+        return True
+    over_plain = all(i in body.numeric and all(map(is_number, body.column(i))) for i in values)
+    if (over or over_plain) and not any(map(is_number, numbers)):
         return True  # such as 25%, 12:00 or a date
     if over:
         raise RunError(

@@ -23,7 +23,8 @@ def hold_out(strata: Indices, count: int, generator: np.random.Generator) -> tup
     samples = len(strata)
     assert 0 <= count <= samples, f"{count} of {samples} samples"
     shuffled = generator.permutation(samples)
-    _, places = np.unique(strata, return_inverse=True)
+    kinds = np.unique(strata)
+    places = np.searchsorted(kinds, strata).astype(np.min_scalar_type(len(kinds)))  # small types sort in linear time
     by_stratum = shuffled[np.argsort(places[shuffled], kind="stable")]
     sizes = np.bincount(places)
     rank = np.arange(samples) - np.repeat(np.cumsum(sizes) - sizes, sizes)  # place within its stratum
