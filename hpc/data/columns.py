@@ -179,7 +179,7 @@ def learnt(columns: Sequence[Column], rows: Rows) -> tuple[Column, ...]:
         columns: what the columns hold.
         rows: (N, C), what :func:`numbers` made of the training samples.
     """
-    some = np.ascontiguousarray(rows[:: -(-len(rows) // SOME)].T)
+    some = rows[:: -(-len(rows) // SOME)].T.copy()
     some.sort()
     middle = some[:, [(some.shape[1] - 1) // 2, some.shape[1] // 2]].mean(1, dtype=np.float64).tolist()
     found = []

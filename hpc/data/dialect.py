@@ -26,7 +26,7 @@ _TOLD: Final = re.compile(r"sep=(.)\s*")  # Excel's way to name the separator
 _PART: Final = 1 << 16  # bytes
 _ROWS: Final = 200
 _COLUMNS: Final = 100_000
-_CELLS: Final = 2000  # of which the decimal mark is taken
+_CELLS: Final = 1000  # of which the decimal mark is taken
 COMMENT: Final = re.compile(r"\s*(```|#(?!(N/A|NA|REF|VALUE|DIV|NAME|NUM|NULL)\b))")
 """The start of a line that may be a comment, or the fence of Markdown; the exceptions are errors of Excel."""
 _FOREIGN: Final = {

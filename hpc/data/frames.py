@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, AnyStr, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -100,8 +100,12 @@ def text(path: Path, dialect: Dialect, wanted: Wanted) -> Frame:
 def _regular(path: Path, dialect: Dialect, wanted: Wanted) -> pd.DataFrame | None:
     """Return the cells of a file; None if it has comments among its rows, or rows of other widths."""
     width = len(dialect.names)
+    with dialects.binary(path) as raw:  # to skip blanks takes pandas up to half as long again
+        if dialect.skipped and not raw.readline(1 << 20).endswith(b"\n"):  # those in the names do not count
+            raw.seek(0)
+        skip = dialect.separator != BLANKS and any(b" " in part for part in _parts(raw))
     try:
-        cells = _parsed(lambda: dialects.opened(path, dialect), dialect, wanted)
+        cells = _parsed(lambda: dialects.opened(path, dialect), dialect, wanted, skip=skip)
     except (pd.errors.ParserError, pd.errors.ParserWarning) as error:
         if "EOF inside string" in str(error):
             lines = [dialect.skipped, *(row.line for row in dialects.records(path, dialect))]
@@ -130,28 +134,30 @@ def _tidied(path: Path, dialect: Dialect, wanted: Wanted) -> pd.DataFrame:
     return _parsed(lambda: io.StringIO(tidy.getvalue(), newline=""), replace(dialect, separator=";"), wanted)
 
 
-def _parts(file: IO[str]) -> Iterator[str]:
-    return iter(lambda: file.read(1 << 16), "")
+def _parts(file: IO[AnyStr]) -> Iterator[AnyStr]:
+    while part := file.read(1 << 16):
+        yield part
 
 
-def _parsed(opened: Callable[[], IO[str]], dialect: Dialect, wanted: Wanted) -> pd.DataFrame:
-    """Return the cells as pandas reads them. The first column is always among them: it tells comments."""
+def _parsed(opened: Callable[[], IO[str]], dialect: Dialect, wanted: Wanted, *, skip: bool = False) -> pd.DataFrame:
+    """Return the cells as pandas reads them, which may `skip` blanks before them.
+
+    The first column is always among them: it tells comments.
+    """
     width, used = len(dialect.names), sorted({0, *wanted.columns})
     options: dict[str, Any] = {"usecols": used} if len(used) < width else {}
     if tuple(map(int, pd.__version__.split(".")[:2])) < (3, 1):  # later ones read numbers to the last bit anyway
         options["float_precision"] = "round_trip"
-    with opened() as file:  # to skip blanks takes pandas up to half as long again
-        options["skipinitialspace"] = dialect.separator != BLANKS and any(" " in part for part in _parts(file))
     with opened() as file, warnings.catch_warnings():
         warnings.simplefilter("ignore", pd.errors.DtypeWarning)
         warnings.simplefilter("error", pd.errors.ParserWarning)
         found: pd.DataFrame = pd.read_csv(
             file, sep=dialect.separator, header=None, names=list(range(width)), index_col=False,
             dtype=dict.fromkeys(wanted.texts, object) or None, decimal=dialect.decimal or ".", keep_default_na=False,
-            na_values=list(missing_cells(wanted.missing)), **options,
+            na_values=list(missing_cells(wanted.missing)), skipinitialspace=skip, **options,
         )  # fmt: skip
     objects = [i for i, kind in zip(used, found.dtypes, strict=True) if kind == np.object_ and i not in wanted.texts]
     if mixed := [i for i in objects if pd.api.types.infer_dtype(found[i]) not in {"string", "boolean", "empty"}]:
         del found  # pandas reads in parts, each with its own types
-        return _parsed(opened, dialect, wanted._replace(texts=[*wanted.texts, *mixed]))
+        return _parsed(opened, dialect, wanted._replace(texts=[*wanted.texts, *mixed]), skip=skip)
     return found

@@ -1,5 +1,6 @@
 """The top of a text table: which rows are titles, names of columns, units, and values."""
 
+import re
 from collections.abc import Sequence
 from itertools import pairwise, takewhile
 from pathlib import Path
@@ -11,6 +12,7 @@ from structlearn.hpc.data.marks import is_number
 from structlearn.hpc.data.names import UNNAMED
 from structlearn.hpc.errors import RunError
 
+_YEAR: Final = re.compile(r"(19|20)\d\d")
 _EDGE: Final = 20
 """Columns at each side of a wide table that are looked at."""
 
@@ -129,9 +131,12 @@ def _are_names(path: Path, row: Row, body: _Body) -> bool:
     strange = bool(over) or any(0 < 2 * len(set(column)) <= len(column) for column in words.values())
     unusual = bool(body.numeric) and 2 * sum(first[i] not in body.column(i) for i in values) >= len(values)
     counted = numbers == [str(i) for i in range(len(numbers))]  # as pandas names columns that have no names
-    if counted and (over or (not first[0] and len(numbers) > 1) or len(numbers) > 5 or (unusual and (strange or len(first) > 2))):
+    if counted and (
+        over or (not first[0] and len(numbers) > 1) or len(numbers) > 5 or (unusual and (strange or len(first) > 2))
+    ):
         return True
-    if strange and unusual and _is_scale(numbers, 2 if over else 3):
+    years = all(map(_YEAR.fullmatch, numbers)) and not all(map(_YEAR.fullmatch, body.column(values[0])))
+    if unusual and (strange or (years and words)) and _is_scale(numbers, 2 if over or years else 3):
         return True
     over_plain = all(i in body.numeric and all(map(is_number, body.column(i))) for i in values)
     if (over or over_plain) and not any(map(is_number, numbers)):

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from structlearn.hpc import data
-from structlearn.hpc.config.read import understood
+from structlearn.hpc.config.read import run_id, understood, validate
 from structlearn.hpc.data import inputs, scaling, tabular
 from structlearn.hpc.errors import ConfigError, RunError
 
@@ -240,3 +240,17 @@ def test_statistics_of_many_rows_are_those_of_all_at_once() -> None:
     rows[:, 1] = 0.1
     for ours, exact in zip(scaling.statistics(rows), scaling.exact_statistics(rows), strict=True):
         assert torch.equal(ours, exact.float())
+
+
+@pytest.mark.parametrize(
+    ("row", "task", "samples", "identity"),
+    [
+        ("{x},{y}", "classification", "017bba90", "e94b5ae778c2"),
+        ("{x},0.1,{i},{y}.0", "classification", "50d4787a", "e94b5ae778c2"),
+        ("{y},{i}e-3,{x}", "regression", "2f2f9b85", "2edacacf275d"),
+    ],
+)
+def test_samples_and_identity_are_those_of_earlier_versions(row: str, task: str, samples: str, identity: str) -> None:
+    Path("t.csv").write_text("".join(row.format(i=i, x=i * 37 % 50 / 7, y=i % 3) + "\n" for i in range(50)))
+    config = validate({"data": {"name": "tabular", "root": "t.csv", "task": task}})
+    assert (data.load(config.data, 0).fingerprint(), run_id(config)) == (samples, identity)

@@ -83,6 +83,8 @@ def test_every_form_gives_the_same_table(tmp_path: Path, form: str) -> None:
         ("0,1,tea\n" + BODY, "0 1", 5),
         ("25%,2024-01,kind\n" + BODY, "25% 2024-01", 4),
         ("1,2,3,rare\n" + "1,2,3,a\n4,5,6,b\n" * 2, "0 1 2", 5),
+        ("land,1952,1957\nPeru,1.5,2\nChad,2.5,3\n", "land 1952", 2),
+        ("Ada,1952,1957\nBo,1960,1999\nCy,1931,2001\n", "0 1", 3),
         ("NA,1,x\n" + BODY, "0 1", 5),
         ("p,s,t\ne,s,t\ne,y,f\n", "0 1", 3),
         ("2024-01-01,a\n2024-01-02,b\n", "0", 2),
