@@ -103,7 +103,7 @@ class Tabular(Common):
     task: Literal["classification", "regression"] = "classification"
     """classification: the distinct values of the target are the classes; regression: predict the values of the
     targets."""
-    target: ColumnName | tuple[ColumnName, ...] | None = None
+    target: Annotated[Text | tuple[ColumnName, ...] | None, BeforeValidator(_as_text)] = None
     """Name of the target column, or several for regression; null: the last column (npz: its array y). Columns without
     names are numbered from 0."""
     unlabelled: Literal["refuse", "drop"] = "refuse"

@@ -80,7 +80,7 @@ def _measured(table: Table, amounts: list[str]) -> bool:
     assert isinstance(table.targets, Texts)
     values = cells.numbers(Texts(np.arange(len(amounts)), amounts), table.layout.decimal or ".")
     name, rows = table.target_names[0], len(table.inputs)
-    if (values % 1).any():
+    if (values != np.floor(values)).any():
         return len(values) > min(MOST, rows / 2)
     if len(values) >= 10 and len(values) > rows / 2:
         return True

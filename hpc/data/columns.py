@@ -231,4 +231,4 @@ def _gaps(rows: Rows) -> list[bool]:
     """Return for each column whether a cell is missing."""
     if not np.isnan(rows.max(initial=0.0)):  # far quicker than by columns
         return [False] * rows.shape[1]
-    return list(map(bool, np.isnan(rows).any(axis=0)))
+    return list(map(bool, np.isnan(rows).max(axis=0)))

@@ -109,7 +109,7 @@ def _regular(path: Path, dialect: Dialect, wanted: Wanted) -> pd.DataFrame | Non
     except (pd.errors.ParserError, pd.errors.ParserWarning) as error:
         if "EOF inside string" in str(error):
             lines = [dialect.skipped, *(row.line for row in dialects.records(path, dialect))]
-            raise RunError(f"{path}: a quotation mark in line {lines[-2] + 1} is never closed; mend it") from None
+            raise RunError(f"{path}: a quotation mark in line {lines[-2:][0] + 1} is never closed; mend it") from None
         return None
     if cells[0].dtype.kind == "O" and any(COMMENT.match(str(each)) for each in pd.unique(np.asarray(cells[0]))):
         return None

@@ -84,7 +84,8 @@ def matched(path: str, names: Sequence[str], targets: Sequence[str] | None, know
     if None in outs:
         raise RunError(
             f"{path}: it lacks the target {targets[outs.index(None)]!r}, so that it cannot be scored; its columns are "
-            f"{listed(names)}. Add it, or give a file that has it as data.root, and this one to structlearn predict"
+            f"{listed(names)}. Name the one that holds it as data.target; or give another file as data.root, and this "
+            f"one to structlearn predict"
         )
     ins = [i for i in _places(path, names, wanted) if i is not None]
     if len(set(ins)) < len(wanted):

@@ -191,7 +191,7 @@ def test_text_of_other_letters_is_numbered_as_in_training(run_of, folder):
             "prices",
             [*COLUMNS, "cost"],
             {"task": "regression"},
-            "targets are cost, but the network answers with price",
+            "lacks the target 'price'.* as data.target",
         ),
         ("digits", [*COLUMNS, "kind"], {"name": "tabular"}, "does not know the class 'high'"),
         ("digits", [*COLUMNS, "cost"], {"name": "tabular", "task": "regression"}, "this is a regression"),

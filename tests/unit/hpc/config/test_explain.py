@@ -54,8 +54,11 @@ def told(values: dict[str, Any]) -> tuple[str, ...]:
         ({"model": {"widths": [8, 0]}}, "model.widths.1: got 0; input should be greater than or equal to 1"),
         ({"model": {"widths": 8}}, "model.widths: got 8; input should be a list"),
         ({"optimizer": {"name": "adam", "betas": [0.1] * 3}}, "optimizer.betas: got [0.1, 0.1, 0.1]; list should have"),
-        ({"data": {"name": "tabular", "root": "x", "target": 3}}, "data.target: got 3, but this is text; put it"),
-        ({"data": {"name": "tabular", "root": "x", "target": ["a", 3]}}, "data.target.1: got 3, but this is text"),
+        ({"data": {"name": "tabular", "root": "x", "target": True}}, "data.target: got True, but this is text; put it"),
+        (
+            {"data": {"name": "tabular", "root": "x", "target": ["a", True]}},
+            "data.target.1: got True, but this is text",
+        ),
         (
             {"data": {"name": "tabular", "root": "x", "target": {}}},
             "data.target: got {}; input should be a valid string",
