@@ -62,6 +62,7 @@ class Converter:
         """Take the rows that have targets, which are `numeric` or classes; `path` names the frame in errors."""
         self._path, self._frame, self._roles, self._reading = path, frame, roles, reading
         self.notes = list(frame.notes)
+        self._types = {number: each.kind for number, each in frame.cells.dtypes.items()}
         self._cells = self._contents()
         self._refuse_total()
         absent = {i: _absent(self._cells[i], numeric=numeric, told=reading.missing is not None) for i in roles.targets}
@@ -134,11 +135,12 @@ class Converter:
 
     def _kind(self, number: int) -> Column | str:
         name, decimal = self._frame.names[number], self._frame.decimal
-        return self._made(number, lambda there: columns.understood(name, there, decimal, self._reading.day_first))
+        found = self._made(number, lambda there: columns.understood(name, there, decimal, self._reading.day_first))
+        return Column(name, "date") if isinstance(found, Column) and self._types[number] == "M" else found
 
     def _numbers(self, number: int, column: Column) -> Floats:
         there = self._cells[number]
-        if column.kind == "date" and self._frame.cells[number].dtype.kind in "iuf":  # such as a spreadsheet's days
+        if column.kind == "date" and self._types[number] in "iuf":  # such as a spreadsheet's days
             self._cells[number] = cells.as_texts(there)
         return self._made(number, lambda there: columns.numbers(column, there, self._frame.decimal))
 

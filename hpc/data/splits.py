@@ -23,13 +23,15 @@ def hold_out(strata: Indices, count: int, generator: np.random.Generator) -> tup
     samples = len(strata)
     assert 0 <= count <= samples, f"{count} of {samples} samples"
     shuffled = generator.permutation(samples)
-    kinds = np.unique(strata)
-    places = np.searchsorted(kinds, strata).astype(np.min_scalar_type(len(kinds)))  # small types sort in linear time
+    small = strata.astype(np.uint16)  # this type is sorted in linear time
+    places = small if np.array_equal(small, strata) else np.unique(strata, return_inverse=True)[1]
     by_stratum = shuffled[np.argsort(places[shuffled], kind="stable")]
     sizes = np.bincount(places)
+    sizes = sizes[sizes > 0]
     rank = np.arange(samples) - np.repeat(np.cumsum(sizes) - sizes, sizes)  # place within its stratum
-    held = rank < np.repeat(shares(sizes, count), sizes)
-    return np.sort(by_stratum[~held]), np.sort(by_stratum[held])
+    held = np.zeros(samples, np.bool_)
+    held[by_stratum[rank < np.repeat(shares(sizes, count), sizes)]] = True
+    return np.flatnonzero(~held), np.flatnonzero(held)
 
 
 def shares(sizes: Indices, count: int) -> Indices:

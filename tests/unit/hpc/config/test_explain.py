@@ -54,10 +54,10 @@ def told(values: dict[str, Any]) -> tuple[str, ...]:
         ({"model": {"widths": [8, 0]}}, "model.widths.1: got 0; input should be greater than or equal to 1"),
         ({"model": {"widths": 8}}, "model.widths: got 8; input should be a list"),
         ({"optimizer": {"name": "adam", "betas": [0.1] * 3}}, "optimizer.betas: got [0.1, 0.1, 0.1]; list should have"),
-        ({"data": {"name": "tabular", "root": "x", "target": True}}, "data.target: got True, but this is text; put it"),
+        ({"data": {"name": "tabular", "root": "x", "target": True}}, "data.target: got true, but this is text; put it"),
         (
             {"data": {"name": "tabular", "root": "x", "target": ["a", True]}},
-            "data.target.1: got True, but this is text",
+            "data.target.1: got true, but this is text",
         ),
         (
             {"data": {"name": "tabular", "root": "x", "target": {}}},
