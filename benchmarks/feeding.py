@@ -39,6 +39,8 @@ from structlearn.hpc.images.folder import open_folder
 from structlearn.hpc.images.pack import Change, pack
 
 SIDE, BATCH = 224, 64
+CLOSE = 5
+"""Factor on the rounds of the sides that differ by a few percent."""
 MEAN, STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 
 
@@ -174,17 +176,13 @@ def compared(root: Path, cores: int, rounds: int) -> tuple[str, Ours]:
     theirs = {workers: loader(paths, workers) for workers in range(2 * cores + 1)}
     tried = interleave(theirs, 2)
     best = max(tried, key=lambda workers: tried[workers][-1])
-    sides = {
-        "bare": lambda: bare(paths, cores),
-        "read, folder": lambda: read(folder),
-        "read": lambda: read(file),
-        "ours": file.batches,
-        "DataLoader": theirs[best],
-    }
-    interleave(sides, 1)
-    found = interleave(sides, rounds)
+    quick = {"bare": lambda: bare(paths, cores), "read": lambda: read(file), "read, folder": lambda: read(folder)}
+    interleave(quick, 1)
+    found = interleave(quick, CLOSE * rounds)
+    file.batches()
+    found |= interleave({"ours": file.batches, "DataLoader": theirs[best]}, rounds)
     size = "500 x 375" if "large" in root.name else "as they are"
-    columns = [spread(found[name]) for name in sides]
+    columns = [spread(found[name]) for name in ("bare", "read, folder", "read", "ours", "DataLoader")]
     pairs = (("read", "read, folder"), ("read", "bare"), ("ours", "DataLoader"))
     ratios = [ratio(found[one], found[other]) for one, other in pairs]
     return f"| {size} | {cores} | {' | '.join(columns)} | {' | '.join(ratios)} | {best} |", file

@@ -1,7 +1,7 @@
 """Samples that are read when a batch needs them: the interface between them and the feed that reads them ahead."""
 
 from collections.abc import Callable, Sequence
-from concurrent.futures import Executor, Future
+from concurrent.futures import Executor, Future, wait
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, Self
 
@@ -35,6 +35,7 @@ class Reading:
 
     def wait(self) -> Read:
         """Wait for the batch. An error in a thread is raised here."""
+        wait(self._tasks)  # wakes once, not for each task: every waking takes a core and the lock from the threads
         for task in self._tasks:
             task.result()
         return self._result()
