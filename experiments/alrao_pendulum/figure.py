@@ -80,10 +80,9 @@ def last(curves: pd.DataFrame) -> float:
     return float(curves.sort_values("episode").groupby("seed")["return"].last().mean())
 
 
-def curves(axes: Axes, runs: pd.DataFrame, validation: pd.DataFrame) -> None:
-    """The mean over seeds of the validation return, as long as none of them has diverged."""
-    among = sides(runs)
-    for side in reversed(among):
+def curves(axes: Axes, runs: pd.DataFrame, validation: pd.DataFrame, among: list[str]) -> None:
+    """The mean over seeds of the validation return, as long as none has diverged; colours are those among all sides."""
+    for side in reversed(sides(runs)):
         mine = validation[validation.side == side]
         seeds = runs[runs.side == side].seed.nunique()
         by_episode = mine.groupby("episode")["return"].agg(["mean", "count"])
@@ -125,7 +124,8 @@ def figure(runs: pd.DataFrame, validation: pd.DataFrame) -> Figure:
         made = Figure(figsize=(WIDTH, 0.5 + 2.7 * len(found)), layout="constrained")
         for row, environment in zip(made.subplots(len(found), 2, squeeze=False), found, strict=True):
             chosen = runs[runs.environment == environment]
-            curves(row[0], chosen, validation[validation.environment == environment])
+            curves(row[0], chosen, validation[validation.environment == environment], sides(runs))
+            row[0].set_title(environment.replace("_", " "))
             tests(row[1], chosen)
         handles, labels = made.axes[0].get_legend_handles_labels()
         made.legend(handles[::-1], labels[::-1], loc="outside lower center", ncols=5)
@@ -134,7 +134,11 @@ def figure(runs: pd.DataFrame, validation: pd.DataFrame) -> Figure:
 
 def main() -> None:
     results, out = folders(__doc__, HERE)
-    runs, validation = (pd.read_csv(results / f"{each}.csv") for each in ("runs", "validation"))
+    places = [place for place in (results, results / "lander") if place.is_dir()]
+    runs, validation = (
+        pd.concat([pd.read_csv(place / f"{name}.csv") for place in places], ignore_index=True)
+        for name in ("runs", "validation")
+    )
     tables = {}
     for environment, mine in runs.groupby("environment", sort=False):
         label = f"table-{environment}" if tables else "table"

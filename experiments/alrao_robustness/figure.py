@@ -182,6 +182,29 @@ def figure(runs: pd.DataFrame) -> Figure:
     return made
 
 
+def adam_table(runs: pd.DataFrame) -> pd.DataFrame:
+    """One row for each setting and side, with both ways to fail: not to learn, and to overfit after the best epoch."""
+    made = []
+    for setting, mine in runs.groupby("setting", sort=False):
+        rate = best_rate(mine)
+        sides = {f"SGD, {rate:g}": mine.rate == rate, "Adam": mine.side == "adam", "Alrao": mine.side == "alrao"}
+        for side, chosen in sides.items():
+            each = mine[chosen]
+            made.append(
+                {
+                    "setting": setting,
+                    "side": side,
+                    "runs that fail": f"{each.failed.sum()} of {len(each)}",
+                    "test accuracy, %": mean(each.accuracy),
+                    "best epoch": f"{each.best_epoch.mean():.0f}",
+                    "best validation loss": mean(each.valid_loss),
+                    "last validation loss": mean(each.valid_losses.str.split().str[-1].astype(float)),
+                    "last training loss": mean(each.train_loss),
+                }
+            )
+    return pd.DataFrame(made)
+
+
 def main() -> None:
     results, out = folders(__doc__, HERE)
     runs = read(results / "runs.csv")
@@ -189,6 +212,8 @@ def main() -> None:
     tables = {"table": table(runs, pairs), "table-losses": loss_table(pairs), "table-rates": rate_table(runs)}
     if (path := results / "explosion.csv").exists():
         tables["table-explosion"] = explosion_table(pd.read_csv(path))
+    if (path := results / "adam" / "runs.csv").exists():
+        tables["table-adam"] = adam_table(read(path))
     publish(tables, {"figure": figure(runs)}, out)
 
 

@@ -1,8 +1,11 @@
 """The runs of this experiment: which keys they set, beside the defaults."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from functools import partial
 from itertools import combinations, product
 from typing import Any, Final, NamedTuple
+
+from covering import covering
 
 Values = dict[str, Any]
 
@@ -69,6 +72,12 @@ AXES: Final[dict[str, dict[str, Values]]] = {
 }
 """For each key its choices, the default first."""
 
+OTHERS: Final = [{f"{axis}: {name}": each[name] for name in list(each)[1:]} for axis, each in AXES.items()]
+"""For each key the choices that are not its default, by their names in the results."""
+CHOICES: Final = {name: values for axis in OTHERS for name, values in axis.items()}
+REFUSED: Final = {frozenset({"regularizers: shade", f"activation: {name}"}) for name in ("tanh", "sigmoid", "identity")}
+"""Pairs that a configuration may not have."""
+
 PLAIN: Final = "everything by default"
 
 
@@ -87,22 +96,30 @@ def case(part: str, name: str, seed: int, *values: Values) -> Case:
     return Case(part, name, seed, whole, whole.pop("ranks", 1))
 
 
+def chosen(part: str, data: str, names: Sequence[str], seed: int, *more: Values) -> Case:
+    """Return a run with some choices, and the defaults for all else."""
+    values = (DATA[data], *more, *(CHOICES[name] for name in names))
+    return case(f"{part}, {data}", " + ".join(names) or PLAIN, seed, *values)
+
+
 def alone(data: str) -> Iterator[Case]:
-    """Yield runs with one choice that is not the default."""
-    for seed in range(SEEDS):
-        yield case(f"alone, {data}", PLAIN, seed, DATA[data])
-        for axis, choices in AXES.items():
-            for name in list(choices)[1:]:
-                yield case(f"alone, {data}", f"{axis}: {name}", seed, DATA[data], choices[name])
+    """Yield runs with no choice or one that is not the default."""
+    for seed, names in product(range(SEEDS), [[], *([name] for name in CHOICES)]):
+        yield chosen("alone", data, names, seed)
 
 
 def pairs(data: str) -> Iterator[Case]:
     """Yield runs with each pair of choices that are not defaults."""
-    choices = [(axis, name, values) for axis, each in AXES.items() for name, values in list(each.items())[1:]]
-    for one, other in combinations(choices, 2):
-        if one[0] != other[0]:
-            name = f"{one[0]}: {one[1]} + {other[0]}: {other[1]}"
-            yield case(f"pairs, {data}", name, 0, DATA[data], one[2], other[2])
+    for axes in combinations(OTHERS, 2):
+        for names in product(*axes):
+            yield chosen("pairs", data, names, 0)
+
+
+def together(data: str) -> Iterator[Case]:
+    """Yield runs with no choice, and with up to six at once, among which each pair of choices meets."""
+    quicker = {"data": {"batch_size": 64}} if data == "fashion" else {}  # about as many steps as on the digits
+    for seed, names in product(range(SEEDS), [[], *covering([list(axis) for axis in OTHERS], REFUSED)]):
+        yield chosen("together", data, names, seed, quicker)
 
 
 BESIDE: Final[dict[str, Values]] = {
@@ -129,7 +146,7 @@ def rates() -> Iterator[Case]:
 
 
 PARTS: Final = {
-    **{f"alone-{data}": lambda data=data: alone(data) for data in DATA},
-    **{f"pairs-{data}": lambda data=data: pairs(data) for data in DATA},
+    **{f"{part.__name__}-{data}": partial(part, data) for part in (alone, together) for data in DATA},
+    "pairs-digits": partial(pairs, "digits"),
     "rates": rates,
 }

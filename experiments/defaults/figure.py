@@ -3,32 +3,26 @@
 python experiments/defaults/figure.py [--results DIR] [--out DIR]
 """
 
+from itertools import product
 from pathlib import Path
 
 import pandas as pd
 from cases import PARTS, PLAIN
 from matplotlib.figure import Figure
+from shortfall import AGAIN, LONGER, NEAR, distances, read
 
 from structlearn.analysis.experiment import folders, publish
 from structlearn.analysis.style import GREY, PALETTE, WIDTH, style
 
 HERE = Path(__file__).parent
-NEAR = 3.0
-"""Points of test accuracy that a run may lose."""
-
-
-def read(path: Path) -> pd.DataFrame:
-    """Return the runs of a file that were not refused, with accuracies in percent."""
-    found = pd.read_csv(path)
-    found = found[found.refused.isna()]
-    return found.assign(valid=100 * found.valid_accuracy, test=100 * found.test_accuracy)
+TITLES = {"digits": "digits", "fashion": "Fashion-MNIST"}
 
 
 def alone(results: Path) -> pd.DataFrame:
     """Return a row for each choice that is not the default: what it gains on both data sets."""
     columns = {}
     names = list(dict.fromkeys(each.name for each in PARTS["alone-digits"]()))
-    for data, title in (("digits", "digits"), ("fashion", "Fashion-MNIST")):
+    for data, title in TITLES.items():
         runs = read(results / f"alone-{data}.csv").groupby("name").test.agg(["mean", "std"]).loc[names]
         columns[f"{title}, %"] = [f"{run['mean']:.1f} ± {run['std']:.1f}" for _, run in runs.iterrows()]
         columns[f"{title}, minus defaults"] = (runs["mean"] - runs.loc[PLAIN, "mean"]).map("{:+.1f}".format).tolist()
@@ -72,6 +66,44 @@ def pairs(results: Path) -> pd.DataFrame:
     )
 
 
+def together(results: Path) -> pd.DataFrame:
+    """Return a row for each data set and kind of combination: how many lose more than they may."""
+    rows = []
+    for data, title in TITLES.items():
+        found = distances(read(results / f"together-{data}.csv"))
+        pruned, four = (found.index.str.contains(word) for word in ("pruning", "4 ranks"))
+        for (prunes, many), own in found.groupby([pruned, four]):
+            rows.append(
+                {
+                    "data": title,
+                    "pruning": "yes" if prunes else "no",
+                    "ranks": "4" if many else "1 or 2",
+                    "fall short": f"{own.short.sum()} of {len(own)}",
+                    "median, minus defaults": f"{own.minus.median():+.1f}",
+                    "lowest": f"{own.minus.min():+.1f}",
+                }
+            )
+    return pd.DataFrame(rows)
+
+
+def shortfalls(results: Path) -> pd.DataFrame:
+    """Return all that loses more than it may, and what it loses in a longer run where there is one."""
+    runs, frames = read(results / "longer.csv"), []
+    for part, data in product(("alone", "together"), TITLES):
+        found = distances(read(results / f"{part}-{data}.csv")).query("short")
+        later = distances(runs[runs.part == f"longer, {data}"]).minus if (part, data) in AGAIN else {}
+        columns = {
+            "data": TITLES[data],
+            "choices": found.index,
+            "minus defaults": [f"{each:+.1f}" for each in found.minus],
+            f"after {LONGER} times the epochs": [
+                f"{later[name]:+.1f}" if name in later else "–" for name in found.index
+            ],
+        }
+        frames.append(pd.DataFrame(columns, dtype=object))
+    return pd.concat(frames, ignore_index=True)
+
+
 def figure(runs: pd.DataFrame) -> Figure:
     """Return Alrao's runs as points: their distance from SGD at its best rate."""
     with style():
@@ -97,6 +129,7 @@ def main() -> None:
     far = runs[runs.minus < -NEAR]
     print(f"{len(far)} of {len(runs)} runs with Alrao lose over {NEAR:g} points; the lowest: {runs.minus.min():.1f}")
     tables = {"alone": alone(results), "alrao": beside_sgd(runs), "pairs": pairs(results)}
+    tables |= {"combinations": together(results), "shortfalls": shortfalls(results)}
     publish(tables, {"figure": figure(runs)}, out)
 
 

@@ -1,4 +1,4 @@
-"""Train with every choice of the configuration: alone, in pairs, and with Alrao beside SGD at its best rate.
+"""Train with every choice of the configuration: alone, with others, and with Alrao beside SGD at its best rate.
 
     python experiments/defaults/run.py [PART ...] [--results DIR]
 
@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from cases import PARTS
+from shortfall import longer
 
 from structlearn.analysis.rows import Rows
 
@@ -68,17 +69,18 @@ def take_part(cases: Path, results: Path) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("parts", nargs="*", default=list(PARTS), help=f"of {', '.join(PARTS)}; by default all")
+    parser.add_argument("parts", nargs="*", help=f"of {', '.join(PARTS)}, longer; by default all")
     parser.add_argument("--results", type=Path, default=HERE / "results")
     parser.add_argument("--cases", type=Path, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.cases is not None:
         take_part(arguments.cases, arguments.results)
         return
-    for part in arguments.parts:
+    parts = {**PARTS, "longer": lambda: longer(arguments.results)}
+    for part in arguments.parts or parts:
         path = arguments.results / f"{part}.csv"
         done = rows(path)
-        wanted = [each for each in PARTS[part]() if not done.has(each.part, each.name, each.seed)]
+        wanted = [each for each in parts[part]() if not done.has(each.part, each.name, each.seed)]
         for ranks in sorted({each.ranks for each in wanted}):
             chosen = [each for each in wanted if each.ranks == ranks]
             starts = []
