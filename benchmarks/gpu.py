@@ -342,7 +342,7 @@ def of_images(folder: Path, device: torch.device) -> Iterator[Row]:
         one = next(batches)
 
         def step(images: torch.Tensor, classes: torch.Tensor) -> None:
-            with torch.autocast(device.type, dtype=torch.bfloat16):
+            with torch.autocast(device.type, dtype=torch.bfloat16, enabled=large):  # some CPUs take minutes for it
                 answer = model(images)
             nn.functional.cross_entropy(answer.float(), classes).backward()
             stepper.step()

@@ -31,7 +31,7 @@ class _Open:
     entries: int = 0
     keys: set[str] = field(default_factory=set)
     in_brackets: list[Any] = field(default_factory=list)
-    """Its entries, where it is in brackets."""
+    """Entries of a list or mapping in brackets."""
 
     def add(self, inner: "_Open") -> None:
         """Count a list or mapping that is one of its entries."""

@@ -23,7 +23,7 @@ _FUNCTIONS: Final = frozenset(
 )
 """Functions of torch that draw, and take a generator."""
 _LIKE: Final[Mapping[Any, str]] = {torch.rand_like: "uniform_", torch.randn_like: "normal_"}
-"""Those that take none in some versions, and what fills a tensor in the same way."""
+"""Functions that take no generator in some versions, and what fills a tensor in the same way."""
 
 
 @contextmanager

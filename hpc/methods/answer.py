@@ -28,7 +28,7 @@ class Ended(NamedTuple):
 
     config: Config
     model: nn.Module
-    """Its network, on the CPU, in evaluation mode."""
+    """The network, on the CPU, in evaluation mode."""
     example: Tensor
     """A batch of zeros, (2, *input_shape)."""
     data: dict[str, Any]

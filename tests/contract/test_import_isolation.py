@@ -69,9 +69,11 @@ def test_hpc_itself_loads_nothing() -> None:
 def test_importing_all_of_hpc_starts_no_mpi() -> None:
     loaded = loaded_by(*modules_of("structlearn.hpc"))
     assert {"torch", "structlearn.hpc.run", "structlearn.hpc.comm.world"} <= loaded
-    assert not loaded & {
-        "mpi4py", "mpi4py.MPI", "structlearn.jobs", "structlearn.analysis", "pandas", "matplotlib",
-    }  # fmt: skip
+    assert not loaded & {"mpi4py", "mpi4py.MPI", "structlearn.jobs", "structlearn.analysis", "matplotlib"}
+
+
+def test_a_run_and_an_export_load_no_pandas_until_a_table_is_read() -> None:
+    assert "pandas" not in loaded_by("structlearn.hpc.run", "structlearn.hpc.export")
 
 
 def test_analysis_loads_nothing_of_training() -> None:

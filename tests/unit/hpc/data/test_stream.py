@@ -111,12 +111,12 @@ def test_among_other_ranks_it_has_their_share():
 
 
 def test_its_threads_end_with_it():
-    before = len(readers())
+    before = set(readers())  # of earlier tests, which may end at any time
     feed = stream()
     list(feed.epoch(0))
-    assert len(readers()) == before + 3
+    own = set(readers()) - before
+    assert 1 <= len(own) <= 3  # a pool starts a thread only when none is idle
     del feed
-    deadline = time.monotonic() + 30
-    while len(readers()) > before and time.monotonic() < deadline:
-        time.sleep(0.01)
-    assert len(readers()) == before
+    for each in own:
+        each.join(30)
+    assert not own & set(readers())
