@@ -11,9 +11,10 @@ SCRIPT = Path(__file__).parents[2] / "benchmarks" / "gpu.py"
 
 @pytest.mark.parallel
 @pytest.mark.slow
+@pytest.mark.timeout(900)  # fifty runs, beside the other steps of the gate
 def test_the_whole_script_runs_without_a_gpu_and_finds_nothing_amiss(environment):
     program = [sys.executable, str(SCRIPT), "--stand-in"]
-    done = subprocess.run(program, env=environment, capture_output=True, text=True, check=False, timeout=390)
+    done = subprocess.run(program, env=environment, capture_output=True, text=True, check=False, timeout=890)
     assert done.returncode == 0, done.stderr[-3000:]
     rows = dict(line.strip("| ").split(" | ") for line in done.stdout.splitlines()[2:])
     assert rows["in all"].endswith("look at: nothing"), done.stdout
