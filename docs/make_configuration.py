@@ -69,7 +69,8 @@ Some defaults depend on other keys (`--print-config` shows them):
 - With `pruning.name: scala` or `scalp`, unless a learning rate is given:
 {scaled}.
 - `optimizer.lr` of `sgd` is {activation:g} with `model.activation` `maxmin`, `selu` or `identity`, {sigmoid:g} with
-  `sigmoid`, and else {dropout:g} with the regularisers `dropout` and `dropconnect`.
+  `sigmoid` (without `pruning`, `penalties` and `variational`), and else {dropout:g} with the regularisers
+  `dropout` and `dropconnect`.
 
 Some keys are checked together, before a rank starts:
 

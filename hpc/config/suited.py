@@ -58,13 +58,14 @@ LARGE: Final = frozenset({"maxmin", "identity", "selu"})
 CAREFUL: Final = {"activation": 0.005, "dropout": 0.01}
 """Learning rates of SGD where layers have larger inputs than usual: by the activation, or by dropout's scaling."""
 SIGMOID: Final = 0.1
-"""Learning rate of SGD with sigmoids, whose slope is a quarter of ReLU's at most."""
+"""Learning rate of SGD with sigmoids, whose slope is a quarter of ReLU's at most. Beside a penalty it does harm."""
 
 
 def _sgd_rate(config: Config) -> dict[str, float]:
     """Return another rate where with the usual one some runs go astray, or all learn slowly."""
     activation = getattr(config.model, "activation", "")
-    if activation == "sigmoid":
+    prior = any(isinstance(each, methods.variational) for each in config.regularizers)
+    if activation == "sigmoid" and not (config.penalties or prior or config.pruning.name != "none"):
         return {"optimizer.lr": SIGMOID}
     if activation in LARGE:
         return {"optimizer.lr": CAREFUL["activation"]}

@@ -39,9 +39,15 @@ def test_large_inputs_have_a_lower_rate() -> None:
     assert understood(maxmin | {"optimizer": {"lr": 0.1}}).optimizer.lr == 0.1
 
 
-def test_sigmoids_have_a_higher_rate_unless_layers_are_scaled() -> None:
+def test_sigmoids_have_a_higher_rate_unless_weights_are_penalised_or_scaled() -> None:
     sigmoid = {"model": {"activation": "sigmoid"}}
     assert understood(sigmoid).optimizer.lr == 0.1
+    for more in (
+        {"penalties": [{"name": "l2"}]},
+        {"regularizers": [{"name": "variational"}]},
+        {"pruning": {"name": "norm"}},
+    ):
+        assert understood(sigmoid | more).optimizer.lr == 0.02
     assert understood(sigmoid | {"pruning": {"name": "scala"}}).optimizer.lr == 1.0
 
 
