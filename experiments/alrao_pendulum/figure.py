@@ -114,7 +114,6 @@ def tests(axes: Axes, runs: pd.DataFrame) -> None:
         axes.annotate(f"{number}", (float(str(rate)), low), (4, -2), textcoords="offset points", fontsize=6.5)
     axes.set_xscale("log")
     axes.set(xlabel="rate of SGD", ylabel="test return")
-    axes.legend(loc="center right")
 
 
 def figure(runs: pd.DataFrame, validation: pd.DataFrame) -> Figure:
@@ -127,6 +126,7 @@ def figure(runs: pd.DataFrame, validation: pd.DataFrame) -> Figure:
             curves(row[0], chosen, validation[validation.environment == environment], sides(runs))
             row[0].set_title(environment.replace("_", " "))
             tests(row[1], chosen)
+        made.axes[1].legend(loc="center right")
         handles, labels = made.axes[0].get_legend_handles_labels()
         made.legend(handles[::-1], labels[::-1], loc="outside lower center", ncols=5)
     return made
