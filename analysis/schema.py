@@ -67,6 +67,7 @@ NEWER: Final[dict[str, object]] = {
     "optimizer.decay": "all",
     "pruning.fine_tuning": True,
     "pruning.min_lr": None,
+    "pruning.until_epoch": None,
 }
 """Settings that older records lack, each with the value that means what was then so."""
 _PENALTIES: Final = ("l2", "l1", "group_lasso", "reversed_group_lasso", "sparse_group_lasso", "bn_lasso")

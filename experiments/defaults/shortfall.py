@@ -13,7 +13,7 @@ PRUNED: Final = 5.0
 """The same with a choice of `pruning`."""
 LONGER: Final = 4
 """Factor on the epochs of the longer runs."""
-AGAIN: Final = (("alone", "fashion"), ("together", "digits"))
+AGAIN: Final = (("alone", "fashion"), ("together", "digits"), ("together", "fashion"))
 """Parts whose shortfalls get longer runs."""
 
 

@@ -309,16 +309,28 @@ def _pruning(config: Config, world_size: int) -> Iterator[str]:
             f"pruning.name: {pruning.name} would cut {world_size} networks alike that never meet (exchange.name: "
             f"none), by norms of a mean that no rank holds; use another exchange, such as sync, or a run for each rank"
         )
+    yield from _phases(config, pruning)
+    yield from _method(config, pruning)
+
+
+def _phases(config: Config, pruning: UnitPruning) -> Iterator[str]:
+    """Check the keys that say when pruning and fine-tuning end."""
     if pruning.fine_tuning:
         if pruning.min_lr is not None:
             yield "pruning.min_lr: it is for fine_tuning: false; leave it out"
+        if pruning.until_epoch is not None and pruning.until_epoch < pruning.every_epochs:
+            yield (
+                f"pruning.until_epoch: got {pruning.until_epoch}, but units are first removed after epoch "
+                f"{pruning.every_epochs} (pruning.every_epochs); give that or more"
+            )
     else:
+        if pruning.until_epoch is not None:
+            yield "pruning.until_epoch: it is where fine-tuning begins, and pruning.fine_tuning is false; leave it out"
         least, first = pruning.min_lr or MIN_LR, getattr(config.optimizer, "lr", 1.0)  # alrao's is a factor
         if first <= least:
             yield f"optimizer.lr: got {first:g}, but training ends below pruning.min_lr: {least:g}; make that smaller"
         if config.early_stopping is not None:
             yield "early_stopping: it begins with fine-tuning, and pruning.fine_tuning is false; leave it out"
-    yield from _method(config, pruning)
 
 
 def _method(config: Config, pruning: UnitPruning) -> Iterator[str]:

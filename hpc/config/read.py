@@ -15,7 +15,7 @@ from structlearn.hpc.config.data import Tabular, TextFiles
 from structlearn.hpc.config.explain import explain
 from structlearn.hpc.config.images import OwnImages
 from structlearn.hpc.config.root import Config
-from structlearn.hpc.config.suited import suited, suiting, with_value
+from structlearn.hpc.config.suited import UNTIL, suited, suiting, with_value
 from structlearn.hpc.config.typed import alike, meant
 from structlearn.hpc.errors import ConfigError
 from structlearn.methods.options import describe
@@ -230,6 +230,7 @@ NEWER: Final[Mapping[str, Any]] = {
     "optimizer.decay": "all",
     "pruning.fine_tuning": True,
     "pruning.min_lr": None,
+    "pruning.until_epoch": None,
 }
 """Keys that runs of earlier versions did not have, each with the value that means what was then so.
 
@@ -302,6 +303,7 @@ def as_begun(values: Mapping[str, Any], begun: Config) -> Config:
     usual, then = flatten(to_values(plain)), flatten(to_values(begun))
     config = suited(plain, given)
     earlier = {key: usual[key] for key in suiting(plain, given)} | dict(NEWER)
+    earlier[UNTIL] = then.get(UNTIL)  # it depends on the epochs, which may change
     for key, value in earlier.items():
         if key in usual and key not in given and then.get(key, ...) == value:
             config = with_value(config, key, value)

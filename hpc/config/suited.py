@@ -13,6 +13,7 @@ from structlearn.hpc.config.data import CustomData, Tabular, TextFiles
 from structlearn.hpc.config.model import Lstm
 from structlearn.hpc.config.root import Config
 from structlearn.hpc.config.training import Sgd
+from structlearn.methods.pruning import UnitPruning
 from structlearn.methods.scala import Scaled
 
 
@@ -35,12 +36,21 @@ def suiting(config: Config, given: Collection[str]) -> dict[str, Any]:
         found |= SCALED[config.optimizer.name]
     elif isinstance(config.optimizer, Sgd):
         found |= _sgd_rate(config)
+    if isinstance(config.pruning, UnitPruning) and config.pruning.fine_tuning and "pruning.patience" not in given:
+        last = max(PRUNING_PERCENT * config.epochs // 100, config.pruning.every_epochs)
+        if 1 < last < config.epochs:
+            found[UNTIL] = last
     if isinstance(config.data, Tabular | CustomData) and config.data.task in {"regression", "auto"}:
         found["data.standardize_targets"] = True
     if isinstance(config.data, TextFiles) and isinstance(config.model, Lstm):
         found["data.carry"] = True
     return {key: value for key, value in found.items() if key not in given}
 
+
+UNTIL: Final = "pruning.until_epoch"
+PRUNING_PERCENT: Final = 70
+"""Share of the epochs after which pruning ends. The published patience is longer than most runs, which would end with
+the penalty still on."""
 
 SCALED: Final[Mapping[str, Mapping[str, float]]] = {
     "sgd": {"optimizer.lr": 1.0, "optimizer.momentum": 0.0},  # Wolinski 2020, section 3.2

@@ -34,6 +34,7 @@ class Pruning(Restructuring):
         example: returns samples, the same on all ranks. They show what removed units still contribute, so that the next
             biases can absorb it. None: that contribution is lost.
         training: the run's network and methods, which follow each cut.
+        until: the last epoch of pruning; None: the pruner's patience alone ends it.
     """
 
     def __init__(
@@ -42,9 +43,11 @@ class Pruning(Restructuring):
         every: int,
         example: Callable[[], torch.Tensor] | None = None,
         training: Training | None = None,
+        until: int | None = None,
     ) -> None:
         super().__init__(training)
         self._pruner, self._every, self._example = pruner, every, example
+        self._until, self._epoch = until, 0
         self._model = pruner.structure.model
         self._units = self._left
         self._changed = self._told_held = False
@@ -78,6 +81,7 @@ class Pruning(Restructuring):
             RunError: on every rank, where ranks hold different structures after it.
         """
         self.phase, self._floor, self._changed = str(self._pruner.phase), 0, False
+        self._epoch = epoch
         if self.phase != "pruning" or epoch % self._every:
             return False
         with exchange.consensus():
@@ -123,6 +127,8 @@ class Pruning(Restructuring):
     def after_epoch(self, valid: Score, best: Score) -> bool:
         """Judge the epoch by its accuracy, in a regression by its loss. The best one is of fine-tuning, if any."""
         self._pruner.after_epoch(-valid.loss if math.isnan(valid.accuracy) else valid.accuracy)
+        if self._epoch == self._until:
+            self._pruner.fine_tune()
         return self._pruner.best
 
     def reopen(self) -> None:
@@ -146,9 +152,10 @@ class Pruning(Restructuring):
     def outlook(self, epochs: int) -> list[str]:
         """Warn if the run is too short for the fine-tuning that is wanted. The first epoch is always an improvement."""
         patience = self._pruner.patience
-        if epochs > patience + 1 or not self._pruner.fine_tunes:
+        earliest = min(patience + 1, self._until or math.inf)
+        if epochs > earliest or not self._pruner.fine_tunes:
             return []
-        first = f"fine-tuning begins after {patience + 1} epochs at the earliest, and this run has {epochs}"
+        first = f"fine-tuning begins after {earliest} epochs at the earliest, and this run has {epochs}"
         return [f"{first}: it will prune to its end, unless you raise epochs or lower pruning.patience ({patience})"]
 
     def news(self, ended_by: str) -> list[str]:
@@ -205,4 +212,5 @@ def build(training: Training, samples: Callable[[], torch.Tensor]) -> Restructur
     if training.pruner is None:
         return Restructuring(training)
     method = next(each for each in training.methods if isinstance(each, UnitPruning))
-    return Pruning(training.pruner, method.every_epochs, samples if method.absorb else None, training)
+    example = samples if method.absorb else None
+    return Pruning(training.pruner, method.every_epochs, example, training, method.until_epoch)

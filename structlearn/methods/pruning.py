@@ -33,6 +33,9 @@ class UnitPruning(Method):
     absorb: Flag = False
     """Add the contribution of removed units to the biases of the next layers, if it is constant on validation samples
     (as for a unit whose incoming weights are 0)."""
+    until_epoch: Count | None = None
+    """Last epoch of pruning, if `patience` has not ended it before; fine-tuning follows. null: only `patience` ends it.
+    A run of three epochs or more that gives neither key prunes for 70 % of the `epochs` that it begins with."""
 
     key = "pruning"
 
@@ -46,6 +49,8 @@ class UnitPruning(Method):
             if self.min_lr is not None:
                 raise ValueError("min_lr is for fine_tuning=False; leave it out")
             return {"patience": self.patience}
+        if self.until_epoch is not None:
+            raise ValueError("until_epoch is where fine-tuning begins, and fine_tuning is False; leave it out")
         least = MIN_LR if self.min_lr is None else self.min_lr
         first = max(float(group["lr"]) for group in optimizer.param_groups)
         if first <= least:

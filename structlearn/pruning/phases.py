@@ -69,11 +69,16 @@ class Phases:
             return
         self._waited = 0
         if before:
-            self.phase, self._accuracy = "fine_tuning", -inf
+            self.fine_tune()
         elif self._falls():
             self._drops += 1
         else:
             self.phase = "done"
+
+    def fine_tune(self) -> None:
+        """End phase A now, if it is still on and a phase B follows."""
+        if self.phase == "pruning" and self.min_factor is None:
+            self.phase, self._accuracy, self._waited = "fine_tuning", -inf, 0
 
     def _falls(self) -> bool:
         """Return whether the learning rate falls after a plateau, and training goes on."""

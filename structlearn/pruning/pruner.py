@@ -198,6 +198,10 @@ class Pruner(Acting, ABC):
         """
         self._phases.after_epoch(accuracy, sum(coupled.size for coupled in self.structure.sets.values()))
 
+    def fine_tune(self) -> None:
+        """End pruning without waiting for `patience`, after :meth:`after_epoch`. Without fine-tuning, do nothing."""
+        self._phases.fine_tune()
+
     def reopen(self) -> None:
         """Continue with the last phase if it has ended, for a training that goes on after all."""
         self._phases.reopen()

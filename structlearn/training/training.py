@@ -301,6 +301,8 @@ class Training:
         if decision.plan:
             self.follow(decision)
         self.pruner.after_epoch(score)
+        if self._epochs == method.until_epoch:
+            self.pruner.fine_tune()
         return Epoch(bool(decision.plan), self.pruner.best, self.pruner.phase)
 
     def add_copy(self, other: nn.Module) -> None:

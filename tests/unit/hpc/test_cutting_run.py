@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from structlearn.hpc.comm.alone import Alone
-from structlearn.hpc.config.folder import freeze
+from structlearn.hpc.config.folder import configured, freeze
 from structlearn.hpc.config.pruning import proximal
 from structlearn.hpc.config.read import validate
 from structlearn.hpc.engine import Engine
@@ -76,9 +76,9 @@ def _torch_as_before():
     torch.set_num_threads(threads)
 
 
-def train(tmp_path, capsys, name="run", **sections):
+def train(tmp_path, capsys, name="run", read=validate, **sections):
     """(the JSON summary, what was shown, every dataset of the record, its attributes)."""
-    config = validate({**DIGITS, **sections, "run_dir": str(tmp_path / name)})
+    config = read({**DIGITS, **sections, "run_dir": str(tmp_path / name)})
     assert run(config, StopRequest(), progress="plain", as_json=True) == 0
     said = capsys.readouterr()
     found = {}
@@ -305,6 +305,23 @@ def test_a_run_that_cannot_come_to_fine_tuning_says_so_before_and_after(epochs, 
     assert row.split()[1] == phase.replace("_", "-")
     _, again, _, _ = train(tmp_path, capsys, **{**SHORT, "epochs": epochs})
     assert TOO_FEW not in again  # it is done
+
+
+def test_by_default_a_run_keeps_its_last_epochs_for_fine_tuning(tmp_path, capsys):
+    sections = {"pruning": {"name": "norm"}, "epochs": 5, "read": configured}
+    _, said, found, _ = train(tmp_path, capsys, **sections)
+    assert found["structure/phase"].tolist() == [b"pruning"] * 3 + [b"fine_tuning"] * 2
+    assert "at the earliest" not in said
+    _, _, found, _ = train(tmp_path, capsys, **{**sections, "epochs": 7})
+    assert found["structure/phase"].tolist() == [b"pruning"] * 3 + [b"fine_tuning"] * 4
+
+
+@pytest.mark.parametrize(("until", "pruned"), [(2, 2), (5, 4), (None, 4)])
+def test_pruning_ends_by_its_last_epoch_or_its_patience_whichever_comes_first(until, pruned, tmp_path, capsys):
+    sections = {**SHORT, "pruning": {**SHORT["pruning"], "until_epoch": until}, "epochs": 6}
+    summary, _, found, _ = train(tmp_path, capsys, **sections)
+    assert found["structure/phase"].tolist() == [b"pruning"] * pruned + [b"fine_tuning"] * (6 - pruned)
+    assert summary["answer_epoch"] == pruned + 1
 
 
 def test_early_stopping_counts_nothing_while_the_network_is_pruned(tmp_path, capsys):

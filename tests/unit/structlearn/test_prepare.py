@@ -154,6 +154,17 @@ def test_the_rate_falls_in_fine_tuning_for_the_step_alone():
     assert optimizer.param_groups[0]["lr"] == 0.5
 
 
+def test_fine_tuning_begins_after_the_last_epoch_of_pruning():
+    run = prepared(m.shrinknets(until_epoch=2))
+    steps(run, run.optimizer(torch.optim.SGD, lr=0.1))
+    ends = [run.end_epoch(score) for score in (0.8, 0.9, 0.5)]
+    assert [(end.phase, end.best) for end in ends] == [
+        ("pruning", False),
+        ("fine_tuning", False),
+        ("fine_tuning", True),
+    ]
+
+
 def test_without_fine_tuning_units_go_while_the_rate_falls():
     run = prepared(m.shrinknets(strength=0.2, gamma=0.5, fine_tuning=False, patience=2, min_lr=1e-3))
     optimizer, phases, sizes, rates = run.optimizer(torch.optim.SGD, lr=0.1), [], [], []
@@ -170,6 +181,7 @@ def test_without_fine_tuning_units_go_while_the_rate_falls():
 @pytest.mark.parametrize(
     ("options", "said"),
     [
+        ({"fine_tuning": False, "until_epoch": 2}, "until_epoch is where fine-tuning begins"),
         ({"min_lr": 1e-3}, "min_lr is for fine_tuning=False; leave it out"),
         ({"fine_tuning": False, "min_lr": 0.2}, "the learning rate is 0.1 at first, and min_lr 0.2; give a smaller"),
     ],
