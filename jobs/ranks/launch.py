@@ -24,6 +24,9 @@ _SETTINGS: Final = ("OMPI_MCA_",)
 """Prefixes of users' settings for Open MPI; those for MPICH begin with MPIR_CVAR_."""
 _KEPT: Final = 16  # reads of at most 64 KiB
 _OPEN_MPI: Final = ("Open MPI", "OpenRTE", "PRRTE", "prterun")
+_BINDING: Final = ("OMPI_MCA_hwloc_base_binding_policy", "PRTE_MCA_hwloc_default_binding_policy")
+"""Variables by which a user binds Open MPI's ranks. Without them ranks stay unbound: Open MPI 4 would give each of two
+ranks one core for all its threads, and the same cores to two runs. MPICH does not bind unless it is asked to."""
 
 
 def find_mpiexec() -> Path:
@@ -60,6 +63,7 @@ def command(mpiexec: Path, ranks: int, program: Sequence[str], *, tolerant: bool
         raise ConfigError(f"--ranks: {mpiexec} --version does not answer ({error}); mend that MPI library") from None
     if any(word in answer.stdout + answer.stderr for word in _OPEN_MPI):
         options = ["--oversubscribe", *(["--allow-run-as-root"] if os.geteuid() == 0 else [])]
+        options += [] if any(name in os.environ for name in _BINDING) else ["--bind-to", "none"]
         options += ["--with-ft", "ulfm"] if tolerant else []
     elif tolerant:
         raise ConfigError(

@@ -38,13 +38,20 @@ def test_mpich_is_kept_out_of_a_surrounding_slurm_job(tmp_path: Path) -> None:
 @pytest.mark.parametrize("version", OPEN_MPI)
 def test_open_mpi_may_use_more_ranks_than_cores(version: str, tmp_path: Path) -> None:
     mpiexec = fake(tmp_path, version)
-    assert command(mpiexec, 3, ["python"]) == [str(mpiexec), "--oversubscribe", *AS_ROOT, "-n", "3", "python"]
+    expected = [str(mpiexec), "--oversubscribe", *AS_ROOT, "--bind-to", "none", "-n", "3", "python"]
+    assert command(mpiexec, 3, ["python"]) == expected
+
+
+def test_open_mpi_binds_as_the_user_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OMPI_MCA_hwloc_base_binding_policy", "numa")
+    assert "--bind-to" not in command(fake(tmp_path, OPEN_MPI[0]), 3, ["python"])
 
 
 @pytest.mark.parametrize("version", OPEN_MPI)
 def test_open_mpi_is_told_that_ranks_may_be_lost(version: str, tmp_path: Path) -> None:
     mpiexec = fake(tmp_path, version)
-    expected = [str(mpiexec), "--oversubscribe", *AS_ROOT, "--with-ft", "ulfm", "-n", "3", "python"]
+    options = ["--oversubscribe", *AS_ROOT, "--bind-to", "none", "--with-ft", "ulfm"]
+    expected = [str(mpiexec), *options, "-n", "3", "python"]
     assert command(mpiexec, 3, ["python"], tolerant=True) == expected
 
 
