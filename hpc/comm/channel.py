@@ -4,6 +4,8 @@ from __future__ import annotations  # no torch at import: ranks connect before t
 
 from typing import TYPE_CHECKING, Any
 
+from structlearn.hpc.comm.large import start_whole
+
 if TYPE_CHECKING:
     from structlearn.hpc.comm.communicator import Buffer
 
@@ -46,7 +48,7 @@ class _Receive:
             else:
                 return False
             self._sender = status.Get_source()
-            self._request = message.Irecv(self._into)
+            self._request = start_whole(self._mpi, message.Irecv, self._into)
         return bool(self._request.Test())
 
     def sender(self) -> int | None:
@@ -69,7 +71,7 @@ class MpiChannel:
 
     def send(self, message: Buffer, to: int) -> _Flight:
         """Start to send a message; MPI reads it until the flight is done."""
-        return _Flight(self._comm.Isend(message, to), message)
+        return _Flight(start_whole(self._mpi, self._comm.Isend, message, to), message)
 
     def receive(self, into: Buffer) -> _Receive:
         """Receive a message from any rank."""

@@ -8,6 +8,8 @@ from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+from structlearn.hpc.comm.large import pieces
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
@@ -110,17 +112,17 @@ class MpiMean:
     def _swap(self, tag: int, into: Sequence[torch.Tensor], out: Sequence[torch.Tensor]) -> Callable[[], bool]:
         """Start to receive from and send to every other rank, the next one first. Return a test whether it is done."""
         others = [(self._rank + step) % len(out) for step in range(1, len(out))]
-        receives = [self._comm.Irecv(_bytes(into[rank]), rank, tag) for rank in reversed(others)]
-        sends = [self._comm.Isend(_bytes(out[rank]), rank, tag) for rank in others]
+        receives = [self._comm.Irecv(piece, rank, tag) for rank in reversed(others) for piece in _bytes(into[rank])]
+        sends = [self._comm.Isend(piece, rank, tag) for rank in others for piece in _bytes(out[rank])]
         return partial(self._mpi.Request.Testall, receives + sends)
 
 
-def _bytes(values: torch.Tensor) -> Any:
-    """Return values as bytes: MPI only moves them, and numpy does not know bfloat16.
+def _bytes(values: torch.Tensor) -> list[Any]:
+    """Return values as messages of bytes: MPI only moves them, and numpy does not know bfloat16.
 
     mpi4py also accepts tensors, which tell it their device (DLPack), but numpy arrays are faster.
     """
     import torch
 
     values = values.view(torch.uint8)
-    return values if values.is_cuda else values.numpy()
+    return pieces(values if values.is_cuda else values.numpy())

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from structlearn.hpc.comm.channel import MpiChannel
+from structlearn.hpc.comm.large import pieces
 from structlearn.hpc.comm.mean import MpiMean
 from structlearn.hpc.config.devices import cuda_aware
 from structlearn.hpc.errors import ConfigError, RankTimeoutError
@@ -84,7 +85,8 @@ class Mpi:
         if values.is_cuda:
             self._start(values, what, 1).wait()
             return
-        self._wait(self._comm.Iallreduce(self._mpi.IN_PLACE, values.numpy()), what)
+        for piece in pieces(values.numpy()):
+            self._wait(self._comm.Iallreduce(self._mpi.IN_PLACE, piece), what)
 
     def start_mean(self, values: torch.Tensor, what: str) -> Mean:
         """Start a mean with tags of its own, because one rank may be two means ahead of another."""
@@ -113,7 +115,8 @@ class Mpi:
 
     def broadcast_(self, values: torch.Tensor, what: str, root: int = 0) -> None:
         """Broadcast the values without a conversion."""
-        self._wait(self._comm.Ibcast(values.numpy(), root), what)
+        for piece in pieces(values.numpy()):
+            self._wait(self._comm.Ibcast(piece, root), what)
 
     def start_max(self, value: int, what: str) -> Pending:
         """Start to find the largest value; the request and its buffer are kept until the result is read."""

@@ -6,7 +6,9 @@ mpiexec -n 3 python bodies.py sum_is_over_all_ranks max_is_the_largest
 import os
 import sys
 import time
+from unittest.mock import patch
 
+import numpy as np
 import pytest
 import torch
 
@@ -22,6 +24,27 @@ def sum_is_over_all_ranks(comm: Communicator) -> None:
         comm.sum_(values, "test")
         ranks = comm.size * (comm.size - 1) / 2
         assert torch.equal(values, torch.arange(count, dtype=torch.float32) * comm.size + ranks)
+
+
+def more_than_mpi_can_count_arrives_whole(comm: Communicator) -> None:
+    """With a small limit; ``large_messages.py`` has the real sizes."""
+    with patch("structlearn.hpc.comm.large.LIMIT", 999):
+        for count in (999, 1000, 1998, 20_001):
+            whole = torch.arange(count, dtype=torch.float32)
+            summed, mean, told = (whole + 2 * comm.rank for _ in range(3))
+            comm.sum_(summed, "test")
+            comm.start_mean(mean, "test").wait()
+            comm.broadcast_(told, "test")
+            assert torch.equal(mean, whole + comm.size - 1)
+            assert torch.equal(summed, mean * comm.size)
+            assert torch.equal(told, whole)
+            if comm.size > 1:
+                channel, room = comm.channel(), np.zeros(20_001, np.uint8)
+                sent = np.random.default_rng(0).integers(1, 256, count, np.uint8)
+                flights = [channel.receive(room), channel.send(sent, (comm.rank + 1) % comm.size)]
+                while flights := [flight for flight in flights if not flight.done()]:
+                    time.sleep(0.001)
+                assert np.array_equal(np.trim_zeros(room, "b"), sent)
 
 
 def sum_is_bit_identical_on_all_ranks(comm: Communicator) -> None:
