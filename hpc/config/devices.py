@@ -3,30 +3,14 @@
 import ctypes
 import os
 import sys
-from collections.abc import Mapping
-from pathlib import Path
 from typing import Final
+
+from structlearn.hpc.config.gpus import cuda_devices
+
+__all__ = ["cpu_cores", "cuda_aware", "cuda_devices", "usable_cores"]
 
 _CUDA: Final = 0
 """MPIX_GPU_SUPPORT_CUDA in MPICH's header."""
-
-
-def cuda_devices(environ: Mapping[str, str] = os.environ) -> int:
-    """Return the number of CUDA devices that a process started here would see.
-
-    ``CUDA_VISIBLE_DEVICES`` decides where it is set (an empty value or -1 hides all), else the driver's list.
-    """
-    present = len(list(Path("/proc/driver/nvidia/gpus").glob("*"))) or len(list(Path("/dev").glob("nvidia[0-9]*")))
-    visible = environ.get("CUDA_VISIBLE_DEVICES")
-    if visible is None or not present:
-        return present
-    chosen = [entry.strip() for entry in visible.split(",")]
-    shown = 0
-    for entry in chosen:  # CUDA stops at the first entry that is no device
-        if not entry or entry.startswith("-") or (entry.isdigit() and int(entry) >= present):
-            break
-        shown += 1
-    return shown
 
 
 def cuda_aware(library: str) -> bool:

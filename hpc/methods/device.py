@@ -22,10 +22,11 @@ def choose(config: Compute, comm: Communicator) -> torch.device:
     cuda = torch.cuda.is_available() and config.device != "cpu"
     if config.device == "cuda" and not cuda:
         raise RunError("compute.device: got cuda, but torch finds no CUDA device here; use cpu or auto")
-    if config.device == "auto" and not cuda and torch.version.cuda and (found := cuda_devices()):
+    kind, version = ("ROCm", torch.version.hip) if torch.version.hip else ("CUDA", torch.version.cuda)
+    if config.device == "auto" and not cuda and version and (found := cuda_devices()):
         raise RunError(
-            f"compute.device: auto finds {found} CUDA device(s) here, which torch cannot use: it is built for CUDA "
-            f"{torch.version.cuda}; give it a newer driver, take a torch for an older CUDA, or set compute.device: cpu"
+            f"compute.device: auto finds {found} {kind} device(s) here, which torch cannot use: it is built for {kind} "
+            f"{version}; give it a newer driver, take a torch for an older {kind}, or set compute.device: cpu"
         )
     if not cuda:
         device, identity = torch.device("cpu"), f"cpu of rank {comm.rank}"

@@ -16,7 +16,8 @@ from structlearn.hpc.errors import ConfigError
 @pytest.fixture
 def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Another root folder: its /proc and /dev are those that count."""
-    monkeypatch.setattr(devices, "Path", lambda path: tmp_path / path.lstrip("/"))
+    monkeypatch.setattr("structlearn.hpc.config.gpus.built_for", lambda: "cuda")
+    monkeypatch.setattr("structlearn.hpc.config.gpus.Path", lambda path: tmp_path / path.lstrip("/"))
     return tmp_path
 
 

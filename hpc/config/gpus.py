@@ -1,0 +1,79 @@
+"""The GPUs that torch would find on this machine, counted without importing it: that takes seconds.
+
+torch calls AMD's GPUs CUDA devices, too.
+"""
+
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Mapping
+from functools import cache
+from importlib.machinery import PathFinder
+from pathlib import Path
+from typing import Final
+
+_CUDA, _HIP, _ROCR = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
+_TORCH_S: Final = 120.0
+
+
+def cuda_devices(environ: Mapping[str, str] = os.environ) -> int:
+    """Return the number of CUDA devices that a process started here would see."""
+    if Path("/dev/dxg").exists():  # WSL2: the driver is that of Windows, and lists nothing here
+        present = _ask_torch() if built_for() else 0
+    elif built_for() == "hip":  # not otherwise: many laptops have an AMD GPU that their torch cannot use
+        present = _shown(_amd(), environ.get(_ROCR))
+    else:
+        present = len(list(Path("/proc/driver/nvidia/gpus").glob("*"))) or len(list(Path("/dev").glob("nvidia[0-9]*")))
+    return _shown(present, environ.get(chooser(environ)))
+
+
+def chooser(environ: Mapping[str, str] = os.environ) -> str:
+    """Return the name of the variable that chooses among the devices.
+
+    ROCm (5.4 to 7.1, "GPU isolation techniques") has one of its own, which comes before CUDA's. Both number the devices
+    that ROCR_VISIBLE_DEVICES has left.
+    """
+    return _HIP if _HIP in environ and built_for() == "hip" else _CUDA
+
+
+@cache
+def built_for() -> str:
+    """Return what the installed torch is built for, "hip" or "cuda"; empty: only for the CPU, or there is none."""
+    spec = PathFinder.find_spec("torch")
+    try:
+        text = Path(spec.origin).with_name("version.py").read_text("utf-8") if spec and spec.origin else ""
+    except OSError:
+        return ""
+    return next((kind for kind in ("hip", "cuda") if re.search(rf"""(?m)^{kind}\b.*= *['"]\d""", text)), "")
+
+
+def _shown(present: int, visible: str | None) -> int:
+    """Return how many devices a list of them leaves. It ends at the first entry that is no device, such as -1."""
+    if visible is None or not present:
+        return present
+    chosen = [entry.strip() for entry in visible.split(",")]
+    wrong = (not entry or entry.startswith("-") or (entry.isdigit() and int(entry) >= present) for entry in chosen)
+    return next((place for place, ends in enumerate(wrong) if ends), len(chosen))
+
+
+def _amd() -> int:
+    """Count the nodes of the driver amdkfd that have SIMD units; the others are CPUs."""
+    count = 0
+    for path in Path("/sys/class/kfd/kfd/topology/nodes").glob("*/properties"):
+        try:
+            count += bool(re.search(r"(?m)^simd_count [1-9]", path.read_text("utf-8")))
+        except OSError:  # the job's cgroup does not allow this GPU
+            continue
+    return count
+
+
+@cache
+def _ask_torch() -> int:
+    """Return the number of all devices, as torch counts them in a process of its own; 0 if it fails."""
+    command = [sys.executable, "-P", "-c", "import torch; print(torch.cuda.device_count())"]
+    environ = {key: value for key, value in os.environ.items() if key not in {_CUDA, _HIP}}
+    try:
+        return int(subprocess.run(command, env=environ, capture_output=True, check=True, timeout=_TORCH_S).stdout)
+    except (OSError, ValueError, subprocess.SubprocessError):
+        return 0
