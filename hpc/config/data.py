@@ -57,7 +57,8 @@ class TextFiles(Common):
 
     name: Literal["text"] = "text"
     root: Place
-    """Folder with three .txt files, which have `train`, `valid` and `test` in their names."""
+    """Folder with three .txt files, which have `train`, `valid` and `test` in their names. Of the Penn Treebank's
+    published folder these are `ptb.*`; `ptb.char.*`, with a blank after every character, are passed over."""
     length: Count = 50
     """Characters in a sample."""
     carry: Flag = False

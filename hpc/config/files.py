@@ -238,6 +238,9 @@ def _by_words(
     files = sorted(
         path for path in root.iterdir() if _ending(path) in endings and not path.name.startswith(".") and path.is_file()
     )
+    # The Penn Treebank is published with a second copy, ptb.char.*, that has a blank after every character.
+    copies = {f"ptb.char.{path.name.lower()[4:]}" for path in files if path.name.lower().startswith("ptb.")}
+    files = [path for path in files if path.name.lower() not in copies]
     found: dict[str, Path] = {}
     for word in (*needed, *welcome):
         fitting = _fitting(files, word, found.get("train"))

@@ -121,10 +121,16 @@ def test_text_by_the_word_in_the_name(tmp_path: Path) -> None:
     }
 
 
+def test_the_penn_treebank_as_it_is_published(tmp_path: Path) -> None:
+    parts = ("train", "valid", "test")
+    put(tmp_path / "data", "README", *(f"{kind}.{part}.txt" for kind in ("ptb", "ptb.char") for part in parts))
+    assert [path.name for path in locate(TextFiles(root="data")).values()] == [f"ptb.{part}.txt" for part in parts]
+
+
 def test_text_that_is_ambiguous_or_missing(tmp_path: Path) -> None:
-    put(tmp_path / "two", "ptb.train.txt", "ptb.char.train.txt", "ptb.valid.txt", "ptb.test.txt")
+    put(tmp_path / "two", "ptb.train.txt", "ptb.more.train.txt", "ptb.valid.txt", "ptb.test.txt")
     with pytest.raises(
-        ConfigError, match=r"2 files in two have 'train' in their names: ptb.char.train.txt, ptb.train.txt"
+        ConfigError, match=r"2 files in two have 'train' in their names: ptb.more.train.txt, ptb.train.txt"
     ):
         locate(TextFiles(root="two"))
     put(tmp_path / "few", "train.txt")
