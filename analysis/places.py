@@ -140,7 +140,9 @@ def is_collection(path: Path) -> bool:
 
 def opened(path: Path) -> Any:
     """Open a collected file to read it. No lock is taken: some file systems of clusters refuse them."""
-    return h5py.File(path, "r", locking=False)
+    version = h5py.version.hdf5_version_tuple
+    chooses = version >= (1, 12, 1) or (1, 10, 7) <= version < (1, 11)  # other versions of HDF5 refuse the option
+    return h5py.File(path, "r", locking=False if chooses else None)
 
 
 def said(status: bytes) -> tuple[str, str]:

@@ -14,12 +14,12 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final
 
-import h5py
 import numpy as np
 import torch
 
 from structlearn.hpc.files.hdf5 import new_file
 from structlearn.hpc.files.tree import flatten, unflatten
+from structlearn.hpc.unlocked import open_unlocked
 
 FORMAT: Final = "structlearn checkpoint"
 VERSION: Final = 1
@@ -120,7 +120,7 @@ def _write_hdf5(path: Path, skeleton: str, arrays: "dict[str, np.ndarray[Any, An
 def _read_hdf5(path: Path, entries: dict[str, Any]) -> Any:
     tensors: dict[str, torch.Tensor] = {}
     checksums: dict[str, Future[int]] = {}
-    with h5py.File(path, "r", locking=False) as file, ThreadPoolExecutor(1) as pool:
+    with open_unlocked(path) as file, ThreadPoolExecutor(1) as pool:
         found = (file.attrs.get("format"), file.attrs.get("version"))
         if found != (FORMAT, VERSION):
             raise DamagedFileError(f"{path.name}: format {found[0]!r}, version {found[1]}; this reads {VERSION}")

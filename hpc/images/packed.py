@@ -28,6 +28,7 @@ import numpy.typing as npt
 
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.images.source import Listing, Names
+from structlearn.hpc.unlocked import open_unlocked
 
 FORMAT: Final = "structlearn images"
 VERSION: Final = 1
@@ -63,7 +64,7 @@ class Packed:
         weakref.finalize(self, os.close, descriptor)
         self._descriptor = descriptor
         try:
-            with h5py.File(path, "r", locking=False) as file:  # many file systems of clusters have no locks
+            with open_unlocked(path) as file:
                 self._read_index(file)
         except _DAMAGED as error:
             raise ConfigError(f"{path}: {_reason(path, error)}") from None

@@ -31,6 +31,7 @@ from typing import Any, Final, Literal
 
 from structlearn.hpc.config.folder import CONFIG, RECORD, STATUS, sync_folder
 from structlearn.hpc.errors import RunError
+from structlearn.hpc.unlocked import open_unlocked
 from structlearn.jobs.sweep.attempts import ATTEMPTS
 from structlearn.jobs.sweep.folder import OWN, RUNS, SUBMISSIONS, SweepFolder
 from structlearn.jobs.sweep.states import State
@@ -73,10 +74,8 @@ class _Files:
 
 def is_collected(path: Path) -> bool:
     """Return whether :func:`write` has made this file."""
-    import h5py
-
     try:
-        with h5py.File(path, "r", locking=False) as file:
+        with open_unlocked(path) as file:
             return MARK in file.attrs
     except _DAMAGED:
         return False
@@ -204,7 +203,7 @@ def _at_rest(path: Path, content: bytes) -> Iterator[tuple[Any, bytes]]:
     if content[8:9] >= b"\x03" and content[11:12] != b"\0":  # since HDF5 1.10 files say that they are being written
         memory = io.BytesIO()
         with (
-            h5py.File(path, "r", libver="latest", swmr=True, locking=False) as live,
+            open_unlocked(path, libver="latest", swmr=True) as live,
             h5py.File(memory, "w", libver=("v110", "latest")) as still,
         ):
             live.copy(live["/"], still, name=RECORD)
