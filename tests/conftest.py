@@ -39,7 +39,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Name the folder of the warm processes, if ``gate.py`` has not."""
+    """Name the folder of the warm processes, if ``gate.py`` has not, and hide the user's preset for a site."""
+    os.environ["STRUCTLEARN_SITE"] = ""
     if "PYTEST_WARM" not in os.environ:
         os.environ["PYTEST_WARM"] = config.stash[OWN] = tempfile.mkdtemp(prefix=f"warm-{os.getpid()}-")
 
@@ -92,7 +93,7 @@ def pytest_timeout_set_timer(item: pytest.Item) -> Iterator[Any]:
 def cold(request: pytest.FixtureRequest) -> dict[str, str]:
     """The environment of a process that must not think it is inside this one's launcher."""
     hidden = ("SLURM_", "PMI_", "PMIX_", "OMPI_", "STRUCTLEARN_")
-    env = {key: value for key, value in os.environ.items() if not key.startswith(hidden)}
+    env = {key: value for key, value in os.environ.items() if not key.startswith(hidden)} | {"STRUCTLEARN_SITE": ""}
     return env | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)} | TRANSPORTS[request.config.getoption("--transport")]
 
 
