@@ -1,26 +1,25 @@
 """SLURM: submit arrays of jobs through submitit, and ask the scheduler about them."""
 
-import contextlib
 import os
-import shutil
+import re
+import secrets
+import shlex
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.errors import RunError
-from structlearn.jobs.ranks import probe
+from structlearn.jobs.clusters import asking, sbatch
+from structlearn.jobs.clusters.asking import ask as ask  # noqa: PLC0414 - offered here, too
+from structlearn.jobs.clusters.asking import check_there as check_there  # noqa: PLC0414
+from structlearn.jobs.sweep import jobname
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.states import Scheduled
 
 _WAITING: Final = frozenset(
     {"PENDING", "CONFIGURING", "REQUEUED", "REQUEUE_HOLD", "REQUEUE_FED", "SPECIAL_EXIT", "RESV_DEL_HOLD"}
 )
-_OF_JOBS: Final = ("SLURM_", "SRUN_", "SUBMITIT_", "PMI_", "PMIX_")
-_OF_SCRIPTS: Final = (
-    "SBATCH_TIMELIMIT", "SBATCH_ARRAY_INX", "SBATCH_SIGNAL", "SBATCH_NO_REQUEUE", "SBATCH_REQUEUE", "SBATCH_OPEN_MODE",
-    "SBATCH_JOB_NAME", "SBATCH_EXPORT", "SBATCH_WAIT",
-)  # fmt: skip
-_TIMEOUT_S: Final = 60.0
 
 
 def submit(calls: Sequence[Callable[[], object]], resources: Resources, logs: Path, name: str) -> Iterator[list[str]]:
@@ -33,14 +32,78 @@ def submit(calls: Sequence[Callable[[], object]], resources: Resources, logs: Pa
         name: the jobs' name, as squeue shows it.
 
     Raises:
+        FullError: the queue has no room for all jobs. Those that it had room for were yielded.
         RunError: there is no SLURM here, or it refuses.
     """
     check_there("sbatch")
-    limit = array_limit()
+    sbatch.check_folder(logs)
+    configs = asking.configurations(resources)
+    limit = min(asking.largest_array(config)[0] for config in configs)
+    # Where there are several clusters, the next shell or login node may have another default.
+    shared = "slurmdbd" in configs[0].get("AccountingStorageType", "")
+    several = asking.wanted(resources) or (shared and len(asking.registered()) > 1)
+    default = configs[0].get("ClusterName", "") if several else ""
     for start in range(0, len(calls), limit):
-        with _plainly(), _hidden(resources):
-            taken = executor(resources, logs, name).submit_array(list(calls[start : start + limit]))
-        yield [job.job_id for job in taken]
+        yield from _array(calls[start : start + limit], resources, logs.absolute(), name, default)
+
+
+def _array(
+    calls: Sequence[Callable[[], object]], resources: Resources, logs: Path, name: str, default: str
+) -> Iterator[list[str]]:
+    """Submit one array, or as much of it as the queue has room for, and yield its jobs' names.
+
+    `default` is the cluster in their names unless sbatch tells another; empty: they have none. With a cluster, the
+    array has a folder of its own: files are named by numbers, and sbatch chooses the cluster after the path is fixed.
+    """
+    token = secrets.token_hex(6)
+    folder = logs / f".{token}" if default else logs
+    folder.mkdir(parents=True, exist_ok=True)
+    file, size, full = folder / f".{token}.sh", len(calls), None
+    while True:
+        text = _script(resources, folder, name, size)
+        file.write_bytes(os.fsencode(text))
+        env = sbatch.environment([*re.findall(r"^#SBATCH --([\w-]+)", text, re.MULTILINE), *resources.sbatch])
+        try:
+            number, cluster = sbatch.send(file, env)
+            break
+        except RunError as error:
+            if isinstance(error, sbatch.FullError) and (size := sbatch.room(file, env, size)):
+                full = error
+                continue
+            file.unlink()
+            if default:
+                folder.rmdir()
+            raise
+    cluster = cluster or default
+    numbers = [f"{number}_{index}" for index in range(size)] if size > 1 else [number]
+    file.replace(folder / f"{number}_submission.sh")
+    if cluster:
+        link = jobname.log(logs, jobname.joined(number, cluster)).parent
+        link.unlink(missing_ok=True)  # a cluster's numbers come round again
+        link.symlink_to(folder.relative_to(logs))
+    for job, call in zip(numbers, calls, strict=False):
+        _leave(partial(_on, cluster, call) if cluster else call, folder / f"{job}_submitted.pkl", resources)
+    yield [jobname.joined(job, cluster) for job in numbers]
+    if full:
+        raise full
+
+
+def _leave(call: Callable[[], object], file: Path, resources: Resources) -> None:
+    """Write the file from which submitit loads a job's function. A job that starts sooner waits a minute for it."""
+    from submitit.core.utils import DelayedSubmission
+
+    delayed, draft = DelayedSubmission(call), file.with_suffix(".tmp")
+    delayed.set_timeout(resources.timeout_min, max_num_timeout=3)  # submitit's default
+    delayed.dump(draft)
+    draft.replace(file)
+
+
+def _on(cluster: str, call: Callable[[], object]) -> object:
+    """Call a job's function, with the cluster of its name. Its commands ask the cluster on which it runs."""
+    os.environ[jobname.CLUSTER] = cluster
+    for key in ("SLURM_CLUSTERS", "SBATCH_CLUSTERS"):  # a module of resources.setup may have set them
+        os.environ.pop(key, None)
+    return call()
 
 
 def submit_one(call: Callable[[], object], resources: Resources, logs: Path, name: str) -> str:
@@ -51,24 +114,33 @@ def submit_one(call: Callable[[], object], resources: Resources, logs: Path, nam
 
 def preview(resources: Resources, logs: Path, name: str, count: int) -> str:
     """Return the batch scripts of `count` jobs, one for each array. This works without SLURM, too."""
-    from submitit.slurm.slurm import _make_sbatch_string  # submitit has no public function for this
-
-    made = executor(resources, logs, name)
-    command = made._submitit_command_str  # noqa: SLF001
+    sbatch.check_folder(logs)
     try:
-        limit = array_limit()
+        limit = array_limit(resources)
     except RunError:  # the limit is not known here: assume one array
         limit = count
     sizes = [min(limit, count - start) for start in range(0, count, limit)]
-    parameters: dict[str, Any] = made.parameters
-    texts = {
-        size: _make_sbatch_string(command, logs, **parameters, map_count=size if size > 1 else None)
-        for size in dict.fromkeys(sizes)
-    }
+    texts = {size: _script(resources, logs, name, size) for size in dict.fromkeys(sizes)}
     return "\n".join(
         f"{sizes.count(size)} array(s) of {size} job(s):\n{text}" if len(sizes) > 1 else text
         for size, text in texts.items()
     )
+
+
+def _script(resources: Resources, folder: Path, name: str, size: int) -> str:
+    """Return the batch script of an array, or of a single job, whose files are in a folder.
+
+    In a path, % begins a pattern. sbatch takes %% for the sign itself (20.11 to 26.05). submitit (1.5) has no such
+    form, so it gets such a folder as an open descriptor.
+    """
+    from submitit.slurm.slurm import _make_sbatch_string  # submitit has no public function for this
+
+    path = str(folder.absolute())
+    made = executor(resources, Path("/proc/self/fd/9") if "%" in path else folder, name)
+    command = made._submitit_command_str + (f" 9<{shlex.quote(path)}" if "%" in path else "")  # noqa: SLF001
+    output = jobname.log(Path(path.replace("%", "%%")), "%A_%a" if size > 1 else "%j")
+    made.parameters["additional_parameters"]["output"] = output
+    return str(_make_sbatch_string(command, folder, **made.parameters, map_count=size if size > 1 else None))
 
 
 def executor(resources: Resources, logs: Path, name: str) -> Any:
@@ -82,7 +154,7 @@ def executor(resources: Resources, logs: Path, name: str) -> Any:
         def affinity(cls) -> int:
             return 2
 
-    needs = resources
+    needs = asking.pinned(resources)
     options: dict[str, Any] = {
         "job_name": name,
         "nodes": needs.nodes,
@@ -96,6 +168,7 @@ def executor(resources: Resources, logs: Path, name: str) -> Any:
         "stderr_to_stdout": True,
     }
     named = {"partition": needs.partition, "account": needs.account, "qos": needs.qos, "constraint": needs.constraint}
+    named["wckey"] = os.environ.get("SBATCH_WCKEY")  # the user's comes before submitit's own
     options |= {key: value for key, value in named.items() if value is not None}
     if needs.mem_gb is not None:
         options["mem"] = f"{round(needs.mem_gb * 1024)}M"
@@ -110,7 +183,7 @@ def executor(resources: Resources, logs: Path, name: str) -> Any:
 
 
 def scheduled(names: Sequence[str]) -> dict[str, Scheduled] | None:
-    """Ask SLURM once which of these jobs it has; return their states by name, or None if it does not answer."""
+    """Ask each cluster once which of these jobs it has; return their states by name, or None if one does not answer."""
     try:
         rows = _rows(names, "%i|%T")
     except RunError:
@@ -129,17 +202,19 @@ def reasons(names: Sequence[str]) -> dict[str, str]:
 
 def _rows(names: Sequence[str], form: str, *options: str) -> list[list[str]]:
     """Return what squeue says of these jobs of any user, in fields. Jobs that it has forgotten are left out."""
-    arrays = dict.fromkeys(name.partition("_")[0] for name in names)
-    if not arrays:
-        return []
-    try:
-        said = ask("squeue", "--noheader", "--array", f"--jobs={','.join(arrays)}", f"--format={form}", *options)
-    except RunError as error:
-        if "Invalid job id" in str(error):  # it has forgotten all of them
-            return []
-        raise
+    rows = []
+    for cluster, numbers in jobname.by_cluster(names).items():
+        arrays = ",".join(dict.fromkeys(number.partition("_")[0] for number in numbers))
+        line = ("squeue", "--noheader", "--array", f"--jobs={arrays}", f"--format={form}", *options)
+        try:
+            said = ask(*line, cluster=cluster)
+        except RunError as error:
+            if "Invalid job id" in str(error):  # it has forgotten all of them
+                continue
+            raise
+        fields = ([field.strip() for field in row.split("|")] for row in said.splitlines())
+        rows += [[jobname.joined(number, cluster), *rest] for number, *rest in fields]
     wanted = set(names)
-    rows = [[field.strip() for field in line.split("|")] for line in said.splitlines()]
     return [row for row in rows if row[0] in wanted and len(row) == form.count("|") + 1]
 
 
@@ -147,74 +222,28 @@ def _in_words(job: str, reason: str, start: str) -> str:
     if reason == "BeginTime":
         return f"it goes on at {start.replace('T', ' ')}"
     if "held" in reason.lower():
-        return f"{reason}: scontrol release {job}"
+        number, cluster = jobname.split(job)
+        return f"{reason}: scontrol {f'--clusters={cluster} ' if cluster else ''}release {number}"
     return reason
 
 
 def cancel(names: Sequence[str]) -> None:
-    """End jobs that wait or run; those that run stop at a checkpoint."""
-    for start in range(0, len(names), 500):  # the length of a command line is limited
-        ask("scancel", *names[start : start + 500])
-
-
-def array_limit() -> int:
-    """Return the maximum number of jobs in an array."""
-    for line in ask("scontrol", "show", "config").splitlines():
-        key, _, value = line.partition("=")
-        if key.strip() == "MaxArraySize" and value.strip().isdigit():
-            return max(1, int(value))
-    return 1000
-
-
-def check_there(command: str) -> None:
-    """Raise RunError if one of SLURM's commands is not found."""
-    if shutil.which(command) is None:
-        raise RunError(
-            f"{command}: not found, so there is no SLURM here; use --cluster local, or log in to the cluster"
-        )
-
-
-def ask(*command: str) -> str:
-    """Run one of SLURM's commands, and return its output.
+    """End jobs that wait or run; those that run stop at a checkpoint.
 
     Raises:
-        RunError: it is not there, fails, or does not answer within a minute.
+        RunError: a cluster does not answer. The jobs of the others are ended.
     """
-    check_there(command[0])
-    answer = probe.ask(command, _TIMEOUT_S)
-    if not answer.ok:
-        raise RunError(f"{command[0]}: {answer.problem}; see that SLURM answers here (sinfo), or use another --cluster")
-    return answer.out
+    problems = []
+    for cluster, numbers in jobname.by_cluster(names).items():
+        try:
+            for start in range(0, len(numbers), 500):  # the length of a command line is limited
+                ask("scancel", *numbers[start : start + 500], cluster=cluster)
+        except RunError as error:
+            problems.append(str(error))
+    if problems:
+        raise RunError("; ".join(problems))
 
 
-@contextlib.contextmanager
-def _hidden(resources: Resources) -> Iterator[None]:
-    """Hide environment variables from sbatch that would change the options of its jobs.
-
-    Inside a job, the variables of that job would go along with sbatch, and srun would take them for options; outside of
-    jobs such variables are the user's own. sbatch's own variables come before the lines of its script. Those that the
-    script sets are hidden; others (an account that a shell's start-up file sets) are the user's choice.
-    """
-    inherited = (*os.environ,) if "SLURM_JOB_ID" in os.environ else ()
-    names = [key for key in inherited if key.startswith(_OF_JOBS) and key != "SLURM_CONF"]
-    given = [key for key in ("partition", "account", "qos", "constraint") if getattr(resources, key) is not None]
-    names += [key for key in (*_OF_SCRIPTS, *(f"SBATCH_{key.upper()}" for key in given)) if key in os.environ]
-    hidden = {key: os.environ[key] for key in names}
-    for key in hidden:
-        del os.environ[key]
-    try:
-        yield
-    finally:
-        os.environ.update(hidden)
-
-
-@contextlib.contextmanager
-def _plainly() -> Iterator[None]:
-    """Turn submitit's errors into RunError."""
-    try:
-        yield
-    except Exception as error:
-        if type(error).__module__.startswith("submitit"):
-            text = str(error).strip().splitlines()
-            raise RunError(f"SLURM did not take the jobs: {text[-1] if text else error}") from error
-        raise
+def array_limit(resources: Resources | None = None) -> int:
+    """Return the maximum number of jobs in an array, on every cluster that jobs with these resources may go to."""
+    return min(asking.largest_array(config)[0] for config in asking.configurations(resources or Resources()))

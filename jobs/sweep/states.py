@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Final, Literal
 
 from structlearn.hpc.config.folder import read_status, under_way
+from structlearn.jobs.sweep import jobname
 from structlearn.jobs.sweep.attempts import CANCELLED, RETRIED, Attempt, cancelled, given_up, history
 from structlearn.jobs.sweep.folder import Planned, Submission, SweepFolder
 from structlearn.jobs.sweep.output import tail
@@ -112,7 +113,7 @@ def look(folder: SweepFolder, scheduled: Mapping[str, Scheduled] | None, now: fl
 
 def log_of(folder: SweepFolder, job: str) -> Path | None:
     """Return the file with a job's own output, before and between its runs; None if there is none."""
-    files = (folder.logs / f"{job}_0_log.out", folder.logs / f"{job}.log")  # written by submitit; by --cluster local
+    files = (jobname.log(folder.logs, job), folder.logs / f"{job}.log")  # written by submitit; by --cluster local
     return next((file for file in files if job and file.exists()), None)
 
 

@@ -10,7 +10,7 @@ import pytest
 from slurm_commands import slurm_config
 
 from structlearn.hpc.errors import RunError
-from structlearn.jobs.clusters import slurm
+from structlearn.jobs.clusters import asking
 from structlearn.jobs.clusters.slurm import preview, reasons, scheduled, submit
 from structlearn.jobs.sweep.resources import Resources
 
@@ -123,6 +123,6 @@ def test_why_jobs_wait_is_told_with_what_to_do(fake) -> None:
 
 
 def test_a_scheduler_that_does_not_answer_is_not_waited_for(fake, monkeypatch) -> None:
-    monkeypatch.setattr(slurm, "_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(asking, "_TIMEOUT_S", 0.2)
     fake(squeue="sleep 100")
     assert scheduled(["7_0"]) is None

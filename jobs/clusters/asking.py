@@ -1,0 +1,119 @@
+"""Run SLURM's commands, each for the cluster that is meant."""
+
+import os
+import re
+import shutil
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Final
+
+from structlearn.hpc.errors import RunError
+from structlearn.jobs.ranks import probe
+from structlearn.jobs.sweep.resources import Resources
+
+_TIMEOUT_S: Final = 60.0
+_DATABASE_S: Final = 10.0
+"""Time limit for a question to SLURM's database. Jobs can be submitted without it."""
+_FILTER: Final = re.compile(r"SQUEUE_(ACCOUNT|LICENSES|NAMES|PARTITION|QOS|STATES|USERS)|SCANCEL_\w+")
+"""Variables with which squeue and scancel leave out jobs, even jobs that are named (their manuals, 20.11 to 26.05)."""
+
+
+def ask(*command: str, cluster: str = "") -> str:
+    """Run one of SLURM's commands for a cluster (empty: the default one), and return its output.
+
+    Raises:
+        RunError: it is not there, fails, or does not answer within a minute.
+    """
+    check_there(command[0])
+    answer = probe.ask(command, _TIMEOUT_S, addressed(cluster))
+    if not answer.ok:
+        raise RunError(f"{command[0]}: {answer.problem}; see that SLURM answers here (sinfo), or use another --cluster")
+    return answer.out
+
+
+def check_there(command: str) -> None:
+    """Raise RunError if one of SLURM's commands is not found."""
+    if shutil.which(command) is None:
+        raise RunError(
+            f"{command}: not found, so there is no SLURM here; use --cluster local, or log in to the cluster"
+        )
+
+
+def addressed(cluster: str) -> dict[str, str]:
+    """Return the environment in which squeue, scancel, scontrol and sinfo ask a cluster (empty: the default one).
+
+    All of them read SLURM_CLUSTERS (20.11 to 26.05). They look a cluster up in SLURM's database, which may be away, so
+    this machine's own cluster is not named. The output may have a line "CLUSTER: NAME".
+    """
+    env = {key: value for key, value in os.environ.items() if not _FILTER.fullmatch(key)}
+    if not cluster:
+        return env
+    env.pop("SLURM_CLUSTERS", None)
+    here = settings(probe.ask(("scontrol", "show", "config"), _TIMEOUT_S, env).out).get("ClusterName")
+    return env if cluster == here else env | {"SLURM_CLUSTERS": cluster}
+
+
+def settings(text: str) -> dict[str, str]:
+    """Parse the output of ``scontrol show config`` into keys and values."""
+    pairs = (line.partition("=") for line in text.splitlines())
+    return {key.strip(): value.strip() for key, _, value in pairs if key.strip() and value}
+
+
+def wanted(resources: Resources) -> str:
+    """Return the clusters that jobs may go to, as sbatch takes them: "a", "a,b", "all"; empty: the default one.
+
+    The resources come before the environment. There sbatch prefers SLURM_CLUSTERS (its source, 20.11 to 26.05).
+    """
+    shell = os.environ.get("SLURM_CLUSTERS") or os.environ.get("SBATCH_CLUSTERS")
+    return str(resources.sbatch.get("clusters", resources.sbatch.get("cluster", shell)) or "")
+
+
+def pinned(resources: Resources) -> Resources:
+    """Return resources that name the clusters of this environment, so that they mean the same in another shell."""
+    if not (clusters := wanted(resources)):
+        return resources
+    others = {key: value for key, value in resources.sbatch.items() if key != "cluster"}
+    return replace(resources, sbatch=others | {"clusters": clusters})
+
+
+def registered() -> list[str]:
+    """Return the clusters that have a controller in SLURM's database; none if the database does not answer."""
+    line = ("sacctmgr", "--noheader", "--parsable2", "show", "clusters", "format=cluster,controlhost")
+    rows = (row.partition("|") for row in probe.ask(line, _DATABASE_S).out.splitlines())
+    return [name for name, _, host in rows if host]
+
+
+def configurations(resources: Resources) -> list[dict[str, str]]:
+    """Return the settings of each cluster that jobs may go to. Like sbatch, leave out those that do not answer.
+
+    Raises:
+        RunError: none answers.
+    """
+    clusters = wanted(resources)
+    found, problems = [], []
+    for cluster in (registered() if clusters == "all" else []) or clusters.split(","):
+        try:
+            found.append(settings(ask("scontrol", "show", "config", cluster=cluster)))
+        except RunError as error:
+            problems.append(error)
+    if found:
+        return found
+    if clusters:
+        raise RunError(
+            f"resources.sbatch.clusters (or SLURM_CLUSTERS, SBATCH_CLUSTERS): got {clusters!r}, but no such cluster "
+            f"answers; name one of SLURM's database ({', '.join(registered()) or 'it lists none'}), or leave it out"
+        )
+    raise problems[0]
+
+
+def largest_array(config: Mapping[str, str]) -> tuple[int, str]:
+    """Return (the maximum number of jobs in an array, the setting that decides it) from a cluster's settings.
+
+    MaxArraySize limits the indices, and max_array_tasks their number (slurm.conf, 20.11 to 26.05).
+    """
+    size = config.get("MaxArraySize", "")
+    limits = [(int(size) if size.isdigit() else 1000, "MaxArraySize")]
+    if tasks := re.search(r"max_array_tasks=(\d+)", config.get("SchedulerParameters", ""), re.IGNORECASE):
+        limits.append((int(tasks[1]), "max_array_tasks"))
+    most, setting = min(limits)
+    return max(1, most), setting
