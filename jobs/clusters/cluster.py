@@ -1,5 +1,6 @@
 """The clusters that make the jobs of a sweep: SLURM, this machine, or this process."""
 
+import re
 import subprocess
 import sys
 import time
@@ -7,12 +8,14 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final, Literal, Protocol
 
+from structlearn.hpc.config.folder import read_status
 from structlearn.hpc.errors import STOPPED, RunError
 from structlearn.hpc.output import say
 from structlearn.jobs.clusters import local, slurm
 from structlearn.jobs.clusters.runner import train_command
 from structlearn.jobs.clusters.slurmjob import SlurmJob
 from structlearn.jobs.ranks.controller import newest, outcome
+from structlearn.jobs.sweep import jobname
 from structlearn.jobs.sweep.attempts import Attempt, note
 from structlearn.jobs.sweep.folder import SweepFolder
 from structlearn.jobs.sweep.origin import code_version
@@ -165,14 +168,22 @@ def plugin() -> str:
 
 
 def suited(library: str) -> str:
-    """Return srun's --mpi for an MPI library, by the name that the library reports."""
+    """Return srun's --mpi for an MPI library, by the name that the library reports.
+
+    Cray's MPICH from version 8 has a plugin of its own (SLURM's MPI guide; the plugin is in 20.11 to 26.05).
+    """
+    if (cray := re.search(r"CRAY MPICH version (\d+)", library)) and int(cray[1]) >= 8:
+        return "cray_shasta"
     return "pmix" if "Open MPI" in library else "pmi2"
 
 
 def states_of(folder: SweepFolder) -> list[State]:
     """Return the state of every run of a sweep, from its folder and the clusters that have its jobs."""
     names: dict[str, list[str]] = {}
-    for cluster, job in newest_jobs(folder.submissions()).values():
+    asked = newest_jobs(folder.submissions())
+    if len({jobname.split(job)[1] for _, job in asked.values()}) > 1:  # a cluster that has done its part may be gone
+        asked = {run: job for run, job in asked.items() if read_status(folder.run_dir(run)).get("state") != "done"}
+    for cluster, job in asked.values():
         names.setdefault(cluster, []).append(job)
     answers = [
         CLUSTERS[cluster].scheduled(list(dict.fromkeys(jobs)), folder.logs)  # type: ignore[index]

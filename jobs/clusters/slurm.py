@@ -43,14 +43,19 @@ def submit(calls: Sequence[Callable[[], object]], resources: Resources, logs: Pa
     shared = "slurmdbd" in configs[0].get("AccountingStorageType", "")
     several = asking.wanted(resources) or (shared and len(asking.registered()) > 1)
     default = configs[0].get("ClusterName", "") if several else ""
-    for start in range(0, len(calls), limit):
-        yield from _array(calls[start : start + limit], resources, logs.absolute(), name, default)
+    with_room = len(configs)
+    while calls:
+        names, full = _array(calls[:limit], resources, logs.absolute(), name, default)
+        yield names
+        calls, with_room = calls[len(names) :], with_room - (full is not None)
+        if full and not with_room:  # to go on would make a tiny array whenever a job ends
+            raise full
 
 
 def _array(
     calls: Sequence[Callable[[], object]], resources: Resources, logs: Path, name: str, default: str
-) -> Iterator[list[str]]:
-    """Submit one array, or as much of it as the queue has room for, and yield its jobs' names.
+) -> tuple[list[str], sbatch.FullError | None]:
+    """Submit one array, or as much of it as there is room for; return (its jobs' names, why not all were taken).
 
     `default` is the cluster in their names unless sbatch tells another; empty: they have none. With a cluster, the
     array has a folder of its own: files are named by numbers, and sbatch chooses the cluster after the path is fixed.
@@ -83,9 +88,7 @@ def _array(
         link.symlink_to(folder.relative_to(logs))
     for job, call in zip(numbers, calls, strict=False):
         _leave(partial(_on, cluster, call) if cluster else call, folder / f"{job}_submitted.pkl", resources)
-    yield [jobname.joined(job, cluster) for job in numbers]
-    if full:
-        raise full
+    return [jobname.joined(job, cluster) for job in numbers], full
 
 
 def _leave(call: Callable[[], object], file: Path, resources: Resources) -> None:
@@ -228,7 +231,7 @@ def _in_words(job: str, reason: str, start: str) -> str:
 
 
 def cancel(names: Sequence[str]) -> None:
-    """End jobs that wait or run; those that run stop at a checkpoint.
+    """End jobs that wait or run, at once.
 
     Raises:
         RunError: a cluster does not answer. The jobs of the others are ended.
@@ -237,11 +240,19 @@ def cancel(names: Sequence[str]) -> None:
     for cluster, numbers in jobname.by_cluster(names).items():
         try:
             for start in range(0, len(numbers), 500):  # the length of a command line is limited
-                ask("scancel", *numbers[start : start + 500], cluster=cluster)
+                ask("scancel", *_together(numbers[start : start + 500]), cluster=cluster)
         except RunError as error:
             problems.append(str(error))
     if problems:
         raise RunError("; ".join(problems))
+
+
+def _together(numbers: Sequence[str]) -> list[str]:
+    """Return jobs with those of an array in one word, such as 12_[0,1,5]."""
+    arrays: dict[str, list[str]] = {}
+    for array, _, index in (number.partition("_") for number in numbers):
+        arrays.setdefault(array, []).append(index)
+    return [f"{array}_[{','.join(indices)}]" if all(indices) else array for array, indices in arrays.items()]
 
 
 def array_limit(resources: Resources | None = None) -> int:

@@ -39,7 +39,8 @@ def doctor(*, as_json: bool, job: Resources | None = None, wait_s: float = 0.0) 
         _show(findings)
         _say("One rank can train here." if works else "Training does not work here: see above what to do.")
     if job:
-        tried = trial(job, wait_s)
+        preset = [Finding("site preset", "ok", job.site)] if job.site else []
+        tried = preset + trial(job, wait_s)
         bad = any(found.status == "fail" for found in tried)
         works = works and not bad
         findings += tried

@@ -3,17 +3,21 @@
 import contextlib
 import itertools
 import json
+import shlex
 import sys
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.config.folder import freeze
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.output import say
+from structlearn.jobs.clusters.asking import pinned
 from structlearn.jobs.clusters.cluster import CLUSTERS, Name, states_of
+from structlearn.jobs.clusters.sbatch import FullError, check_folder
 from structlearn.jobs.sweep import expansion as sweep
 from structlearn.jobs.sweep.attempts import RETRIED, cancelled, history, mark
 from structlearn.jobs.sweep.code import edited
@@ -39,6 +43,13 @@ def submit(path: Path, overrides: Sequence[str], cluster: Name, *, dry_run: bool
     """
     expanded = sweep.read(path, overrides)
     folder = SweepFolder(expanded.folder)
+    if cluster == "slurm":
+        check_folder(folder.path)
+        runs = tuple(replace(run, resources=pinned(run.resources)) for run in expanded.runs)
+        expanded = replace(expanded, runs=runs)
+    if not as_json:  # first: a preset may be the reason for an error that follows
+        for preset in _presets(expanded):
+            _say(f"site preset: {preset}")
     if dry_run:
         missing, states = _missing(folder, expanded.runs)
         _tell(_about(folder, expanded, missing, states, cluster), as_json=as_json)
@@ -65,6 +76,10 @@ def submit(path: Path, overrides: Sequence[str], cluster: Name, *, dry_run: bool
     return 1 if unfinished else 0
 
 
+def _presets(expanded: Expanded) -> list[str]:
+    return list(dict.fromkeys(run.resources.site for run in expanded.runs if run.resources.site))
+
+
 def _prepare(folder: SweepFolder, run: Run) -> None:
     """Make a run's folder, with all that its job needs."""
     freeze(run.config)
@@ -74,7 +89,7 @@ def _prepare(folder: SweepFolder, run: Run) -> None:
 
 def hand_over(folder: SweepFolder, runs: Sequence[tuple[str, Resources]], cluster: Name) -> list[str]:
     """Submit runs; return their jobs' names. Runs with equal resources share an array. The caller locks the folder."""
-    made = []
+    made, left = [], len(runs)
     for resources, group in groups(runs):
         packs = [group[start : start + resources.pack] for start in range(0, len(group), resources.pack)]
         run_dirs = [[folder.run_dir(run).absolute() for run in pack] for pack in packs]
@@ -84,10 +99,24 @@ def hand_over(folder: SweepFolder, runs: Sequence[tuple[str, Resources]], cluste
                 jobs = dict(zip(names, itertools.islice(waiting, len(names)), strict=True))
                 folder.note(Submission(time.time(), cluster, jobs, origin()))
                 made += names
+                left -= sum(map(len, jobs.values()))
+        except FullError as error:
+            raise RunError(f"{error}: {len(made)} job(s) were taken; {_without_room(folder, left)}") from None
         except RunError as error:
             before = f"; {len(made)} job(s) were taken before, and go on: submit again for the rest" if made else ""
             raise RunError(f"{error}{before}") from None
     return made
+
+
+def _without_room(folder: SweepFolder, left: int) -> str:
+    """Return what to do about the runs that SLURM's queue has no room for."""
+    name = shlex.quote(str(folder.path))
+    later = f"{left} run(s) are left. When jobs have ended, structlearn retry {name} submits more"
+    jobs = [state.job for state in states_of(folder) if state.kind in {"pending", "running"}]
+    if not jobs:
+        return f"{later}. With a larger resources.pack they need fewer jobs"
+    pack = -(-(len(jobs) + left) // len(set(jobs)))
+    return f"{later}. To queue all at once: structlearn cancel {name}, then submit with --resources.pack {pack}"
 
 
 def groups(runs: Sequence[tuple[str, Resources]]) -> list[tuple[Resources, list[str]]]:
@@ -115,6 +144,7 @@ def _about(
     return {
         "folder": str(folder.path),
         "cluster": cluster,
+        "presets": _presets(expanded),
         "runs": len(expanded.runs),
         "repeated": expanded.repeated,
         "submitted": len(missing),

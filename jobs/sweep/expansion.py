@@ -20,6 +20,7 @@ from structlearn.hpc.config.read import identity, put, understood, values_in
 from structlearn.hpc.config.root import Config
 from structlearn.hpc.config.typed import meant
 from structlearn.hpc.errors import ConfigError
+from structlearn.jobs.sweep import preset
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.spelling import as_varied, check_distinct, with_sections
 from structlearn.methods.options import Count, Natural, Text, section
@@ -108,7 +109,7 @@ def read(path: Path, overrides: Sequence[str] = ()) -> Expanded:
 def resources(path: Path | None, overrides: Sequence[str] = ()) -> tuple[Resources, frozenset[str]]:
     """Return (the section `resources` of a sweep file, the keys that it gives). A `path` of None means no file.
 
-    Other sections are not checked.
+    The site's preset fills in what it does not give. Other sections are not checked.
 
     Raises:
         ConfigError: one message for every problem found.
@@ -120,9 +121,10 @@ def resources(path: Path | None, overrides: Sequence[str] = ()) -> tuple[Resourc
 def _file(values: Mapping[str, Any]) -> File:
     try:
         given = meant({key: value for key, value in values.items() if value is not None}, File)
-        return TypeAdapter(File).validate_python(given)
+        file = TypeAdapter(File).validate_python(given)
     except ValidationError as error:
         raise ConfigError(explain(error, File)) from None
+    return replace(file, resources=preset.applied(file.resources, given.get("resources", {})))
 
 
 def _spelled(sweep: Sweep, values: Mapping[str, Any]) -> Sweep:

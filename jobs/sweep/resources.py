@@ -5,7 +5,7 @@ from typing import Annotated, Final
 from pydantic import Field
 
 from structlearn.hpc.config.times import IN_MINUTES, IN_SECONDS
-from structlearn.methods.options import Count, Natural, Positive, Text, section
+from structlearn.methods.options import Count, Natural, Place, Positive, Text, section
 
 _OWN: Final = "structlearn sets it; leave it out"
 OURS: Final = {
@@ -19,6 +19,8 @@ OURS: Final = {
     "export": "ranks need the environment of submit; leave it out",
 }  # fmt: skip
 """Options of sbatch that a sweep file must not give, and what to do instead."""
+_LONGEST_SIGNAL_S: Final = 65535
+"""Largest number of seconds in sbatch's --signal (its manual, 20.11 to 26.05)."""
 
 
 @section
@@ -31,7 +33,8 @@ class Resources:
     """Nodes that the ranks of a run are spread over, equally many on each. With --cluster local all are on this
     machine."""
     cpus_per_rank: Count = 1
-    """CPU cores of each rank, and so its number of threads."""
+    """CPU cores of each rank, and so its number of threads. SLURM counts a hardware thread as a CPU where nodes have
+    hyperthreading; `sbatch: {threads-per-core: 1}` asks for whole cores."""
     gpus_per_rank: Natural = 0
     """GPUs of each rank; with one, each rank sees its own and no other."""
     mem_gb: Positive | None = None
@@ -42,13 +45,15 @@ class Resources:
     there is no limit."""
     signal_s: Annotated[Count, IN_SECONDS] = 120
     """SLURM only: seconds before its time limit, or before it is preempted, at which a run is told to stop: enough for
-    a step and a checkpoint."""
+    a step and a checkpoint, and at most 65535. SLURM may tell it up to 60 s earlier. `structlearn cancel` waits this
+    long for a checkpoint, and a minute more."""
     parallel: Count = 256
     """Maximum number of jobs of one array that run at the same time. Runs with other resources, and jobs beyond SLURM's
     largest array, are in arrays of their own. With --cluster local, all submissions together also use no more than this
     machine's CPU cores and GPUs."""
     pack: Count = 1
-    """Number of runs that one job makes, one after the other: for runs of a minute, which would queue for longer."""
+    """Number of runs that one job makes, one after the other: for runs of a minute, which would queue for longer, and
+    for sites that allow a user few jobs."""
     partition: Text | None = None
     """SLURM's partition; null: the site's default."""
     account: Text | None = None
@@ -58,12 +63,16 @@ class Resources:
     constraint: Text | None = None
     """SLURM only: features that nodes must have."""
     mpi: Text | None = None
-    """srun's --mpi: pmi2, pmix, cray_shasta, ...; null: pmi2 for MPICH, pmix for Open MPI, by the library that mpi4py
-    loads here."""
+    """srun's --mpi: pmi2, pmix, cray_shasta, ...; null: pmi2 for MPICH, pmix for Open MPI, cray_shasta for Cray's
+    MPICH, by the library that mpi4py loads here."""
     setup: tuple[Text, ...] = ()
     """SLURM only: shell commands that run before the ranks start, such as module load ..."""
     sbatch: Annotated[dict[str, str | int | bool], Field()] = Field(default_factory=dict)
     """SLURM only: further options of sbatch, by their long names without dashes; true: an option without a value."""
+    site: Place | None = None
+    """The site's preset: a YAML file with keys of `resources` (all but `ranks`, `nodes` and `site`), which hold where
+    the sweep does not set them. Left out: the file that STRUCTLEARN_SITE names, else ~/.config/structlearn/site.yaml if
+    it is there. null, if it is written: no preset."""
 
     def problems(self) -> list[str]:
         """Return a message for each setting that is not allowed, or does not fit the others."""
@@ -72,7 +81,12 @@ class Resources:
             found.append(
                 f"resources.nodes: got {self.nodes}, but {self.ranks} rank(s) cannot be spread evenly over them"
             )
-        if self.signal_s >= 60 * self.timeout_min:
+        if self.signal_s > _LONGEST_SIGNAL_S:
+            found.append(
+                f"resources.signal_s: got {self.signal_s}, but SLURM takes at most {_LONGEST_SIGNAL_S}; give it the "
+                f"seconds that a step and a checkpoint take"
+            )
+        elif self.signal_s >= 60 * self.timeout_min:
             found.append(
                 f"resources.signal_s: got {self.signal_s}, but jobs have {60 * self.timeout_min} s "
                 f"(resources.timeout_min), so they would be told to stop as they begin; give it less"

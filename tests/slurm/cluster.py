@@ -29,7 +29,7 @@ PACKAGES = {
 ACCOUNTING = """AccountingStorageType=accounting_storage/slurmdbd
 AccountingStorageHost=127.0.0.1
 AccountingStoragePort={slurmdbd_port}
-AccountingStoragePass={folder}/munge/socket
+AccountingStoragePass={munge}
 """
 
 
@@ -66,6 +66,10 @@ class Cluster:
 
     Args:
         accounting: whether ``sacct`` answers.
+        limits: whether the limits of associations and QOS hold; needs accounting, and `limits` of `beside`, too.
+        beside: a cluster with accounting that is up. This one shares its database and key, and counts its jobs from the
+            same number.
+        scheduler: further SchedulerParameters.
         cpus: of each node; more than this machine has are fine.
         max_array_size: task ids of arrays are below it.
         grace_s: what a job in ``low`` has between the signal and its end.
@@ -81,6 +85,9 @@ class Cluster:
         self,
         *,
         accounting: bool = False,
+        limits: bool = False,
+        beside: "Cluster | None" = None,
+        scheduler: str = "",
         cpus: int = 2,
         max_array_size: int = 1001,
         grace_s: int = 10,
@@ -91,12 +98,16 @@ class Cluster:
         # Not pytest's folder: munge wants one that every user may enter, and sockets want short names.
         self.folder = Path(tempfile.mkdtemp(prefix="slurm-"))
         self.folder.chmod(0o755)
-        self.accounting = accounting
+        self.accounting, self.beside = accounting or beside is not None, beside
+        self.limits = limits
+        self.name = self.folder.name.replace("-", "")
         self.daemons: dict[str, subprocess.Popen[bytes]] = {}
         self.starter = ThreadPoolExecutor(max_workers=1)
         names = ("slurmctld_port", "slurmdbd_port", "database_port", "n1_port", "n2_port")
         self.values = {
-            "name": self.folder.name.replace("-", ""),
+            "name": self.name,
+            "munge": self.folder / "munge" / "socket",
+            "scheduler": f",{scheduler}" if scheduler else "",
             "host": socket.gethostname(),
             "folder": self.folder,
             "cpus": cpus,
@@ -108,14 +119,20 @@ class Cluster:
             "first_job": secrets.randbelow(60_000_000) + 1,
             **dict(zip(names, free_ports(len(names)), strict=True)),
         }
-        self.values["accounting"] = ACCOUNTING.format_map(self.values) if accounting else ""
+        if beside:
+            self.values |= {key: beside.values[key] for key in ("munge", "slurmdbd_port", "first_job")}
+        enforced = "AccountingStorageEnforce=limits\n" if limits else ""
+        self.values["accounting"] = ACCOUNTING.format_map(self.values) + enforced if self.accounting else ""
         self.conf = self._configure("slurm.conf")
 
     def __enter__(self) -> Self:
         try:
-            self._start_munge()
+            if not self.beside:
+                self._start_munge()
+                if self.accounting:
+                    self._start_accounting()
             if self.accounting:
-                self._start_accounting()
+                self.wait(lambda: self._ask("sacctmgr", "-i", "add", "cluster", self.name), "slurmdbd does not answer")
             self._start("slurmctld", "slurmctld", "-D")
             for node in NODES:
                 self.start_slurmd(node)
@@ -283,13 +300,15 @@ class Cluster:
             "user": "root",
         }
         line = [f"--{name}={value}" for name, value in options.items()]
+        hasty = ("--debug-no-sync", "--innodb-flush-log-at-trx-commit=0", "--innodb-flush-method=nosync")
+        line += hasty
+        if self.limits:  # limits are inherited by a stored procedure; without the system's tables all of them are 0
+            self.run("mariadb-install-db", "--no-defaults", f"--datadir={folder}", "--user=root", *hasty)
         # Without grant tables it starts in a folder that is empty, and in a second.
         self._start("mariadbd", "mariadbd", "--no-defaults", "--skip-grant-tables", *line)
         self.wait((folder / "socket").exists, "mariadbd does not listen")
         self._configure("slurmdbd.conf")
         self._start("slurmdbd", "slurmdbd", "-D")
-        add = ("sacctmgr", "-i", "add", "cluster", str(self.values["name"]))
-        self.wait(lambda: self._ask(*add), "slurmdbd does not answer")
 
     def _start(self, name: str, *command: str) -> None:
         # Where this process is killed, its daemons are, too. To the kernel, that is the thread that started them.
