@@ -100,6 +100,8 @@ class Answer:
     out: str
     problem: str
     """The reason if it is not ok: the last line it wrote, or that it did not start or end."""
+    err: str = ""
+    """Standard error, also if it is ok."""
 
 
 def python(program: str, limit_s: int) -> list[str]:
@@ -129,8 +131,8 @@ def ask(line: Sequence[str | os.PathLike[str]], limit_s: float, env: Mapping[str
         return Answer(ok=False, out="", problem=f"no answer within {limit_s:g} s")
     if child.returncode:
         lines = [text.strip() for text in (err.strip() or out.strip()).splitlines()]
-        return Answer(ok=False, out=out, problem=lines[-1] if lines else f"exit code {child.returncode}")
-    return Answer(ok=True, out=out, problem="")
+        return Answer(ok=False, out=out, problem=lines[-1] if lines else f"exit code {child.returncode}", err=err)
+    return Answer(ok=True, out=out, problem="", err=err)
 
 
 def _end(child: "subprocess.Popen[str]") -> None:
