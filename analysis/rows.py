@@ -20,6 +20,9 @@ class Rows:
     A missing file is created. If a script was killed while it wrote, the last line is incomplete: it is removed from
     the file, so that its run is made again. Iteration gives the rows, with their values as written text.
 
+    One script at a time writes the file. It is read only once, so a second script would make the same runs; and over
+    NFS, two machines may write over each other's lines (open(2), O_APPEND; all versions).
+
     Args:
         path: the file; its folder is made if need be.
         columns: all columns, in their order.

@@ -8,18 +8,20 @@ logs/           one file for each rank: its last sign of life, and its traceback
 """
 
 import errno
-import fcntl
 import json
 import os
 import secrets
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, Literal
 
 from structlearn.hpc.config import yamls
 from structlearn.hpc.config.changes import changes, may_change, objection, told
+from structlearn.hpc.config.fence import confirm
+from structlearn.hpc.config.flocks import lock as lock  # noqa: PLC0414 - offered here, too
+from structlearn.hpc.config.lease import SILENT_S, Lease, owned, watch
 from structlearn.hpc.config.read import as_begun, differences, from_folder, run_id, to_yaml, understood
 from structlearn.hpc.config.root import Config
 from structlearn.hpc.errors import ConfigError, RunError
@@ -39,6 +41,7 @@ def write_atomically(path: Path, content: str | bytes, *, durable: bool = True) 
 
     ``durable`` also waits until the content is on the disk; a heartbeat does not need that.
     """
+    confirm()
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}.tmp")
     try:
         with temporary.open("wb") as file:
@@ -46,6 +49,7 @@ def write_atomically(path: Path, content: str | bytes, *, durable: bool = True) 
             if durable:
                 file.flush()
                 os.fsync(file.fileno())
+        confirm()
         temporary.replace(path)
     except BaseException:
         temporary.unlink(missing_ok=True)
@@ -57,9 +61,21 @@ def write_atomically(path: Path, content: str | bytes, *, durable: bool = True) 
 def append_line(path: Path, line: str) -> None:
     """Append a line to a file in one write, and wait for the disk. An unfinished last line is ended first.
 
+    Writers take turns: each client of an NFS writes where it last saw the end of the file, over another's line
+    (open(2), O_APPEND; all versions). If a writer hangs, the line is written out of turn, and not dropped.
+
     Raises:
         OSError: the line cannot be written, or not all of it.
     """
+    confirm()
+    with Lease(path) as lease:
+        lease.take(SILENT_S)
+        confirm()
+        _append(path, line)
+
+
+def _append(path: Path, line: str) -> None:
+    """Append a line. The file is opened anew, which makes a network file system ask for its size."""
     descriptor = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o644)
     try:
         size = os.fstat(descriptor).st_size
@@ -191,43 +207,37 @@ def trained(run_dir: Path) -> bool:
 
 def locked(run_dir: Path, name: str = LOCK) -> bool:
     """Return whether a process has locked the folder, or another file in it. The call changes nothing in it."""
-    try:
-        descriptor = os.open(run_dir / name, os.O_RDWR)
-    except OSError:
-        return False
-    try:
-        return not lock(descriptor)
-    finally:
-        os.close(descriptor)
+    return owned(run_dir / name)
+
+
+def watch_locks(run_dirs: Iterable[Path]) -> None:
+    """Prepare to ask whether many folders are locked: silent owners on other machines then cost one wait in all."""
+    for run_dir in run_dirs:
+        for name in (LOCK, CONFIG):
+            watch(run_dir / name)
 
 
 @contextmanager
-def held(run_dir: Path) -> Iterator[bool]:
-    """Lock a run's folder, as a run does while it trains there; yield False if another process has locked it.
+def held(run_dir: Path) -> Iterator[Lease | None]:
+    """Lock a run's folder, as a run does while it trains there; yield None if another process has locked it.
 
     Raises:
         OSError: the folder cannot be written to.
     """
-    descriptor = os.open(run_dir / LOCK, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644)
-    try:
-        yield lock(descriptor)
-    finally:
-        os.close(descriptor)
+    with Lease(run_dir / LOCK, os.O_NOFOLLOW) as lease:
+        yield lease if lease.take() else None
 
 
 @contextmanager
 def starting_ranks(run_dir: Path) -> Iterator[None]:
     """Show that this process starts ranks, which take a second or more until one of them locks the run's folder.
 
-    A lock on the configuration says so, for the kernel takes it back however the process ends.
+    A lock on the configuration says so, for it ends however the process ends. It keeps no other process out.
     """
-    descriptor = os.open(run_dir / CONFIG, os.O_RDWR)
-    try:
-        os.utime(descriptor)
-        lock(descriptor, 1.0, fcntl.LOCK_SH)
+    os.utime(run_dir / CONFIG)
+    with Lease(run_dir / CONFIG) as lease:
+        lease.take(1.0, force=True)
         yield
-    finally:
-        os.close(descriptor)
 
 
 def under_way(run_dir: Path) -> Literal["", "starting", "running"]:
@@ -243,28 +253,6 @@ def under_way(run_dir: Path) -> Literal["", "starting", "running"]:
                 return "starting"
             return "running" if begun else "starting"
     return ""
-
-
-def lock(descriptor: int, patience_s: float = 0.0, kind: int = fcntl.LOCK_EX) -> bool:
-    """Lock an open file, and return whether this process has the lock now.
-
-    Args:
-        descriptor: the file's.
-        patience_s: longest wait for another process that has it.
-        kind: LOCK_EX, or LOCK_SH for a lock that several processes may have.
-    """
-    until = time.monotonic() + patience_s
-    while True:
-        try:
-            fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
-        except BlockingIOError:
-            if time.monotonic() >= until:
-                return False
-            time.sleep(0.1)
-        except OSError:  # a file system without locks: other processes cannot be detected
-            return True
-        else:
-            return True
 
 
 def freeze(config: Config) -> Path:

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
+from structlearn.hpc.config.fence import confirm
 from structlearn.hpc.config.folder import LOGS, STATUS, write_atomically
 
 EVERY_S: Final = 5.0
@@ -69,6 +70,7 @@ def rank_file(run_dir: Path, rank: int) -> Path:
 
 def forget(run_dir: Path, rank: int, size: int) -> None:
     """Remove this rank's sign of life from an earlier start; rank 0 also removes those of ranks that are gone."""
+    confirm()
     rank_file(run_dir, rank).unlink(missing_ok=True)
     if rank == 0:
         forget_from(run_dir, size)
@@ -76,6 +78,7 @@ def forget(run_dir: Path, rank: int, size: int) -> None:
 
 def forget_from(run_dir: Path, size: int) -> None:
     """Remove the signs of life of ranks from number ``size`` on: there are fewer now."""
+    confirm()
     for path in (run_dir / LOGS).glob("rank-*.json"):
         if int(path.stem.removeprefix("rank-")) >= size:
             path.unlink(missing_ok=True)

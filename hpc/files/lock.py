@@ -2,40 +2,97 @@
 
 import os
 import secrets
+import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import Final
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.config.folder import LOCK, lock
+from structlearn.hpc.config.fence import confirm, fenced
+from structlearn.hpc.config.folder import LOCK
+from structlearn.hpc.config.lease import LATE_S, POLL_S, SILENT_S, Lease
 from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.output import say
+
+_marks: Final[dict[Path, str]] = {}
+"""The mark in the lock file of each folder that this rank trains in. It stays when another rank becomes rank 0."""
 
 
 @contextmanager
 def alone_in(run_dir: Path, comm: Communicator) -> Iterator[None]:
-    """Lock the run folder: two runs in one folder would overwrite each other's checkpoints."""
-    problem = None
-    mark = ""
-    descriptor = -1
-    try:
+    """Lock the run folder: two runs in one folder would overwrite each other's checkpoints.
+
+    If the run is suspended and another takes the folder, each rank ends before its next write.
+    """
+    with ExitStack() as stack:
+        lease, folder = None, run_dir.absolute()
         if comm.rank == 0:
             run_dir.mkdir(parents=True, exist_ok=True)
-            descriptor = os.open(run_dir / LOCK, os.O_RDWR | os.O_CREAT, 0o644)
-            problem = _lock(descriptor, run_dir)
-            mark = secrets.token_hex(8)
-            if problem is None:
-                os.truncate(descriptor, 0)
-                os.write(descriptor, mark.encode())
-                os.fsync(descriptor)
+            lease = stack.enter_context(Lease(run_dir / LOCK))
+        mark = _lock(lease, run_dir, comm)
+        _share(run_dir, mark, comm)
+        if run_dir not in _marks:
+            _marks[run_dir] = mark
+            stack.callback(_marks.pop, run_dir, None)
+        stack.enter_context(fenced(lambda: _end_if_replaced(folder, mark, lease)))
+        try:
+            yield
+        except BaseException:
+            with suppress(OSError):
+                confirm()  # the caller writes the error into the folder
+            raise
+
+
+def _lock(lease: Lease | None, run_dir: Path, comm: Communicator, patience_s: float = 10.0) -> str:
+    """Have rank 0 take the lock, and return the mark of this start. Collective.
+
+    It tries for a while: a killed run needs a moment to release its lock. The ranks meet after each attempt, for the
+    wait for a silent owner may be longer than their deadline.
+    """
+    began = alive = time.monotonic()
+    told = False
+    while True:
+        problem, mark = None, ""
+        if lease is not None:
+            taken, now = lease.attempt(), time.monotonic()
+            if taken:
+                confirm()
+                mark = _marks.get(run_dir) or _new_mark(lease.descriptor)
+            elif taken is False and (alive := now) - began >= patience_s:
+                problem = (
+                    f"{run_dir}: another process is training in this folder; wait for it, or choose another run_dir"
+                )
+            elif now - alive > LATE_S and not told:
+                told, then = True, f"this one takes over after {SILENT_S:.0f} s of silence"
+                say(f"structlearn: {run_dir}: the run that holds this folder gives no sign of life; {then}", sys.stderr)
         problem, mark = comm.gather([problem, mark], "lock the run folder")[0]
         if problem:
             raise RunError(problem)
-        _share(run_dir, mark, comm)
-        yield
-    finally:
-        if descriptor >= 0:
-            os.close(descriptor)
+        if mark:
+            return str(mark)
+        time.sleep(POLL_S)
+
+
+def _new_mark(descriptor: int) -> str:
+    """Write a new mark over the old one: the ranks of a replaced run must never find the file empty."""
+    mark = secrets.token_hex(8)
+    os.truncate(descriptor, os.write(descriptor, mark.encode()))
+    os.fsync(descriptor)
+    return mark
+
+
+def _end_if_replaced(run_dir: Path, mark: str, lease: Lease | None) -> None:
+    """End this process if its run has lost the folder. An exception would clean up the other run's files on its way."""
+    found = _read(run_dir)
+    if found and (found != mark or (lease is not None and not lease.kept())):
+        say(
+            f"structlearn: {run_dir}: another process has taken this folder while this run was suspended or cut off; "
+            f"this one ends and writes nothing more. structlearn status says how the other is doing",
+            sys.stderr,
+        )
+        os._exit(1)
 
 
 def _share(run_dir: Path, mark: str, comm: Communicator, patience_s: float = 10.0) -> None:
@@ -61,10 +118,3 @@ def _read(run_dir: Path) -> str:
         return (run_dir / LOCK).read_text()
     except OSError:
         return ""
-
-
-def _lock(descriptor: int, run_dir: Path, patience_s: float = 10.0) -> str | None:
-    """Lock the file, or return the problem. It tries for a while: a killed run needs a moment to release its lock."""
-    if lock(descriptor, patience_s):
-        return None
-    return f"{run_dir}: another process is training in this folder; wait for it, or choose another run_dir"

@@ -9,14 +9,14 @@ import os
 import shutil
 import sys
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.config.folder import CHECKPOINTS, MANIFEST, complete, held, locked, read_status
+from structlearn.hpc.config.folder import CHECKPOINTS, MANIFEST, complete, held, locked, read_status, watch_locks
 from structlearn.hpc.output import in_bytes, say
 from structlearn.jobs.sweep.folder import Planned, SweepFolder
 
@@ -24,6 +24,7 @@ SHOWN: Final = 40
 """Maximum number of runs with problems that the terminal lists; --json lists all."""
 _AT_ONCE: Final = 16
 """Number of threads that clean runs: on a network file system each waits for a server."""
+_TAKEN: Final = "another process is training in its folder"
 
 
 @dataclass(frozen=True)
@@ -67,6 +68,7 @@ def clean(path: Path, *, everything: bool, dry_run: bool, as_json: bool) -> int:
     """
     folder = SweepFolder.existing(path)
     runs = list(folder.runs().values())
+    watch_locks(folder.run_dir(run.id) for run in runs)
     with ThreadPoolExecutor(_AT_ONCE) as pool:
         found = list(pool.map(lambda run: _clean(folder, run, everything=everything, dry_run=dry_run), runs))
     done = [each for each in found if each is not None]
@@ -89,23 +91,23 @@ def _clean(folder: SweepFolder, run: Planned, *, everything: bool, dry_run: bool
         return Cleaned(run.id, run.label, problem="its folder, or that of its checkpoints, is a link to elsewhere")
     try:
         with _alone_in(run_dir, dry_run=dry_run) as ours:
-            if not ours:
-                return Cleaned(run.id, run.label, problem="another process is training in its folder")
+            if not ours():
+                return Cleaned(run.id, run.label, problem=_TAKEN)
             if not _done(run_dir):  # it was started again in between
                 return None
-            return _remove(run_dir, run, everything=everything, dry_run=dry_run)
+            return _remove(run_dir, run, ours, everything=everything, dry_run=dry_run)
     except OSError as error:
         return Cleaned(run.id, run.label, problem=_reason(error))
 
 
 @contextmanager
-def _alone_in(run_dir: Path, *, dry_run: bool) -> Iterator[bool]:
-    """Hold a run's folder; yield False if another process holds it. A dry run only looks, and leaves no trace."""
+def _alone_in(run_dir: Path, *, dry_run: bool) -> Iterator[Callable[[], bool]]:
+    """Hold a run's folder; yield a function that is False once another process holds it. A dry run leaves no trace."""
     if dry_run:
-        yield not locked(run_dir)
+        yield lambda: not locked(run_dir)
         return
-    with held(run_dir) as ours:
-        yield ours
+    with held(run_dir) as lease:
+        yield lease.kept if lease else lambda: False
 
 
 def _reason(error: OSError) -> str:
@@ -116,7 +118,7 @@ def _done(run_dir: Path) -> bool:
     return read_status(run_dir).get("state") == "done"
 
 
-def _remove(run_dir: Path, run: Planned, *, everything: bool, dry_run: bool) -> Cleaned:
+def _remove(run_dir: Path, run: Planned, ours: Callable[[], bool], *, everything: bool, dry_run: bool) -> Cleaned:
     """Remove the checkpoints that are not kept, oldest first. The caller holds the run's folder."""
     checkpoints = sorted(_checkpoints(run_dir / CHECKPOINTS))
     if links := [path.name for path in checkpoints if path.is_symlink()]:
@@ -131,6 +133,9 @@ def _remove(run_dir: Path, run: Planned, *, everything: bool, dry_run: bool) -> 
             continue
         size = _size(path)
         if not dry_run:
+            if not ours():  # this command was suspended
+                problem = _TAKEN
+                break
             try:
                 (path / MANIFEST).unlink(missing_ok=True)  # without it, a half-removed checkpoint is not taken for one
                 shutil.rmtree(path)

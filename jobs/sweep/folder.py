@@ -9,13 +9,14 @@ sweep/logs/                the output of the jobs, and submitit's files
 
 import contextlib
 import json
-import os
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.config.folder import append_line, lock, write_atomically
+from structlearn.hpc.config.fence import fenced
+from structlearn.hpc.config.folder import LOCK, append_line, write_atomically
+from structlearn.hpc.config.lease import Lease
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.jobs.sweep.expansion import Run
 from structlearn.jobs.sweep.resources import Resources
@@ -87,19 +88,24 @@ class SweepFolder:
         """Hold the sweep's lock: only one command at a time submits, so that no run is submitted twice.
 
         Raises:
-            RunError: another command does not release the lock in time.
+            RunError: another command does not release the lock in time, or has taken it while this one was suspended.
         """
         self.own.mkdir(parents=True, exist_ok=True)
-        descriptor = os.open(self.own / ".lock", os.O_RDWR | os.O_CREAT, 0o644)
-        try:
-            if not lock(descriptor, PATIENCE_S):
+        with Lease(self.own / LOCK) as lease:
+            if not lease.take(PATIENCE_S):
                 raise RunError(
                     f"{self.path}: another structlearn command has been submitting this sweep for more than "
                     f"{PATIENCE_S:.0f} s; wait for it, or end it"
                 )
-            yield
-        finally:
-            os.close(descriptor)
+            with fenced(lambda: self._check(lease)):
+                yield
+
+    def _check(self, lease: Lease) -> None:
+        if not lease.kept():
+            raise RunError(
+                f"{self.path}: another structlearn command has taken this sweep while this one was suspended or cut "
+                f"off; run this one again, which submits only what is missing"
+            )
 
     def runs(self) -> dict[str, Planned]:
         """Return all runs by id, in their order.

@@ -1,0 +1,84 @@
+"""The kernel's locks on files (flock), and which processes see them.
+
+A lock holds on one machine only on Lustre mounted with `localflock`, on NFS with `nolock` or `local_lock=flock|all`, on
+BeeGFS without `tuneUseGlobalFileLocks`, and on most FUSE file systems. Lustre with `noflock` refuses it.
+"""
+
+import contextlib
+import fcntl
+import hashlib
+import os
+import socket
+import time
+from pathlib import Path
+from typing import Final
+
+_DISKS: Final = frozenset({"ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "tmpfs", "overlay"})
+"""File systems that one kernel has mounted at a time."""
+
+
+def try_lock(descriptor: int, kind: int = fcntl.LOCK_EX) -> bool | None:
+    """Lock an open file; return False if another process has locked it, and None on a file system without locks."""
+    try:
+        fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    except OSError:
+        return None
+    return True
+
+
+def lock(descriptor: int, patience_s: float = 0.0, kind: int = fcntl.LOCK_EX) -> bool:
+    """Lock an open file, and return whether no other process is seen to have the lock.
+
+    Args:
+        descriptor: the file's.
+        patience_s: longest wait for another process that has it.
+        kind: LOCK_EX, or LOCK_SH for a lock that several processes may have.
+    """
+    until = time.monotonic() + patience_s
+    while try_lock(descriptor, kind) is False:
+        if time.monotonic() >= until:
+            return False
+        time.sleep(0.1)
+    return True
+
+
+def scope(descriptor: int, *, locks: bool) -> str:
+    """Return a word that is equal for processes that are sure to see each other's locks on an open file.
+
+    Without `locks`, it is equal for processes that see each other's process ids.
+    """
+    if locks and (word := common_scope(*_mount(descriptor))):
+        return word
+    try:
+        machine = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii")
+        machine += "" if locks else str(Path("/proc/self/ns/pid").readlink())
+    except OSError:  # not Linux
+        machine = socket.gethostname()
+    return hashlib.sha256(f"{machine} {os.fstat(descriptor).st_dev} {locks}".encode()).hexdigest()[:16]
+
+
+def common_scope(kind: str, options: set[str]) -> str:
+    """Return a word for a mount whose locks are seen wherever it is mounted like this; empty if that is not known.
+
+    NFS shows `local_lock` since Linux 2.6.37 (nfs(5)); Lustre has `flock` since 1.6. The server of an NFS does not see
+    its clients' locks as flocks, and so has another word. `structlearn doctor --test-job` tries this between two nodes.
+    """
+    if kind in {"nfs", "nfs4"} and options & {"local_lock=none", "local_lock=posix"} and "nolock" not in options:
+        return kind
+    if kind == "ceph" or (kind == "lustre" and "flock" in options):
+        return kind
+    return "disk" if kind in _DISKS else ""
+
+
+def _mount(descriptor: int) -> tuple[str, set[str]]:
+    """Return the type and the options of an open file's file system; empty if Linux (3.15 or later) does not say."""
+    with contextlib.suppress(OSError, ValueError):
+        about = Path(f"/proc/self/fdinfo/{descriptor}").read_text(encoding="ascii").split()
+        number = about[about.index("mnt_id:") + 1]
+        for line in Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="replace").splitlines():
+            if line.startswith(f"{number} "):
+                kind, *_, options = line.partition(" - ")[2].split()
+                return kind, set(options.split(","))
+    return "", set()

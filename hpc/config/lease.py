@@ -1,0 +1,242 @@
+"""A lock on a file that holds between machines, even where the kernel's lock (flock) does not.
+
+FILE                                 locked with flock, as far as that reaches
+.FILE.owner/SCOPE-PID-RANDOM-TIME    the owner's token: an empty file, renamed every few seconds as a sign of life
+
+A process becomes the owner by renaming a folder with its token to .FILE.owner, which fails while another token is in
+there. It removes another's token at once if the kernel knows that its owner is dead (`flocks.scope`), and else after it
+has watched one name for SILENT_S on its own clock. No name comes twice. So either the owner's next renaming fails or
+the removal does, and a listing that is out of date does no harm.
+
+It is assumed that the file server makes rename, unlink and rmdir atomic, as POSIX demands. Rejected: the age of a file,
+which takes clocks that agree; one name for all owners, under which a slow process removes the next owner's file.
+"""
+
+import contextlib
+import errno
+import os
+import re
+import secrets
+import shutil
+import signal
+import threading
+import time
+from pathlib import Path
+from typing import Final, NamedTuple, Self
+
+from structlearn.hpc.config import flocks
+
+BEAT_S: Final = 2.0
+"""Seconds between an owner's signs of life."""
+LATE_S: Final = 6.0
+"""Seconds without a sign of life after which a process that only asks counts the owner as dead."""
+SILENT_S: Final = 30.0
+"""Seconds without a sign of life after which another process may replace the owner."""
+POLL_S: Final = 0.1
+_TOKEN: Final = re.compile(r"(?P<scope>\w+)-(?P<pid>\d+)-\w+-(?P<time>\d+)")
+_TAKEN: Final = frozenset({errno.ENOENT, errno.ESTALE, errno.EEXIST, errno.ENOTEMPTY, errno.EBUSY})
+"""Errors that show that another process was quicker."""
+_NO_TOKEN: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.ENOSYS, errno.EOPNOTSUPP, errno.EXDEV, errno.EPERM})
+"""Errors of a full disk, which `clean` must still empty, and of one that renames no folders. Only flock holds then."""
+
+
+class Lease:
+    """The lock on a file, not taken yet. It is released at the end of its context.
+
+    Args:
+        path: the file, which is made if there is none.
+        flags: further flags for opening it.
+
+    Raises:
+        OSError: the file cannot be written to.
+    """
+
+    def __init__(self, path: Path, flags: int = 0) -> None:
+        self.descriptor = os.open(path, os.O_RDWR | os.O_CREAT | flags, 0o644)
+        self._folder, self._scope = _folder_of(path), ""
+        self._token: Path | None = None
+        self._renewed = (0.0, 0.0)
+        self._renewing, self._over = threading.Lock(), threading.Event()
+        self._thread = threading.Thread(target=self._beat, name="lease", daemon=True)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._over.set()
+        if self._thread.is_alive():
+            self._thread.join(SILENT_S)
+        if self._token is not None:
+            with contextlib.suppress(OSError):  # the next owner has come, or will remove it
+                self._token.unlink()
+                self._folder.rmdir()
+        os.close(self.descriptor)
+
+    def take(self, patience_s: float = 0.0, *, force: bool = False) -> bool:
+        """Take the lock; return False if its owner is still alive after `patience_s`. That may take SILENT_S more."""
+        until = time.monotonic() + patience_s
+        while not (taken := self.attempt(force=force)):
+            if taken is False and time.monotonic() >= until:
+                return False
+            time.sleep(POLL_S)
+        return True
+
+    def attempt(self, *, force: bool = False) -> bool | None:
+        """Try once to take the lock; return False if its owner is alive, and None if that is not known yet.
+
+        Args:
+            force: replace an owner that flock does not show, without watching it.
+        """
+        locks = flocks.try_lock(self.descriptor)
+        if locks is False:
+            return False
+        self._scope = flocks.scope(self.descriptor, locks=bool(locks))
+        seen = _look(self._folder)
+        if not (force or seen.silent_s >= SILENT_S or _dead(seen.names, self._scope, locks=bool(locks))):
+            return False if seen.renewed else None
+        try:
+            for name in seen.names:
+                (self._folder / name).unlink()
+            self._enter()
+        except OSError as error:
+            if error.errno not in _TAKEN | _NO_TOKEN:
+                raise
+            return error.errno in _NO_TOKEN and not _look(self._folder).names
+        _start(self._thread)
+        return True
+
+    def kept(self) -> bool:
+        """Return whether this process is still the owner. If so, it stays the owner for almost SILENT_S at least.
+
+        Raises:
+            OSError: the file system does not say.
+        """
+        with self._renewing:
+            now = time.monotonic(), time.time()  # the first stands still while a machine sleeps, the second may be set
+            if self._token is None or all(0 <= a - b < BEAT_S / 2 for a, b in zip(now, self._renewed, strict=True)):
+                return True
+            token = self._new_token()
+            try:
+                _rename(self._token, token, token)
+            except FileNotFoundError:
+                return False
+            self._token, self._renewed = token, now
+            return True
+
+    def _enter(self) -> None:
+        """Put this process's token in place. Raises OSError if there is another."""
+        token = self._new_token()
+        made = self._folder.with_name(f"{self._folder.name}.{secrets.token_hex(8)}.tmp")
+        made.mkdir()
+        try:
+            (made / token.name).touch()
+            with contextlib.suppress(OSError):  # not every file system renames onto an empty folder
+                self._folder.rmdir()
+            _rename(made, self._folder, token)
+        except BaseException:
+            shutil.rmtree(made, ignore_errors=True)
+            raise
+        self._token = token
+
+    def _new_token(self) -> Path:
+        return self._folder / f"{self._scope}-{os.getpid()}-{secrets.token_hex(8)}-{time.time():.0f}"
+
+    def _beat(self) -> None:
+        while not self._over.wait(BEAT_S):
+            with contextlib.suppress(OSError):  # the next one may come through
+                self.kept()
+
+
+def owned(path: Path) -> bool:
+    """Return whether a living process has the lock on a file. The call changes nothing.
+
+    A token whose time is recent by this machine's clock is believed. Any other is watched for LATE_S at most, for its
+    owner may be dead or have another clock.
+    """
+    folder = _folder_of(path)
+    try:
+        with path.open("r+b", buffering=0) as file:
+            locks = flocks.try_lock(file.fileno())
+            if locks is False:
+                return True
+            seen = _look(folder)
+            scope = flocks.scope(file.fileno(), locks=bool(locks)) if seen.names else ""
+    except FileNotFoundError:
+        return False
+    except OSError:  # another user's file
+        locks, scope, seen = None, "", _look(folder)
+    while seen.silent_s < LATE_S and not _dead(seen.names, scope, locks=bool(locks)):
+        tokens = filter(None, map(_TOKEN.fullmatch, seen.names))
+        if seen.renewed or any(abs(time.time() - int(token["time"])) < LATE_S for token in tokens):
+            return True
+        time.sleep(POLL_S)
+        seen = _look(folder)
+    return False
+
+
+def watch(path: Path) -> None:
+    """Begin to watch the owner of a file, so that the waits of :func:`owned` for many files overlap."""
+    _look(_folder_of(path))
+
+
+class _Seen(NamedTuple):
+    """The tokens in a folder, for how long they have been the same, and whether a recent look found others."""
+
+    names: list[str]
+    silent_s: float
+    renewed: bool
+
+
+_watched: Final[dict[Path, tuple[list[str], float, float]]] = {}
+"""The tokens in each folder, and when this process saw them first and last."""
+
+
+def _look(folder: Path) -> _Seen:
+    asked = time.monotonic()
+    try:
+        names = sorted(path.name for path in folder.iterdir())
+    except OSError:
+        names = []
+    if not names or folder.is_symlink():  # files elsewhere are never removed
+        return _Seen([], 0.0, renewed=False)
+    now = time.monotonic()
+    before, first, last = _watched.get(folder, (names, now, now))
+    first = first if names == before else now
+    _watched[folder] = names, first, now
+    return _Seen(names, asked - first, renewed=names != before and now - last < SILENT_S)
+
+
+def _dead(names: list[str], scope: str, *, locks: bool) -> bool:
+    """Return whether the kernel knows that the owners of all tokens are dead. The caller has found no flock."""
+    tokens = map(_TOKEN.fullmatch, names)
+    return all(token and token["scope"] == scope and (locks or _ended(int(token["pid"]))) for token in tokens)
+
+
+def _ended(process: int) -> bool:
+    try:
+        os.kill(process, 0)
+        return Path(f"/proc/{process}/stat").read_bytes().rpartition(b") ")[2].startswith(b"Z")
+    except OSError as error:
+        return isinstance(error, ProcessLookupError)
+
+
+def _start(thread: threading.Thread) -> None:
+    """Start a thread that takes no signals: the main thread blocks them at times, to get them later."""
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    try:
+        thread.start()
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _rename(old: Path, new: Path, token: Path) -> None:
+    """Rename. NFS may report an error for a renaming that it has made (rename(2)), so the new token decides."""
+    try:
+        old.rename(new)
+    except OSError:
+        if not token.exists():
+            raise
+
+
+def _folder_of(path: Path) -> Path:
+    return path.absolute().with_name(f".{path.name.removeprefix('.')}.owner")
