@@ -52,7 +52,7 @@ def few_jobs(cluster: Any, setting: str, limit: int) -> Iterator[None]:
             known = ("scontrol", "show", "assoc_mgr")
             cluster.wait(lambda: bool(held.search(cluster.run(*known))) == (value > 0), "the limit is not known")
 
-    cluster.run("sbatch", "--test-only", "--wrap=true")  # a QOS shows its limit only for users that it has seen
+    cluster.run("scancel", cluster.sbatch("exit", "--hold"))  # a QOS shows its limit only for users that it has seen
     put(limit)
     try:
         yield

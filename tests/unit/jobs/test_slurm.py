@@ -11,7 +11,7 @@ from slurm_commands import slurm_config
 
 from structlearn.hpc.errors import RunError
 from structlearn.jobs.clusters import asking
-from structlearn.jobs.clusters.slurm import preview, reasons, scheduled, submit
+from structlearn.jobs.clusters.slurm import cancel, preview, reasons, scheduled, submit
 from structlearn.jobs.sweep.resources import Resources
 
 if TYPE_CHECKING:
@@ -126,3 +126,68 @@ def test_a_scheduler_that_does_not_answer_is_not_waited_for(fake, monkeypatch) -
     monkeypatch.setattr(asking, "_TIMEOUT_S", 0.2)
     fake(squeue="sleep 100")
     assert scheduled(["7_0"]) is None
+
+
+@pytest.mark.parametrize(
+    ("variable", "needs", "passed"),
+    [
+        ("SBATCH_OUTPUT", {}, False),
+        ("SBATCH_ERROR", {}, False),
+        ("SBATCH_MEM_PER_NODE", {}, True),
+        ("SBATCH_MEM_PER_NODE", {"mem_gb": 1}, False),
+        ("SBATCH_MEM_PER_CPU", {"mem_gb": 1}, False),
+        ("SBATCH_GPUS_PER_TASK", {"gpus_per_rank": 1}, False),
+        ("SBATCH_GPUS_PER_NODE", {"sbatch": {"gpus_per_node": 4}}, False),
+        ("SBATCH_EXCLUSIVE", {"sbatch": {"exclusive": False}}, False),
+        ("SLURM_CLUSTERS", {"sbatch": {"clusters": "b"}}, False),
+        ("SBATCH_RESERVATION", {}, True),
+    ],
+)
+def test_a_variable_is_hidden_if_the_script_decides_its_option(fake, pair, monkeypatch, variable, needs, passed):
+    seen = pair.path / "seen"
+    fake(scontrol=slurm_config(10), sbatch=f"env > {seen}; echo Submitted batch job 77")
+    monkeypatch.setenv(variable, "x")
+    list(submit(calls(1), Resources(**needs), pair.logs, "n"))
+    assert (f"{variable}=x" in seen.read_text().splitlines()) == passed
+
+
+def test_the_wckey_of_the_shell_holds_unless_the_sweep_has_one(tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("SBATCH_WCKEY", "shell")
+    assert "--wckey=shell\n" in preview(Resources(), tmp_path, "n", 1)
+    assert "--wckey=shell\n" not in preview(Resources(sbatch={"wckey": "w"}), tmp_path, "n", 1)
+
+
+@pytest.mark.parametrize(
+    ("size", "tasks", "found"),
+    [(9, 5, (5, "max_array_tasks")), (4, 5, (4, "MaxArraySize")), (0, 5, (1, "MaxArraySize"))],
+)
+def test_the_smaller_limit_of_arrays_holds(size, tasks, found) -> None:
+    text = f"MaxArraySize = {size}\nSchedulerParameters = defer,Max_Array_Tasks={tasks},bf_interval=1\n"
+    assert asking.largest_array(asking.settings(text)) == found
+
+
+def test_a_full_queue_leaves_no_files(fake, pair) -> None:
+    fake(scontrol=slurm_config(10), sbatch="echo sbatch: error: AssocGrpSubmitJobsLimit >&2; exit 1")
+    with pytest.raises(RunError, match=r"no more of your jobs for now \(AssocGrpSubmitJobsLimit\)"):
+        list(submit(calls(8), Resources(), pair.logs, "n"))
+    assert list(pair.logs.iterdir()) == []
+
+
+def test_a_cluster_that_is_away_does_not_keep_the_jobs_of_another_alive(fake) -> None:
+    fake(scontrol="echo ClusterName = b", scancel='[ -z "$SLURM_CLUSTERS" ]')
+    with pytest.raises(RunError, match="scancel"):
+        cancel(["7@a", "7_0@b", "7_2@b", "8@b"])
+    assert fake.called("scancel") == ["scancel 7", "scancel 7_[0,2] 8"]
+
+
+@pytest.mark.parametrize("name", ["a\\b", "a\nb"])
+def test_a_folder_that_sbatch_cannot_name_is_refused(tmp_path, name) -> None:
+    with pytest.raises(RunError, match="a backslash or a line break; use another folder"):
+        preview(Resources(), tmp_path / name, "n", 1)
+
+
+def test_a_signal_earlier_than_sbatch_allows_is_refused() -> None:
+    assert Resources(signal_s=65535, timeout_min=2000).problems() == []
+    (problem,) = Resources(signal_s=65536, timeout_min=2000).problems()
+    assert "at most 65535" in problem
