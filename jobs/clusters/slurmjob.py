@@ -1,7 +1,12 @@
-"""The work of a SLURM job: each run is a step of its own, and the job is requeued with the runs that are left."""
+"""The work of a SLURM job: each run is a step of its own, and the job is requeued with the runs that are left.
+
+A thousand jobs may start together, and squeue's manual warns against loops of requests. So a job whose runs go well
+sends SLURM's controller no request but srun's own. After a failure or a stop it asks about itself alone.
+"""
 
 import contextlib
 import os
+import re
 import subprocess
 import sys
 import time
@@ -12,9 +17,12 @@ from typing import Final
 from structlearn.hpc.config.folder import read_status
 from structlearn.hpc.errors import STOPPED, RunError
 from structlearn.hpc.output import say
-from structlearn.jobs.clusters.slurm import ask, submit_one
+from structlearn.jobs.clusters.asking import ask
+from structlearn.jobs.clusters.ending import cancelled_in_slurm, extension, seconds_to_train
+from structlearn.jobs.clusters.slurm import submit_one
 from structlearn.jobs.ranks.controller import Controller
-from structlearn.jobs.sweep.attempts import cancelled, given_up, history
+from structlearn.jobs.sweep import jobname
+from structlearn.jobs.sweep.attempts import SAME, cancelled, given_up, history
 from structlearn.jobs.sweep.folder import Submission, SweepFolder
 from structlearn.jobs.sweep.origin import origin
 from structlearn.jobs.sweep.resources import Resources
@@ -26,6 +34,9 @@ _THERE: Final = "Job is pending"
 AWAY_S: Final = 3600.0
 """Seconds to wait for SLURM's controller: jobs go on while it is upgraded."""
 AGAIN_S: Final = 5.0
+"""Seconds between two questions to a controller that is away; a tenth of its absence, if that is more."""
+_UNREACHED: Final = "Unable to contact slurm controller"
+"""SLURM's error for a controller that is away (20.11 to 26.05)."""
 _OVERLAP: Final = {"SLURM_OVERLAP": "1"}
 """Setting that lets steps share the job's cores. If a node was lost, and is back before SLURM has noticed, it never
 reports that its ranks have ended. Their step holds the cores for ever, and srun would wait for them before the next
@@ -58,11 +69,11 @@ class SlurmJob:
         pass_over_steps(self.run_dirs, name, int(os.environ.get("SLURM_RESTART_COUNT", "0")))
         environment = self.environment(os.environ)
         code = Controller(
-            self.run_dirs, self.start, name, environment,
+            self.run_dirs, self.command, name, environment,
             mine=lambda run_dir: self.owns(name, run_dir), sound=lambda: no_step_left(name),
-            seconds=60 * self.resources.timeout_min - self.resources.signal_s,
+            seconds=seconds_to_train(self.resources), extension=lambda: extension(self.resources), outage=Outages(),
         )()  # fmt: skip
-        if code == STOPPED:
+        if code == STOPPED and self.left(name) and not cancelled_in_slurm():
             self.go_on(name)
         sys.exit(code)
 
@@ -114,11 +125,6 @@ class SlurmJob:
                 name = submit_one(rest, self.resources, folder.logs, folder.path.name)
                 folder.note(Submission(time.time(), "slurm", {name: runs}, origin()))
 
-    def start(self, run_dir: Path) -> list[str]:
-        """Wait until SLURM can start a run, and return its command."""
-        wait_for_controller()
-        return self.command(run_dir)
-
     def command(self, run_dir: Path) -> list[str]:
         """Return the srun command that starts a run's ranks."""
         return [*self.step(), sys.executable, "-m", "structlearn.hpc.rank", str(run_dir), "--progress", "plain"]
@@ -140,10 +146,25 @@ class SlurmJob:
         return kept | _OVERLAP | {"OMP_NUM_THREADS": str(self.resources.cpus_per_rank)}
 
 
+class Outages:
+    """Tells a start that failed because SLURM's controller was away from a failure of the run."""
+
+    def __init__(self) -> None:
+        self._unconfirmed = 0
+
+    def __call__(self, said: str) -> bool:
+        """Wait for the controller, and return whether it was away when srun ended with these words."""
+        if wait_for_controller():
+            return True
+        if _UNREACHED not in said:
+            return False
+        self._unconfirmed += 1  # it has just come back, unless srun never reaches it
+        return self._unconfirmed <= SAME
+
+
 def job_name(environ: Mapping[str, str]) -> str:
-    """Return the name of this process's job in SLURM: 12, or 12_3 in an array."""
-    array, index = environ.get("SLURM_ARRAY_JOB_ID"), environ.get("SLURM_ARRAY_TASK_ID")
-    return f"{array}_{index}" if array and index else environ.get("SLURM_JOB_ID", "")
+    """Return the name of this process's job: 12, 12_3 in an array, or 12_3@beta with its cluster."""
+    return jobname.own(environ)
 
 
 def pass_over_steps(run_dirs: Sequence[Path], job: str, restarts: int) -> None:
@@ -170,30 +191,33 @@ def requeue(job: str) -> None:
     until = time.monotonic() + AWAY_S
     while True:
         try:
-            ask("scontrol", "requeue", job)
+            ask("scontrol", "requeue", jobname.split(job)[0])
         except RunError as error:
             if _THERE in str(error):  # it was preempted meanwhile
                 return
-            if answers() or time.monotonic() > until:
+            if time.monotonic() > until or not wait_for_controller():
                 raise
-            time.sleep(AGAIN_S)
         else:
             return
 
 
-def wait_for_controller() -> None:
-    """Wait until the controller answers: without it no step starts, and each attempt would count as a failed start."""
-    until = time.monotonic() + AWAY_S
-    while not answers() and time.monotonic() < until:
-        time.sleep(AGAIN_S)
+def wait_for_controller() -> bool:
+    """Wait until the controller answers; return whether it was away, and is back."""
+    began, away = time.monotonic(), False
+    while not answers():
+        away, waited = True, time.monotonic() - began
+        if waited > AWAY_S:
+            return False
+        time.sleep(max(AGAIN_S, waited / 10))
+    return away
 
 
 def answers() -> bool:
-    """Return whether the controller answers."""
+    """Return whether the controller answers. With a single job's number, squeue loads no others (20.11 to 26.05)."""
     try:
-        ask("squeue", "--noheader", "--me", "--states=running")
-    except RunError as error:  # squeue is missing, or does not know these options: do not wait
-        return any(word in str(error) for word in ("not found", "option"))
+        ask("squeue", "--noheader", f"--jobs={os.environ.get('SLURM_JOB_ID', '')}")
+    except RunError as error:  # squeue is missing, or knows neither these options nor the job: do not wait
+        return any(word in str(error) for word in ("not found", "option", "Invalid job id"))
     return True
 
 
@@ -201,15 +225,17 @@ def no_step_left(job: str) -> bool:
     """Return whether all steps of a job have ended for SLURM, too. One that remains had ranks on a node that was lost.
 
     The next step would wait for it, and SLURM itself does not notice if that node was back soon.
+    Rejected: ``squeue --steps``, which loads the steps of all jobs, whichever are named (20.11 to 26.05).
     """
-    until = time.monotonic() + _STEP_S
+    until, pause = time.monotonic() + _STEP_S, 1.0
     while True:
         try:
-            steps = ask("squeue", "--noheader", "--steps", f"--jobs={job}", "--format=%i").split()
+            steps = ask("scontrol", "--oneliner", "show", "step", jobname.split(job)[0])
         except RunError:  # slurmctld is being restarted, perhaps; srun waits for it, too
             return True
-        if not any(step.rpartition(".")[2].isdigit() for step in steps):
+        if not re.search(r"^StepId=\S+\.\d+ ", steps, re.MULTILINE):
             return True
-        if time.monotonic() > until:
+        if (left := until - time.monotonic()) <= 0:
             return False
-        time.sleep(1)
+        time.sleep(min(pause, left))
+        pause *= 2

@@ -54,7 +54,10 @@ class Controller:
         mine: returns whether a run, given by its folder, still belongs to this job. It may have got a newer job
             meanwhile.
         sound: returns whether this job can start another run. If a node is lost, the job goes back into the queue.
-        seconds: time after which no more runs are started: the job is told of its time limit only while ranks run.
+        seconds: time after which ranks are told to stop, and no more runs are started.
+        extension: returns how many seconds more the job has got, when that time is over.
+        outage: called with the last line of a command that has failed without a word of its ranks. If the scheduler
+            was away, it waits for it, and returns True: that start does not count.
     """
 
     def __init__(
@@ -66,10 +69,13 @@ class Controller:
         mine: Callable[[Path], bool] = lambda _: True,
         sound: Callable[[], bool] = lambda: True,
         seconds: float = math.inf,
+        *,
+        extension: Callable[[], float] = lambda: 0.0,
+        outage: Callable[[str], bool] = lambda _: False,
     ) -> None:
         self._run_dirs, self._command, self._job, self._env = list(run_dirs), command, job, env
         self._mine, self._sound, self._code = mine, sound, code_version()
-        self._until = time.monotonic() + seconds
+        self._until, self._extension, self._outage = time.monotonic() + seconds, extension, outage
 
     def __call__(self) -> int:
         """Make the runs; return the job's exit code.
@@ -87,10 +93,12 @@ class Controller:
 
     def _make(self, run_dir: Path, stop: StopRequest) -> int:
         """Make one run, to its end or to a stop; return 0, 1 or 75."""
-        while (end := self._end(run_dir)) is None and not stop.requested and time.monotonic() < self._until:
+        while (end := self._end(run_dir)) is None and not stop.requested and not self._late():
             if not _free(run_dir, stop):
                 break  # another process trains there, or a file server still waits for a node that is lost
             attempt = self._attempt(run_dir, stop)
+            if attempt is None:
+                continue
             note(run_dir, attempt)
             end = self._end(run_dir)
             if attempt.how == "stopped" or (end is None and not self._sound()):
@@ -98,6 +106,12 @@ class Controller:
             if end is None:
                 _wait(PAUSE_S, stop)
         return STOPPED if end is None else end
+
+    def _late(self) -> bool:
+        """Return whether the job's time to train is over."""
+        if time.monotonic() >= self._until:
+            self._until = time.monotonic() + self._extension()
+        return time.monotonic() >= self._until
 
     def _end(self, run_dir: Path) -> int | None:
         """Return the exit code of a run that must not be started (again); else None."""
@@ -108,12 +122,17 @@ class Controller:
             return FAILED
         return DONE if cancelled(past) or not self._mine(run_dir) else None
 
-    def _attempt(self, run_dir: Path, stop: StopRequest) -> Attempt:
+    def _attempt(self, run_dir: Path, stop: StopRequest) -> Attempt | None:
+        """Start a run, and return how that ended; None if the scheduler was away, and started no ranks."""
         began, output = time.time(), run_dir / LOGS / OUTPUT
         before = output.stat().st_size if output.exists() else 0
         step = Step(run_dir, began, self._command(run_dir), self._env)
-        code = step.wait(stop)
-        how, reason = outcome(run_dir, began, code, asked=step.told or stop.requested, said=tail(output, before))
+        code = step.wait(stop, self._late)
+        asked, said = step.told or stop.requested, tail(output, before)
+        silent = read_status(run_dir).get("heartbeat", 0) < began
+        if silent and not asked and code not in _UNHEARD and self._outage(said):
+            return None
+        how, reason = outcome(run_dir, began, code, asked=asked, said=said)
         return Attempt(
             self._job, began, time.time(), code, how, reason, newest(run_dir), self._code, socket.gethostname()
         )
@@ -140,14 +159,17 @@ class Step:
                 preexec_fn=lambda: end_with_parent(here),  # noqa: PLW1509
             )  # fmt: skip
 
-    def wait(self, stop: StopRequest) -> int:
-        """Return the command's exit code. The ranks are told to stop if this process is, or if the run is cancelled."""
+    def wait(self, stop: StopRequest, late: Callable[[], bool] = lambda: False) -> int:
+        """Return the command's exit code.
+
+        The ranks are told to stop if this process is, if the job's time is over (`late`), or if the run is cancelled.
+        """
         look, over = 0.0, None
         while True:
             try:
                 code = self._child.wait(timeout=0.5)
             except subprocess.TimeoutExpired:
-                if stop.requested:
+                if not self.told and (stop.requested or late()):
                     self._tell()
                 if (now := time.monotonic()) < look:
                     continue

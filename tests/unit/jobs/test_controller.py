@@ -314,3 +314,9 @@ def test_a_run_that_somebody_else_makes_is_left_for_later(run_of, monkeypatch) -
     assert (starts(folder), history(folder)) == (0, [])
     assert made(folder) == 0
     assert starts(folder) == 1
+
+
+def test_a_job_whose_time_was_extended_goes_on(run_of) -> None:
+    folder = run_of("elsewhere")
+    assert Controller([folder], command, "12_3", seconds=0.0, extension=[3600.0].pop)() == 0
+    assert [each.how for each in history(folder)] == ["done"]

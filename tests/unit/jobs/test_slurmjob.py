@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import json
+import math
 import os
+import subprocess
 import sys
 import time
+from types import SimpleNamespace
 
 import pytest
 from slurm_commands import slurm_config
 
 from structlearn.hpc.errors import RunError
-from structlearn.jobs.clusters import slurmjob
+from structlearn.jobs.clusters import ending, slurmjob
 from structlearn.jobs.clusters.slurmjob import SlurmJob, job_name, no_step_left, pass_over_steps
-from structlearn.jobs.sweep.attempts import CANCELLED, Attempt, mark, note
+from structlearn.jobs.sweep.attempts import CANCELLED, Attempt, history, mark, note
 from structlearn.jobs.sweep.folder import Submission
 from structlearn.jobs.sweep.resources import Resources
 
@@ -59,7 +62,7 @@ def test_a_run_that_stopped_goes_back_into_the_queue(fake, pair) -> None:
     pair.note(Submission(0, "slurm", {"12": ["a"]}))
     with pytest.raises(SystemExit, match="75"):
         SlurmJob([pair.run_dir("a")], Resources(), "pmi2")()
-    assert fake.called("scontrol") == ["scontrol requeue 12"]
+    assert fake.called("scontrol") == ["scontrol --oneliner show job 12", "scontrol requeue 12"]
 
 
 @pytest.mark.usefixtures("inside")
@@ -71,7 +74,7 @@ def test_the_last_task_of_an_array_goes_back_without_the_others(fake, pair, monk
     pair.note(Submission(0, "slurm", {"12_9": ["a"]}))
     with pytest.raises(SystemExit, match="75"):
         SlurmJob([pair.run_dir("a")], Resources(), "pmi2")()
-    assert fake.called("scontrol") == ["scontrol requeue 12_9"]
+    assert fake.called("scontrol") == ["scontrol --oneliner show job 12", "scontrol requeue 12_9"]
 
 
 @pytest.mark.usefixtures("inside")
@@ -87,13 +90,15 @@ def test_a_job_that_is_in_the_queue_already_is_left_there(fake, pair) -> None:
 def test_a_controller_that_is_away_is_waited_for(fake, pair, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(slurmjob, "AGAIN_S", 0.01)
     count = tmp_path / "asked"
-    away = f"echo >> {count}; case $(wc -l < {count}) in 1|2|4|5) echo connect failure >&2; exit 1;; esac"
-    fake(srun=STOPPED, squeue=away, scontrol=away)
+    away = f"echo >> {count}; case $(wc -l < {count}) in 1|2|5|6|7) echo connect failure >&2; exit 1;; esac"
+    fake(srun=f"{away}\n{STOPPED}", squeue=away, scontrol=away)
     pair.note(Submission(0, "slurm", {"12": ["a"]}))
     with pytest.raises(SystemExit, match="75"):
         SlurmJob([pair.run_dir("a")], Resources(), "pmi2")()
     called = [line.split()[0] for line in fake.calls.read_text().splitlines()]
-    assert called == ["squeue"] * 3 + ["srun", "scontrol", "squeue", "scontrol"]
+    assert called == ["srun", "squeue", "squeue", "srun", "scontrol", "scontrol", "squeue", "squeue", "scontrol"]
+    assert set(fake.called("squeue")) == {"squeue --noheader --jobs=12"}
+    assert [each.how for each in history(pair.run_dir("a"))] == ["stopped"]
 
 
 def test_a_step_that_does_not_come_is_not_waited_for_for_ever(fake, pair, monkeypatch) -> None:
@@ -179,10 +184,117 @@ def test_ranks_are_started_as_their_needs_say(pair) -> None:
 
 def test_a_step_that_does_not_end_is_waited_for_and_then_told(fake, monkeypatch) -> None:
     monkeypatch.setattr(slurmjob, "_STEP_S", 1.5)
-    fake(squeue='printf "12.batch\\n12.extern\\n"')
+    fake(scontrol='printf "StepId=12_3.batch UserId=0\\nStepId=12_3.extern UserId=0\\n"')
+    assert no_step_left("12_3@beta")
+    fake(scontrol='printf "StepId=12_3.batch UserId=0\\nStepId=12_3.4 UserId=0\\n"')
+    assert not no_step_left("12_3")
+    assert len(fake.called("scontrol")) > 2
+    assert set(fake.called("scontrol")) == {"scontrol --oneliner show step 12_3"}
+    fake(scontrol="exit 1")
     assert no_step_left("12")
-    fake(squeue='printf "12.batch\\n12.3\\n"')
-    assert not no_step_left("12")
-    assert len(fake.called("squeue")) > 2
-    fake(squeue="exit 1")
-    assert no_step_left("12")
+
+
+def made(pair, *runs: str, job: str = "12", **needs) -> object:
+    """The exit code of a job that makes these runs."""
+    pair.note(Submission(0, "slurm", {job: list(runs)}))
+    with pytest.raises(SystemExit) as end:
+        SlurmJob([pair.run_dir(run) for run in runs], Resources(**needs), "pmi2")()
+    return end.value.code
+
+
+def shown(fields: str) -> str:
+    """An scontrol that shows job 12, the last of an array, between a user's texts that look like fields."""
+    other = "JobId=120 JobName=s UserId=me(7) JobState=CANCELLED Reason=None RunTime=00:00:01 TimeLimit=UNLIMITED"
+    return f"echo '{other}\nJobId=12 JobName=s Reason=x UserId=me(7) {fields} Comment=a Reason=y'"
+
+
+@pytest.mark.usefixtures("inside")
+def test_runs_that_go_well_ask_slurm_nothing(fake, pair) -> None:
+    fake(srun=DONE, squeue="", scontrol="")
+    assert made(pair, "a", "b") == 0
+    assert [line.split()[0] for line in fake.calls.read_text().splitlines()] == ["srun", "srun"]
+
+
+@pytest.mark.usefixtures("inside")
+@pytest.mark.parametrize(("error", "starts"), [("Unable to contact slurm controller", 6), ("Invalid MPI type", 3)])
+def test_an_srun_that_always_fails_is_given_up(fake, pair, monkeypatch, error, starts) -> None:
+    monkeypatch.setattr("structlearn.jobs.ranks.controller.PAUSE_S", 0)
+    fake(srun=f"echo srun: error: {error}; exit 1", squeue="", scontrol="")
+    assert made(pair, "a") == 1
+    assert len(fake.called("srun")) == starts
+    assert [error in each.reason for each in history(pair.run_dir("a"))] == [True] * 3
+
+
+@pytest.mark.usefixtures("inside")
+@pytest.mark.parametrize(
+    ("fields", "requeued"),
+    [
+        ("JobState=RUNNING Reason=None", True),
+        ("JobState=COMPLETING Reason=TimeLimit", True),
+        ("JobState=COMPLETING Reason=None PreemptTime=2026-03-01T09:00:00", True),
+        ("JobState=COMPLETING Reason=None PreemptTime=None", False),
+        ("JobState=COMPLETING Reason=None", False),
+    ],
+)
+def test_a_job_is_requeued_unless_scancel_has_ended_it(fake, pair, monkeypatch, fields, requeued) -> None:
+    monkeypatch.setenv("STRUCTLEARN_JOB_CLUSTER", "beta")
+    fake(srun=STOPPED, scontrol=shown(fields))
+    assert made(pair, "a", job="12@beta") == 75
+    assert ("scontrol requeue 12" in fake.called("scontrol")) == requeued
+
+
+@pytest.mark.usefixtures("inside")
+def test_a_run_that_began_after_slurms_signal_is_stopped_by_its_job(fake, pair, monkeypatch) -> None:
+    monkeypatch.setenv("SLURM_JOB_END_TIME", str(int(time.time()) + 300))
+    began = pair.run_dir("b") / "began"
+    clock = SimpleNamespace(time=time.time, sleep=time.sleep, monotonic=lambda: 200 * began.exists())
+    monkeypatch.setattr("structlearn.jobs.ranks.controller.time", clock)
+    fake(srun=ranks(f"case $run in */b) touch {began}; exec sleep 20;; esac\n{DONE}"), scontrol="")
+    assert made(pair, "a", "b") == 75
+    assert [(each.how, each.code) for each in history(pair.run_dir("b"))] == [("stopped", 138)]
+    assert fake.called("scontrol")[-1] == "scontrol requeue 12"
+
+
+@pytest.mark.usefixtures("inside")
+@pytest.mark.parametrize(
+    ("end", "sbatch", "seconds", "requests"),
+    [
+        ("1600", {}, 480, 0),
+        ("", {}, 3600 - 100 - 120, 0),
+        ("soon", {}, 3600 - 100 - 120, 0),
+        ("", {"time-min": 5}, 420, 1),
+        ("900", {}, 420, 1),
+        ("1130", {}, 60, 0),
+        ("1080", {}, 40, 0),
+    ],
+)
+def test_the_time_to_train(fake, monkeypatch, capfd, end, sbatch, seconds, requests) -> None:
+    fake(scontrol=shown("RunTime=00:01:00 TimeLimit=00:10:00"))
+    monkeypatch.setattr(ending, "time", SimpleNamespace(time=lambda: 1000))
+    monkeypatch.setattr(ending, "_script_age", lambda: 100)
+    monkeypatch.setenv("SLURM_JOB_END_TIME", end)
+    assert ending.seconds_to_train(Resources(sbatch=sbatch)) == seconds
+    assert len(fake.called("scontrol")) == requests
+    assert ("raise resources.timeout_min" in capfd.readouterr().err) == (end == "1080")
+
+
+@pytest.mark.parametrize("name", ["slurm_script", "another"])
+def test_the_clock_starts_with_the_batch_script(tmp_path, monkeypatch, name) -> None:
+    (tmp_path / name).write_text("echo; read line")
+    pipe, before = subprocess.PIPE, time.clock_gettime(time.CLOCK_BOOTTIME)
+    with subprocess.Popen(["/bin/sh", tmp_path / name], stdin=pipe, stdout=pipe) as script:
+        script.stdout.readline()
+        after = time.clock_gettime(time.CLOCK_BOOTTIME)
+        monkeypatch.setattr(os, "getpgrp", lambda: script.pid)
+        monkeypatch.setattr(time, "clock_gettime", lambda _: after + 100)
+        age = ending._script_age()
+    assert before - 1 <= after + 100 - age <= after if name == "slurm_script" else age == 0
+
+
+@pytest.mark.usefixtures("inside")
+@pytest.mark.parametrize(
+    ("limit", "more"), [("01:00:00", 0), ("1-01:00:00", 86401), ("UNLIMITED", math.inf), ("Partition_Limit", 0)]
+)
+def test_a_limit_that_was_raised_is_used(fake, limit, more) -> None:
+    fake(scontrol=shown(f"RunTime=00:57:59 TimeLimit={limit}"))
+    assert ending.extension(Resources()) == more
