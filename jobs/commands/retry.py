@@ -9,11 +9,12 @@ from pathlib import Path
 from typing import Final, cast
 
 from structlearn.hpc.config.folder import CONFIG, LOGS
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.output import say
-from structlearn.jobs.clusters.cluster import CLUSTERS, Name, states_of
+from structlearn.jobs.clusters.cluster import Name, states_of
+from structlearn.jobs.commands.cancel import ASK_S, cancel_runs
 from structlearn.jobs.commands.submit import MISSING, hand_over
-from structlearn.jobs.sweep.attempts import CANCELLED, RETRIED, mark
+from structlearn.jobs.sweep.attempts import RETRIED, history, mark
 from structlearn.jobs.sweep.folder import Submission, SweepFolder
 from structlearn.jobs.sweep.output import OUTPUT
 from structlearn.jobs.sweep.states import log_of, newest_jobs
@@ -67,7 +68,8 @@ def _as_before(last: Sequence[Submission]) -> contextlib.AbstractContextManager[
 def cancel(path: Path, runs: Sequence[str]) -> int:
     """End the jobs of a sweep, or of some of its runs; a run that trains stops at a checkpoint.
 
-    A job that has other runs, too, continues with them.
+    A job that has other runs, too, continues with them. SLURM's jobs that train are ended when their ranks have
+    stopped, or after `resources.signal_s` and a minute; all others at once.
 
     Raises:
         ConfigError: the folder holds no sweep, or not these runs.
@@ -75,24 +77,8 @@ def cancel(path: Path, runs: Sequence[str]) -> int:
     """
     folder = SweepFolder.existing(path)
     states = {state.id: state for state in states_of(folder)}
-    wanted = [states[_only(states, run)] for run in runs] if runs else list(states.values())
-    jobs = newest_jobs(folder.submissions())
-    live = {state.id for state in states.values() if state.kind in {"pending", "running"} and state.id in jobs}
-    ending = [state.id for state in wanted if state.id in live]
-    for run in ending:
-        if folder.run_dir(run).is_dir():
-            mark(folder.run_dir(run), CANCELLED)  # so that its job is not requeued, and does not start it later
-    needed = {jobs[run] for run in live.difference(ending)}
-    over = dict.fromkeys(jobs[run] for run in ending if jobs[run] not in needed)
-    refusals = []
-    for cluster in dict.fromkeys(cluster for cluster, _ in over):
-        try:
-            CLUSTERS[cast("Name", cluster)].cancel([job for where, job in over if where == cluster])
-        except RunError as error:  # still cancel the jobs of other clusters
-            refusals.append(str(error))
-    if refusals:
-        raise RunError("; ".join(refusals))
-    say(f"cancelled {len(ending)} run(s)" if ending else "nothing to cancel: no run waits or is made", sys.stdout)
+    count = cancel_runs(folder, states, dict.fromkeys(_only(states, run) for run in runs) or states)
+    say(f"cancelled {count} run(s)" if count else "nothing to cancel: no run waits or is made", sys.stdout)
     return 0
 
 
@@ -112,6 +98,7 @@ def logs(path: Path, run: str, *, follow: bool) -> int:
     if not output.exists() and not follow:
         raise ConfigError(f"{output}: not there yet; the run has not started (structlearn status {path})")
     place, over = 0, not follow
+    pause, due, noted = FOLLOW_S, 0.0, 0
     while True:
         if output.exists():
             with output.open("rb") as file:
@@ -122,8 +109,12 @@ def logs(path: Path, run: str, *, follow: bool) -> int:
         if over:
             return 0
         time.sleep(FOLLOW_S)
-        states = {state.id: state.kind for state in states_of(folder)}
-        over = states.get(run_dir.name) not in {"pending", "running"}  # then read once more, for its last output
+        if noted != (noted := len(history(run_dir))):  # a start has ended, so its job may end soon
+            pause, due = FOLLOW_S, 0.0
+        if time.monotonic() >= due:  # ever more rarely: squeue's manual warns against loops of it
+            states = {state.id: state.kind for state in states_of(folder)}
+            over = states.get(run_dir.name) not in {"pending", "running"}  # then read once more, for its last output
+            pause, due = min(2 * pause, ASK_S), time.monotonic() + pause
 
 
 def _only(known: Collection[str], run: str) -> str:

@@ -1,0 +1,41 @@
+"""Cancelling on a real SLURM whose KillWait is shorter than a step."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from structlearn.hpc.config import yamls
+from structlearn.jobs.sweep.attempts import history
+from structlearn.jobs.sweep.folder import SweepFolder
+
+pytestmark = [pytest.mark.slurm, pytest.mark.slow]
+
+SWEEP = {
+    "run_dir": "sweep",
+    "data": {"name": "digits"},
+    "model": {"name": "lengthy:build"},
+    "sweep": {"seeds": 2},
+    "resources": {"ranks": 2, "nodes": 2, "parallel": 1},
+}
+
+
+def test_ranks_write_their_checkpoint_before_their_job_ends(cluster, environment, tmp_path):
+    (tmp_path / "sweep.yaml").write_text(yamls.dump(SWEEP))
+    with cluster(kill_wait_s=1) as slurm:
+
+        def structlearn(*arguments: str) -> bytes:
+            line = [sys.executable, "-m", "structlearn.jobs", *arguments]
+            return subprocess.check_output(line, env=slurm.env() | environment, cwd=tmp_path, timeout=240)
+
+        training, _ = json.loads(structlearn("submit", "sweep.yaml", "--cluster", "slurm", "--json"))["jobs"]
+        slurm.wait((tmp_path / "stepping").exists, "the run does not train", 240)
+        assert structlearn("cancel", "sweep") == b"cancelled 2 run(s)\n"
+        ended = slurm.wait_for(training.partition("_")[0], "COMPLETED", "CANCELLED")
+    assert {each["Restarts"] for each in ended} == {"0"}
+    folder = SweepFolder(tmp_path / "sweep")
+    first, second = (history(folder.run_dir(run)) for run in folder.runs())
+    assert [(each.how, each.code) for each in first] == [("cancelled", 0), ("stopped", 75)]
+    assert first[-1].place.endswith("epoch-00000")
+    assert [each.how for each in second] == ["cancelled"]
