@@ -4,8 +4,9 @@ import re
 from dataclasses import dataclass, replace
 from typing import Final
 
-QUESTION: Final = ("sinfo", "--noheader", "--format=%P|%a|%l|%s|%F|%c|%m|%M|%G")
-"""The command that lists partitions. The node's devices come last: the site chooses their names."""
+QUESTION: Final = ("sinfo", "--noheader", "--exact", "--format=%P|%a|%l|%s|%F|%c %z|%m|%M|%G")
+"""The command that lists partitions, a line for each kind of node. A node's CPUs stand with its sockets:cores:threads.
+Its devices come last: the site chooses their names."""
 GRACES: Final = ("scontrol", "show", "partition", "--oneliner")
 """The command for the grace times, which sinfo does not show."""
 _NONE: Final = frozenset({"", "OFF", "(NULL)", "N/A"})
@@ -24,11 +25,12 @@ class Partition:
         nodes: number of nodes.
         idle: number of idle nodes.
         out: number of nodes that are down, drained or reserved.
-        cores: cores of a node, as SLURM writes it: 48, or 48+ where some have more.
+        cores: CPUs of a node, as SLURM writes it: 48, or 48+ where some have more.
         memory_mb: memory of a node, likewise.
         preemption: what happens to preempted jobs: OFF, REQUEUE, CANCEL, SUSPEND, ...
         gpus: GPUs of a node: "4 a100"; if nodes differ, each kind once.
         grace_s: seconds from the notice of a preemption to the job's end.
+        threads: how many of SLURM's CPUs are one core; if nodes differ, the largest number.
     """
 
     name: str
@@ -44,6 +46,7 @@ class Partition:
     preemption: str
     gpus: tuple[str, ...]
     grace_s: int = 0
+    threads: int = 1
 
     @property
     def usable(self) -> int:
@@ -76,7 +79,8 @@ def _partition(line: str) -> Partition | None:
     counts = re.fullmatch(r"(\d+)/(\d+)/(\d+)/(\d+)", fields[4]) if len(fields) == 9 else None
     if counts is None or not fields[0]:
         return None
-    name, state, limit, sizes, _, cores, memory, preemption, gres = fields
+    name, state, limit, sizes, _, processors, memory, preemption, gres = fields
+    cores, _, layout = processors.partition(" ")
     _, idle, out, total = map(int, counts.groups())
     most = sizes.rpartition("-")[2]
     gpus = [f"{count} {kind or 'GPU'}" for kind, count in re.findall(r"\bgpu:(?:([A-Za-z][\w.-]*):)?(\d+)", gres)]
@@ -93,7 +97,17 @@ def _partition(line: str) -> Partition | None:
         memory,
         preemption,
         tuple(gpus),
+        threads=_threads(number(cores), layout),
     )
+
+
+def _threads(cpus: int, layout: str) -> int:
+    """Return how many CPUs are one core of a node, whose layout is sockets:cores:threads.
+
+    The threads alone do not tell: a site may count only the cores as CPUs (slurm.conf, CPUs; 20.11 to 26.05).
+    """
+    found = re.fullmatch(r"(\d+):(\d+):(\d+)", layout)
+    return int(found[3]) if found and cpus > int(found[1]) * int(found[2]) else 1
 
 
 def _together(one: Partition, other: Partition) -> Partition:
@@ -106,6 +120,7 @@ def _together(one: Partition, other: Partition) -> Partition:
         cores=_least(one.cores, other.cores),
         memory_mb=_least(one.memory_mb, other.memory_mb),
         gpus=tuple(dict.fromkeys([*one.gpus, *other.gpus])),
+        threads=max(one.threads, other.threads),
     )
 
 
@@ -124,7 +139,8 @@ def described(one: Partition) -> str:
     """Describe a partition in words."""
     parts = [f"{one.nodes} node(s), {one.idle} idle" + (f", {one.out} out of service" if one.out else "")]
     gpus = " or ".join(one.gpus) or "no GPU"
-    parts.append(f"{one.cores} core(s), {_gigabytes(one.memory_mb)}, {gpus} each")
+    unit = "core(s)" if one.threads == 1 else f"CPUs ({one.threads} to a core)"
+    parts.append(f"{one.cores} {unit}, {_gigabytes(one.memory_mb)}, {gpus} each")
     parts.append("any time" if one.limit == "infinite" else f"at most {one.limit}")
     if one.most is not None:
         parts.append(f"at most {one.most} node(s) a job")

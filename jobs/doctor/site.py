@@ -1,7 +1,7 @@
 """The checks of ``structlearn doctor`` for a SLURM cluster: what it offers, what is wrong, and how to fix that.
 
-All questions are asked at once, each with its own time limit. The output of SLURM's commands is read as versions 22.05
-to 25.05 print it; a line that is not understood is skipped.
+All questions are asked at once, each with its own time limit. The output of SLURM's commands is read as versions 20.11
+to 26.05 print it; a line that is not understood is skipped.
 """
 
 import getpass
@@ -13,10 +13,12 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.errors import RunError
+from structlearn.jobs.clusters.asking import addressed, largest_array, registered, settings, wanted
 from structlearn.jobs.clusters.cluster import plugin
 from structlearn.jobs.doctor.machine import Finding
 from structlearn.jobs.doctor.partitions import GRACES, QUESTION, Partition, described, number, read
 from structlearn.jobs.ranks.probe import Answer, ask
+from structlearn.jobs.sweep.resources import Resources
 
 LIMIT_S: Final = 10.0
 """Time limit for each question to SLURM."""
@@ -44,8 +46,12 @@ def slurm() -> Iterator[Finding]:
     if shutil.which("sinfo") is None:
         yield Finding("slurm", "ok", "not here (sinfo is not on the PATH); --ranks starts ranks on this machine")
         return
-    version = ask(["sinfo", "--version"], LIMIT_S)
-    ping = ask(["scontrol", "ping"], LIMIT_S)
+    first = wanted(Resources()).partition(",")[0]  # scontrol refuses to ask several clusters
+    env = addressed("" if first == "all" else first)
+    if first == "all":
+        env.pop("SLURM_CLUSTERS", None)
+    version = ask(["sinfo", "--version"], LIMIT_S, env)
+    ping = ask(["scontrol", "ping"], LIMIT_S, env)
     name = version.out.strip() or "SLURM"
     if not ping.ok or "UP" not in ping.out:
         said = (ping.out.strip().splitlines() or [ping.problem])[0]
@@ -56,13 +62,15 @@ def slurm() -> Iterator[Finding]:
     user = getpass.getuser()
     shown = ("sacctmgr", "--noheader", "--parsable2", "show", "assoc", f"user={user}")
     questions = {**_QUESTIONS, "associations": (*shown, "format=cluster,account,qos,maxsubmit")}
-    with ThreadPoolExecutor(len(questions) + 1) as pool:
-        takes = pool.submit(_plugin)
-        asked = {what: pool.submit(ask, line, LIMIT_S) for what, line in questions.items()}
+    with ThreadPoolExecutor(len(questions) + 2) as pool:
+        takes, clusters = pool.submit(_plugin), pool.submit(registered)
+        asked = {what: pool.submit(ask, line, LIMIT_S, env) for what, line in questions.items()}
         answers = {what: answer.result() for what, answer in asked.items()}
     config = settings(answers["config"].out)
     found = read(answers["partitions"].out, answers["graces"].out)
+    yield from _clusters(clusters.result(), config)
     yield from _partitions(found, answers["partitions"])
+    yield from _threads(found)
     yield from _plugins(answers["plugins"], takes.result())
     if config:
         yield from _arrays(config)
@@ -83,15 +91,14 @@ def slurm() -> Iterator[Finding]:
 # --- what SLURM says -----------------------------------------------------------------------------------
 
 
-def settings(text: str) -> dict[str, str]:
-    """Parse the output of ``scontrol show config`` into keys and values."""
-    pairs = (line.partition("=") for line in text.splitlines())
-    return {key.strip(): value.strip() for key, _, value in pairs if key.strip() and value}
-
-
 def offered(text: str) -> list[str]:
-    """Return the MPI plugins in the output of ``srun --mpi=list``."""
-    return sorted(set(re.findall(r"^\s*(?:specific .*: |srun: )?((?:pmi2|pmix|cray)\w*)", text, re.MULTILINE)))
+    """Return the MPI plugins in the output of ``srun --mpi=list``.
+
+    Up to 21.08 each is a line "srun: NAME" on standard error. From 22.05 to 26.05 each is an indented line on standard
+    output, and the versions of pmix share the last line, with commas between them.
+    """
+    lines = re.findall(r"^\s*(?:specific .*: |srun: )?((?:pmi2|pmix|cray)[\w,]*)\s*$", text, re.MULTILINE)
+    return sorted({name for line in lines for name in line.split(",")})
 
 
 def _plugin() -> str:
@@ -103,6 +110,13 @@ def _plugin() -> str:
 
 
 # --- what it means -------------------------------------------------------------------------------------
+
+
+def _clusters(names: list[str], config: Mapping[str, str]) -> Iterator[Finding]:
+    if len(names) > 1:
+        says = f"{', '.join(names)}; these lines are about {config.get('ClusterName', 'the default one')}"
+        advice = "for another: resources.sbatch: {clusters: NAME}, and SLURM_CLUSTERS=NAME structlearn doctor"
+        yield Finding("clusters", "ok", says, advice)
 
 
 def _partitions(found: list[Partition], said: Answer) -> Iterator[Finding]:
@@ -123,16 +137,24 @@ def _partitions(found: list[Partition], said: Answer) -> Iterator[Finding]:
         yield Finding("partitions", "ok", f"and {len(found) - SHOWN} more: sinfo lists them")
 
 
+def _threads(found: list[Partition]) -> Iterator[Finding]:
+    """Say where a CPU is less than a core. srun takes --threads-per-core over from sbatch (20.11 to 26.05)."""
+    if names := [each.name for each in found if each.threads > 1]:
+        says = f"in {', '.join(names)}, resources.cpus_per_rank counts hardware threads, which share cores"
+        yield Finding("hyperthreading", "ok", says, "for whole cores, set resources.sbatch: {threads-per-core: 1}")
+
+
 def _plugins(said: Answer, suited: str) -> Iterator[Finding]:
     """Check that srun can start ranks of the MPI library that is here."""
-    listed = offered(said.out)
+    listed = offered(f"{said.out}\n{said.err}")
     if not listed:
         advice = "start ranks with mpiexec inside the job, or ask for SLURM's pmi2 or pmix plugin"
         yield Finding("srun", "warn", said.problem or "no plugin for MPI: its ranks do not find each other", advice)
         return
     says = f"--mpi={', '.join(listed)}"
     if not suited:
-        yield Finding("srun", "ok", f"{says} (MPICH: pmi2, or pmix where it was built for it; Open MPI: pmix)")
+        usual = "MPICH: pmi2, or pmix where it was built for it; Open MPI: pmix; Cray's MPICH: cray_shasta"
+        yield Finding("srun", "ok", f"{says} ({usual})")
     elif suited in listed:
         yield Finding("srun", "ok", f"{says}; the MPI library here takes {suited}")
     else:
@@ -142,18 +164,20 @@ def _plugins(said: Answer, suited: str) -> Iterator[Finding]:
 
 
 def _arrays(config: Mapping[str, str]) -> Iterator[Finding]:
-    largest = number(config.get("MaxArraySize", ""))
+    if "MaxArraySize" not in config:
+        return
+    largest, setting = largest_array(config)
     if largest > 1:
         jobs = number(config.get("MaxJobCount", ""))
         whole = f"; the cluster holds {jobs:,} jobs" if jobs else ""
         yield Finding(
-            "arrays", "ok", f"up to {largest:,} jobs (MaxArraySize){whole}; a larger sweep is made several arrays"
+            "arrays", "ok", f"up to {largest:,} jobs ({setting}){whole}; a larger sweep is made several arrays"
         )
-    elif "MaxArraySize" in config:
+    else:
         yield Finding(
             "arrays",
             "warn",
-            "none (MaxArraySize 0): each job is submitted alone",
+            f"none ({setting} {config.get(setting, largest)}): each job is submitted alone",
             "resources.pack lets one job make several runs",
         )
 
@@ -180,12 +204,14 @@ def _preemption(config: Mapping[str, str], found: list[Partition]) -> Iterator[F
     if "CANCEL" in mode.upper():
         says += ": structlearn retry goes on with what was cancelled before it had gone back into the queue"
     wait = number(config.get("KillWait", ""))
-    if "preempt_send_user_signal" in config.get("SlurmctldParameters", ""):
+    # PreemptParameters is there since 23.02. The older setting is still read in 26.05, and both in any letter case.
+    if any("send_user_signal" in config.get(key, "").lower() for key in ("PreemptParameters", "SlurmctldParameters")):
         says += "; a run is told at once (SIGUSR2), and has the partition's grace time for its checkpoint"
         yield Finding("preemption", "ok", says)
     else:
         says += f"; a run is told by SIGTERM, and killed after the partition's grace time and {wait} s"
-        advice = "let runs save often (checkpoint.every_steps); ask for SlurmctldParameters=preempt_send_user_signal"
+        key = "PreemptParameters=" if "PreemptParameters" in config else "SlurmctldParameters=preempt_"
+        advice = f"let runs save often (checkpoint.every_steps); ask for {key}send_user_signal"
         short = any(each.preempted and each.grace_s < 60 for each in found)
         yield Finding("preemption", "warn" if short else "ok", says, advice if short else "")
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from structlearn.hpc.errors import RunError
+from structlearn.jobs.clusters.cluster import suited
 from structlearn.jobs.doctor import partitions, site
 from structlearn.jobs.doctor.machine import Finding
 
@@ -247,3 +248,61 @@ def test_the_folder(line: str, status: str, words: str, tmp_path: Path, monkeypa
 def test_a_partition_gives_a_job_so_many_nodes() -> None:
     text = "a*|up|1:00|1-infinite|1/2/1/4|2|4000|OFF|(null)\nb|up|1:00|1|0/9/0/9|2|4000|OFF|(null)"
     assert [(each.name, each.usable) for each in partitions.read(text)] == [("a", 3), ("b", 1)]
+
+
+PLUGINS = "\tcray_shasta\n\tpmi2\n\tpmix\n"
+VERSIONS = "specific pmix plugin versions available: pmix_v3,pmix_v4\n"
+LISTS = {
+    "20.11, 21.08": r"DO printf 'srun: %s\n' 'MPI types are...' cray_shasta none pmi2 pmix pmix_v3 pmix_v4 >&2",
+    "22.05, 23.02": f"MPI plugin types are...\n{PLUGINS}\tnone\n{VERSIONS}",
+    "23.11 to 26.05": f"MPI plugin types are...\n\tnone\n{PLUGINS}{VERSIONS}",
+}
+
+
+@pytest.mark.parametrize("versions", LISTS)
+def test_the_plugins_of_each_version_are_read(versions: str, cluster: Fakes) -> None:
+    found = cluster(SMALL | {LIST: LISTS[versions]})["srun"]
+    assert found.finding == "--mpi=cray_shasta, pmi2, pmix, pmix_v3, pmix_v4; the MPI library here takes pmi2"
+
+
+@pytest.mark.parametrize(("version", "takes"), [("8.1.25.17", "cray_shasta"), ("7.7.14", "pmi2")])
+def test_the_mpich_of_cray_takes_its_own_plugin(version: str, takes: str) -> None:
+    assert suited(f"MPI VERSION    : CRAY MPICH version {version} (ANL base 3.4a2)") == takes
+
+
+@pytest.mark.parametrize(
+    ("lines", "asked_for"),
+    [
+        ("SlurmctldParameters = (null)", "SlurmctldParameters=preempt_send_user_signal"),
+        ("PreemptParameters = (null)", "PreemptParameters=send_user_signal"),
+        ("PreemptParameters = strict_order,Send_User_Signal", ""),
+        ("PreemptParameters = (null)\nSlurmctldParameters = preempt_send_user_signal", ""),
+    ],
+)
+def test_the_signal_at_preemption_is_known_by_both_names(lines: str, asked_for: str, cluster: Fakes) -> None:
+    found = cluster(SMALL | {CONFIG: f"PreemptType = preempt/qos\nPreemptMode = REQUEUE\n{lines}"})["preemption"]
+    assert found.remedy.rpartition(" ")[2] == asked_for
+    assert ("told at once" in found.finding) == (not asked_for)
+
+
+def test_cpus_that_are_not_whole_cores_are_told(cluster: Fakes) -> None:
+    nodes = [("halves*", "8 1:4:2"), ("whole", "4 1:4:2"), ("mixed", "8 2:4:1"), ("mixed", "32 2:4:4")]
+    lines = "".join(f"{name}|up|1:00|1|0/1/0/1|{cpus}|4000|OFF|(null)\n" for name, cpus in nodes)
+    found = cluster(SMALL | {SINFO: lines})
+    assert "8 CPUs (2 to a core)" in found["partition halves"].finding
+    assert "4 core(s)" in found["partition whole"].finding
+    assert found["hyperthreading"].finding.startswith("in halves, mixed, resources.cpus_per_rank counts")
+    assert "{threads-per-core: 1}" in found["hyperthreading"].remedy
+    assert "hyperthreading" not in cluster(SMALL)
+
+
+def test_the_lower_limit_of_arrays_is_told(cluster: Fakes) -> None:
+    found = cluster(SMALL | {CONFIG: "MaxArraySize = 100001\nSchedulerParameters = defer,max_array_tasks=500"})
+    assert found["arrays"].finding.startswith("up to 500 jobs (max_array_tasks)")
+
+
+@pytest.mark.parametrize(("named", "asked"), [("", "alpha"), ("beta,alpha", "beta"), ("all", "alpha")])
+def test_one_of_several_clusters_is_asked(named: str, asked: str, cluster: Fakes, monkeypatch: Any) -> None:
+    monkeypatch.setenv("SLURM_CLUSTERS", named)
+    said = {CONFIG: "DO echo ClusterName = ${SLURM_CLUSTERS:-alpha}", "sacctmgr * show clusters *": "alpha|a\nbeta|b\n"}
+    assert cluster(SMALL | said)["clusters"].finding == f"alpha, beta; these lines are about {asked}"
