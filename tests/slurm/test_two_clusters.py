@@ -91,16 +91,21 @@ def test_jobs_of_one_number_on_two_clusters_are_told_apart(home, other, send, fo
         assert capfd.readouterr().out == f"on {each.name}\n"
 
 
-def test_a_run_trains_on_the_cluster_that_sbatch_chooses(home, other, send, folder, monkeypatch, environment) -> None:
+def test_a_job_and_the_job_that_it_makes_go_where_sbatch_chooses(
+    home, other, send, folder, tmp_path, monkeypatch, environment
+) -> None:
+    stopped = tmp_path / "srun"  # once: ranks that the signal to stop has ended
+    stopped.write_text('#!/bin/sh\nrm "$0"\nexit 140\n')
+    stopped.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.setenv("PYTHONPATH", environment["PYTHONPATH"])
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     monkeypatch.setenv("SLURM_JOB_ID", "1")
     monkeypatch.setenv("SLURM_CLUSTERS", f"{home.name},{other.name}")
-    send(1, "--resources.sbatch.mincpus", "3")  # only the other has such nodes
-    number, where = split(states_of(folder)[0].job)
-    assert where == other.name
-    other.wait_for(number, "COMPLETED", "FAILED", within_s=240)
-    assert [(run.kind, run.starts) for run in states_of(folder)] == [("done", 1)]
+    send(1, "--resources.sbatch", "{mincpus: 3, no-requeue: true}")  # only the other has such nodes
+    other.wait(lambda: not queue(other), "the jobs do not end", 350)
+    assert [split(job)[1] for each in folder.submissions() for job in each.jobs] == [other.name] * 2
+    assert [(run.kind, run.starts) for run in states_of(folder)] == [("done", 2)]
 
 
 def test_the_room_of_all_clusters_is_used_and_the_advice_fits(home, other, send, folder) -> None:
