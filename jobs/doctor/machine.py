@@ -190,7 +190,7 @@ def _files() -> Iterator[Finding]:
     else:
         yield Finding("hdf5", "ok", f"{says}; written and read in this folder")
     if "lock" in found:
-        advice = "never start two runs with one run_dir here: they would not notice each other"
+        advice = "runs keep each other out all the same; but never pack or stage one file of images twice at a time"
         yield Finding("locks", "warn", f"files in this folder cannot be locked ({found['lock']})", advice)
     free = f"{found['free'] / 2**30:.1f} GiB free in this folder"
     scarce = found["free"] < LITTLE_SPACE

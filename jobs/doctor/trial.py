@@ -21,6 +21,7 @@ from structlearn.hpc.config.folder import write_atomically
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.output import say
 from structlearn.jobs.clusters import slurm
+from structlearn.jobs.clusters.asking import addressed, wanted
 from structlearn.jobs.clusters.cluster import plugin
 from structlearn.jobs.clusters.slurmjob import SlurmJob, pass_over_steps
 from structlearn.jobs.doctor import partitions
@@ -28,6 +29,7 @@ from structlearn.jobs.doctor.machine import Finding
 from structlearn.jobs.doctor.verdict import refused, verdict, without_ranks
 from structlearn.jobs.ranks import probe
 from structlearn.jobs.sweep import expansion as sweep
+from structlearn.jobs.sweep import jobname
 from structlearn.jobs.sweep.resources import Resources
 
 NAME: Final = "structlearn-doctor"
@@ -67,7 +69,7 @@ class Trial:
         job = SlurmJob([], self.resources, self.mpi)
         began = time.time()
         pass_over_steps([], "", int(os.environ.get("SLURM_RESTART_COUNT", "0")))
-        line = [*job.step(), *probe.python(probe.WORLD, STEP_S)]
+        line = [*job.step(), *probe.python(probe.WORLD, STEP_S), str(self.folder)]
         env, nothing = job.environment(os.environ), subprocess.DEVNULL
         with (self.folder / OUTPUT).open("wb") as file:
             try:
@@ -105,16 +107,16 @@ def needs(path: Path | None, overrides: Sequence[str]) -> Resources:
         if word.startswith("--") and not word.startswith("--resources."):
             raise ConfigError(f"{word}: not understood; the test job takes --resources.KEY VALUE, as a sweep file does")
     asked, given = sweep.resources(path, overrides)
-    nodes = min(2, asked.nodes) if "nodes" in given else min(2, _nodes(asked.partition))
+    nodes = min(2, asked.nodes) if "nodes" in given else min(2, _nodes(asked.partition, wanted(asked)))
     made = replace(asked, ranks=2, nodes=nodes, timeout_min=MINUTES, signal_s=60)
     if problems := made.problems():
         raise ConfigError(problems)
     return made
 
 
-def _nodes(name: str | None) -> int:
+def _nodes(name: str | None, clusters: str) -> int:
     """Return how many nodes a job can get in a partition (None: the default one); 1 if that is unknown."""
-    found = partitions.read(probe.ask(partitions.QUESTION, LIMIT_S).out)
+    found = partitions.read(probe.ask(partitions.QUESTION, LIMIT_S, addressed(clusters)).out)
     chosen = [each for each in found if (each.name in name.split(",") if name else each.default)]
     return max(1, min((each.usable for each in chosen), default=1))
 
@@ -162,10 +164,11 @@ def _watch(job: str, folder: Path, until: float) -> Seen | None:
     """Wait for the job; return its last state from SLURM."""
     began, over = time.monotonic(), None
     seen: Seen | None = None
-    told = ""
+    number, cluster = jobname.split(job)
+    told, env = "", addressed(cluster)
     while not (folder / OUTCOME).exists():
         now = time.monotonic()
-        known, answer = _look(job)
+        known, answer = _look(number, env)
         seen = answer or seen
         if seen and (text := _told(seen)) != told:
             _say(f"job {job}: {text}")
@@ -184,13 +187,14 @@ def _told(seen: Seen) -> str:
     return f"{seen.state.lower()} ({why})" if why else seen.state.lower()
 
 
-def _look(job: str) -> tuple[bool, Seen | None]:
+def _look(job: str, env: Mapping[str, str]) -> tuple[bool, Seen | None]:
     """Return (whether SLURM answered, the job's state). The state is None if SLURM has forgotten the job."""
-    said = probe.ask(("squeue", "--noheader", "--states=all", f"--jobs={job}", "--format=%T|%r|%N"), LIMIT_S)
+    said = probe.ask(("squeue", "--noheader", "--states=all", f"--jobs={job}", "--format=%T|%r|%N"), LIMIT_S, env)
     if not said.ok:
         return "Invalid job id" in said.problem, None
-    fields = [field.strip() for field in said.out.strip().split("|")]
-    return (True, Seen(*fields)) if len(fields) == len(Seen._fields) else (not said.out.strip(), None)
+    row = "\n".join(line for line in said.out.splitlines() if not line.startswith("CLUSTER:")).strip()
+    fields = [field.strip() for field in row.split("|")]
+    return (True, Seen(*fields)) if len(fields) == len(Seen._fields) else (not row, None)
 
 
 def _findings(
@@ -200,8 +204,8 @@ def _findings(
         outcome: Mapping[str, Any] = json.loads((folder / OUTCOME).read_text(encoding="utf-8"))
         output = (folder / OUTPUT).read_text(encoding="utf-8", errors="replace")
     except (OSError, ValueError):
-        logs = sorted(folder.glob(f"{job}*.out"))
-        said = logs[0].read_text(encoding="utf-8", errors="replace") if logs else None
+        log = jobname.log(folder, job)
+        said = log.read_text(encoding="utf-8", errors="replace") if log.exists() else None
         state, reason = (seen.state, seen.reason) if seen else ("", "")
         return [without_ranks(job, state, reason, said, folder)]
     queued, ran = max(0.0, outcome["began"] - submitted), max(0.0, outcome["ended"] - outcome["began"])
@@ -212,15 +216,17 @@ def _findings(
 def _end(job: str, folder: Path, *, keep: bool) -> None:
     """Cancel the job if it has not ended, and remove its files unless `keep` is set."""
     if job:
-        until = time.monotonic() + SETTLE_S
-        _, seen = _look(job)
+        number, cluster = jobname.split(job)
+        env, until = addressed(cluster), time.monotonic() + SETTLE_S
+        _, seen = _look(number, env)
         if seen and seen.state not in _OVER and not (folder / OUTCOME).exists():
             _say(f"cancelling job {job}")
-            if not (said := probe.ask(("scancel", job), LIMIT_S)).ok:
-                _say(f"scancel: {said.problem}; do it by hand: scancel {job}")
+            if not (said := probe.ask(("scancel", number), LIMIT_S, env)).ok:
+                there = f"--clusters={cluster} " if cluster else ""
+                _say(f"scancel: {said.problem}; do it by hand: scancel {there}{number}")
         while seen and seen.state not in _OVER and time.monotonic() < until:
             time.sleep(min(PAUSE_S, 0.5))
-            _, seen = _look(job)
+            _, seen = _look(number, env)
     if not keep:
         shutil.rmtree(folder, ignore_errors=True)
         if folder.exists():

@@ -46,6 +46,7 @@ os.write(1, json.dumps({"rank": MPI.COMM_WORLD.rank, "size": MPI.COMM_WORLD.size
 """
 
 # The program of the test job's ranks. Each result is printed at once, on its own line: a crash does not lose it.
+# Its argument is the folder in which locks are tried.
 WORLD: Final = """
 import socket
 from mpi4py import MPI
@@ -66,6 +67,10 @@ try:
         devices=[[device.name, str(getattr(device, "uuid", ""))] for device in devices])
 except Exception as error:
     say(problem=f"{type(error).__name__}: {error}")
+from pathlib import Path
+from structlearn.jobs.doctor.locks import tried
+if world.size == 2:
+    say(locks=tried(Path(sys.argv[1]), world.rank, world.Barrier))
 world.Barrier()
 """
 

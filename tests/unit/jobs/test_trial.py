@@ -140,7 +140,7 @@ def test_a_ranks_own_words_come_before_those_of_slurm() -> None:
 @pytest.fixture
 def three_partitions(monkeypatch: pytest.MonkeyPatch) -> None:
     lines = "a*|up|1:00|1-infinite|0/4/0/4|2|4000|OFF|(null)\nb|up|1:00|1|0/9/0/9|2|4000|OFF|(null)\n"
-    monkeypatch.setattr("structlearn.jobs.ranks.probe.ask", lambda line, _: ok(lines) if line == QUESTION else ok(""))
+    monkeypatch.setattr("structlearn.jobs.ranks.probe.ask", lambda line, *_: ok(lines) if line == QUESTION else ok(""))
 
 
 @pytest.mark.usefixtures("three_partitions")
@@ -191,7 +191,7 @@ def scheduler(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Scheduler:
     def start(state: str, does: Callable[[Path], None] = lambda _: None) -> list[tuple[str, ...]]:
         asked: list[tuple[str, ...]] = []
 
-        def ask(line: tuple[str, ...], _limit: float) -> Answer:
+        def ask(line: tuple[str, ...], *_: object) -> Answer:
             asked.append(tuple(line))
             gone = ("scancel", "7") in asked
             return ok("" if line[0] != "squeue" else "CANCELLED|None|\n" if gone else f"{state}\n")
@@ -233,6 +233,21 @@ def test_a_job_that_works_leaves_nothing(scheduler: Scheduler, tmp_path: Path) -
     assert found[0].finding == "job 7: 3 s in the queue, 2 s of work"
     assert ("scancel", "7") not in asked
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_job_of_another_cluster_is_watched_and_cancelled_there(scheduler: Scheduler, monkeypatch: Any) -> None:
+    scheduler("CLUSTER: beta\nPENDING|Priority|")
+    ask, asked = trial.probe.ask, set()
+
+    def noted(line: tuple[str, ...], limit_s: float, env: dict[str, str]) -> Answer:
+        asked.update((word, env.get("SLURM_CLUSTERS")) for word in line if "7" in word)
+        return ask(line, limit_s, env)
+
+    monkeypatch.setattr(trial.probe, "ask", noted)
+    monkeypatch.setattr(slurm, "submit_one", lambda *_: "7@beta")
+    (found,) = make(TWO, 0.05)
+    assert "job 7@beta has not started in time: Priority" in found.finding
+    assert asked == {("--jobs=7", "beta"), ("7", "beta")}
 
 
 def test_what_a_job_that_fails_has_printed_is_kept(scheduler: Scheduler, tmp_path: Path) -> None:

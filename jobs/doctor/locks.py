@@ -1,0 +1,51 @@
+"""Locks between the two ranks of the test job: how they are tried, and the result in words."""
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from structlearn.hpc.config import flocks
+from structlearn.hpc.config.folder import LOCK
+from structlearn.hpc.config.lease import SILENT_S, Lease
+from structlearn.jobs.doctor.machine import Finding
+
+
+def tried(folder: Path, rank: int, barrier: Callable[[], object]) -> dict[str, Any]:
+    """Have rank 0 lock a folder as a run does, and then rank 1; return what this rank has got. Collective."""
+    found: dict[str, Any] = {}
+    with ExitStack() as stack:
+        for turn in range(2):
+            if turn == rank:
+                try:
+                    lease = stack.enter_context(Lease(folder / LOCK))
+                    flock = flocks.try_lock(lease.descriptor)
+                    scope = flocks.scope(lease.descriptor, locks=flock is not None)
+                    found = {"flock": flock, "scope": scope, "taken": bool(lease.attempt())}
+                except OSError as error:
+                    found = {"problem": str(error)}
+            barrier()
+    return found
+
+
+def findings(up: Sequence[Mapping[str, Any]]) -> list[Finding]:
+    """Return the finding from what both ranks have printed; none if they have not come so far."""
+    if any("locks" not in task for task in up):
+        return []
+    for task in up:
+        if problem := task["locks"].get("problem"):
+            says = f"this folder cannot be locked on {task['node']}: {problem}"
+            return [Finding("locks", "fail", says, "go to a disk that all nodes share, and may write to")]
+    (one, first), (other, second) = ((task["node"], task["locks"]) for task in up)
+    where = f"on {one} (not tried between nodes)" if one == other else f"between {one} and {other}"
+    if second["taken"] or not first["taken"]:
+        says = f"no lock holds {where}: {'both ranks have' if first['taken'] else 'rank 0 has not'} got this folder"
+        return [Finding("locks", "fail", says, "choose a run_dir on another file system")]
+    if second["flock"] is False:
+        says = f"flock holds {where}"
+    else:
+        why = "does not hold" if first["flock"] and second["flock"] else "is not supported"
+        says = f"flock {why} {where}; the owner's signs of life keep a second run out"
+    if first["scope"] != second["scope"]:
+        says += f"; a run that is killed goes on on another node after {SILENT_S:.0f} s"
+    return [Finding("locks", "ok", says)]
