@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.config.folder import write_atomically
+from structlearn.hpc.config.gpus import chooser
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.output import say
 from structlearn.hpc.signals import StopRequest
@@ -159,7 +160,7 @@ class Runner:
         program = [sys.executable, "-m", "structlearn.jobs.clusters.runner", "job", str(self._path), str(index)]
         env = outside(os.environ) | {
             "OMP_NUM_THREADS": str(self._order.resources.cpus_per_rank),
-            "CUDA_VISIBLE_DEVICES": ",".join(taken.gpus),
+            **dict.fromkeys(("CUDA_VISIBLE_DEVICES", chooser()), ",".join(taken.gpus)),
         }
         try:
             with (self._path.parent / f"{name}.log").open("ab") as file:

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.config.devices import cuda_devices
+from structlearn.hpc.config.gpus import chooser
 from structlearn.hpc.errors import RunError
 
 FOLDER: Final = "STRUCTLEARN_LOCAL"
@@ -163,8 +164,8 @@ def cores() -> list[str]:
 
 
 def gpus(environ: Mapping[str, str] = os.environ) -> list[str]:
-    """Return the GPUs that a process started here would see, as CUDA_VISIBLE_DEVICES names them."""
-    count, visible = cuda_devices(environ), environ.get("CUDA_VISIBLE_DEVICES")
+    """Return the GPUs that a process started here would see, as CUDA_VISIBLE_DEVICES (or HIP's) names them."""
+    count, visible = cuda_devices(environ), environ.get(chooser(environ))
     names = map(str, range(count)) if visible is None else [name.strip() for name in visible.split(",")][:count]
     return list(dict.fromkeys(names))
 

@@ -16,6 +16,7 @@ from typing import Any, Final, Literal
 from structlearn.hpc.config.data import ImageFiles
 from structlearn.hpc.config.devices import cpu_cores, cuda_devices
 from structlearn.hpc.config.files import PUBLISHED, locate
+from structlearn.hpc.config.gpus import chooser
 from structlearn.hpc.config.launcher import promise
 from structlearn.hpc.errors import ConfigError
 from structlearn.jobs.ranks import probe
@@ -110,6 +111,9 @@ def _torch() -> Iterator[Finding]:
     if not listed and present:
         advice = "install a torch that is built for this driver: https://pytorch.org/get-started"
         yield Finding("devices", "warn", f"the driver shows {present} CUDA device(s), torch none", advice)
+    elif present != len(found["devices"]):
+        advice = f"runs are checked and placed by that count; name the devices that work in {chooser()}"
+        yield Finding("devices", "warn", f"torch has {listed}, but the driver shows {present} device(s)", advice)
     else:
         yield Finding("devices", "ok", listed or "no CUDA device; ranks compute on the CPU")
 
@@ -190,7 +194,10 @@ def _files() -> Iterator[Finding]:
     else:
         yield Finding("hdf5", "ok", f"{says}; written and read in this folder")
     if "lock" in found:
-        advice = "runs keep each other out all the same; but never pack or stage one file of images twice at a time"
+        advice = (
+            "runs keep each other out all the same, but never pack or stage one file of images twice at a time; where "
+            "HDF5 complains of locks, set HDF5_USE_FILE_LOCKING=FALSE"
+        )
         yield Finding("locks", "warn", f"files in this folder cannot be locked ({found['lock']})", advice)
     free = f"{found['free'] / 2**30:.1f} GiB free in this folder"
     scarce = found["free"] < LITTLE_SPACE
@@ -231,9 +238,11 @@ def _environment() -> Iterator[Finding]:
         wrong.append((says, f"ask doctor without mpiexec, or unset {made.variable}"))
     elif left := not wrong and sorted(name for name in os.environ if name.startswith(("PMI_", "PMIX_", "OMPI_"))):
         wrong.append((f"left behind by a launcher: {', '.join(left)}", f"unset {' '.join(left)}"))
-    if "CUDA_VISIBLE_DEVICES" in os.environ and cuda_devices() == 0 < cuda_devices({}):
-        hides = f"CUDA_VISIBLE_DEVICES={os.environ['CUDA_VISIBLE_DEVICES']!r} hides all {cuda_devices({})} device(s)"
-        wrong.append((hides, "unset it, or name devices, for example CUDA_VISIBLE_DEVICES=0"))
+    for name in ("ROCR_VISIBLE_DEVICES", chooser()):
+        others = {key: value for key, value in os.environ.items() if key != name}
+        if name in os.environ and cuda_devices() == 0 < (hidden := cuda_devices(others)):
+            hides = f"{name}={os.environ[name]!r} hides all {hidden} device(s)"
+            wrong.append((hides, f"unset it, or name devices, for example {name}=0"))
     for says, advice in wrong:
         yield Finding("environment", "warn", says, advice)
     if not wrong:

@@ -138,7 +138,7 @@ def _devices(up: Sequence[Mapping[str, Any]], resources: Resources) -> list[Find
         return []
     says = "; ".join(_sees(task) for task in up)
     if any(not task["devices"] for task in up):
-        remedy = "is torch built for CUDA (see structlearn doctor on a node)? are GPUs asked for in another way here, "
+        remedy = "is torch built for these GPUs (see structlearn doctor on a node)? are they asked for in another way, "
         remedy += "through resources.sbatch: {gres: 'gpu:2'} or {gpus-per-node: 2}?"
         return [Finding("gpus", "fail", says, remedy)]
     if wanted and any(len(task["devices"]) > wanted for task in up):
@@ -154,8 +154,8 @@ def _devices(up: Sequence[Mapping[str, Any]], resources: Resources) -> list[Find
 def _sees(task: Mapping[str, Any]) -> str:
     names = ", ".join(str(name) for name, _ in task["devices"])
     visible = task["cuda"] if task["cuda"] is not None else "not set"
-    count = len(task["devices"])
-    return f"rank {task['rank']}: {count} device(s){f' ({names})' if names else ''}, CUDA_VISIBLE_DEVICES {visible}"
+    count, chooser = len(task["devices"]), task.get("chooser", "CUDA_VISIBLE_DEVICES")
+    return f"rank {task['rank']}: {count} device(s){f' ({names})' if names else ''}, {chooser} {visible}"
 
 
 def told(output: str) -> list[dict[str, Any]]:

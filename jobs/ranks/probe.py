@@ -62,8 +62,9 @@ world.Allreduce(MPI.IN_PLACE, values)
 say(sum=float(values[-1]))
 try:
     import torch
+    from structlearn.hpc.config.gpus import chooser
     devices = [torch.cuda.get_device_properties(i) for i in range(torch.cuda.device_count())]
-    say(torch=torch.__version__, cuda=os.environ.get("CUDA_VISIBLE_DEVICES"),
+    say(torch=torch.__version__, chooser=chooser(), cuda=os.environ.get(chooser()),
         devices=[[device.name, str(getattr(device, "uuid", ""))] for device in devices])
 except Exception as error:
     say(problem=f"{type(error).__name__}: {error}")

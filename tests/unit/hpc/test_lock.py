@@ -156,7 +156,7 @@ def test_a_rank_that_does_not_see_the_folder_of_the_first_refuses(there, tmp_pat
         raise AssertionError("this rank must not go on")
 
 
-def test_a_file_system_without_locks_is_taken_as_it_is(tmp_path, monkeypatch):
+def test_a_file_system_without_locks_costs_no_wait(tmp_path, monkeypatch):
     def unsupported(*_):
         raise OSError(95, "Operation not supported")
 

@@ -108,9 +108,22 @@ def test_a_compiler_is_tried(answer: Any, status: str, words: str, answers: Any,
 
 
 def test_devices_are_named(answers: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr(machine, "cuda_devices", lambda: 2)
     answers({TORCH: {"version": "2.9", "built_for": "12.8", "devices": [["H100", 80 * 2**30]] * 2}})
     assert found("torch")["torch"].finding == "torch 2.9, built for 12.8"
     assert found("torch")["devices"].finding == "H100 (80 GiB), H100 (80 GiB)"
+
+
+@pytest.mark.parametrize("name", ["HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"])
+def test_devices_under_rocm(name: str, answers: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr("structlearn.hpc.config.gpus.built_for", lambda: "hip")
+    monkeypatch.setattr("structlearn.hpc.config.gpus._amd", lambda: 2)
+    answers({TORCH: {"version": "2.9", "built_for": "6.4", "devices": [["MI250", 2**36]] * 2}})
+    assert found("torch")["devices"].status == "ok"
+    monkeypatch.setenv(name, "1")
+    assert "the driver shows 1 device(s)" in found("torch")["devices"].finding
+    monkeypatch.setenv(name, "-1")
+    assert found("environment")["environment"].finding == f"{name}='-1' hides all 2 device(s)"
 
 
 def test_devices_that_torch_does_not_see_are_a_warning(answers: Any, monkeypatch: Any) -> None:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from structlearn.hpc.errors import RunError
 from structlearn.jobs.clusters import tokens as module
-from structlearn.jobs.clusters.tokens import FOLDER, Need, Tokens, gpus, held, hold, leaves_enough
+from structlearn.jobs.clusters.tokens import FOLDER, Need, Tokens, gpus, gpus, held, hold, leaves_enough
 
 TAKES = """
 import sys
@@ -155,3 +155,9 @@ def test_every_job_starts_and_none_is_overtaken_for_ever(jobs, random) -> None:
         running = {number: (need, left - 1) for number, (need, left) in running.items() if left > 1}
         rounds = rounds + 1 if oldest in waiting else 0
         assert rounds <= 9  # as long as those run that ran when it became the oldest
+
+
+def test_gpus_under_rocm_are_named_by_its_own_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("structlearn.hpc.config.gpus.built_for", lambda: "hip")
+    monkeypatch.setattr("structlearn.hpc.config.gpus._amd", lambda: 4)
+    assert gpus({"HIP_VISIBLE_DEVICES": "2,3", "CUDA_VISIBLE_DEVICES": "0"}) == ["2", "3"]

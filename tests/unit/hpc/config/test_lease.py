@@ -68,13 +68,13 @@ def hurry(monkeypatch):
 
 
 @pytest.fixture
-def owner(tmp_path, environment):
+def owner(tmp_path, cold):
     """Starts a process that holds the folder."""
     made = []
 
     def start(before="", then="pass"):
         line, pipe = [sys.executable, "-c", OWNER.format(before=before, then=then), tmp_path], subprocess.PIPE
-        made.append(subprocess.Popen(line, stdin=pipe, stdout=pipe, stderr=pipe, text=True, env=environment))
+        made.append(subprocess.Popen(line, stdin=pipe, stdout=pipe, stderr=pipe, text=True, env=cold))
         assert made[-1].stdout.readline() == "held\n"
         return made[-1]
 
@@ -119,8 +119,6 @@ def test_an_owner_killed_on_this_machine_is_replaced_at_the_first_attempt(flock,
         assert not mine.attempt()
         process.kill()
         process.wait(30)
-        while locked(tmp_path) and lease._look(tmp_path / ".lock.owner").silent_s < 5:
-            time.sleep(0.01)
         assert mine.attempt()
 
 
@@ -153,14 +151,13 @@ def test_a_renaming_that_is_made_but_reported_as_failed_counts(tmp_path, monkeyp
 @pytest.mark.parametrize("before", ["", SECOND_RANK], ids=["rank 0", "rank 1"])
 @pytest.mark.parametrize("then", ["folder.ended(here, 'failed', '', 1)", "raise TimeoutError"])
 def test_a_run_that_was_suspended_and_replaced_writes_nothing(before, then, tmp_path, owner, apart, hurry):
-    process = owner(f"{before}\nimport os; (here / 'pid').write_text(str(os.getpid()))", then)
-    number = int((tmp_path / "pid").read_text())
-    os.kill(number, signal.SIGSTOP)
+    process = owner(before, then)
+    process.send_signal(signal.SIGSTOP)
     hurry()
     with alone_in(tmp_path, Alone()):
         pass
     found = files(tmp_path)
-    os.kill(number, signal.SIGCONT)
+    process.send_signal(signal.SIGCONT)
     assert "another process has taken this folder" in process.communicate("\n", 30)[1]
     assert (process.returncode, files(tmp_path)) == (1, found)
 
