@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from structlearn.jobs.clusters.cluster import suited
+from structlearn.jobs.doctor import locks
 from structlearn.jobs.doctor.machine import Finding
 from structlearn.jobs.sweep.output import last_line
 from structlearn.jobs.sweep.resources import Resources
@@ -111,6 +112,7 @@ def verdict(output: str, code: int, mpi: str, resources: Resources) -> list[Find
     if len({task["node"] for task in up}) < resources.nodes:
         says = f"{resources.nodes} were asked for, and all ranks are on one"
         found.append(Finding("nodes", "warn", says, "see whether resources.sbatch has an option that changes that"))
+    found += locks.findings(up)
     broken = [str(task.get("problem", last)) for task in up if "torch" not in task]
     if broken:
         says = f"it does not load on the nodes: {broken[0]}"
@@ -136,7 +138,7 @@ def _devices(up: Sequence[Mapping[str, Any]], resources: Resources) -> list[Find
         return []
     says = "; ".join(_sees(task) for task in up)
     if any(not task["devices"] for task in up):
-        remedy = "is torch built for CUDA (see structlearn doctor on a node)? are GPUs asked for in another way here, "
+        remedy = "is torch built for these GPUs (see structlearn doctor on a node)? are they asked for in another way, "
         remedy += "through resources.sbatch: {gres: 'gpu:2'} or {gpus-per-node: 2}?"
         return [Finding("gpus", "fail", says, remedy)]
     if wanted and any(len(task["devices"]) > wanted for task in up):
@@ -152,8 +154,8 @@ def _devices(up: Sequence[Mapping[str, Any]], resources: Resources) -> list[Find
 def _sees(task: Mapping[str, Any]) -> str:
     names = ", ".join(str(name) for name, _ in task["devices"])
     visible = task["cuda"] if task["cuda"] is not None else "not set"
-    count = len(task["devices"])
-    return f"rank {task['rank']}: {count} device(s){f' ({names})' if names else ''}, CUDA_VISIBLE_DEVICES {visible}"
+    count, chooser = len(task["devices"]), task.get("chooser", "CUDA_VISIBLE_DEVICES")
+    return f"rank {task['rank']}: {count} device(s){f' ({names})' if names else ''}, {chooser} {visible}"
 
 
 def told(output: str) -> list[dict[str, Any]]:
