@@ -41,7 +41,7 @@ def make(shell: str, job: str, script: str) -> None:
     code: object = 1
     try:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        output = os.open(f"/proc/{shell}/fd/1", os.O_WRONLY | os.O_APPEND)
+        output = os.open(f"/proc/{shell}/fd/2", os.O_WRONLY | os.O_APPEND)  # its 1 may still be our pipe
         os.dup2(output, 1)
         os.dup2(output, 2)
         os.environ.clear()
