@@ -13,7 +13,7 @@ class Lengthy(nn.Sequential):
     def forward(self, images: torch.Tensor) -> torch.Tensor:
         if self.training and torch.is_grad_enabled():
             Path("stepping").touch()
-            time.sleep(6)
+            time.sleep(10)
         return super().forward(images)
 
 
