@@ -8,8 +8,9 @@ there. It removes another's token at once if the kernel knows that its owner is 
 has watched one name for SILENT_S on its own clock. No name comes twice. So either the owner's next renaming fails or
 the removal does, and a listing that is out of date does no harm.
 
-It is assumed that the file server makes rename, unlink and rmdir atomic, as POSIX demands. Rejected: the age of a file,
-which takes clocks that agree; one name for all owners, under which a slow process removes the next owner's file.
+It is assumed that the file server makes rename, unlink and rmdir atomic, as POSIX demands, and that a file which is
+opened shows what the last owner wrote (NFS 3 and 4 without `nocto`). Rejected: the age of a file, which takes clocks
+that agree; one name for all owners, under which a slow process removes the next owner's file.
 """
 
 import contextlib

@@ -47,5 +47,5 @@ def findings(up: Sequence[Mapping[str, Any]]) -> list[Finding]:
         why = "does not hold" if first["flock"] and second["flock"] else "is not supported"
         says = f"flock {why} {where}; the owner's signs of life keep a second run out"
     if first["scope"] != second["scope"]:
-        says += f"; a run that is killed goes on on another node after {SILENT_S:.0f} s"
+        says += f"; another node takes over from a killed run after {SILENT_S:.0f} s"
     return [Finding("locks", "ok", says)]

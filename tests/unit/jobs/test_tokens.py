@@ -126,7 +126,7 @@ def test_tokens_of_somebody_else_are_not_used(tmp_path, monkeypatch) -> None:
     [(None, ["0", "1", "2"]), ("2,0", ["2", "0"]), ("", []), ("1,-1,0", ["1"]), (" GPU-a , GPU-b", ["GPU-a", "GPU-b"])],
 )
 def test_gpus_are_named_as_the_driver_is_told(visible, names, monkeypatch) -> None:
-    monkeypatch.setattr(Path, "glob", lambda *_: iter(range(3)))
+    monkeypatch.setattr("pathlib.Path.glob", lambda *_: iter(range(3)))
     assert gpus({} if visible is None else {"CUDA_VISIBLE_DEVICES": visible}) == names
 
 
