@@ -126,9 +126,7 @@ def test_tokens_of_somebody_else_are_not_used(tmp_path, monkeypatch) -> None:
     [(None, ["0", "1", "2"]), ("2,0", ["2", "0"]), ("", []), ("1,-1,0", ["1"]), (" GPU-a , GPU-b", ["GPU-a", "GPU-b"])],
 )
 def test_gpus_are_named_as_the_driver_is_told(visible, names, monkeypatch) -> None:
-    from structlearn.hpc.config import devices
-
-    monkeypatch.setattr(devices.Path, "glob", lambda *_: iter(range(3)))
+    monkeypatch.setattr("pathlib.Path.glob", lambda *_: iter(range(3)))
     assert gpus({} if visible is None else {"CUDA_VISIBLE_DEVICES": visible}) == names
 
 
@@ -155,3 +153,9 @@ def test_every_job_starts_and_none_is_overtaken_for_ever(jobs, random) -> None:
         running = {number: (need, left - 1) for number, (need, left) in running.items() if left > 1}
         rounds = rounds + 1 if oldest in waiting else 0
         assert rounds <= 9  # as long as those run that ran when it became the oldest
+
+
+def test_gpus_under_rocm_are_named_by_its_own_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("structlearn.hpc.config.gpus.built_for", lambda: "hip")
+    monkeypatch.setattr("structlearn.hpc.config.gpus._amd", lambda: 4)
+    assert gpus({"HIP_VISIBLE_DEVICES": "2,3", "CUDA_VISIBLE_DEVICES": "0"}) == ["2", "3"]
