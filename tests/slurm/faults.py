@@ -22,7 +22,6 @@ import psutil
 
 from structlearn.hpc.config import yamls
 from structlearn.hpc.config.folder import read_status
-from structlearn.jobs.sweep.attempts import history
 
 ROOT = Path(__file__).parents[2]
 NODES = ("n1", "n2")
@@ -154,12 +153,18 @@ def limit_reached(sweep: Sweep, runs: Sequence[str]) -> None:
     """The end of a job's time comes in less than a minute. Ranks are held until then: its signal wakes them up."""
     ages = sweep.ages()
     for run in runs:
-        job, before = sweep.runs[run]["job"], len(history(sweep.folder / run))
+        job = sweep.runs[run]["job"]
+        before = sweep.cluster.jobs(job)[0]["Restarts"]
         sweep.met([run], "time limit")
         for rank in sweep.ranks(run):
             rank.suspend()
         sweep.cluster.run("scontrol", "update", f"JobId={job}", f"TimeLimit={int(ages[run] / 60) + 1}")
-        sweep.cluster.wait(lambda: len(history(sweep.folder / run)) > before, "the run does not stop", 180)  # noqa: B023
+
+        def back(job: str = job, before: str = before) -> bool:  # a job that is past its limit cannot be given another
+            now = sweep.cluster.jobs(job)[0]
+            return now["Restarts"] != before or now["JobState"] == "COMPLETED"
+
+        sweep.cluster.wait(back, "the job does not go back into the queue", 180)
         sweep.cluster.run("scontrol", "update", f"JobId={job}", "TimeLimit=30")
 
 

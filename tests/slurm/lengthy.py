@@ -1,4 +1,4 @@
-"""A user's own model whose steps take longer than a short KillWait."""
+"""A user's own model whose first step takes longer than a short KillWait."""
 
 import time
 from pathlib import Path
@@ -6,13 +6,20 @@ from pathlib import Path
 import torch
 from torch import nn
 
+from structlearn.jobs.sweep.attempts import cancelled, history
+
 
 class Lengthy(nn.Sequential):
-    """A linear model that makes the file "stepping" in the working folder as a step begins, and then takes its time."""
+    """A linear model whose first step makes the file "stepping", and ends 10 s after a run was cancelled."""
+
+    stepped = False
 
     def forward(self, images: torch.Tensor) -> torch.Tensor:
-        if self.training and torch.is_grad_enabled():
+        if self.training and torch.is_grad_enabled() and not self.stepped:
+            self.stepped, until = True, time.monotonic() + 240
             Path("stepping").touch()
+            while time.monotonic() < until and not any(cancelled(history(run)) for run in Path().glob("*/*/")):
+                time.sleep(0.2)
             time.sleep(10)
         return super().forward(images)
 

@@ -37,5 +37,5 @@ def test_ranks_write_their_checkpoint_before_their_job_ends(cluster, environment
     folder = SweepFolder(tmp_path / "sweep")
     first, second = (history(folder.run_dir(run)) for run in folder.runs())
     assert [(each.how, each.code) for each in first] == [("cancelled", 0), ("stopped", 75)]
-    assert first[-1].place.endswith("epoch-00000")
+    assert first[-1].place.startswith("step-")
     assert [each.how for each in second] == ["cancelled"]
