@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.config.fence import confirm
 from structlearn.hpc.config.folder import MANIFEST, sync_folder, write_atomically
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.files import tensorfile
@@ -82,6 +83,7 @@ class Checkpoints:
         files: dict[str, Any] = {}
         problem = None
         try:
+            confirm()
             folder.mkdir(parents=True, exist_ok=True)
             files[f"rank-{self._comm.rank:04d}.h5"] = self._write(folder / f"rank-{self._comm.rank:04d}.h5", own)
             if self._comm.rank == 0:
@@ -152,11 +154,14 @@ class Checkpoints:
 
     def _write(self, path: Path, state: Any) -> dict[str, Any]:
         temporary = path.with_name(f".{path.name}.tmp")
+        confirm()
         temporary.unlink(missing_ok=True)
         try:
             entry = tensorfile.write(temporary, state)
+            confirm()
             temporary.replace(path)
         except BaseException:
+            confirm()  # the name may be another run's by now
             temporary.unlink(missing_ok=True)
             raise
         sync_folder(path.parent)
@@ -215,6 +220,7 @@ class Checkpoints:
     def _prune(self) -> None:
         """Remove all but the newest checkpoints, each manifest first: a half-removed one then counts as incomplete."""
         for manifest in self._committed()[: -self._keep]:
+            confirm()
             manifest.unlink(missing_ok=True)
             shutil.rmtree(manifest.parent, ignore_errors=True)
 
@@ -222,6 +228,7 @@ class Checkpoints:
         """Rename newer, damaged checkpoints, so that the user can inspect them; remove incomplete ones."""
         if self._comm.rank == 0:
             for path in self._folder.glob("step-*"):
+                confirm()
                 if path.name in names and path.name > chosen:
                     path.rename(_free_name(path.with_name(f"damaged-{path.name}")))
                 elif path.name not in names:  # never completed
@@ -231,6 +238,7 @@ class Checkpoints:
     def _discard(self, folder: Path) -> None:
         self._comm.barrier("give up a checkpoint")
         if self._comm.rank == 0:
+            confirm()
             shutil.rmtree(folder, ignore_errors=True)
 
     def _none_whole(self, names: list[str], passed_over: list[str]) -> str:

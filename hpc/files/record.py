@@ -22,6 +22,7 @@ from typing import Any, Final
 import numpy as np
 import torch
 
+from structlearn.hpc.config.fence import confirm
 from structlearn.hpc.config.folder import sync_folder
 from structlearn.hpc.files.hdf5 import new_file
 
@@ -297,6 +298,7 @@ class Record:
     def write(self, path: Path, attributes: Mapping[str, Any]) -> None:
         """Replace the record's file. Raises OSError where it cannot be written; the old file then stays."""
         temporary = path.with_name(f".{path.name}.tmp")
+        confirm()
         temporary.unlink(missing_ok=True)
         try:
             with new_file(temporary) as file:
@@ -316,8 +318,10 @@ class Record:
                 ):
                     for name, array in more.arrays().items() if len(more) else ():
                         file.create_dataset(f"{group}/{name}", data=array, fletcher32=True)
+            confirm()
             temporary.replace(path)
         except BaseException:
+            confirm()  # the name may be another run's by now
             temporary.unlink(missing_ok=True)
             raise
         sync_folder(path.parent)

@@ -17,6 +17,7 @@ from structlearn.hpc.config.folder import (
     ended,
     freeze,
     frozen,
+    locked,
     read_status,
     resumable,
     starting_ranks,
@@ -174,6 +175,16 @@ def _say_again(run_dir: Path, status: dict[str, Any], said: str, first: str) -> 
         ended(run_dir, status["state"], f"{error}\n{told}", code)
 
 
+def _note_end(run_dir: Path, state: str, error: str, code: int, patience_s: float = 3.0) -> None:
+    """Write how the ranks ended, unless another run holds the folder. Killed ranks need a moment to release it."""
+    until = time.monotonic() + patience_s
+    while locked(run_dir):
+        if time.monotonic() > until:
+            return
+        time.sleep(0.1)
+    ended(run_dir, state, error, code)
+
+
 def _launch(ranks: int, program: Sequence[str], run_dir: Path, stop: StopRequest, patience_s: float | None) -> int:
     """Start the ranks; return the documented exit code. If `patience_s` is None, the others go on when one is lost.
 
@@ -194,7 +205,7 @@ def _launch(ranks: int, program: Sequence[str], run_dir: Path, stop: StopRequest
     if code in {1, 2, STOPPED} and not asked:
         if status.get("heartbeat", 0) >= began:  # rank 0 sent a heartbeat just after another rank's last message
             state = "stopped" if code == STOPPED else "failed"
-            ended(run_dir, state, "a rank ended it and said why; see the output", code)
+            _note_end(run_dir, state, "a rank ended it and said why; see the output", code)
         return code
     goes_on = resumable(run_dir)
     remedy = f"run the same command again to {'go on from the last checkpoint' if goes_on else 'start over'}"
@@ -206,6 +217,6 @@ def _launch(ranks: int, program: Sequence[str], run_dir: Path, stop: StopRequest
         message = "stopped while the ranks were starting"
     code = STOPPED if goes_on or asked else 1
     if status.get("state") != "done":  # a run that is done stays done, whatever becomes of a second start
-        ended(run_dir, "stopped" if code == STOPPED else "failed", message, code)
+        _note_end(run_dir, "stopped" if code == STOPPED else "failed", message, code)
     say(f"structlearn: {message}; {remedy}", sys.stderr)
     return code

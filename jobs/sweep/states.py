@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, Literal
 
-from structlearn.hpc.config.folder import read_status, under_way
+from structlearn.hpc.config.folder import read_status, under_way, watch_locks
 from structlearn.jobs.sweep import jobname
 from structlearn.jobs.sweep.attempts import CANCELLED, RETRIED, Attempt, cancelled, given_up, history
 from structlearn.jobs.sweep.folder import Planned, Submission, SweepFolder
@@ -108,6 +108,7 @@ def look(folder: SweepFolder, scheduled: Mapping[str, Scheduled] | None, now: fl
     every = list(runs.values())
     parts = [every[start : start + _AT_ONCE] for start in range(0, len(every), _AT_ONCE)]
     with ThreadPoolExecutor(_READERS) as pool:
+        list(pool.map(lambda part: watch_locks(folder.run_dir(run.id) for run in part), parts))
         return [state for part in pool.map(lambda part: [one(run) for run in part], parts) for state in part]
 
 
