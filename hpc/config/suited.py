@@ -12,7 +12,7 @@ from structlearn import methods
 from structlearn.hpc.config.data import CustomData, Tabular, TextFiles
 from structlearn.hpc.config.model import Lstm
 from structlearn.hpc.config.root import Config
-from structlearn.hpc.config.training import Sgd
+from structlearn.hpc.config.training import AlraoAdam, Sgd
 from structlearn.methods.pruning import UnitPruning
 from structlearn.methods.scala import Scaled
 
@@ -36,6 +36,8 @@ def suiting(config: Config, given: Collection[str]) -> dict[str, Any]:
         found |= SCALED[config.optimizer.name]
     elif isinstance(config.optimizer, Sgd):
         found |= _sgd_rate(config)
+    if isinstance(config.optimizer, AlraoAdam) and _variational(config) and "optimizer.lr_min" not in given:
+        found["optimizer.lr_max"] = VARIATIONAL
     if isinstance(config.pruning, UnitPruning) and config.pruning.fine_tuning and "pruning.patience" not in given:
         last = max(PRUNING_PERCENT * config.epochs // 100, config.pruning.every_epochs)
         if 1 < last < config.epochs:
@@ -69,13 +71,18 @@ CAREFUL: Final = {"activation": 0.005, "dropout": 0.01}
 """Learning rates of SGD where layers have larger inputs than usual: by the activation, or by dropout's scaling."""
 SIGMOID: Final = 0.1
 """Learning rate of SGD with sigmoids, whose slope is a quarter of ReLU's at most. Beside a penalty it does harm."""
+VARIATIONAL: Final = 0.01
+"""Highest rate of Alrao-Adam with variational weights. With the usual one, runs end near chance."""
+
+
+def _variational(config: Config) -> bool:
+    return any(isinstance(each, methods.variational) for each in config.regularizers)
 
 
 def _sgd_rate(config: Config) -> dict[str, float]:
     """Return another rate where with the usual one some runs go astray, or all learn slowly."""
     activation = getattr(config.model, "activation", "")
-    prior = any(isinstance(each, methods.variational) for each in config.regularizers)
-    if activation == "sigmoid" and not (config.penalties or prior or config.pruning.name != "none"):
+    if activation == "sigmoid" and not (config.penalties or _variational(config) or config.pruning.name != "none"):
         return {"optimizer.lr": SIGMOID}
     if activation in LARGE:
         return {"optimizer.lr": CAREFUL["activation"]}

@@ -109,7 +109,8 @@ class AlraoAdam(PerUnit, methods.alrao_adam):
     """Alrao-Adam: Adam with a random learning rate for every unit. Less reliable than Alrao-SGD (Wolinski 2020)."""
 
     lr_max: Annotated[float, Strict(), Field(gt=0, le=1e9)] = 10.0
-    """Upper end of the interval; 0.1 is often better, as Adam's steps are about as long as the rate."""
+    """Upper end of the interval; 0.1 is often better, as Adam's steps are about as long as the rate. With the
+    regulariser `variational`, and no `lr_min`, the default is 0.01."""
 
 
 OptimizerConfig = Annotated[
