@@ -50,6 +50,8 @@ def submit(path: Path, overrides: Sequence[str], cluster: Name, *, dry_run: bool
     if not as_json:  # first: a preset may be the reason for an error that follows
         for preset in _presets(expanded):
             _say(f"site preset: {preset}")
+    if expanded.earlier:
+        say("structlearn: this sweep keeps the earlier defaults of its runs; a new run_dir has today's", sys.stderr)
     if dry_run:
         missing, states = _missing(folder, expanded.runs)
         _tell(_about(folder, expanded, missing, states, cluster), as_json=as_json)

@@ -5,9 +5,11 @@ import hashlib
 import itertools
 import json
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, fields, replace
+from functools import partial
 from math import prod
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -21,6 +23,7 @@ from structlearn.hpc.config.root import Config
 from structlearn.hpc.config.typed import meant
 from structlearn.hpc.errors import ConfigError
 from structlearn.jobs.sweep import preset
+from structlearn.jobs.sweep.defaults import EARLIER, Defaults
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.spelling import as_varied, check_distinct, with_sections
 from structlearn.methods.options import Count, Natural, Text, section
@@ -80,11 +83,13 @@ class Expanded:
         folder: the sweep's folder. Each run has a folder in it that is named by its id.
         runs: each run once, in the order in which they start: seed by seed.
         repeated: number of combinations that gave a run again.
+        earlier: whether the runs have the defaults of an earlier version, with which the sweep began.
     """
 
     folder: Path
     runs: tuple[Run, ...]
     repeated: int
+    earlier: bool = False
 
 
 def read(path: Path, overrides: Sequence[str] = ()) -> Expanded:
@@ -103,7 +108,24 @@ def read(path: Path, overrides: Sequence[str] = ()) -> Expanded:
         raise ConfigError("run_dir: missing; give the folder that the sweep's runs are to lie in, such as runs/rates")
     file = replace(file, sweep=_spelled(file.sweep, values))
     _check_sweep(file.sweep)
-    return _expanded(values, own, file)
+    return _as_begun(partial(_expanded, values, own, file))
+
+
+def _as_begun(expand: Callable[[Defaults], Expanded]) -> Expanded:
+    """Return the runs with the newest defaults under which most of them are in the sweep's folder already."""
+    best = expand(understood)
+    try:
+        there = {path.name for path in best.folder.glob("[0-9a-f]" * 12)}
+    except OSError:  # a name that no file system takes: submitting says so
+        return best
+    for defaults in EARLIER:
+        known = sum(run.id in there for run in best.runs)
+        if known in {len(there), len(best.runs)}:
+            break
+        with suppress(ConfigError):
+            other = replace(expand(defaults), earlier=True)
+            best = other if sum(run.id in there for run in other.runs) > known else best
+    return best
 
 
 def resources(path: Path | None, overrides: Sequence[str] = ()) -> tuple[Resources, frozenset[str]]:
@@ -175,7 +197,7 @@ def combinations(sweep: Sweep) -> Iterator[dict[str, Any]]:
                     yield {key: value for key, value in chosen.items() if value is not None}
 
 
-def _expanded(values: dict[str, Any], own: dict[str, Any], file: File) -> Expanded:
+def _expanded(values: dict[str, Any], own: dict[str, Any], file: File, defaults: Defaults) -> Expanded:
     folder = Path(str(values["run_dir"]))
     runs: dict[str, Run] = {}
     problems: dict[str, list[str]] = {}
@@ -183,7 +205,7 @@ def _expanded(values: dict[str, Any], own: dict[str, Any], file: File) -> Expand
     every = list(combinations(file.sweep))
     for chosen, label in zip(every, labels(every), strict=True):
         try:
-            run = _run(values, own, file.resources, chosen, label)
+            run = _run(values, own, file.resources, chosen, label, defaults=defaults)
         except ConfigError as error:
             for problem in error.problems:
                 problems.setdefault(problem, []).append(label)
@@ -208,7 +230,15 @@ def _root(run: Run) -> str | None:
     return root
 
 
-def _run(values: dict[str, Any], own: dict[str, Any], common: Resources, chosen: dict[str, Any], label: str) -> Run:
+def _run(
+    values: dict[str, Any],
+    own: dict[str, Any],
+    common: Resources,
+    chosen: dict[str, Any],
+    label: str,
+    *,
+    defaults: Defaults,
+) -> Run:
     mine, needs = deepcopy(values), None
     for key, value in chosen.items():
         if key.startswith("resources."):
@@ -219,7 +249,7 @@ def _run(values: dict[str, Any], own: dict[str, Any], common: Resources, chosen:
     resources = common if needs is None else _file({"resources": needs}).resources
     if problems := resources.problems():
         raise ConfigError(problems)
-    config = understood(mine)
+    config = defaults(mine)
     identifier = _identifier(config, resources.ranks)
     config = replace(config, run_dir=str(Path(config.run_dir) / identifier))
     check(config, None, resources.ranks)

@@ -241,3 +241,33 @@ def test_letter_case_of_the_sections_of_a_sweep_does_not_matter(tmp_path) -> Non
 def test_a_value_of_one_run_does_not_reach_the_next(tmp_path) -> None:
     runs = typed(tmp_path, "sweep: {grid: {optimizer: [{name: sgd, lr: 0.1}], optimizer.lr: [0.5, null]}}")
     assert [run.config.optimizer.lr for run in runs] == [0.5, 0.1]
+
+
+METHODS = """
+data: {name: digits}
+sweep:
+  zip:
+    optimizer.name: [sgd, alrao, sgd, alrao-adam]
+    pruning.name: [none, none, scalp, none]
+    regularizers: [[], [], [], [{name: variational}]]
+"""
+IDS = {
+    "9edf4fe": ["07c7f2dbc8b4", "5919fb6bd85c", "a3768dcf1bf9", "43c0f5845976"],
+    "25554df": ["07c7f2dbc8b4", "5bf1e147a1ff", "10acf6c4ca95", "bc6ebeeb6303"],
+    "now": ["07c7f2dbc8b4", "5bf1e147a1ff", "eae453b3922c", "3a23e8d68c07"],
+}
+"""The runs that these commits make of that file. If today's change, `jobs/sweep/defaults.py` needs an entry more."""
+
+
+@pytest.mark.parametrize("version", IDS)
+def test_a_sweep_keeps_the_defaults_that_it_began_with(version, tmp_path) -> None:
+    path, place = tmp_path / "sweep.yaml", ("--run_dir", str(tmp_path))
+    path.write_text(METHODS)
+    assert [run.id for run in read(path, place).runs] == IDS["now"]
+    for identifier in IDS[version]:
+        (tmp_path / identifier).mkdir()
+    more = read(path, (*place, "--sweep.seeds", "2"))
+    assert [run.id for run in more.runs[:4]] == IDS[version]
+    assert more.earlier == (version != "now")
+    settings = [(run.config.optimizer, run.config.pruning, run.config.regularizers) for run in more.runs]
+    assert settings[4:] == settings[:4]
