@@ -6,6 +6,7 @@ BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
 # The other MPI library: only one of them works in an environment.
 OPENMPI := $(VENV)-openmpi
+LOWEST := $(VENV)-lowest
 FOLDER := import sysconfig; print(sysconfig.get_path("purelib"))
 TALK := tests/parallel/ -k "test_comm or chaos or rank_that_is_lost or thread and (replay or nothing_is_lost)"
 # Where coverage of every test is not wanted: make test PYTEST="-m 'not slow'"
@@ -15,9 +16,9 @@ NONE = $(if $(PYTEST),|| test $$? = 5)
 
 # Steps share the compiled files, so Python must write them. Each process uses one core.
 unexport PYTHONDONTWRITEBYTECODE
-ranks slurm methods hpc others lanes likely: export OMP_NUM_THREADS = 1
+ranks slurm methods hpc others lanes likely lowest: export OMP_NUM_THREADS = 1
 
-.PHONY: demo test quick lint types imports tests likely ranks slurm methods hpc others lanes format clean
+.PHONY: demo test quick lint types imports tests likely ranks slurm methods hpc others lanes lowest format clean
 
 demo: $(INSTALLED)
 	rm -rf runs/demo
@@ -71,17 +72,28 @@ lanes: $(INSTALLED) $(OPENMPI)/.installed
 	$(OPENMPI)/bin/python -m pytest $(TALK) --transport tcp
 	$(OPENMPI)/bin/python -m pytest tests/parallel/test_survival.py
 
+# With the lowest versions that pyproject.toml allows, whose warnings of each other are not ours.
+lowest: $(LOWEST)/.installed
+	$(LOWEST)/bin/pytest -W ignore::DeprecationWarning -W ignore::FutureWarning -m "not slow" $(PYTEST) \
+	  tests/unit $(foreach name,comm defaults stop_and_resume,tests/parallel/test_$(name).py)
+
 format: $(INSTALLED)
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
 clean:
-	rm -rf $(VENV) $(OPENMPI) runs build *.egg-info
+	rm -rf $(VENV) $(OPENMPI) $(LOWEST) runs build *.egg-info
 
 # What is imported is compiled then, and the rest is never needed.
 $(INSTALLED): pyproject.toml constraints.txt
 	$(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt -e ".[all]"
+	touch $@
+
+$(LOWEST)/.installed: pyproject.toml
+	$(PYTHON) -m venv --clear $(LOWEST)
+	$(PYTHON) tests/lowest.py > $(LOWEST)/constraints.txt
+	$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile -c $(LOWEST)/constraints.txt -e ".[all]"
 	touch $@
 
 # All but the library itself is that of the first environment.

@@ -126,7 +126,13 @@ def onnx(answer: Answer, about: str) -> bytes:
     )
     assert program is not None
     program.model.metadata_props[METADATA] = about
-    content: bytes = program.model_proto.SerializeToString()
+    model = program.model_proto
+    batch = model.graph.input[0].type.tensor_type.shape.dim[0].dim_param  # torch 2.6 keeps a name of its own
+    for value in (*model.graph.input, *model.graph.output, *model.graph.value_info):
+        for axis in value.type.tensor_type.shape.dim:
+            if batch and axis.dim_param == batch:
+                axis.dim_param = "batch"
+    content: bytes = model.SerializeToString()
     return content
 
 
@@ -154,7 +160,8 @@ def _program(answer: Answer) -> torch.export.ExportedProgram:
     So the network is traced in one way for both. TorchScript, and ONNX by tracing, are deprecated.
     """
     try:
-        return torch.export.export(answer.model, (answer.example,), dynamic_shapes=({0: torch.export.Dim("batch")},))
+        shapes = ({0: torch.export.Dim("batch")},)
+        return torch.export.export(answer.model, (answer.example,), dynamic_shapes=shapes, strict=False)
     except Exception as error:
         reason = str(error).strip().partition("\n")[0]
         raise RunError(

@@ -23,7 +23,8 @@ TABLES: Final = 1024
 """Bytes of a JPEG's coding tables, behind which a few programs put EXIF's segment."""
 
 cv2.setNumThreads(0)  # images are decoded side by side: threads within one would only get into each other's way
-cv2.utils.logging.setLogLevel(0)  # what is wrong with a file is said once, with the file's name
+# What is wrong with a file is said once, with the file's name. OpenCV 4.11 has this function at its top.
+getattr(cv2.utils, "logging", cv2).setLogLevel(0)
 
 
 class ImageError(ValueError):

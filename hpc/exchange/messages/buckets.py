@@ -82,7 +82,8 @@ def _shared(gradient: torch.Tensor) -> bool:
     autograd may give two parameters gradients in the same memory: for example a and b, if a + b is used and both came
     there through views (torch 2.13). If the first were averaged in place, the second would be sent with changed values.
     """
-    return int(torch._C._storage_Use_Count(gradient.untyped_storage()._cdata)) > _NOBODY_ELSE  # noqa: SLF001
+    memory = gradient.untyped_storage()  # it is one of the users; torch 2.6 counts it only while it is held
+    return int(torch._C._storage_Use_Count(memory._cdata)) > _NOBODY_ELSE  # noqa: SLF001
 
 
 class Buckets:
