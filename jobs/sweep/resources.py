@@ -45,8 +45,8 @@ class Resources:
     there is no limit."""
     signal_s: Annotated[Count, IN_SECONDS] = 120
     """SLURM only: seconds before its time limit, or before it is preempted, at which a run is told to stop: enough for
-    a step and a checkpoint, and at most 65535. SLURM may tell it up to 60 s earlier. `structlearn cancel` waits this
-    long for a checkpoint, and a minute more."""
+    a checkpoint and a step (several ranks take some ten steps to agree), and at most 65535. SLURM may tell it up to
+    60 s earlier. `structlearn cancel` waits this long for a checkpoint, and a minute more."""
     parallel: Count = 256
     """Maximum number of jobs of one array that run at the same time. Runs with other resources, and jobs beyond SLURM's
     largest array, are in arrays of their own. With --cluster local, all submissions together also use no more than this
