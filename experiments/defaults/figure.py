@@ -3,13 +3,12 @@
 python experiments/defaults/figure.py [--results DIR] [--out DIR]
 """
 
-from itertools import product
 from pathlib import Path
 
 import pandas as pd
 from cases import PARTS, PLAIN
 from matplotlib.figure import Figure
-from shortfall import AGAIN, LONGER, NEAR, distances, read
+from shortfall import JUDGED, LONGER, NEAR, distances, read
 
 from structlearn.analysis.experiment import folders, publish
 from structlearn.analysis.style import GREY, PALETTE, WIDTH, style
@@ -87,18 +86,16 @@ def together(results: Path) -> pd.DataFrame:
 
 
 def shortfalls(results: Path) -> pd.DataFrame:
-    """Return all that loses more than it may, and what it loses in a longer run where there is one."""
+    """Return all that loses more than it may, and what it loses in a longer run."""
     runs, frames = read(results / "longer.csv"), []
-    for part, data in product(("alone", "together"), TITLES):
+    for part, data in JUDGED:
         found = distances(read(results / f"{part}-{data}.csv")).query("short")
-        later = distances(runs[runs.part == f"longer, {data}"]).minus if (part, data) in AGAIN else {}
+        later = distances(runs[runs.part == f"{part}, {data}"]).minus
         columns = {
             "data": TITLES[data],
             "choices": found.index,
             "minus defaults": [f"{each:+.1f}" for each in found.minus],
-            f"after {LONGER} times the epochs": [
-                f"{later[name]:+.1f}" if name in later else "–" for name in found.index
-            ],
+            f"after {LONGER} times the epochs": [f"{later[name]:+.1f}" for name in found.index],
         }
         frames.append(pd.DataFrame(columns, dtype=object))
     return pd.concat(frames, ignore_index=True)

@@ -1,11 +1,12 @@
 """Which choices lose more than the aim allows, by the results that there are, and longer runs of these."""
 
 from collections.abc import Iterator
+from itertools import product
 from pathlib import Path
 from typing import Final
 
 import pandas as pd
-from cases import DATA, PLAIN, Case, chosen
+from cases import DATA, PARTS, PLAIN, Case, merged
 
 NEAR: Final = 3.0
 """Points of test accuracy that a run may lose."""
@@ -13,8 +14,8 @@ PRUNED: Final = 5.0
 """The same with a choice of `pruning`."""
 LONGER: Final = 4
 """Factor on the epochs of the longer runs."""
-AGAIN: Final = (("alone", "fashion"), ("together", "digits"), ("together", "fashion"))
-"""Parts whose shortfalls get longer runs."""
+JUDGED: Final = tuple(product(("alone", "together"), DATA))
+"""Parts and data sets whose runs are compared with those of the defaults."""
 
 
 def read(path: Path) -> pd.DataFrame:
@@ -35,7 +36,8 @@ def distances(runs: pd.DataFrame) -> pd.DataFrame:
 
 def longer(results: Path) -> Iterator[Case]:
     """Yield longer runs of what fell short, and of the defaults: they tell slow learning from a lasting loss."""
-    for part, data in AGAIN:
-        found = distances(read(results / f"{part}-{data}.csv"))
-        for names in [[], *(name.split(" + ") for name in found.index[found.short])]:
-            yield chosen("longer", data, names, 0, {"epochs": LONGER * DATA[data]["epochs"]})
+    for part, data in JUDGED:
+        short = set(distances(read(results / f"{part}-{data}.csv")).query("short").index)
+        for case in PARTS[f"{part}-{data}"]():
+            if case.seed == 0 and case.name in {PLAIN, *short}:
+                yield case._replace(values=merged(case.values, {"epochs": LONGER * DATA[data]["epochs"]}))
