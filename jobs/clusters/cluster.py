@@ -179,20 +179,19 @@ def suited(library: str) -> str:
 
 def states_of(folder: SweepFolder) -> list[State]:
     """Return the state of every run of a sweep, from its folder and the clusters that have its jobs."""
-    names: dict[str, list[str]] = {}
+    names: dict[tuple[str, str], list[str]] = {}
     asked = newest_jobs(folder.submissions())
     if len({jobname.split(job)[1] for _, job in asked.values()}) > 1:  # a cluster that has done its part may be gone
         asked = {run: job for run, job in asked.items() if read_status(folder.run_dir(run)).get("state") != "done"}
     for cluster, job in asked.values():
-        names.setdefault(cluster, []).append(job)
-    answers = [
-        CLUSTERS[cluster].scheduled(list(dict.fromkeys(jobs)), folder.logs)  # type: ignore[index]
-        for cluster, jobs in names.items()
-    ]
+        names.setdefault((cluster, jobname.split(job)[1]), []).append(job)
     known: dict[str, Scheduled] = {}
-    for answer in answers:
+    unheard: set[str] = set()
+    for (cluster, _), jobs in names.items():
+        answer = CLUSTERS[cluster].scheduled(list(dict.fromkeys(jobs)), folder.logs)  # type: ignore[index]
         known |= answer or {}
-    return look(folder, None if None in answers else known)
+        unheard.update(jobs if answer is None else ())
+    return look(folder, known, unheard=unheard)
 
 
 def why_waiting(folder: SweepFolder, states: Sequence[State]) -> dict[str, str]:

@@ -41,7 +41,7 @@ def submit(calls: Sequence[Callable[[], object]], resources: Resources, logs: Pa
     limit = min(asking.largest_array(config)[0] for config in configs)
     # Where there are several clusters, the next shell or login node may have another default.
     shared = "slurmdbd" in configs[0].get("AccountingStorageType", "")
-    several = asking.wanted(resources) or (shared and len(asking.registered()) > 1)
+    several = asking.wanted(resources) or (shared and len(asking.registered()) != 1)  # none: the database is away
     default = configs[0].get("ClusterName", "") if several else ""
     with_room = len(configs)
     while calls:

@@ -125,6 +125,11 @@ class SlurmJob:
                 name = submit_one(rest, self.resources, folder.logs, folder.path.name)
                 folder.note(Submission(time.time(), "slurm", {name: runs}, origin()))
 
+    def start(self, run_dir: Path) -> list[str]:
+        """Wait until SLURM's controller answers, and return :meth:`command`. This costs a request."""
+        wait_for_controller()
+        return self.command(run_dir)
+
     def command(self, run_dir: Path) -> list[str]:
         """Return the srun command that starts a run's ranks."""
         return [*self.step(), sys.executable, "-m", "structlearn.hpc.rank", str(run_dir), "--progress", "plain"]

@@ -6,7 +6,7 @@ import json
 import shlex
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -91,7 +91,7 @@ def _prepare(folder: SweepFolder, run: Run) -> None:
 
 def hand_over(folder: SweepFolder, runs: Sequence[tuple[str, Resources]], cluster: Name) -> list[str]:
     """Submit runs; return their jobs' names. Runs with equal resources share an array. The caller locks the folder."""
-    made, left = [], len(runs)
+    made, left = [], dict(runs)
     for resources, group in groups(runs):
         packs = [group[start : start + resources.pack] for start in range(0, len(group), resources.pack)]
         run_dirs = [[folder.run_dir(run).absolute() for run in pack] for pack in packs]
@@ -101,7 +101,8 @@ def hand_over(folder: SweepFolder, runs: Sequence[tuple[str, Resources]], cluste
                 jobs = dict(zip(names, itertools.islice(waiting, len(names)), strict=True))
                 folder.note(Submission(time.time(), cluster, jobs, origin()))
                 made += names
-                left -= sum(map(len, jobs.values()))
+                for run in itertools.chain(*jobs.values()):
+                    del left[run]
         except FullError as error:
             raise RunError(f"{error}: {len(made)} job(s) were taken; {_without_room(folder, left)}") from None
         except RunError as error:
@@ -110,14 +111,18 @@ def hand_over(folder: SweepFolder, runs: Sequence[tuple[str, Resources]], cluste
     return made
 
 
-def _without_room(folder: SweepFolder, left: int) -> str:
+def _without_room(folder: SweepFolder, left: Collection[str]) -> str:
     """Return what to do about the runs that SLURM's queue has no room for."""
-    name = shlex.quote(str(folder.path))
-    later = f"{left} run(s) are left. When jobs have ended, structlearn retry {name} submits more"
-    jobs = [state.job for state in states_of(folder) if state.kind in {"pending", "running"}]
-    if not jobs:
+    name, states, planned = shlex.quote(str(folder.path)), states_of(folder), folder.runs()
+    failed = any(state.kind == "failed" for state in states if state.id in left)
+    again = f"structlearn retry {name} --cluster slurm{' --failed' if failed else ''}"
+    later = f"{len(left)} run(s) are left. When jobs have ended, {again} submits more"
+    jobs = {state.id: state.job for state in states if state.kind in {"pending", "running"}}
+    sizes = [len(group) for _, group in groups([(run, planned[run].resources) for run in {*jobs, *left}])]
+    room = len(set(jobs.values()))
+    if failed or room < len(sizes):
         return f"{later}. With a larger resources.pack they need fewer jobs"
-    pack = -(-(len(jobs) + left) // len(set(jobs)))
+    pack = next(pack for pack in itertools.count(1) if sum(-(-size // pack) for size in sizes) <= room)
     return f"{later}. To queue all at once: structlearn cancel {name}, then submit with --resources.pack {pack}"
 
 

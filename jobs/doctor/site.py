@@ -12,12 +12,13 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.jobs.clusters.asking import addressed, largest_array, registered, settings, wanted
 from structlearn.jobs.clusters.cluster import plugin
 from structlearn.jobs.doctor.machine import Finding
 from structlearn.jobs.doctor.partitions import GRACES, QUESTION, Partition, described, number, read
 from structlearn.jobs.ranks.probe import Answer, ask
+from structlearn.jobs.sweep import preset
 from structlearn.jobs.sweep.resources import Resources
 
 LIMIT_S: Final = 10.0
@@ -46,7 +47,12 @@ def slurm() -> Iterator[Finding]:
     if shutil.which("sinfo") is None:
         yield Finding("slurm", "ok", "not here (sinfo is not on the PATH); --ranks starts ranks on this machine")
         return
-    first = wanted(Resources()).partition(",")[0]  # scontrol refuses to ask several clusters
+    try:
+        usual = preset.applied(Resources(), {})
+    except ConfigError as error:
+        usual = Resources()
+        yield Finding("site preset", "fail", str(error), "mend the file, or remove it")
+    first = wanted(usual).partition(",")[0]  # scontrol refuses to ask several clusters
     env = addressed("" if first == "all" else first)
     if first == "all":
         env.pop("SLURM_CLUSTERS", None)

@@ -83,7 +83,7 @@ class Expanded:
         folder: the sweep's folder. Each run has a folder in it that is named by its id.
         runs: each run once, in the order in which they start: seed by seed.
         repeated: number of combinations that gave a run again.
-        earlier: whether the runs have the defaults of an earlier version, with which the sweep began.
+        earlier: whether runs have the defaults of an earlier version, with which the sweep began.
     """
 
     folder: Path
@@ -112,20 +112,24 @@ def read(path: Path, overrides: Sequence[str] = ()) -> Expanded:
 
 
 def _as_begun(expand: Callable[[Defaults], Expanded]) -> Expanded:
-    """Return the runs with the newest defaults under which most of them are in the sweep's folder already."""
-    best = expand(understood)
+    """Return the runs, each with the defaults under which it is in the sweep's folder; new ones as most others are."""
+    found = [expand(understood)]
     try:
-        there = {path.name for path in best.folder.glob("[0-9a-f]" * 12)}
+        there = {path.name for path in found[0].folder.glob("[0-9a-f]" * 12)}
     except OSError:  # a name that no file system takes: submitting says so
-        return best
+        return found[0]
+    today = {run.id for run in found[0].runs}
+    if there <= today or today <= there:
+        return found[0]
     for defaults in EARLIER:
-        known = sum(run.id in there for run in best.runs)
-        if known in {len(there), len(best.runs)}:
-            break
         with suppress(ConfigError):
-            other = replace(expand(defaults), earlier=True)
-            best = other if sum(run.id in there for run in other.runs) > known else best
-    return best
+            found.append(expand(defaults))
+    most = max(found, key=lambda each: sum(run.id in there for run in each.runs))
+    left = there - {run.id for run in most.runs}
+    others = {run.label: run for each in reversed(found) for run in each.runs if run.id in left}
+    chosen = (run if run.id in there else others.get(run.label, run) for run in most.runs)
+    runs = {run.id: run for run in chosen}
+    return replace(most, runs=tuple(runs.values()), earlier=runs.keys() != today)
 
 
 def resources(path: Path | None, overrides: Sequence[str] = ()) -> tuple[Resources, frozenset[str]]:

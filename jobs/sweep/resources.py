@@ -91,6 +91,12 @@ class Resources:
                 f"resources.signal_s: got {self.signal_s}, but jobs have {60 * self.timeout_min} s "
                 f"(resources.timeout_min), so they would be told to stop as they begin; give it less"
             )
+        texts = (self.partition, self.account, self.qos, self.constraint, *self.sbatch, *self.sbatch.values())
+        found += [
+            f"resources: got {text!r}, but an option of sbatch is one line; take the line break out"
+            for text in texts
+            if "\n" in str(text)
+        ]
         for key in self.sbatch:
             if key.lstrip("-") != key or not key:
                 found.append(f"resources.sbatch: got {key!r}; options are named without dashes, as in exclusive: true")

@@ -2,7 +2,7 @@
 
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -85,13 +85,20 @@ def newest_jobs(submissions: list[Submission]) -> dict[str, tuple[str, str]]:
     return found
 
 
-def look(folder: SweepFolder, scheduled: Mapping[str, Scheduled] | None, now: float | None = None) -> list[State]:
+def look(
+    folder: SweepFolder,
+    scheduled: Mapping[str, Scheduled] | None,
+    now: float | None = None,
+    *,
+    unheard: Collection[str] = (),
+) -> list[State]:
     """Return the state of every run of a sweep, in the sweep's order.
 
     Args:
         folder: the sweep's folder.
         scheduled: the states of jobs in the scheduler; None: it was not asked, or does not answer.
         now: seconds since 1970.
+        unheard: the jobs of clusters that do not answer.
     """
     runs, jobs = folder.runs(), newest_jobs(folder.submissions())
     at = time.time() if now is None else now
@@ -99,7 +106,7 @@ def look(folder: SweepFolder, scheduled: Mapping[str, Scheduled] | None, now: fl
     def one(run: Planned) -> State:
         run_dir, (_, job) = folder.run_dir(run.id), jobs.get(run.id, ("", ""))
         has = scheduled.get(job) if scheduled is not None else None
-        status, known = read_status(run_dir), scheduled is not None
+        status, known = read_status(run_dir), scheduled is not None and job not in unheard
         state = state_of(run, job, status, history(run_dir), has, known=known, now=at, doing=under_way(run_dir))
         if state.kind == "new" and (log := log_of(folder, job)) is not None:  # its job ended before the run began
             return replace(state, error=tail(log, 0))

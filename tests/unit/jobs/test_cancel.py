@@ -88,3 +88,13 @@ def test_following_a_run_asks_rarely_and_ends_with_it(scene) -> None:
     scene.events = {599: lambda: scene.say("done"), 600: scene.note}
     assert logs(scene.folder.path, "a", follow=True) == 0
     assert (scene.now, scene.asked) == (600, 25)
+
+
+def test_a_requeued_run_is_cancelled_while_another_cluster_is_away(scene, monkeypatch) -> None:
+    scene.folder.note(Submission(1, "slurm", {"8@here": ["a"], "8@away": ["b"]}))
+    scene.say("stopped")
+    monkeypatch.setattr(
+        "structlearn.jobs.clusters.slurm.scheduled", lambda names: None if "8@away" in names else {"8@here": "pending"}
+    )
+    cancel(scene.folder.path, ["a"])
+    assert scene.ended == [(0, ["8@here"])]

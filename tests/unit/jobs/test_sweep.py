@@ -271,3 +271,16 @@ def test_a_sweep_keeps_the_defaults_that_it_began_with(version, tmp_path) -> Non
     assert more.earlier == (version != "now")
     settings = [(run.config.optimizer, run.config.pruning, run.config.regularizers) for run in more.runs]
     assert settings[4:] == settings[:4]
+
+
+def test_no_run_is_made_again_in_a_folder_that_has_runs_of_several_versions(tmp_path) -> None:
+    (tmp_path / "sweep.yaml").write_text(METHODS)
+    mixed = [*IDS["9edf4fe"][:2], IDS["25554df"][2], IDS["now"][3]]
+    for identifier in mixed:
+        (tmp_path / identifier).mkdir()
+    assert [run.id for run in read(tmp_path / "sweep.yaml", ("--run_dir", str(tmp_path))).runs] == mixed
+
+
+@pytest.mark.parametrize("resources", [{"partition": "a\nb"}, {"sbatch": {"comment": "a\nb"}}])
+def test_an_option_of_sbatch_is_one_line(resources, tmp_path) -> None:
+    assert "take the line break out" in told(tmp_path, resources=resources)
