@@ -89,7 +89,7 @@ def sums_go_the_way_of_means_where_they_must(comm: Communicator) -> None:
 
 def mpi_takes_tensors_themselves(comm: Communicator) -> None:
     """As those of a CUDA device are handed to it; on the CPU, that shows."""
-    before, mean._bytes = mean._bytes, lambda values: values.view(torch.uint8)
+    before, mean._bytes = mean._bytes, lambda values: mean.pieces(values.view(torch.uint8))
     try:
         means_are_means_whatever_the_size_and_the_kind(comm)
     finally:
