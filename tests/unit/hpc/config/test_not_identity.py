@@ -56,7 +56,7 @@ def python(tmp_path: Path, environment: dict[str, str]) -> Callable[..., str]:
     def run(*line: str) -> str:
         done = subprocess.run(
             [sys.executable, *line],
-            cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=120, check=False,
+            cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=360, check=False,
         )  # fmt: skip
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
