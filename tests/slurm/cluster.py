@@ -51,12 +51,23 @@ def missing(*, accounting: bool = False) -> str | None:
 
 
 def free_ports(number: int) -> list[int]:
-    """Ports that nobody listens to."""
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(number)]
-    ports = [each.getsockname()[1] for each in sockets]
-    for each in sockets:
-        each.close()
-    return ports
+    """Ports that nobody listens to, and that nobody takes before a daemon does, or while one is down.
+
+    They are below those that the kernel hands out by itself. Other clusters keep off while this process lives: it holds
+    the UDP port of the same number.
+    """
+    lowest = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
+    ports: list[int] = []
+    for port in range(lowest // 2, lowest):
+        claim = socket.socket(type=socket.SOCK_DGRAM)
+        with claim, socket.socket() as trial, suppress(OSError):
+            claim.bind(("127.0.0.1", port))
+            trial.bind(("127.0.0.1", port))
+            claim.detach()
+            ports.append(port)
+        if len(ports) == number:
+            return ports
+    raise ClusterError(f"fewer than {number} ports below {lowest} are free")
 
 
 class Cluster:
