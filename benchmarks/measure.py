@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from structlearn.hpc.process import keep_memory
 from structlearn.jobs.ranks.launch import command, environment, find_mpiexec
 
 RESULTS = Path(__file__).parent / "results"
@@ -35,6 +36,7 @@ def one_core() -> None:
     """Keep this process on one core, with one thread."""
     os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
     torch.set_num_threads(1)
+    keep_memory()  # as a rank does; for all sides
 
 
 def on_ranks(ranks: int, program: Sequence[str], *, limit_s: float, transport: str = "shared memory") -> Any:
@@ -56,6 +58,7 @@ def pin(rank: int | None) -> None:
     cores = json.loads(os.environ[_CORES])
     os.sched_setaffinity(0, {cores[rank % len(cores)]} if rank is not None else cores)
     torch.set_num_threads(1)
+    keep_memory()  # as a rank does; for all sides
 
 
 def stolen() -> float:

@@ -23,6 +23,8 @@ from structlearn.hpc.config.launcher import OUR_LAUNCHER
 from structlearn.hpc.config.root import Config
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.files.lock import alone_in
+from structlearn.hpc.files.seal import inputs_of, seal
+from structlearn.hpc.process import set_up
 from structlearn.hpc.recovery.failure import end_all, end_alone
 from structlearn.hpc.signals import StopRequest, end_with_parent
 
@@ -48,9 +50,13 @@ def take_part(config: Config, stop: StopRequest, *, progress: str = "auto", as_j
         comm = connect(config.compute.deadline_s, kind=_kind(config))
         with alone_in(Path(config.run_dir), comm):
             holding = True
-            from structlearn.hpc.run import run
+            set_up()
+            from structlearn.hpc.run import DONE, run
 
+            inputs = inputs_of(config) if comm.rank == 0 else ""
             code = run(config, comm, stop, progress=progress, as_json=as_json)
+            if code == DONE:
+                seal(Path(config.run_dir), inputs)
         comm.leave()
         return code
     except BaseException as error:  # noqa: BLE001 - any error that ends one rank must end all ranks
@@ -96,7 +102,7 @@ def _frozen_in(run_dir: Path) -> Config:
     config = frozen(run_dir)
     if config is None:
         raise ConfigError(f"{run_dir}: holds no config.yaml; start with structlearn train CONFIG.yaml")
-    return replace(config, run_dir=str(run_dir))
+    return config if config.run_dir == str(run_dir) else replace(config, run_dir=str(run_dir))  # which takes 0.1 s
 
 
 if __name__ == "__main__":

@@ -3,17 +3,32 @@
 Source: UCI, "Optical Recognition of Handwritten Digits", test part; see sklearn.datasets.load_digits.
 """
 
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from structlearn.hpc.data.dataset import Part, Source
+
+FILE: Final = "datasets/data/digits.csv.gz"
 
 
 def read() -> Source:
     """Read all samples: images uint8 (1797, 1, 8, 8) with the values 0 to 16 as published, classes int64."""
-    from sklearn.datasets import load_digits
-
-    digits = load_digits()
-    images = torch.from_numpy(digits.images.astype(np.uint8)).unsqueeze(1)
-    targets = torch.from_numpy(digits.target.astype(np.int64))
+    rows = _rows()
+    images = torch.from_numpy(rows[:, :-1].astype(np.uint8)).view(-1, 1, 8, 8)
+    targets = torch.from_numpy(rows[:, -1].astype(np.int64))
     return Source(Part(images, targets), None, None, tuple("0123456789"))
+
+
+def _rows() -> NDArray[np.float64]:
+    """Return pixels and class of each sample, from scikit-learn's file: its import takes as long as that of torch."""
+    spec = find_spec("sklearn")
+    if spec is not None and spec.origin and (path := Path(spec.origin).parent / FILE).is_file():
+        return np.loadtxt(path, delimiter=",")
+    from sklearn.datasets import load_digits  # a version that keeps the file elsewhere
+
+    return np.column_stack(load_digits(return_X_y=True))

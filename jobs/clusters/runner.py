@@ -6,7 +6,8 @@ python -m structlearn.jobs.clusters.runner job ORDER N               makes the r
 Jobs that run do not depend on the runner: if it is killed, they go on, and those that wait are left to
 ``structlearn retry``. The runner goes on when its caller has ended. If a job's process is killed, so are its ranks.
 
-Jobs that wait have no processes of their own. With 10,000 of them, the runner takes 30 MB and 0.3 % of a core.
+Jobs that wait have no processes of their own. For runs of one rank the runner loads torch, once, and jobs and runs are
+its forks (``ranks/worker.py``); several ranks are started by mpiexec, and each loads it.
 """
 
 import contextlib
@@ -14,7 +15,6 @@ import json
 import os
 import shutil
 import signal
-import subprocess
 import sys
 import time
 from collections import deque
@@ -30,13 +30,14 @@ from structlearn.hpc.output import say
 from structlearn.hpc.signals import StopRequest
 from structlearn.jobs.clusters.queues import Queue, earlier
 from structlearn.jobs.clusters.tokens import Held, Need, Tokens, machine
+from structlearn.jobs.ranks import worker
 from structlearn.jobs.ranks.controller import Controller
 from structlearn.jobs.ranks.launch import outside
 from structlearn.jobs.sweep.folder import SweepFolder
 from structlearn.jobs.sweep.resources import Resources
 
 POLL_S: Final = 0.5
-"""Seconds between two looks at the tokens and at jobs that may have ended."""
+"""Seconds between two looks at the tokens."""
 BEAT_S: Final = 30.0
 """Seconds between two heartbeats for other machines that see the sweep's folder."""
 
@@ -103,13 +104,16 @@ class Runner:
         self._path, self._tokens, self._queue = path, tokens, queue
         self._order = Order.read(path)
         self._waiting = deque(range(len(self._order.jobs)))
-        self._running: dict[int, subprocess.Popen[bytes]] = {}
+        self._running: dict[int, worker.Child] = {}
         self._said: tuple[float, object] = (0.0, None)
 
     def __call__(self) -> None:
         """Start the jobs, and return when all have ended."""
         told = False
         with StopRequest() as stop:
+            if self._order.resources.ranks == 1 and sum(map(len, self._order.jobs)) > 1:
+                self._give_sign_of_life()
+                worker.load(self._order.resources.cpus_per_rank)
             while self._waiting or self._running:
                 self._see_who_has_ended()
                 if stop.requested and not told:
@@ -123,10 +127,16 @@ class Runner:
                 except RunError as error:  # another process hangs: it may end
                     say(str(error), sys.stdout)
                 self._give_sign_of_life()
-                time.sleep(POLL_S)
+                self._rest()
         with contextlib.suppress(RunError), self._tokens.locked():
             shutil.rmtree(self._queue.path, ignore_errors=True)
         say("all jobs have ended", sys.stdout)
+
+    def _rest(self) -> None:
+        """Sleep until a job ends, or it is time to look at the tokens."""
+        until = time.monotonic() + POLL_S
+        while time.monotonic() < until and all(child.poll() is None for child in self._running.values()):
+            time.sleep(worker.LOOK_S if self._running else POLL_S)
 
     def _see_who_has_ended(self) -> None:
         for index, child in list(self._running.items()):
@@ -164,10 +174,7 @@ class Runner:
         }
         try:
             with (self._path.parent / f"{name}.log").open("ab") as file:
-                child = subprocess.Popen(
-                    program, env=env, stdin=subprocess.DEVNULL, stdout=file, stderr=file,
-                    pass_fds=(*taken.descriptors, running),
-                )  # fmt: skip
+                child = worker.start(program, env, file, keep=(*taken.descriptors, running), bound=False)
         except OSError as error:  # no memory, no folder: structlearn retry goes on when that is fixed
             say(f"{name}: cannot be started ({error})", sys.stdout)
         else:

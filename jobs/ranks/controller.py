@@ -12,7 +12,8 @@ from typing import Final
 
 from structlearn.hpc.config.folder import LOGS, complete, ended, locked, read_status, resumable
 from structlearn.hpc.errors import STOPPED
-from structlearn.hpc.signals import StopRequest, end_with_parent
+from structlearn.hpc.signals import StopRequest
+from structlearn.jobs.ranks import worker
 from structlearn.jobs.sweep.attempts import Attempt, cancelled, given_up, history, note
 from structlearn.jobs.sweep.origin import code_version
 from structlearn.jobs.sweep.output import OUTPUT, tail
@@ -149,15 +150,11 @@ class Step:
     """
 
     def __init__(self, run_dir: Path, began: float, line: Sequence[str], env: dict[str, str] | None) -> None:
-        here = os.getpid()
         self._run_dir, self._began, self.told, self._seen = run_dir, began, False, False
         output = run_dir / LOGS / OUTPUT
         output.parent.mkdir(exist_ok=True)
         with output.open("ab") as file:
-            self._child = subprocess.Popen(
-                line, env=env, stdin=subprocess.DEVNULL, stdout=file, stderr=file,
-                preexec_fn=lambda: end_with_parent(here),  # noqa: PLW1509
-            )  # fmt: skip
+            self._child = worker.start(line, env, file, bound=True)
 
     def wait(self, stop: StopRequest, late: Callable[[], bool] = lambda: False) -> int:
         """Return the command's exit code.
@@ -202,11 +199,11 @@ class Step:
 
     def _end(self) -> None:
         """Ask the command to end, then kill it."""
-        self._child.terminate()
+        self._child.send_signal(signal.SIGTERM)
         try:
             self._child.wait(timeout=POLITE_S)
         except subprocess.TimeoutExpired:
-            self._child.kill()
+            self._child.send_signal(signal.SIGKILL)
 
 
 def outcome(run_dir: Path, began: float, code: int, *, asked: bool, said: str = "") -> tuple[str, str]:

@@ -26,6 +26,7 @@ from structlearn.hpc.config.launcher import Promise, promise
 from structlearn.hpc.config.read import read, schema, to_yaml, values_in
 from structlearn.hpc.config.root import Config
 from structlearn.hpc.errors import LOST, STOPPED, ConfigError, RunError
+from structlearn.hpc.files.seal import sealed
 from structlearn.hpc.output import say, stream
 from structlearn.hpc.signals import StopRequest
 from structlearn.jobs.ranks.launch import check_mpiexec, launch
@@ -93,6 +94,9 @@ def _start(
         if launcher is None or not launcher.rank:
             _say_over(Path(config.run_dir), as_json=as_json)
         return 0
+    if launcher is None and sealed(config):  # ranks of a launcher might not all see the seal, and wait for each other
+        _say_done(config, progress=progress, as_json=as_json)
+        return 0
     check_goes_on(config)
     _check_installed(config, ranks or found)
     if progress != "none" and (launcher is None or not launcher.rank):
@@ -151,6 +155,17 @@ def _say_over(run_dir: Path, *, as_json: bool) -> None:
     )
     if as_json:
         say(json.dumps(result(run_dir)), sys.stdout)
+
+
+def _say_done(config: Config, *, progress: str, as_json: bool) -> None:
+    """Print the result of a sealed run, as its ranks did."""
+    from structlearn.hpc.reporting.closing import conclude
+
+    summary = result(Path(config.run_dir)) | {"run_dir": config.run_dir}
+    if progress != "none":
+        place = f"epoch {summary['epochs']}, step {summary['steps']}"
+        say(f"{config.run_dir}: the run was done ({summary['ended_by']}) at {place}", stream(as_json))
+    conclude(summary, config, progress=progress, as_json=as_json)
 
 
 def _check_installed(config: Config, ranks: int) -> None:

@@ -241,6 +241,7 @@ def main():
     parent = Parent(sys.argv[1], int(sys.argv[2]))
     if os.fork():  # whoever has started it need not wait: it can be asked
         os._exit(0)
+    importlib.import_module("structlearn.hpc.process").set_up()  # as a rank does, which here finds torch loaded
     for name in (*LIBRARIES, *OURS):
         importlib.import_module(name)
     for each in weakref.finalize._registry:  # what is loaded here is not taken down in each child

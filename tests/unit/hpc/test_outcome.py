@@ -8,8 +8,8 @@ from torch.nn.functional import cross_entropy, mse_loss
 
 from structlearn.hpc.config.training import Adam, Alrao
 from structlearn.hpc.data.dataset import DataSet, Part
+from structlearn.hpc.reporting.closing import _single
 from structlearn.hpc.reporting.outcome import LEAST, advice, failure
-from structlearn.hpc.reporting.summary import _single
 
 
 def dataset(task, train, valid, test):

@@ -42,6 +42,7 @@ import os, sys
 if "structlearn.jobs.clusters.runner" in sys.orig_argv:
     import structlearn.hpc.config.devices
     import structlearn.jobs.ranks.controller
+    structlearn.jobs.ranks.worker.set_up = lambda *_: None
     real = structlearn.jobs.ranks.controller.Controller
     ranks = [sys.executable, os.environ["FAKE_RANKS"]]
     os.sched_getaffinity = lambda _: set(range(int(os.environ["FAKE_CORES"])))
@@ -113,7 +114,8 @@ class Machine:
     def runner(self, name: str) -> psutil.Process:
         """The process that starts a job."""
         order = str(self.logs / f"{name.rpartition('_')[0]}.json")
-        (found,) = (each for each in psutil.process_iter() if is_of(each, "queue", order))
+        alike = [each for each in psutil.process_iter(["ppid"]) if is_of(each, "queue", order)]  # its forks, too
+        (found,) = (each for each in alike if each.info["ppid"] not in {other.pid for other in alike})
         return found
 
     def times(self) -> list[list[Any]]:

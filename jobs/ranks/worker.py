@@ -1,0 +1,167 @@
+"""Start commands; a process that has loaded torch starts ours as forks of itself, which saves them seconds.
+
+Each run still has a process of its own, and so has no way to disturb a later one. The worker only imports: it computes
+nothing, and neither MPI nor a GPU's driver is started in it, for these do not survive a fork.
+"""
+
+import contextlib
+import ctypes
+import os
+import runpy
+import signal
+import subprocess
+import sys
+import time
+import traceback
+from collections.abc import Collection, Mapping, Sequence
+from importlib import invalidate_caches
+from pathlib import Path
+from typing import IO, Final
+
+from structlearn.hpc.config.gpus import built_for, cuda_devices
+from structlearn.hpc.output import say
+from structlearn.hpc.process import set_up
+from structlearn.hpc.signals import SIGNALS, end_with_parent
+
+LOOK_S: Final = 0.02
+"""Seconds between two looks at a process that may have ended."""
+_OURS: Final = ("structlearn.jobs", "structlearn.jobs.clusters.runner")
+_DRIVERS: Final = ("/dev/nvidia", "/dev/dxg", "/dev/kfd")
+_loaded: Final[dict[str, int | None]] = {}
+"""The files of this process's modules, with the times of their last change; empty if it is no worker."""
+
+
+def load(threads: int) -> None:
+    """Make this process a worker for runs with so many threads. Where it cannot be one, commands start anew."""
+    if sys.platform != "linux" or built_for() == "hip":  # ROCm may choose its devices as early as it is loaded
+        return
+    os.environ["OMP_NUM_THREADS"] = str(threads)
+    compiler = () if cuda_devices() else ("torch._dynamo",)  # tracing a network needs it, but it may look for GPUs
+    try:
+        set_up("structlearn.hpc.rank", "structlearn.jobs.cli", "structlearn.jobs.ranks.train", *compiler)
+    except Exception as error:  # noqa: BLE001 - each run will meet it, too, and says so where the user looks
+        say(f"torch cannot be loaded here ({error}): each run tries for itself", sys.stdout)
+        return
+    if any(target.startswith(_DRIVERS) for target in _open().values()):
+        say("loading torch has started a GPU's driver: each run loads it for itself", sys.stdout)
+        return
+    files = (getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values()))
+    _loaded.update({file: _changed(file) for file in files if isinstance(file, str)})
+
+
+class Fork:
+    """A child of this process, with the methods of :class:`subprocess.Popen` that jobs need."""
+
+    def __init__(self, pid: int, line: Sequence[str]) -> None:
+        self.pid, self._line = pid, line
+        self.returncode: int | None = None
+
+    def poll(self) -> int | None:
+        """Return the exit code, or minus the signal that has ended the process; None while it runs."""
+        if self.returncode is None:
+            pid, status = os.waitpid(self.pid, os.WNOHANG)
+            self.returncode = os.waitstatus_to_exitcode(status) if pid else None
+        return self.returncode
+
+    def wait(self, timeout: float) -> int:
+        """Return the exit code. Raises subprocess.TimeoutExpired after so many seconds."""
+        until = time.monotonic() + timeout
+        while (code := self.poll()) is None:
+            if time.monotonic() > until:
+                raise subprocess.TimeoutExpired(self._line, timeout)
+            time.sleep(LOOK_S)
+        return code
+
+    def send_signal(self, number: int) -> None:
+        """Send a signal, unless the process has ended."""
+        if self.poll() is None:
+            os.kill(self.pid, number)
+
+
+Child = subprocess.Popen[bytes] | Fork
+
+
+def start(
+    line: Sequence[str], env: Mapping[str, str] | None, output: IO[bytes], *, keep: Collection[int] = (), bound: bool
+) -> Child:
+    """Start a command. It starts anew if code has changed since the worker loaded it: no run mixes two versions.
+
+    Args:
+        line: the command.
+        env: its environment; None: that of this process.
+        output: the file for both of its outputs.
+        keep: descriptors that it inherits.
+        bound: whether it is killed when this process ends.
+    """
+    here = os.getpid()
+
+    def bind() -> None:
+        if bound:
+            end_with_parent(here)
+
+    ours = any(list(line[:3]) == [sys.executable, "-m", module] for module in _OURS)
+    if not (ours and _loaded and all(_changed(file) == when for file, when in _loaded.items())):
+        return subprocess.Popen(
+            line, env=env, stdin=subprocess.DEVNULL, stdout=output, stderr=output, pass_fds=keep,
+            preexec_fn=bind,  # noqa: PLW1509 - prctl has no other door
+        )  # fmt: skip
+    sys.stdout.flush()
+    sys.stderr.flush()
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)  # the child must not note one with this process's handler
+    try:
+        if pid := os.fork():
+            return Fork(pid, line)
+        try:
+            bind()
+            _begin_anew(dict(os.environ if env is None else env), output.fileno(), keep)
+            # Python ends as ever, with handlers of atexit and open files, but never returns to the parent's callers.
+            ctypes.pythonapi.Py_Exit(_run(line[2:]))
+        finally:
+            os._exit(1)
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _begin_anew(env: dict[str, str], output: int, keep: Collection[int]) -> None:
+    """Give up what a new program would not inherit. Above all descriptors: they hold the parent's locks."""
+    for place, descriptor in enumerate((os.open(os.devnull, os.O_RDONLY), output, output)):
+        os.dup2(descriptor, place)
+    for descriptor in _open().keys() - {0, 1, 2, *keep}:
+        os.close(descriptor)
+    os.environ.clear()
+    os.environ.update(env)
+    invalidate_caches()
+    if random := sys.modules.get("numpy.random"):
+        random.seed()
+    for number in SIGNALS:
+        signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
+
+
+def _run(words: Sequence[str]) -> int:
+    """Run a module with its arguments, as ``python -m`` does; return the exit code."""
+    sys.argv = list(words)
+    try:
+        runpy.run_module(words[0], run_name="__main__", alter_sys=True)
+    except SystemExit as end:
+        return int(end.code or 0)
+    except BaseException:  # noqa: BLE001 - as Python does
+        traceback.print_exc()
+        return 1
+    return 0
+
+
+def _open() -> dict[int, str]:
+    """Return the descriptors of this process, and what they lead to."""
+    found = {}
+    for path in list(Path("/proc/self/fd").iterdir()):
+        with contextlib.suppress(FileNotFoundError):  # that of the listing itself
+            found[int(path.name)] = str(path.readlink())
+    return found
+
+
+def _changed(file: str) -> int | None:
+    try:
+        return os.stat(file).st_mtime_ns  # noqa: PTH116 - thousands for each start
+    except OSError:
+        return None
