@@ -1,6 +1,6 @@
 """What Alrao adds to a training step: beside torch's SGD, and beside Alrao as it was published.
 
-    python benchmarks/alrao.py [--rounds 15] [--drop]
+    python benchmarks/alrao.py [--rounds 15] [--drop | --step]
 
 One core, one thread. Three questions, and with ``--drop`` a fourth alone:
 
@@ -13,6 +13,11 @@ One core, one thread. Three questions, and with ``--drop`` a fourth alone:
   parameters, with the momentum of the authors' program (the buffer falls by 1 - 0.9 clamp(sqrt(rate), 0, 1 / 0.9));
   and the looks at numbers that it takes in a step (is each loss finite, is each likelihood a number);
 - the whole step with 5,000 classes after all heads but the best were dropped, over that with ten heads.
+
+``--step`` prints the whole step of sFC with batches of 32 alone, and writes no file. It is measured with momentum, with
+the defaults of a run (``clip_units`` 1, no momentum), and with both. Its floor is a plain network with as many outputs
+as all heads have together, under ``alrao.SGD``: the products and the passes over the weights, without mixture or
+switch.
 
 Looks: how often a step copies a number to the host (``aten::_local_scalar_dense``, ``aten::nonzero``), by torch's
 profiler. On a CUDA device each is a wait.
@@ -44,6 +49,11 @@ UPDATES: dict[str, dict[str, float]] = {
     "plain": {},
     "momentum 0.9": {"momentum": 0.9},
     "momentum 0.9, decay 5e-4": {"momentum": 0.9, "weight_decay": 5e-4},
+}
+STEPS: dict[str, tuple[float, float | None]] = {
+    "momentum 0.9": (0.9, None),
+    "clip_units 1 (a run's defaults)": (0.0, 1.0),
+    "momentum 0.9, clip_units 1": (0.9, 1.0),
 }
 RATES = {"lr_min": 1e-8, "lr_max": 1e-6}  # small: a benchmark trains for ever on one batch
 LOOKS = ("aten::_local_scalar_dense", "aten::nonzero")
@@ -90,10 +100,17 @@ def optimisers(name: str, update: dict[str, float]) -> dict[str, Callable[[], An
     return {"torch": theirs.step, "alrao": ours.step}
 
 
-def steps(name: str, size: int) -> dict[str, Callable[[], Any]]:
-    plain, net = build(name), alrao.Alrao(build(name), heads=HEADS)
-    theirs = torch.optim.SGD(plain.parameters(), lr=1e-6, momentum=0.9, foreach=True)
-    ours = alrao.SGD(net, **RATES, momentum=0.9)
+def steps(
+    name: str, size: int, momentum: float = 0.9, clip_units: float | None = None, *, floor: bool = False
+) -> dict[str, Callable[[], Any]]:
+    plain, net = build(name), build(name)
+    if floor:
+        net.head = nn.Linear(net.head.in_features, HEADS * net.head.out_features)
+    else:
+        net = alrao.Alrao(net, heads=HEADS)
+    criterion = cross_entropy if floor else net.loss
+    theirs = torch.optim.SGD(plain.parameters(), lr=1e-6, momentum=momentum, foreach=True)
+    ours = alrao.SGD(net, **RATES, momentum=momentum, clip_units=clip_units)
     x, y = batch(name, size)
 
     def step(optimizer: torch.optim.Optimizer, loss: Callable[[], torch.Tensor]) -> None:
@@ -103,7 +120,7 @@ def steps(name: str, size: int) -> dict[str, Callable[[], Any]]:
 
     return {
         "torch": lambda: step(theirs, lambda: cross_entropy(plain(x), y)),
-        "alrao": lambda: step(ours, lambda: net.loss(net(x), y)),
+        "alrao": lambda: step(ours, lambda: criterion(net(x), y)),
     }
 
 
@@ -216,6 +233,7 @@ def row(question: str, sides: dict[str, Callable[[], Any]], rounds: int, times: 
 def main() -> None:
     asked = parser(__doc__, 15)
     asked.add_argument("--drop", action="store_true", help="only what it saves to drop heads")
+    asked.add_argument("--step", action="store_true", help="only the whole step of sFC with batches of 32")
     given = asked.parse_args()
     rounds = given.rounds
     one_core()
@@ -230,11 +248,17 @@ def main() -> None:
         lines.append(row("whole step, 5,000 classes, one head left", dropped(), rounds, 5))
         publish("alrao-drop", "Alrao's step after heads were dropped", lines)
         return
+    for label, options in STEPS.items():
+        lines.append(row(f"whole step, sFC, batch 32, {label}", steps("sFC", 32, *options), rounds, 20))
+        lines.append(row("its floor", steps("sFC", 32, *options, floor=True), rounds, 20))
+    if given.step:
+        print(*lines, sep="\n")
+        return
     for name in ("VGG19", "GoogLeNet"):
         for label, update in UPDATES.items():
             lines.append(row(f"optimiser's step, {name}, {label}", optimisers(name, update), rounds, 5))
             print(lines[-1], flush=True)
-    for name, size, times in (("sFC", 32, 20), ("sFC", 128, 10), ("GoogLeNet", 32, 1)):
+    for name, size, times in (("sFC", 128, 10), ("GoogLeNet", 32, 1)):
         lines.append(row(f"whole step, {name}, batch {size}", steps(name, size), rounds, times))
         print(lines[-1], flush=True)
     for name in ("sFC", "GoogLeNet"):

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import numpy as np
 import torch
 from torch import Tensor
+
+from structlearn.alrao.hand import at_hand, library
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -31,7 +34,7 @@ class Clip:
     """
 
     def __init__(self, parameters: Sequence[Tensor], index: Sequence[Tensor], share: float) -> None:
-        self._share = share
+        self._share = float(share)
         first = [int(each.flatten()[0]) for each in index]
         largest: dict[int, int] = {}
         for place in sorted(range(len(first)), key=lambda place: parameters[place].numel()):
@@ -41,6 +44,8 @@ class Clip:
         self._entries = [each.numel() for each in parameters]
         self._device = parameters[0].device
         self._places: list[int] = []
+        self._leaders: list[int] = []
+        """Positions, among the tensors with gradients, of those that others follow; only these are measured."""
 
     def limits(self, parameters: list[Tensor], directions: list[Tensor], places: list[int], factor: float) -> Tensor:
         """Return the highest rate of the units of each of some tensors, [len(places)].
@@ -53,16 +58,21 @@ class Clip:
         """
         if places != self._places:
             self._choose(places)
-        weights, steps = (torch.stack(torch._foreach_norm(each)).float() for each in (parameters, directions))
-        highest = self._share * torch.maximum(weights, self._least) / (self._root * steps * abs(factor))
-        highest.nan_to_num_(nan=0.0, posinf=torch.inf)  # one unit is not finite: the others must not follow it
-        return highest.index_select(0, self._from)
+        measured = [each[number] for number in self._leaders for each in (directions, parameters)]
+        lengths = torch.stack(torch._foreach_norm(measured)).float()
+        xp, (steps, weights) = library(lengths), at_hand(lengths).reshape(-1, 2).T
+        with np.errstate(all="ignore"):
+            highest = self._share * xp.maximum(weights, self._least) / (self._root * steps * float(abs(factor)))
+        highest = xp.where(xp.isnan(highest), 0.0, highest)  # one unit is not finite: the others must not follow it
+        return torch.as_tensor(highest[self._from], device=self._device)
 
     def _choose(self, places: list[int]) -> None:
         """Store the numbers that belong to some tensors: those that have gradients."""
         at = {place: number for number, place in enumerate(places)}
         follows = [at.get(self._largest[place], number) for number, place in enumerate(places)]
-        units = torch.tensor([self._units[place] for place in places], dtype=torch.float32)
-        entries = torch.tensor([self._entries[place] for place in places])
-        self._places, self._from = places, torch.tensor(follows).to(self._device)
-        self._least, self._root = units.sqrt().to(self._device), (entries / units).sqrt().to(self._device)
+        leaders, follow = torch.tensor(follows, device="cpu").unique(return_inverse=True)
+        self._places, self._leaders = places, leaders.tolist()
+        units = torch.tensor([self._units[places[number]] for number in self._leaders], dtype=torch.float32)
+        entries = torch.tensor([self._entries[places[number]] for number in self._leaders])
+        constants = follow, units.sqrt(), (entries / units).sqrt()
+        self._from, self._least, self._root = (at_hand(each.to(self._device)) for each in constants)

@@ -16,14 +16,14 @@ from torch import Tensor
 
 def is_at_hand(values: Tensor) -> bool:
     """Return whether the values can be read without waiting for a device."""
-    return values.device.type == "cpu"
+    return values.is_cpu
 
 
 def at_hand(values: Tensor) -> Any:
     """Return a CPU tensor as a numpy array in the same memory (bfloat16: as a copy), and any other tensor unchanged."""
-    if not is_at_hand(values):
+    if not values.is_cpu:
         return values
-    return values.detach().numpy() if values.dtype != torch.bfloat16 else values.detach().float().numpy()
+    return (values.float() if values.dtype == torch.bfloat16 else values).numpy(force=True)
 
 
 def library(values: Tensor) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -90,7 +91,8 @@ class _Stacked(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, z: Tensor, weight: Tensor, bias: Tensor | None, times: int) -> Tensor:
         count, classes, features = weight.shape
-        with torch.autocast(z.device.type, enabled=False):
+        plain = z.is_cpu and not torch.is_autocast_enabled("cpu")
+        with nullcontext() if plain else torch.autocast(z.device.type, enabled=False):
             rows = z.reshape(-1, features).to(weight.dtype)
             answers = linear(rows, weight.view(-1, features), None if bias is None else bias.view(-1))
         ctx.save_for_backward(rows, weight)
@@ -104,7 +106,8 @@ class _Stacked(torch.autograd.Function):
         rows, weight = ctx.saved_tensors
         count, classes, features = weight.shape
         (gradient,) = gradients
-        mixture, own = gradient.reshape(ctx.times, count, -1, classes).expand(2, -1, -1, -1)
+        halves = gradient.reshape(ctx.times, count, -1, classes)
+        mixture, own = halves[0], halves[-1]
         to_features = to_weight = to_bias = None
         if ctx.needs_input_grad[0]:
             flat = mixture.transpose(0, 1).reshape(-1, count * classes)

@@ -45,11 +45,11 @@ class _Classes(torch.autograd.Function):
     def forward(ctx: Any, outputs: Tensor, targets: Tensor, posterior: Tensor) -> tuple[Tensor, Tensor]:
         """Compute the loss for softmax outputs and one right class."""
         log_p = outputs[0].log_softmax(-1)
-        right = targets.expand(len(log_p), -1).unsqueeze(-1)
+        right = targets.unsqueeze(-1).expand(log_p.shape[0], -1, -1)
         loss, likelihoods, shares, out = _mix(log_p.gather(-1, right).squeeze(-1), posterior)
         if ctx.needs_input_grad[0]:
             own = log_p.exp_()
-            own.scatter_add_(-1, right, own.new_full((), -1.0).expand(right.shape))
+            own.scatter_add_(-1, right, own.new_full(right.shape, -1.0))
             _keep(ctx, own, shares, out)
         ctx.mark_non_differentiable(likelihoods)
         return loss, likelihoods
@@ -100,15 +100,19 @@ def _mix(log_p: Tensor, posterior: Tensor) -> tuple[Tensor, Tensor, Tensor, Tens
     """
     likelihoods = log_p.mean(1)
     out, weights = None, posterior.to(log_p.dtype)
-    seen = is_at_hand(likelihoods)
-    if not (seen and (sound(at_hand(likelihoods)) & (at_hand(posterior) > -math.inf)).all()):
+    if not (is_at_hand(likelihoods) and _all_take_part(likelihoods, posterior)):
         out, weights = weights_of(sound(likelihoods), weights)
         log_p = log_p.masked_fill(out[:, None], 0.0)
-    joint = log_p + weights[:, None]
+    joint = log_p + weights.unsqueeze(1)
     top = joint.amax(0)
     shares = joint.sub_(top).exp_()
     total = shares.sum(0)
     return -(total.log() + top).mean(), likelihoods, shares.div_(total), out
+
+
+def _all_take_part(likelihoods: Tensor, posterior: Tensor) -> bool:
+    """Return whether all heads are sound and have a weight; for so few numbers Python is quicker than numpy."""
+    return all(map(sound, at_hand(likelihoods))) and all(each > -math.inf for each in posterior.tolist())
 
 
 def sound(likelihoods: Any) -> Any:
@@ -135,8 +139,7 @@ def _keep(ctx: Any, own: Tensor, shares: Tensor, out: Tensor | None) -> None:
     if out is not None:
         own.masked_fill_(out[:, None, None], 0.0)
     both = own.new_empty(2, *own.shape)
-    torch.div(own, own.shape[1], out=both[1])
-    torch.mul(both[1], shares.unsqueeze(-1), out=both[0])
+    torch.mul(torch.div(own, own.shape[1], out=both[1]), shares.unsqueeze(-1), out=both[0])
     ctx.save_for_backward(both)
 
 

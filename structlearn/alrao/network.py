@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from structlearn.alrao.hand import at_hand, is_at_hand, library
+from structlearn.alrao.hand import at_hand, is_at_hand
 from structlearn.alrao.heads import Heads
 from structlearn.alrao.losses import Task, mixture_loss, weights_of
 from structlearn.alrao.switch import Switch
@@ -131,14 +131,15 @@ class Alrao(nn.Module):
         """
         stacked = self.model(*inputs, **named)
         x = next(each for each in (*inputs, *named.values()) if isinstance(each, Tensor))
+        count = self.switch.count
         times = 2 if self.heads.training and torch.is_grad_enabled() else 1
-        if not isinstance(stacked, Tensor) or stacked.shape[:1] != (times * self.switch.count * x.shape[0],):
+        if not isinstance(stacked, Tensor) or stacked.shape[:1] != (times * count * x.shape[0],):
             got = f"shape {tuple(stacked.shape)}" if isinstance(stacked, Tensor) else type(stacked).__name__
             raise ValueError(
                 f"the network answers {x.shape[0]} examples with {got}; Alrao needs one tensor whose first axis is the "
                 f"batch, each example treated apart from the output layer on"
             )
-        outputs = stacked.unflatten(0, (times, self.switch.count, x.shape[0]))
+        outputs = stacked.view(times, count, x.shape[0], *stacked.shape[1:])
         return outputs if self.training else self.predict(outputs)
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
@@ -155,14 +156,9 @@ class Alrao(nn.Module):
         outputs, targets = self._flat(outputs, targets)
         loss, likelihoods = mixture_loss(self.task, outputs, targets, self.switch.posterior())
         if self.training and outputs.requires_grad:
-            seen, said, value = at_hand(self._evidence), at_hand(likelihoods), at_hand(loss.detach())
-            bound = self._bound(outputs, targets, value)
-            seen[:-2] += said * outputs.shape[2]
-            seen[-2] += outputs.shape[2]
-            seen[-1] += ~(value < bound)
-            self._observed = True
-            if not is_at_hand(loss) or seen[-1]:
-                loss.data.nan_to_num_(nan=torch.inf).clamp_(max=float(bound) if is_at_hand(loss) else bound)
+            note = self._note if is_at_hand(loss) else self._note_on_device
+            note(loss, likelihoods, outputs.shape[2], self._bound(outputs, targets))
+            self.__dict__["_observed"] = True  # quicker than a module's setattr
         return loss
 
     def predict(self, outputs: Tensor) -> Tensor:
@@ -189,10 +185,8 @@ class Alrao(nn.Module):
         """Update the switch with the heads' likelihoods since the last update, if there are any."""
         if not self._observed:
             return
-        seen = self._evidence
-        self.switch.update(seen[:-2] / seen[-2], seen[-2], seen[-1] > 0)
-        seen.zero_()
-        self._observed = False
+        self.switch.take(self._evidence)
+        self.__dict__["_observed"] = False
 
     def drop(self, best: int | None = None, optimizer: Optimizer | None = None) -> None:
         """Use only one head from now on, by default that with the highest posterior (Wolinski 2020, section 2.9.2).
@@ -245,15 +239,33 @@ class Alrao(nn.Module):
         setattr(plain.get_submodule(parent), leaf, layer.train(self.training))
         return plain
 
-    def _bound(self, outputs: Tensor, targets: Tensor, loss: Any) -> Any:
-        """Return the bound that :attr:`evidence` describes; it allows for the first loss, as inputs may be unscaled."""
-        xp, first, factor = library(outputs), at_hand(self.first), BOUND[self.task]
+    def _bound(self, outputs: Tensor, targets: Tensor) -> Tensor | float:
+        """Return BOUND times 1 + the loss of an uninformed prediction."""
         if self.task == "classification":
-            bound = factor * (1 + math.log(outputs.shape[-1]))
-        else:
-            bound = at_hand(factor * (1 + 0.5 * targets.square().sum(-1).mean()))
-        first[...] = xp.where((first == 0) & xp.isfinite(loss), loss, first)
-        return xp.where(2 * first > bound, 2 * first, bound)
+            return BOUND[self.task] * (1 + math.log(outputs.shape[-1]))
+        return BOUND[self.task] * (1 + 0.5 * targets.detach().square().sum(-1).mean())
+
+    def _note(self, loss: Tensor, likelihoods: Tensor, examples: int, bound: Tensor | float) -> None:
+        """Add a batch to :attr:`evidence`, and bound its loss; allow for the first loss, as inputs may be unscaled."""
+        seen, first, value = at_hand(self._evidence), at_hand(self.first), float(at_hand(loss))
+        if not first and math.isfinite(value):
+            first[...] = value
+        most = max(float(at_hand(bound)) if isinstance(bound, Tensor) else bound, 2 * float(first))
+        seen[:-2] += at_hand(likelihoods) * examples
+        seen[-2] += examples
+        seen[-1] += not value < most
+        if seen[-1]:
+            loss.data.nan_to_num_(nan=torch.inf).clamp_(max=most)
+
+    def _note_on_device(self, loss: Tensor, likelihoods: Tensor, examples: int, bound: Tensor | float) -> None:
+        """Do the same as :meth:`_note` without reading a number."""
+        seen, first, value = self._evidence, self.first, loss.data
+        first.copy_(torch.where((first == 0) & value.isfinite(), value, first))
+        most = torch.where(2 * first > bound, 2 * first, bound)
+        seen[:-2] += likelihoods * examples
+        seen[-2] += examples
+        seen[-1] += ~(value < most)
+        value.nan_to_num_(nan=torch.inf).clamp_(max=most)
 
     def _class_axis(self, dim: int) -> int:
         """Return the axis of the classes in (K, batch, ...): right after the batch for images, else the last."""
@@ -275,6 +287,8 @@ class Alrao(nn.Module):
                 f"the targets have the shape {tuple(targets.shape)}, but the answers {tuple(shape)} for {self.task} "
                 f"need {tuple(wanted)}"
             )
+        if outputs.dim() == 4:  # flat already; each view would be a step of the backward pass
+            return outputs, targets
         outputs = outputs.movedim(axis, -1)
         if valued:
             targets = targets.movedim(axis - 2, -1)

@@ -136,11 +136,15 @@ class PerUnit(Optimizer):
         """Add `value` times directions and rates to parameters.
 
         A device does this in one kernel for all parameters whose rates have their shape (biases, scales), but not if
-        others are in the same call.
+        others are in the same call. A CPU begins with the last parameter, whose direction is still in the cache, and
+        ends with the first, which the next forward pass begins with.
         """
+        if self._late is None:
+            torch._foreach_addcmul_(parameters[::-1], directions[::-1], rates[::-1], value=value)
+            return
         wholes = [parameter.shape == rate.shape for parameter, rate in zip(parameters, rates, strict=True)]
-        for whole in (None,) if self._late is None else (True, False):
-            chosen = [place for place, each in enumerate(wholes) if whole is None or each is whole]
+        for whole in (True, False):
+            chosen = [place for place, each in enumerate(wholes) if each is whole]
             if chosen:
                 moved, along, far = ([each[place] for place in chosen] for each in (parameters, directions, rates))
                 torch._foreach_addcmul_(moved, along, far, value=value)
@@ -253,7 +257,7 @@ class PerUnit(Optimizer):
         """Give up exploded units if the loss was out of bounds, and heads that the switch gave up, before a step."""
         (group,) = self.param_groups
         heads = self._heads
-        known, alive = group["lost"][heads.start : heads.stop], network.switch.alive
+        own, alive = slice(heads.start, heads.stop), network.switch.alive
         if self._late is None:
             if at_hand(network.evidence)[-1] > 0:
                 torch._foreach_zero_(gradients)
@@ -261,14 +265,14 @@ class PerUnit(Optimizer):
                 self._restore_statistics()
             else:
                 self._keep_statistics()
-            if not (at_hand(alive) | at_hand(known)).all():
+            if not all(at_hand(alive).tolist()) and not (at_hand(alive) | at_hand(group["lost"])[own]).all():
                 self._lose(self._at(heads, ~alive))
             return
         strange = network.evidence[-1] > 0
         keep_if(~strange, gradients)
         keep_if(~strange, self._statistics, self._before)
         self._keep_statistics()
-        for happened in self._late.seen(torch.stack([strange, ~(alive | known).all()])):
+        for happened in self._late.seen(torch.stack([strange, ~(alive | group["lost"][own]).all()])):
             self._lose(self._exploded() if happened[0] else self._at(heads, ~alive))
 
     def _keep_statistics(self) -> None:

@@ -73,19 +73,17 @@ class Switch(nn.Module):
     def posterior(self) -> Tensor:
         """Return the log probability of each predictor, [K], float64; -inf for a lost one. Do not write into it."""
         if self._known is None or self._known[1:] != self._place():
-            self._remember()
+            with np.errstate(all="ignore"):
+                self._remember(library(self.logw), at_hand(self.logw), at_hand(self.alive))
         assert self._known is not None
         known: Tensor = self._known[0]
         return known
 
-    @torch.no_grad()
-    def _remember(self) -> None:
+    def _remember(self, xp: Any, logw: Any, alive: Any) -> None:
         """Compute and store the posterior; right after an update this takes a tenth of the time that it takes later."""
-        xp, logw, alive = library(self.logw), at_hand(self.logw), at_hand(self.alive)
-        with np.errstate(all="ignore"):
-            both = xp.where(alive, xp.logaddexp(logw[0], logw[1]), -math.inf)
-            both = both - both.max()
-            self._known = torch.as_tensor(both - xp.log(xp.exp(both).sum())), *self._place()
+        both = xp.where(alive, xp.logaddexp(logw[0], logw[1]), -math.inf)
+        both = _normalised(xp, both)
+        self.__dict__["_known"] = torch.from_numpy(both) if xp is np else both, *self._place()  # quicker than setattr
 
     def _place(self) -> tuple[int, ...]:
         """Return a key that changes when other code writes into the state; numpy's writes here do not change it."""
@@ -104,25 +102,38 @@ class Switch(nn.Module):
             examples: Number of examples, a scalar.
             spoilt: Whether to ignore the step's likelihoods in any case.
         """
-        xp, logw, alive, steps = library(self.logw), *map(at_hand, (self.logw, self.alive, self.steps))
-        said, count = at_hand(mean.to(self.logw)), at_hand(examples.to(self.logw))
-        nothing = at_hand(torch.as_tensor(spoilt))
         with np.errstate(all="ignore"):
-            finite = sound(said) & alive
-            nothing = nothing | ~finite.any()
+            self._observe(*map(at_hand, (mean.to(self.logw), examples.to(self.logw), torch.as_tensor(spoilt))))
+
+    def take(self, evidence: Tensor) -> None:
+        """Make an :meth:`update` from the sums of :attr:`structlearn.alrao.Alrao.evidence`, and set them to 0."""
+        sums = at_hand(evidence)
+        with np.errstate(all="ignore"):
+            self._observe(sums[:-2] / sums[-2], sums[-2], sums[-1] > 0)
+        evidence.zero_()
+
+    def _observe(self, mean: Any, examples: Any, spoilt: Any) -> None:
+        """Make an :meth:`update` with results of :func:`at_hand`."""
+        xp, logw, alive, steps = library(self.logw), *map(at_hand, (self.logw, self.alive, self.steps))
+        finite = sound(mean) & alive
+        evidence = mean if self.per == "batch" else mean * examples
+        if xp is np and not spoilt and all(finite.tolist()):
+            weights = logw + evidence
+        else:
+            nothing = spoilt | ~finite.any()
             alive &= finite | nothing
-            if self.count == 1:
-                return
-            evidence = xp.where(finite, said if self.per == "batch" else said * count, -math.inf)
-            weights = xp.where(alive, logw + xp.where(nothing, 0.0 * logw[0], evidence), -math.inf)
-            weights = weights - weights.max()
-            weights = weights - xp.log(xp.exp(weights).sum())
-            steps += 1
-            time = steps * 1.0
-            pool = xp.log(xp.exp(weights[0]).sum()) - xp.log1p(time)  # the weight that changes now: 1/(t+1) of row 0
-            weights[0] += xp.log(time) - xp.log1p(time)
-            logw[...] = xp.logaddexp(weights, at_hand(self._refill) + pool)
-        self._remember()
+            evidence = xp.where(nothing, 0.0 * logw[0], xp.where(finite, evidence, -math.inf))
+            weights = xp.where(alive, logw + evidence, -math.inf)
+        if self.count == 1:
+            return
+        weights = _normalised(xp, weights)
+        steps += 1
+        time = steps * 1.0
+        later = xp.log1p(time)
+        pool = xp.log(xp.exp(weights[0]).sum()) - later  # the weight that changes now: 1/(t+1) of row 0
+        weights[0] += xp.log(time) - later
+        xp.logaddexp(weights, at_hand(self._refill) + pool, out=logw)
+        self._remember(xp, logw, alive)
 
     def settle(self) -> None:
         """Begin again with the one predictor that is left after the others were cut off."""
@@ -135,3 +146,9 @@ class Switch(nn.Module):
         """Give up the predictors marked in `lost`, [K], bool, for good; do nothing if none would be left."""
         left = self.alive & ~lost
         self.alive.copy_(torch.where(left.any(), left, self.alive))
+
+
+def _normalised(xp: Any, weights: Any) -> Any:
+    """Return log weights whose exponentials add up to 1."""
+    weights = weights - weights.max()
+    return weights - xp.log(xp.exp(weights).sum())

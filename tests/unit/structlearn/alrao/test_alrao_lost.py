@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from structlearn.alrao import SGD, Adam, Alrao, optimizer
+from structlearn.alrao import SGD, Adam, Alrao, network, optimizer
 from structlearn.alrao.network import BOUND
 from structlearn.alrao.optimizer import SHARE, PerUnit
 from structlearn.models import MODELS, build
@@ -30,6 +30,7 @@ def _both_ways(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
     """As on a CPU, and as on a CUDA device, where a step must not wait for numbers."""
     if request.param == "not looked at":
         monkeypatch.setattr(optimizer, "is_at_hand", lambda _: False)
+        monkeypatch.setattr(network, "is_at_hand", lambda _: False)
         monkeypatch.setattr(optimizer, "Late", Prompt)
 
 
@@ -233,6 +234,7 @@ def test_the_way_without_a_look_gives_the_same_bits(
     results = []
     for looked in (True, False):
         monkeypatch.setattr(optimizer, "is_at_hand", lambda _, looked=looked: looked)
+        monkeypatch.setattr(network, "is_at_hand", lambda _, looked=looked: looked)
         monkeypatch.setattr(optimizer, "Late", Prompt)
         net, optimiser = adopted(kind, lr_max=high, weight_decay=0.01)
         for number in range(6):
