@@ -1,6 +1,6 @@
 """Networks that were cut: as quick as networks built in that size, and cut quicker than by Torch-Pruning.
 
-    python benchmarks/structure.py [--rounds 9]
+    python benchmarks/structure.py [--rounds 9] [--cut NETWORK]
 
 One core, one thread. Two questions:
 
@@ -10,6 +10,8 @@ One core, one thread. Two questions:
   (`pip install torch-pruning`): with the search for coupled units, where they are known, and the cut alone, of the same
   units of the same layers. Both must leave equally many parameters. Only parameters and buffers are there to be cut;
   a last line says what ours takes in the midst of training, with gradients and momentum (which Torch-Pruning leaves).
+
+``--cut ResNet-50`` prints the second question for one network alone, and writes no file.
 """
 
 import copy
@@ -33,6 +35,11 @@ NETWORKS: dict[str, tuple[str, dict[str, Any], tuple[int, ...], int]] = {
     "ResNet-50": ("resnet50", {}, (3, 224, 224), 1),
     "DenseNet-121": ("densenet121", {}, (3, 224, 224), 1),
 }
+CUT = ("ResNet-50", "DenseNet-121")
+HEADER = (
+    "| what | parameters left: ours | Torch-Pruning's | ours | Torch-Pruning's | theirs over ours |",
+    "|---|---|---|---|---|---|",
+)
 
 
 def build(name: str) -> tuple[nn.Module, torch.Tensor]:
@@ -222,8 +229,15 @@ class Cutting:
 
 
 def main() -> None:
-    rounds = parser(__doc__, 9).parse_args().rounds
+    asked = parser(__doc__, 9)
+    asked.add_argument("--cut", choices=CUT, help="only the cutting of this network")
+    given = asked.parse_args()
+    rounds = given.rounds
     one_core()
+    if given.cut:
+        print(*HEADER, sep="\n")
+        Cutting(given.cut).rows(given.cut, rounds)
+        return
     lines = [
         f"Half of all units are cut. {rounds} rounds, medians [quartiles], in ms.",
         "",
@@ -233,12 +247,8 @@ def main() -> None:
     for name, times in (("sFC", 20), ("VGG19", 2), ("ResNet-18", 2)):
         lines.append(step_row(name, rounds, times))
         print(lines[-1], flush=True)
-    lines += [
-        "",
-        "| what | parameters left: ours | Torch-Pruning's | ours | Torch-Pruning's | theirs over ours |",
-        "|---|---|---|---|---|---|",
-    ]
-    for name in ("ResNet-50", "DenseNet-121"):
+    lines += ["", *HEADER]
+    for name in CUT:
         lines += Cutting(name).rows(name, rounds)
     publish("structure", "Cut networks, and cutting them", lines)
 

@@ -70,12 +70,15 @@ def resolve(traced: Traced) -> tuple[list[Axis], dict[str, range]]:
     order = {key: place for place, key in enumerate(traced.roles)}
     keys = [(name, axis) for name, axes in traced.labels.items() for axis in axes]
     keys.sort(key=lambda key: order.get(key, len(order)))
-    roots = [traced.same.find(traced.labels[name][axis]) for name, axis in keys]
     if not keys:
         return [], {}
+    seen: dict[bytes, int] = {}  # a layer's weight, bias and normalisation have equal classes, and share one array
+    kinds = [seen.setdefault(traced.same.find(traced.labels[name][axis]).tobytes(), len(seen)) for name, axis in keys]
+    roots = [np.frombuffer(each, np.int64) for each in seen]
+    lengths = [len(each) for each in roots]
     found, first, inverse = np.unique(np.concatenate(roots), return_index=True, return_inverse=True)
     chance = np.random.default_rng(0)
-    marks = np.repeat(chance.integers(1, 2**63, len(keys), np.uint64), [len(each) for each in roots])
+    marks = np.repeat(chance.integers(1, 2**63, len(roots), np.uint64), lengths)
     signature = np.zeros(len(found), np.uint64)
     np.add.at(signature, inverse, marks)  # a sum of random numbers: two sums are equal only if their terms are
     signature[found < FREE] = 0
@@ -88,16 +91,13 @@ def resolve(traced: Traced) -> tuple[list[Axis], dict[str, range]]:
     ranked = ranked[found[ranked] >= FREE]
     numbers = np.full(len(found), -1)
     numbers[ranked] = np.arange(len(ranked))
-    axes: list[Axis] = []
-    known: dict[bytes, Labels] = {}  # a layer's weight, bias and normalisation share one array
-    start = 0
-    for (name, axis), own in zip(keys, roots, strict=True):
-        units = numbers[inverse[start : start + len(own)]]
-        start += len(own)
-        if (units >= 0).any():
-            axes.append(
-                Axis(name, axis, traced.roles.get((name, axis), "along"), known.setdefault(units.tobytes(), units))
-            )
+    units = np.split(numbers[inverse], np.cumsum(lengths)[:-1])
+    free = [(each >= 0).any() for each in units]
+    axes = [
+        Axis(*key, traced.roles.get(key, "along"), units[kind])
+        for key, kind in zip(keys, kinds, strict=True)
+        if free[kind]
+    ]
     return axes, _named(axes, members[ranked])
 
 

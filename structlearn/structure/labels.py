@@ -18,7 +18,7 @@ class Same:
     """A union-find over labels that works on whole arrays; the smallest label of a class represents it."""
 
     def __init__(self) -> None:
-        self._parent = np.arange(FREE)
+        self._parent = np.arange(FREE, dtype=np.int64)
         self._count = FREE
 
     def __len__(self) -> int:
@@ -29,7 +29,7 @@ class Same:
         start = self._count
         self._count += count
         if self._count > len(self._parent):
-            bigger = np.arange(max(self._count, 2 * len(self._parent)))
+            bigger = np.arange(max(self._count, 2 * len(self._parent)), dtype=np.int64)
             bigger[: len(self._parent)] = self._parent
             self._parent = bigger
         return np.arange(start, self._count)
@@ -39,19 +39,25 @@ class Same:
 
         Two labels that are never cut keep their own reasons.
         """
-        pairs = np.broadcast_arrays(one, other)
+        left, right = one, other
         while True:
-            left, right = self.find(pairs[0]), self.find(pairs[1])
-            apart = (left != right) & (np.maximum(left, right) >= FREE)
-            if not apart.any():
+            left, right = self.find(left), self.find(right)
+            low, high = np.minimum(left, right), np.maximum(left, right)
+            apart = (low != high) & (high >= FREE)
+            left, right = low[apart], high[apart]
+            self._parent[right] = left
+            if _equal(self._parent[right], left):
                 return
-            left, right = left[apart], right[apart]
-            np.minimum.at(self._parent, np.maximum(left, right), np.minimum(left, right))
+            np.minimum.at(self._parent, right, left)  # a class has several partners: the smallest comes first
 
     def find(self, labels: Labels) -> Labels:
         """Return, for each label, the one that represents its class."""
         found = self._parent[labels]
-        while not np.array_equal(further := self._parent[found], found):
-            found = further
-        self._parent[labels] = found
+        while not _equal(further := self._parent[found], found):
+            self._parent[labels] = found = further
         return found
+
+
+def _equal(one: Labels, other: Labels) -> bool:
+    """Whether two arrays of one shape are equal; for a few hundred labels this is quicker than numpy's comparison."""
+    return one.tobytes() == other.tobytes()

@@ -3,7 +3,7 @@
 Labels of channels pass through about a hundred of ATen's operators, by torch's dispatch mode on the meta device, and
 labels that meet are united. This works for any module with an example input: with parameters without a layer, with tied
 weights, and with recurrent layers, which torch itself takes apart. What is not understood is not cut. No values are
-computed, so ResNet-50 takes 0.1 s.
+computed, so ResNet-50 takes 0.05 s.
 
 Rejected: torch.fx, whose symbolic graph stops at control flow and at parameters without a layer, and needs a rule for
 every kind of layer. torch.export, whose graph would do, but takes 2 s for ResNet-50. Torch-Pruning, which keeps masks
@@ -13,7 +13,8 @@ as lists in Python, does not cut the optimiser's state or stacked recurrent laye
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from itertools import chain
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -22,6 +23,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from structlearn.structure.example import Example, arguments_of, call, moved
 from structlearn.structure.labels import FREE, Labels, Same
+from structlearn.structure.meta import Results
 from structlearn.structure.operators import rule_of
 from structlearn.structure.tracker import Axes, Call, Role, Tracker, tensors
 from structlearn.structure.trial import copied
@@ -54,12 +56,11 @@ class Watching(TorchDispatchMode):
     def __init__(self, tracker: Tracker) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.tracker = tracker
+        self._results = Results()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        answer = _in_short(func, args)
-        if answer is None:
-            answer = func(*args, **kwargs)
+        answer = self._results.of(func, args, kwargs)
         tracker, name, results = self.tracker, str(func.overloadpacket), tensors(answer)
         if not results:
             return answer
@@ -70,24 +71,6 @@ class Watching(TorchDispatchMode):
         for result, axes in zip(results, rule_of(func)(tracker, made), strict=True):
             tracker.put(result, axes)
         return answer
-
-
-_SAME: Final = frozenset(
-    f"aten.{name}" for name in ("relu", "hardtanh", "sigmoid", "tanh", "silu", "gelu", "elu", "neg")
-)
-_NORM: Final = frozenset({"aten.native_batch_norm", "aten.cudnn_batch_norm"})
-
-
-def _in_short(func: Any, args: Any) -> Any:
-    """Return the result of common operators on the meta device, otherwise None.
-
-    Torch itself takes a millisecond for each, more than for all the rest.
-    """
-    name = str(func.overloadpacket)
-    if name not in _SAME | _NORM or args[0].device.type != "meta":
-        return None
-    same = torch.empty_like(args[0])
-    return same if name in _SAME else (same, args[0].new_empty(0), args[0].new_empty(0))
 
 
 def trace(model: nn.Module, example: Example) -> Traced:
@@ -105,7 +88,7 @@ def trace(model: nn.Module, example: Example) -> Traced:
         ValueError: the network cannot be copied, cannot be run with the example, or returns no tensor.
     """
     arguments = arguments_of(model, example)
-    where = next((each.device for each in [*model.parameters(), *model.buffers()]), torch.device("cpu"))
+    where = next((each.device for each in chain(model.parameters(), model.buffers())), torch.device("cpu"))
     with torch.random.fork_rng([where] if where.type == "cuda" else []):  # training draws random numbers
         try:
             return _follow(copied(model, "meta"), moved(arguments, "meta"))
@@ -143,16 +126,18 @@ def _used(tracker: Tracker, found: dict[str, Axes]) -> dict[tuple[str, int], boo
 
     An axis without a role is used if its units are: for example a learned initial state, which meets weights alone.
     """
-    with_roles = [own for name, axis in tracker.roles if (own := found[name].labels[axis]) is not None]
-    used = np.zeros(len(tracker.same), bool)
-    used[tracker.same.find(np.concatenate([np.arange(FREE), *with_roles]))] = True
-    answer = {}
+    answer, unsure = {}, {}
     for name, axes in found.items():
         for axis, own in enumerate(axes.labels):
             if (name, axis) in tracker.roles:
                 answer[name, axis] = True
             elif own is not None and tracker.free(own):  # a kernel's height is not free
-                answer[name, axis] = bool(used[tracker.same.find(own)].all())
+                answer[name, axis], unsure[name, axis] = False, own
+    if unsure:
+        with_roles = [own for name, axis in tracker.roles if (own := found[name].labels[axis]) is not None]
+        used = np.zeros(len(tracker.same), bool)
+        used[tracker.same.find(np.concatenate([np.arange(FREE), *with_roles]))] = True
+        answer.update({key: bool(used[tracker.same.find(own)].all()) for key, own in unsure.items()})
     return answer
 
 

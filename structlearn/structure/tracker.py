@@ -56,16 +56,21 @@ class Tracker:
         """The role of each axis, in the order in which roles were first seen."""
         self.why: list[str] = []
         """Reasons why entries are never cut; the index of a reason is the label of these entries."""
+        self._whole: dict[int, tuple[Labels, tuple[str, int]]] = {}
+        """The labels that were made for an axis, and that axis, by the array's id."""
         self._known: dict[int, tuple[Tensor, Axes]] = {}
 
     def own(self, name: str, tensor: Tensor) -> Axes:
         """Give every axis of a parameter or buffer its own labels, except axes of one entry, which cannot be cut."""
         labels: list[Labels | None] = []
         for axis, size in enumerate(tensor.shape):
+            own = None
             if size > 1:
                 self.owner.append((name, axis))
                 self.starts.append(len(self.same))
-            labels.append(self.same.fresh(size) if size > 1 else None)
+                own = self.same.fresh(size)
+                self._whole[id(own)] = own, (name, axis)
+            labels.append(own)
         return self.put(tensor, Axes(labels, data=False))
 
     def put(self, tensor: Tensor, axes: Axes) -> Axes:
@@ -97,12 +102,17 @@ class Tracker:
         """
         if labels is None or not self.starts:
             return
-        own = labels[labels >= FREE]
-        for number in np.unique(np.searchsorted(self.starts, own, side="right")) - 1:
-            key = self.owner[number]
+        for key in self._owners(labels):
             before = self.roles.get(key)
             if before is None or _RANK[role] > _RANK[before]:
                 self.roles[key] = role
+
+    def _owners(self, labels: Labels) -> list[tuple[str, int]]:
+        """Return the axes that these labels were made for."""
+        if (whole := self._whole.get(id(labels))) is not None:
+            return [whole[1]]
+        numbers = np.unique(np.searchsorted(self.starts, labels[labels >= FREE], side="right")) - 1
+        return [self.owner[number] for number in numbers]
 
     def free(self, labels: Labels | None) -> bool:
         """Whether some of these labels could still be cut, by what is known so far."""

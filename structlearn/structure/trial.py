@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import copy
 from collections import OrderedDict
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
+
+_CONSTANT: Final = frozenset({bool, int, float, str, type(None)})
 
 
 def copied(model: nn.Module, device: str | None = None) -> nn.Module:
@@ -20,19 +22,13 @@ def copied(model: nn.Module, device: str | None = None) -> nn.Module:
         ValueError: the network cannot be copied.
     """
     memo: dict[int, Any] = {}
-    for module in model.modules():
-        for value in vars(module).values():
-            if isinstance(value, Tensor) and not value.is_leaf:
-                memo[id(value)] = value.detach().clone()  # computed by a hook, such as a masked weight
-            elif type(value) in (dict, OrderedDict) and not value:
-                memo[id(value)] = type(value)()  # a module has a dozen: copying them would take half of the time
-    if device is not None:
-        for parameter in model.parameters():
-            empty = torch.empty_like(parameter, device=device)
-            memo[id(parameter)] = nn.Parameter(empty, requires_grad=False)
-        for buffer in model.buffers():
-            memo[id(buffer)] = torch.empty_like(buffer, device=device)
+    modules = list(model.modules())
+    for module in modules:
+        _begin(module, device, memo)
     try:
+        for module in reversed(modules):  # layers before their containers
+            if (plain := _plain_copy(module, memo)) is not None:
+                memo[id(module)] = plain
         other = copy.deepcopy(model, memo).eval()
     except Exception as error:
         raise ValueError(
@@ -42,6 +38,46 @@ def copied(model: nn.Module, device: str | None = None) -> nn.Module:
     for module in other.modules():
         _without_training(module._forward_pre_hooks)  # noqa: SLF001  torch has no other list of them
         _without_training(module._forward_hooks)  # noqa: SLF001
+    return other
+
+
+def _begin(module: nn.Module, device: str | None, memo: dict[int, Any]) -> None:
+    """Put those attributes of a module into the memo that `deepcopy` would refuse, or copy slowly or with values."""
+    for value in vars(module).values():
+        kind = type(value)
+        if kind is OrderedDict or kind is dict or kind is set:
+            if not value:
+                memo[id(value)] = kind()  # a module has a dozen
+        elif kind not in _CONSTANT and isinstance(value, Tensor) and not value.is_leaf:
+            memo[id(value)] = value.detach().clone()  # computed by a hook, such as a masked weight
+    if device is not None:
+        for parameter in module.parameters(recurse=False):
+            memo[id(parameter)] = nn.Parameter(torch.empty_like(parameter, device=device), requires_grad=False)
+        for buffer in module.buffers(recurse=False):
+            memo[id(buffer)] = torch.empty_like(buffer, device=device)
+
+
+def _plain_copy(module: nn.Module, memo: dict[int, Any]) -> nn.Module | None:
+    """Return a copy of one of torch's own modules if it holds only constants and what is in the memo, otherwise None.
+
+    The copy is that of `deepcopy`, which takes longer than the traced forward pass.
+    """
+    kind = type(module)
+    if not kind.__module__.startswith("torch.nn.modules."):
+        return None
+    state = {}
+    for key, value in vars(module).items():
+        held = type(value)
+        if id(value) in memo:
+            state[key] = memo[id(value)]
+        elif held in _CONSTANT or (held is tuple and _CONSTANT.issuperset(map(type, value))):
+            state[key] = value
+        elif held is dict and all(each is None or id(each) in memo for each in value.values()):
+            state[key] = memo[id(value)] = {name: memo.get(id(each)) for name, each in value.items()}
+        else:
+            return None
+    other = kind.__new__(kind)
+    other.__setstate__(state)
     return other
 
 

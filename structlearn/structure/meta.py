@@ -1,0 +1,59 @@
+"""Results of common operators on the meta device, where torch takes longer for each than its rule does."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+_SAME: Final = frozenset(
+    f"aten.{name}" for name in ("relu", "hardtanh", "sigmoid", "tanh", "silu", "gelu", "elu", "neg")
+)
+_NORM: Final = frozenset({"aten.native_batch_norm", "aten.cudnn_batch_norm"})
+
+
+class Results:
+    """Calls the operators of one forward pass. On the meta device, torch checks equal convolutions only once."""
+
+    def __init__(self) -> None:
+        self._convolved: dict[tuple[Any, ...], Tensor] = {}
+
+    def of(self, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Return the result of an operator."""
+        name = str(func.overloadpacket)
+        if name == "aten.convolution" and args[0].is_meta and not kwargs:
+            key = tuple(map(_described, args))
+            if key not in self._convolved:
+                self._convolved[key] = func(*args)
+            like = self._convolved[key]
+            return torch.empty_strided(like.shape, like.stride(), dtype=like.dtype, device=like.device)
+        answer = _in_short(name, args, kwargs)
+        return func(*args, **kwargs) if answer is None else answer
+
+
+def _in_short(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Return the result of an activation, a BatchNorm or a residual sum on the meta device, otherwise None."""
+    same = name in _SAME or (name == "aten.add" and not kwargs and len(args) == 2 and _alike(*args))
+    if not (same or name in _NORM) or not args[0].is_meta:
+        return None
+    x = args[0]
+    result = _empty(x.shape, x) if x.is_contiguous() else torch.empty_like(x)
+    return result if same else (result, _empty((0,), x), _empty((0,), x))
+
+
+def _alike(one: Any, other: Any) -> bool:
+    """Whether two values are tensors that differ only in their numbers."""
+    return isinstance(one, Tensor) and _described(one) == _described(other)
+
+
+def _described(value: Any) -> Any:
+    """Return an argument in a form that can be compared and hashed; of a tensor, all but its numbers."""
+    if isinstance(value, Tensor):
+        return value.shape, value.stride(), value.dtype, value.device
+    return tuple(value) if isinstance(value, list) else value
+
+
+def _empty(shape: tuple[int, ...], like: Tensor) -> Tensor:
+    """Return a new tensor; on the meta device `empty_like` and `new_empty` are written in Python, and this is not."""
+    return torch.empty(shape, dtype=like.dtype, device=like.device)
