@@ -1,16 +1,24 @@
 """What SHADE on all layers, and REVE, add to a training step.
 
-    python benchmarks/regularizers.py [--rounds 11]
+    python benchmarks/regularizers.py [--rounds 11] [--shade]
 
 One core, one thread. The whole step (forward, loss, backward, torch.optim.SGD) with the regulariser over that without,
 of the same network on the same batch: the mean of ten steps, so that REVE with a refresh of 10 has its share of the
 SVD. Blot 2018, section 5.4, has batches of 128; for one core the wide ResNet is narrowed, where less is computed for
 each value that SHADE looks at, or has small batches. With a GPU also there, with batches of 128.
+
+``--shade`` prints SHADE on the narrowed wide ResNet alone, in three times as many rounds of one step, with the page
+faults of both sides, and writes no file. The sides share a heap, whose top glibc gives back after each step, so the
+side that needs more memory has nearly all faults. A run keeps its memory, and so does this script with
+``MALLOC_TRIM_THRESHOLD_=2147483647 MALLOC_MMAP_THRESHOLD_=33554432``.
 """
 
 import copy
+import resource
+import statistics
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any
 
 import torch
@@ -23,10 +31,11 @@ from structlearn.regularizers import Regularizer, Reve, Shade
 
 STEPS = 10
 WIDE = "wideresnet28_10"
+NARROW = "wide ResNet-28, width 0.4, batch 16"
 CASES: dict[str, tuple[str, dict[str, Any], int]] = {
     "AlexNet, 3 x 3, batch 128": ("alexnet", {}, 128),
     "AlexNet, 5 x 5, batch 128": ("alexnet", {"kernel": 5, "pool": 2}, 128),
-    "wide ResNet-28, width 0.4, batch 16": (WIDE, {"width": 0.4}, 16),
+    NARROW: (WIDE, {"width": 0.4}, 16),
     "wide ResNet-28-10, batch 4": (WIDE, {}, 4),
 }
 ON_GPU: dict[str, tuple[str, dict[str, Any], int]] = {
@@ -42,8 +51,8 @@ METHODS: dict[str, Callable[[nn.Module, Tensor], Regularizer | None]] = {
 }
 
 
-def step(model: nn.Module, regularizer: Regularizer | None, x: Tensor, y: Tensor) -> Callable[[], float]:
-    """Seconds of a training step, by the mean of ten."""
+def step(model: nn.Module, regularizer: Regularizer | None, x: Tensor, y: Tensor, steps: int) -> Callable[[], float]:
+    """Seconds of a training step, by the mean of so many."""
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-6, foreach=True)  # it trains for ever on one batch
 
     def once() -> None:
@@ -60,30 +69,55 @@ def step(model: nn.Module, regularizer: Regularizer | None, x: Tensor, y: Tensor
     def measure() -> float:
         wait()
         start = time.perf_counter()
-        for _ in range(STEPS):
+        for _ in range(steps):
             once()
         wait()
-        return (time.perf_counter() - start) / STEPS
+        return (time.perf_counter() - start) / steps
 
     once()
     return measure
 
 
-def sides(case: tuple[str, dict[str, Any], int], device: str) -> dict[str, Callable[[], float]]:
+def sides(
+    case: tuple[str, dict[str, Any], int], device: str, names: Iterable[str] = METHODS, steps: int = STEPS
+) -> dict[str, Callable[[], float]]:
     kind, options, size = case
     torch.manual_seed(0)
     x, y = torch.randn(size, 3, 32, 32, device=device), torch.randint(10, (size,), device=device)
     first = models.build(kind, (3, 32, 32), 10, **options).to(device)
     found = {}
-    for name, method in METHODS.items():
+    for name in names:
         model = copy.deepcopy(first)
-        found[name] = step(model, method(model, x), x, y)
+        found[name] = step(model, METHODS[name](model, x), x, y, steps)
     return found
 
 
+def shade(rounds: int) -> None:
+    """Print SHADE's step on the narrowed wide ResNet beside the plain one."""
+    made = sides(CASES[NARROW], "cpu", ("plain", "SHADE"), 1)
+    faults: dict[str, list[int]] = {name: [] for name in made}
+
+    def counted(name: str) -> float:
+        before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+        seconds = made[name]()
+        faults[name].append(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
+        return seconds
+
+    plain, ours = interleave({name: partial(counted, name) for name in made}, rounds).values()
+    counts = ", ".join(f"{statistics.median(each):.0f}" for each in faults.values())
+    print("| network | plain, ms | SHADE | page faults a step: plain, SHADE |\n|---|---|---|---|")
+    print(f"| {NARROW} | {spread([1e3 * each for each in plain])} | {ratio(ours, plain)} | {counts} |")
+
+
 def main() -> None:
-    rounds = parser(__doc__, 11).parse_args().rounds
+    asked = parser(__doc__, 11)
+    asked.add_argument("--shade", action="store_true", help="only SHADE on the narrowed wide ResNet")
+    given = asked.parse_args()
+    rounds = given.rounds
     one_core()
+    if given.shade:
+        shade(3 * rounds)
+        return
     names = list(METHODS)[1:]
     lines = [
         f"{rounds} rounds of {STEPS} steps. Medians [quartiles]; a step's time in ms, and over the plain network's.",

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
 from torch import Tensor, library
+from torch.utils._python_dispatch import is_in_torch_dispatch_mode
 
 from structlearn.memory import Room, is_alone
 from structlearn.regularizers.shade import fused
@@ -97,7 +98,7 @@ class _LatentVariance(torch.autograd.Function):
         ctx: Any, y: Tensor, axis: int, mean0: Tensor, mean1: Tensor, scale: float, overwritten: bool, room: Room
     ) -> tuple[Tensor, ...]:
         ctx.axis, ctx.room, ctx.factor = axis, room, scale * y.shape[axis] / max(1, y.numel())
-        loss, p0, p0_y, p1_y, *means = _latent_variance(y, axis, mean0, mean1)
+        loss, p0, p0_y, p1_y, *means = (_latent_variance if _needs_operator(y) else _variance)(y, axis, mean0, mean1)
         moments = p0, p0_y, p1_y
         if ctx.needs_input_grad[0]:
             ctx.save_for_backward(room.take(y).copy_(y) if overwritten else y)
@@ -133,8 +134,18 @@ class _LatentVariance(torch.autograd.Function):
         return out, None, None, None, None, None, None
 
 
-@library.custom_op("structlearn::latent_variance", mutates_args=())
-def _latent_variance(
+def _needs_operator(y: Tensor) -> bool:
+    """Whether the sums must be an operator: off the CPU, and for a compiler or tracer, which does not see C code."""
+    return (
+        torch.compiler.is_compiling()
+        or type(y) is not Tensor
+        or not y.is_cpu
+        or is_in_torch_dispatch_mode()
+        or torch.jit.is_tracing()  # type: ignore[attr-defined,no-untyped-call]
+    )
+
+
+def _variance(
     y: Tensor, axis: int, mean0: Tensor, mean1: Tensor
 ) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor, Tensor]:
     """Return the sum over units and samples, three moments, and copies of the means for the backward pass.
@@ -151,6 +162,9 @@ def _latent_variance(
     spread = squares - mean1 * (2 * total - samples * mean1)
     spread = spread + (mean1 - mean0) * (2 * p0_y - (mean0 + mean1) * p0_sum)
     return spread.sum(), p0_sum.clone(), p0_y, above_sum - p0_above, mean0.clone(), mean1.clone()
+
+
+_latent_variance = library.custom_op("structlearn::latent_variance", mutates_args=())(_variance)
 
 
 @_latent_variance.register_fake
