@@ -1,6 +1,6 @@
 """What each exchange costs: step time of two ranks, each pinned to a core, over training alone.
 
-    python benchmarks/exchange.py [--rounds 10] [--millions 1 10 20] [--steps N] [--complete]
+    python benchmarks/exchange.py [--rounds 10] [--millions 1 10 20] [--steps N] [--complete] [--only SIDE ...]
 
 A multilayer perceptron of 1, 10 or 20 million parameters, batch 64, SGD with momentum. In each round every strategy
 makes its steps, one strategy after the other, in an order that alternates; a ratio is to ``alone`` in the same round,
@@ -17,7 +17,8 @@ one, not at the same step on both ranks. A side makes ``--steps`` steps a round,
 ``--complete`` is given. The ends of epochs, with the wait for the other rank, are not here: see straggler.py.
 
 *Share inside* is the time in the exchange's calls, the question whether to pause included, less what looking at the
-clock takes (alone, that is all). Each round begins with a few steps that are not measured. Beside ours:
+clock takes (alone, that is all). *Share beside* is the CPU time of all other threads, over the time of the steps. Both
+vary far less than the steps do. Each round begins with a few steps that are not measured. Beside ours:
 
 - ``push``: gossip as Theano-MPI does it: look for messages, receive them, send blocking, all between two steps;
 - ``averager``: torch's PeriodicModelAverager (post-local SGD) over gloo;
@@ -28,6 +29,7 @@ import argparse
 import json
 import os
 import time
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -50,6 +52,9 @@ STEPS = {1: 50, 10: 10, 20: 10}
 """Least number of steps of a side in a round, by millions of parameters."""
 LONG = {1: ("gossip", "push", "persyn", "averager"), 10: ("gossip", "push"), 20: ("gossip",)}
 """Sides at the lower rho, by millions of parameters."""
+PEERS = {"persyn 100": "averager 100", "persyn 10": "averager 10", "sync": "ddp"}
+"""torch's counterparts of our sides."""
+NAMES = (*(f"{kind} {rho}" for kind in ("gossip", "push") for rho in RHOS), *PEERS, *PEERS.values())
 
 
 class Cost(NamedTuple):
@@ -61,6 +66,8 @@ class Cost(NamedTuple):
     """A step, of all threads of the process."""
     inside: float
     """Share of the time that was inside the exchange."""
+    beside: float
+    """Share of the time that other threads computed."""
 
 
 class Side(Trainer):
@@ -77,6 +84,7 @@ class Side(Trainer):
             self.after_backward()
             self.update()
         self.begin()
+        own = time.thread_time()
         inside, cpu, lost, start = 0.0, time.process_time(), stolen(), time.perf_counter()
         for place in range(self.steps):
             self.backward()
@@ -88,9 +96,10 @@ class Side(Trainer):
             self.after_step(place)
             inside += time.perf_counter()
         seconds, cpu = time.perf_counter() - start, time.process_time() - cpu
+        own = time.thread_time() - own
         seconds -= stolen() - lost
         self.end()
-        return Cost(seconds / self.steps, cpu / self.steps, inside / seconds)
+        return Cost(seconds / self.steps, cpu / self.steps, inside / seconds, max(0.0, cpu - own) / seconds)
 
     def begin(self) -> None:
         """Before the steps of a round."""
@@ -230,26 +239,27 @@ class Averager(Side):
         self._averager.average_parameters(self.model.parameters())
 
 
-def sides(millions: int, comm: Communicator, least: int, *, complete: bool) -> dict[str, Side]:
-    """All that is compared; what the others are compared with makes more steps."""
+def sides(millions: int, comm: Communicator, least: int, *, complete: bool, only: list[str]) -> dict[str, Side]:
+    """All that is compared; what the others are compared with makes more steps, unless sides are chosen."""
     from mpi4py import MPI
 
-    found = {"alone": Side(millions, comm.rank, 3 * least)}
+    found: dict[str, partial[Side]] = {}
     for rho in RHOS:
         tau = round(1 / rho)
         steps = max(1, least // tau) * tau
-        kinds = LONG[1] if complete or rho > RHOS[0] else LONG[millions]
+        kinds = LONG[1] if complete or only or rho > RHOS[0] else LONG[millions]
         if "gossip" in kinds:
-            found[f"gossip {rho}"] = Ours(millions, comm, steps, {"name": "gossip", "rho": rho})
+            found[f"gossip {rho}"] = partial(Ours, millions, comm, steps, {"name": "gossip", "rho": rho})
         if "push" in kinds:
-            found[f"push {rho}"] = Push(millions, MPI, steps, rho)
+            found[f"push {rho}"] = partial(Push, millions, MPI, steps, rho)
         if "persyn" in kinds:
-            found[f"persyn {tau}"] = Ours(millions, comm, steps, {"name": "persyn", "tau": tau})
+            found[f"persyn {tau}"] = partial(Ours, millions, comm, steps, {"name": "persyn", "tau": tau})
         if "averager" in kinds:
-            found[f"averager {tau}"] = Averager(millions, comm.rank, steps, tau)
-    found["sync"] = Ours(millions, comm, least, {"name": "sync"})
-    found["ddp"] = Ddp(millions, comm.rank, least)
-    return found
+            found[f"averager {tau}"] = partial(Averager, millions, comm.rank, steps, tau)
+    found["sync"] = partial(Ours, millions, comm, least, {"name": "sync"})
+    found["ddp"] = partial(Ddp, millions, comm.rank, least)
+    alone = Side(millions, comm.rank, least if only else 3 * least)
+    return {"alone": alone} | {name: make() for name, make in found.items() if not only or name in only}
 
 
 def body(arguments: argparse.Namespace) -> None:
@@ -259,7 +269,7 @@ def body(arguments: argparse.Namespace) -> None:
     pin(comm.rank)
     port = comm.gather(20000 + int.from_bytes(os.urandom(2)) % 20000, "agree on a port")[0]
     torch.distributed.init_process_group("gloo", f"tcp://127.0.0.1:{port}", rank=comm.rank, world_size=comm.size)
-    compared = sides(millions, comm, arguments.steps, complete=arguments.complete)
+    compared = sides(millions, comm, arguments.steps, complete=arguments.complete, only=arguments.only)
     found: dict[str, list[Cost]] = {name: [] for name in compared}
     for number in range(-1, arguments.rounds):  # the first round warms up
         for name in list(compared) if number % 2 else list(reversed(compared)):
@@ -283,22 +293,28 @@ def report(arguments: argparse.Namespace) -> None:
     torch.set_num_threads(1)
     load, vendor = os.getloadavg()[0], ""
     lines = [
-        "| parameters | strategy | steps a round | ms a step | over alone | CPU time over alone | share inside, % |",
-        "|---|---|---|---|---|---|---|",
+        (
+            "| parameters | strategy | steps a round | ms a step | over alone | CPU time over alone | share inside, % "
+            "| share beside, % | over torch's |"
+        ),
+        "|---|---|---|---|---|---|---|---|---|",
     ]
     for millions in arguments.millions:
         steps = arguments.steps or STEPS[millions]
         program = [__file__, f"--millions={millions}", f"--rounds={arguments.rounds}", f"--steps={steps}"]
         program += ["--complete"] if arguments.complete else []
+        program += ["--only", *arguments.only] if arguments.only else []
         told = on_ranks(2, program, limit_s=300 + arguments.rounds * (1000 + 10 * steps) * 0.1 * millions)
         vendor, ranks = told["vendor"], told["found"]
         both = {name: np.mean([rank[name] for rank in ranks], 0).T for name in ranks[0]}  # of each: one number a round
-        for name, (times, cpu, shares) in both.items():
+        for name, (times, cpu, shares, beside) in both.items():
             ratios = f"{ratio(times, both['alone'][0])} | {ratio(cpu, both['alone'][1])}"
             net = shares - both["alone"][2] * both["alone"][0] / times
             inside = "" if np.isnan(net).any() else spread(100 * net)
+            peer = ratio(times, both[PEERS[name]][0]) if PEERS.get(name) in both else ""
             lines.append(
-                f"| {millions} M | {name} | {told['steps'][name]} | {spread(1e3 * times)} | {ratios} | {inside} |"
+                f"| {millions} M | {name} | {told['steps'][name]} | {spread(1e3 * times)} | {ratios} | {inside} "
+                f"| {spread(100 * beside)} | {peer} |"
             )
             print(lines[-1], flush=True)
     about = f"{vendor}; {arguments.rounds} rounds; load at the start {load:.1f}, at the end {os.getloadavg()[0]:.1f}."
@@ -310,6 +326,7 @@ def main() -> None:
     options.add_argument("--steps", type=int, help="of a side in a round, at least")
     options.add_argument("--millions", type=int, nargs="+", default=[1, 10, 20], choices=WIDTHS)
     options.add_argument("--complete", action="store_true", help="all sides at rho 0.01 for every network")
+    options.add_argument("--only", nargs="+", default=[], choices=NAMES, help="these sides, and as many steps alone")
     arguments = options.parse_args()
     (body if is_rank() else report)(arguments)
 

@@ -12,14 +12,17 @@ class FlatBuffer:
     transfer, unless MPI reads the device's memory.
 
     Args:
-        like: tensors like those to be packed, all on one device. The buffer has the type that :func:`precision` gives.
+        like: tensors like those to be packed, all on one device.
         direct: whether MPI reads the memory of their device; None: only if that is the CPU.
+        dtype: the type of the buffer; None: what :func:`precision` gives.
     """
 
-    def __init__(self, like: Sequence[torch.Tensor], *, direct: bool | None = None) -> None:
+    def __init__(
+        self, like: Sequence[torch.Tensor], *, direct: bool | None = None, dtype: torch.dtype | None = None
+    ) -> None:
         device = like[0].device if like else torch.device("cpu")
         total = sum(tensor.numel() for tensor in like)
-        self._staging = torch.empty(total, dtype=precision(like), device=device)
+        self._staging = torch.empty(total, dtype=dtype or precision(like), device=device)
         self.flat = self._staging
         """The buffer that MPI reads and writes."""
         if not (device.type == "cpu" if direct is None else direct):

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from structlearn.hpc.comm.large import pieces
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     import torch
 
@@ -54,14 +54,7 @@ class MpiMean:
     ) -> None:
         self._wait, self._mpi, self._comm, self._divisor = wait, mpi, comm, divisor
         self._tag, self._spare, self._stream = tag, spare, stream
-        size, self._rank = int(comm.size), int(comm.rank)
-        counts = [len(values) // size + (rank < len(values) % size) for rank in range(size)]
-        self._pieces = list(values.split(counts))
-        with self._beside():
-            self._room = spare.pop() if spare else values.new_empty((size - 1, counts[0]))
-        self._mine = [row[: counts[self._rank]] for row in self._room]
-        """Each rank's values for the piece that this rank averages."""
-        self._mine.insert(self._rank, self._pieces[self._rank])
+        self._values, self._size, self._rank = values, int(comm.size), int(comm.rank)
         self._steps = self._go()
         self._awaited = next(self._steps, None)
 
@@ -79,13 +72,18 @@ class MpiMean:
 
     def _go(self) -> Iterator[Callable[[], bool]]:
         """Compute the mean, and yield a test for each operation to wait for."""
+        parts = self._values.tensor_split(self._size)
+        own = parts[self._rank]
+        with self._beside():
+            room = self._spare.pop() if self._spare else own.new_empty((self._size - 1, len(parts[0])))
+        mine = list(room[:, : len(own)].unbind())  # each rank's values for the piece that this rank averages
+        mine.insert(self._rank, own)
         yield from self._settle()  # a kernel may still use new memory for its earlier purpose
-        yield self._swap(self._tag, self._mine, self._pieces)
-        self._add()
+        yield self._swap(self._tag, mine, parts)
+        self._add(mine, own)
         yield from self._settle()
-        own = self._pieces[self._rank]
-        yield self._swap(self._tag + 1, self._pieces, [own] * len(self._pieces))
-        self._spare.append(self._room)
+        yield self._swap(self._tag + 1, parts, [own] * self._size)
+        self._spare.append(room)
 
     def _settle(self) -> Iterator[Callable[[], bool]]:
         """Yield a test whether all kernels so far have finished, if there are any."""
@@ -97,13 +95,14 @@ class MpiMean:
 
         return nullcontext() if self._stream is None else torch.cuda.stream(self._stream)
 
-    def _add(self) -> None:
+    def _add(self, rows: Sequence[torch.Tensor], own: torch.Tensor) -> None:
+        """Write the mean of rows, added in their order, into ``own``. The first row may be overwritten."""
         import torch
 
-        own, narrow = self._pieces[self._rank], self._room.element_size() == 2
+        narrow = own.element_size() == 2
         with self._beside():
-            total = self._mine[0].float() if narrow else self._mine[0]
-            for theirs in self._mine[1:]:
+            total = rows[0].float() if narrow else rows[0]
+            for theirs in rows[1:]:
                 total += theirs
             torch.div(total, self._divisor, out=own)
             if narrow:  # a ReLU can hide an infinite weight, but not nan
@@ -112,8 +111,12 @@ class MpiMean:
     def _swap(self, tag: int, into: Sequence[torch.Tensor], out: Sequence[torch.Tensor]) -> Callable[[], bool]:
         """Start to receive from and send to every other rank, the next one first. Return a test whether it is done."""
         others = [(self._rank + step) % len(out) for step in range(1, len(out))]
-        receives = [self._comm.Irecv(piece, rank, tag) for rank in reversed(others) for piece in _bytes(into[rank])]
-        sends = [self._comm.Isend(piece, rank, tag) for rank in others for piece in _bytes(out[rank])]
+        return self._post(tag, {rank: into[rank] for rank in reversed(others)}, {rank: out[rank] for rank in others})
+
+    def _post(self, tag: int, into: Mapping[int, torch.Tensor], out: Mapping[int, torch.Tensor]) -> Callable[[], bool]:
+        """Start to receive and send flat tensors, given by the other rank. Return a test whether it is done."""
+        receives = [self._comm.Irecv(piece, rank, tag) for rank, flat in into.items() for piece in _bytes(flat)]
+        sends = [self._comm.Isend(piece, rank, tag) for rank, flat in out.items() for piece in _bytes(flat)]
         return partial(self._mpi.Request.Testall, receives + sends)
 
 

@@ -23,6 +23,7 @@ import numpy as np
 from structlearn.hpc.comm.channel import MpiChannel
 from structlearn.hpc.comm.large import pieces
 from structlearn.hpc.comm.mean import MpiMean
+from structlearn.hpc.comm.relay import RelayedMean, relayed
 from structlearn.hpc.config.devices import cuda_aware
 from structlearn.hpc.errors import ConfigError, RankTimeoutError
 
@@ -104,14 +105,15 @@ class Mpi:
         def wait(request: Any) -> None:
             self._wait(request, what)
 
+        kind = RelayedMean if relayed(values.nbytes, self.size) else MpiMean
         if not values.is_cuda:
             spare = self._spare.setdefault((values.dtype, len(values)), [])
-            return MpiMean(wait, self._mpi, self._comm, values, divisor, tag, spare)
+            return kind(wait, self._mpi, self._comm, values, divisor, tag, spare)
         if self._stream is None:  # a separate stream: in that of backward, the sums would wait for its kernels
             import torch
 
             self._stream = torch.cuda.Stream(values.device)
-        return MpiMean(wait, self._mpi, self._comm, values, divisor, tag, [], self._stream)
+        return kind(wait, self._mpi, self._comm, values, divisor, tag, [], self._stream)
 
     def broadcast_(self, values: torch.Tensor, what: str, root: int = 0) -> None:
         """Broadcast the values without a conversion."""

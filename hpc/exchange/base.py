@@ -11,7 +11,8 @@ import torch
 from torch import nn
 
 from structlearn.hpc.comm.communicator import Communicator, Pending
-from structlearn.hpc.comm.flat import FlatBuffer, copy_all
+from structlearn.hpc.comm.flat import copy_all
+from structlearn.hpc.comm.parcels import Parcels
 from structlearn.hpc.exchange.messages.agenda import Agenda, Pause
 from structlearn.hpc.exchange.messages.carry import Carry
 from structlearn.hpc.exchange.messages.contents import float_buffers, weights_and_buffers
@@ -137,7 +138,7 @@ class Exchange(ABC):
 
     def _agree(self, values: list[torch.Tensor]) -> None:
         """Replace values by those of the consensus network."""
-        self._average(self._flat(values), values, "evaluate the mean of all ranks")
+        self._average(self._parcels(values), values, "evaluate the mean of all ranks")
 
     def unite(self, values: list[torch.Tensor]) -> None:
         """Replace values by what represents all ranks. Collective.
@@ -152,7 +153,7 @@ class Exchange(ABC):
         """Replace values by their mean over the ranks that train."""
         if not self.trains:
             torch._foreach_zero_(values)
-        self._average(self._flat(values), values, "average what ranks hold beside their networks")
+        self._average(self._parcels(values), values, "average what ranks hold beside their networks")
         if self.workers < self.comm.size:
             torch._foreach_mul_(values, self.comm.size / self.workers)
 
@@ -222,17 +223,17 @@ class Exchange(ABC):
             self._question.wait()
             self._question = None
 
-    def _flat(self, values: list[torch.Tensor]) -> FlatBuffer:
-        """Return a buffer for means of values over the ranks."""
-        return FlatBuffer(values, direct=self.comm.takes(values[0].device))
+    def _parcels(self, values: list[torch.Tensor]) -> Parcels:
+        """Return parcels for means of values over the ranks."""
+        return Parcels(values, self.comm.size, direct=self.comm.takes(values[0].device))
 
-    def _average(self, buffer: FlatBuffer, values: list[torch.Tensor], what: str) -> None:
+    def _average(self, parcels: Parcels, values: list[torch.Tensor], what: str) -> None:
         """Replace values by their means over the ranks."""
         with torch.no_grad():
-            flat = buffer.pack(values)
-            with self._blocked():
-                self.comm.start_mean(flat, what).wait()  # takes half as long as a sum and a division
-            buffer.unpack(values)
+            for flat in parcels.pack(values):
+                with self._blocked():
+                    self.comm.start_mean(flat, what).wait()  # takes half as long as a sum and a division
+            parcels.unpack(values)
 
     @contextmanager
     def _blocked(self) -> Iterator[None]:

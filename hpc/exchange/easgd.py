@@ -3,7 +3,7 @@
 See Blot 2018, section 2.3.3.2, and Zhang, Choromanska, LeCun 2015.
 """
 
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
 from torch import nn
@@ -18,6 +18,9 @@ from structlearn.hpc.exchange.messages.carry import Carry
 from structlearn.hpc.exchange.messages.contents import weights_and_buffers
 from structlearn.hpc.exchange.messages.desk import Floats
 from structlearn.hpc.exchange.messages.form import keyed
+
+if TYPE_CHECKING:
+    from structlearn.hpc.comm.parcels import Parcels
 
 
 class SyncEasgd(InStep):
@@ -47,7 +50,7 @@ class SyncEasgd(InStep):
         self._values = weights_and_buffers(model)
         self._centre: list[torch.Tensor] = []
         self._pulls: list[torch.Tensor] = []
-        self._buffer: FlatBuffer | None = None
+        self._buffer: Parcels | None = None
 
     def resume(self, epoch: int, step: int) -> None:
         """Start training, with rank 0's weights as the centre, or go on after a pause. Collective."""
@@ -64,8 +67,8 @@ class SyncEasgd(InStep):
             start.unpack(self._centre)
 
     def _make_room(self) -> None:
-        self._buffer = self._flat(self._values)
         self._pulls = [torch.empty_like(value) for value in self._values]
+        self._buffer = self._parcels(self._pulls)
 
     def restructure(self, carry: Carry) -> None:
         """Cut the centre like the weights."""
@@ -89,14 +92,11 @@ class SyncEasgd(InStep):
             torch._foreach_sub_(pulls, self._centre)
             torch._foreach_mul_(pulls, self._alpha)
             torch._foreach_sub_(self._values, pulls)
-            flat = buffer.pack(pulls)
-            with self._blocked():
-                self.comm.start_mean(flat, "draw the centre to all ranks").wait()
-            buffer.unpack(pulls)
+            self._average(buffer, pulls, "draw the centre to all ranks")
             torch._foreach_add_(self._centre, pulls, alpha=self.comm.size)
         self.counters.sent += 1
         self.counters.received += 1
-        self.counters.bytes_sent += buffer.flat.nbytes
+        self.counters.bytes_sent += buffer.nbytes
 
     def _agree(self, values: list[torch.Tensor]) -> None:
         """Replace values by the centre, which every rank holds."""

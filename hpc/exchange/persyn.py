@@ -15,7 +15,7 @@ from structlearn.hpc.exchange.messages.carry import Carry
 from structlearn.hpc.exchange.messages.contents import forget, running_averages, weights_and_buffers
 
 if TYPE_CHECKING:
-    from structlearn.hpc.comm.flat import FlatBuffer
+    from structlearn.hpc.comm.parcels import Parcels
 
 
 class PerSyn(InStep):
@@ -52,7 +52,7 @@ class PerSyn(InStep):
         super().__init__(comm, model, agenda, seed=seed, consensus_every=config.consensus_every)
         self._optimizer, self._momentum = optimizer, config.momentum
         self._rate = Fraction(1, config.tau) if config.tau is not None else Fraction(str(config.rate))  # 0.1 exactly
-        self._buffer: FlatBuffer | None = None
+        self._buffer: Parcels | None = None
 
     def restructure(self, carry: Carry) -> None:
         """Discard the buffer: the cut network needs another one."""
@@ -69,12 +69,12 @@ class PerSyn(InStep):
         elif self._momentum == "reset":
             forget(self._optimizer)
         if self._buffer is None:  # made late: the optimiser has no state before its first step
-            self._buffer = self._flat(values)
-            self._compare(self._buffer.flat.numel())
+            self._buffer = self._parcels(values)
+            self._compare(self._buffer.numbers)
         self._average(self._buffer, values, "average weights")
         self.counters.sent += 1
         self.counters.received += 1
-        self.counters.bytes_sent += self._buffer.flat.nbytes
+        self.counters.bytes_sent += self._buffer.nbytes
 
     def _compare(self, numbers: int) -> None:
         """Verify that all ranks average the same state: a parameter unused on one rank has no momentum there."""

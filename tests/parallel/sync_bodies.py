@@ -11,10 +11,12 @@ import torch
 from torch import nn
 
 from structlearn import models
-from structlearn.hpc.comm import mean
+from structlearn.hpc.comm import mean, relay
 from structlearn.hpc.comm.alone import Alone
 from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.flat import FlatBuffer
 from structlearn.hpc.comm.mpi import Mpi
+from structlearn.hpc.comm.parcels import LARGE, Parcels
 from structlearn.hpc.comm.world import connect
 from structlearn.hpc.config.training import Sync as SyncConfig
 from structlearn.hpc.errors import RankTimeoutError
@@ -75,6 +77,40 @@ def means_are_means_whatever_the_size_and_the_kind(comm: Communicator) -> None:
         assert each.done()
         exact = torch.stack(given).double().mean(0)
         assert torch.equal(values.double(), exact.to(values.dtype).double())
+
+
+def a_relay_changes_no_bit(comm: Communicator) -> None:
+    direct = torch.randn(3, 1001, generator=torch.Generator().manual_seed(comm.rank))
+    passed = direct.clone()
+    with pytest.MonkeyPatch.context() as patch:
+        for values, fewest, kind in ((direct, comm.size + 1, mean.MpiMean), (passed, 2, relay.RelayedMean)):
+            patch.setattr(relay, "FEWEST_RANKS", fewest)
+            for each in [comm.start_mean(row, "test") for row in values]:
+                assert type(each) is kind
+                each.wait()
+    assert torch.equal(passed, direct)
+
+
+def large_tensors_are_averaged_in_place_with_the_bits_of_packed_ones(comm: Communicator) -> None:
+    torch.manual_seed(comm.rank)
+    count = LARGE * comm.size // 4
+    twice = torch.randn(count)
+    images = torch.randn(count // 16, 4, 2, 2).contiguous(memory_format=torch.channels_last)
+    values = [torch.randn(count), images, torch.randn(count, 2)[:, 0], twice, twice, torch.randn(count).double()]
+    values += [torch.randn(2 * count).bfloat16(), torch.randn(count - 1), torch.randn(())]
+    expected = [value.clone() for value in values]
+    whole = FlatBuffer(expected)
+    comm.start_mean(whole.pack(expected), "test").wait()
+    whole.unpack(expected)
+    parcels = Parcels(values, comm.size, direct=True)
+    flats = parcels.pack(values)
+    assert len(flats) == 4
+    assert [flat.data_ptr() for flat in flats[:2]] == [value.data_ptr() for value in values[:2]]
+    assert sum(flat.nbytes for flat in flats) == parcels.nbytes == whole.flat.nbytes
+    for flat in flats:
+        comm.start_mean(flat, "test").wait()
+    parcels.unpack(values)
+    assert all(map(torch.equal, values, expected))
 
 
 def sums_go_the_way_of_means_where_they_must(comm: Communicator) -> None:
@@ -196,6 +232,8 @@ BODIES = [
     ranks_follow_one_rank_with_the_whole_batch,
     all_ranks_hold_the_same_bits,
     the_size_of_buckets_changes_no_bit,
+    a_relay_changes_no_bit,
+    large_tensors_are_averaged_in_place_with_the_bits_of_packed_ones,
     sixteen_bits_are_within_their_rounding,
     what_float16_cannot_hold_is_nan_everywhere_and_so_is_the_next_loss,
     what_comes_late_on_one_rank_is_averaged_too,

@@ -12,6 +12,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from structlearn.hpc import exchange
+from structlearn.hpc.comm import parcels
 from structlearn.hpc.comm.alone import Alone
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.flat import FlatBuffer
@@ -265,6 +266,28 @@ def test_inside_consensus_every_rank_holds_one_network_and_after_it_its_own_bits
             else:
                 assert value == rank  # counts of batches are the rank's own
         assert_bits(values(models[rank]), before[rank])
+
+
+@pytest.mark.parametrize("section", [PerSyn(tau=1), PerSyn(tau=1, momentum="mix"), Easgd(tau=1, mode="sync")])
+def test_tensors_that_are_not_packed_change_no_bit_and_no_count(section, monkeypatch):
+    def body(comm: Rank) -> tuple[dict[str, torch.Tensor], int, int]:
+        model = copy.deepcopy(models[comm.rank])
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+        strategy = exchange.build(Config(exchange=section), comm, model, optimizer, Agenda(1000, None, comm.size))
+        strategy.resume(0, 0)
+        for step in (1, 2, 3):
+            sum((parameter + comm.rank).sin().sum() for parameter in model.parameters()).backward()
+            optimizer.step()
+            strategy.after_step(step)
+        return values(model), strategy.counters.bytes_sent, len(comm.whats)
+
+    models = [net(rank) for rank in range(2)]
+    packed = together(2, body)
+    monkeypatch.setattr(parcels, "LARGE", 1)
+    for (found, sent, means), (expected, size, fewer) in zip(together(2, body), packed, strict=True):
+        assert_bits(found, expected)
+        assert sent == size
+        assert means > fewer
 
 
 @pytest.mark.parametrize("name", ["sync", "persyn", "easgd"])

@@ -9,6 +9,7 @@ import torch
 
 from structlearn.hpc.comm.alone import Alone
 from structlearn.hpc.comm.mean import MpiMean
+from structlearn.hpc.comm.relay import RelayedMean, relayed
 from structlearn.hpc.config.root import Config
 from structlearn.hpc.config.training import Compute, Downpour, Easgd, Gossip, PerSyn, Sync
 from structlearn.hpc.errors import RankTimeoutError
@@ -181,8 +182,10 @@ class Messages:
 
     def __init__(self, rank, size, sent):
         self.rank, self.size, self.sent = rank, size, sent
+        self.sends = 0
 
     def Isend(self, values, to, tag):  # noqa: N802 - as MPI's own
+        self.sends += 1
         self.sent[self.rank, to, tag] = torch.as_tensor(values).cpu().clone()
         return lambda: True
 
@@ -217,7 +220,8 @@ MPI = SimpleNamespace(Request=SimpleNamespace(Testall=every))
 )
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.float16])
 @pytest.mark.parametrize("divisor", [1, 3])
-def test_values_are_added_where_they_are(device, dtype, divisor):
+@pytest.mark.parametrize("kind", [MpiMean, RelayedMean])
+def test_values_are_added_where_they_are(kind, device, dtype, divisor):
     for count in (0, 1, 7, 100_003):
         given = [torch.from_numpy(np.random.default_rng(rank).integers(-9, 9, count)) * 3 for rank in range(3)]
         values = [each.to(device, dtype) for each in given]
@@ -227,7 +231,7 @@ def test_values_are_added_where_they_are(device, dtype, divisor):
         means = []
         for rank, mine in enumerate(values):
             stream = torch.cuda.Stream() if device == "cuda" else None
-            means.append(MpiMean(None, MPI, Messages(rank, 3, sent), mine, divisor, 6, [], stream))
+            means.append(kind(None, MPI, Messages(rank, 3, sent), mine, divisor, 6, [], stream))
         while not all([mean.done() for mean in means]):  # noqa: C419 - all of them are to be asked
             pass
         assert not sent
@@ -235,3 +239,28 @@ def test_values_are_added_where_they_are(device, dtype, divisor):
         for mine in values:
             assert mine.device.type == device
             assert torch.equal(mine.double().cpu(), expected)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.float16])
+@pytest.mark.parametrize(("ranks", "sends"), [(2, 2), (7, 6), (32, 10), (37, 12)])
+def test_a_relay_gives_the_same_bits_with_two_messages_for_each_doubling_of_ranks(dtype, ranks, sends):
+    for count in (5, 1001):
+        given = torch.randn(ranks, count, generator=torch.Generator().manual_seed(0)).to(dtype)
+        given[:, 0], given[:, 1] = -0.0, torch.finfo(dtype).max
+        found = []
+        for kind, expected in ((MpiMean, 2 * (ranks - 1)), (RelayedMean, sends)):
+            values, sent = given.clone(), {}
+            comms = [Messages(rank, ranks, sent) for rank in range(ranks)]
+            means = [kind(None, MPI, comm, values[comm.rank], ranks, 6, []) for comm in comms]
+            assert any(every([mean.done for mean in means]) for _ in range(sends + 1))
+            assert {comm.sends for comm in comms} == {expected}
+            found.append(values)
+        torch.testing.assert_close(*found, rtol=0, atol=0, equal_nan=True)
+        assert values[:, 0].signbit().all()
+
+
+def test_only_small_pieces_among_many_ranks_are_relayed():
+    assert relayed(40_000, 32)
+    assert relayed(4_000_000, 4096)
+    assert not relayed(40_000, 8)
+    assert not relayed(4_000_000, 32)
