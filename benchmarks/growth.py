@@ -1,11 +1,11 @@
-"""How the cost of a step of each exchange grows with the number of ranks: counted, so that cores do not matter.
+"""How the cost of a step of each exchange grows with the number of ranks, in counted messages.
 
     python benchmarks/growth.py [--ranks 2 4 8 20] [--steps 100] [--simulated 8 64 512 4096] [--rounds 5]
 
 First table: real ranks of MPI train a small network (9,610 parameters). Of each rank, the messages that it sends, their
 bytes and the collective operations that it starts are counted; shown is the mean over ranks, and that of the busiest.
 A master answers every worker: its messages are its work. Ranks at their own pace sum their reports by the clock and not
-by steps, so there are more collectives a step where ranks share cores.
+by steps, so their collectives depend on the machine.
 
 Second table: one rank of many computes a mean, with messages that arrive at once and move nothing. That is the rank's
 own CPU time, without MPI's and the network's: as the mean is made, and if each piece went directly to its rank.

@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     import torch
 
 FEWEST_RANKS: Final = 32
-"""Fewest ranks for which a relay pays. A rank's own time for 10,000 numbers, relayed and direct: 0.51 and 0.36 ms among
-20 ranks, 0.74 and 1.11 among 64."""
+"""Fewest ranks for which a relay pays. A rank's own time for 10,000 numbers, relayed and direct: 0.53 and 0.40 ms among
+20 ranks, 0.65 and 1.10 among 64."""
 DETOUR: Final = 2**15
 """Most bytes of a piece, times the number of rounds. To copy more takes longer than the messages that are saved."""
 
@@ -27,7 +27,7 @@ def relayed(nbytes: int, ranks: int) -> bool:
 
 
 class RelayedMean(MpiMean):
-    """A mean whose pieces are passed on by the ranks 1, 2, 4, ... places away (Bruck and others 1997).
+    """A mean whose pieces are passed on by the ranks 1, 2, 4, ... places away (Bruck 1997).
 
     Each of W ranks sends 2 log2(W) messages in place of 2 (W - 1), and 1 + log2(W) / 2 times its values in place of
     twice. Nothing is added on the way, so the mean has the bits of :class:`MpiMean`. Rejected: partial sums in each
@@ -38,7 +38,7 @@ class RelayedMean(MpiMean):
     def _go(self) -> Iterator[Callable[[], bool]]:
         values, rank, size = self._values, self._rank, self._size
         with self._beside():
-            rows = values.new_zeros((size, -(-len(values) // size)))
+            rows = values.new_zeros((size, max(2, -(-len(values) // size))))  # two: see _summands
             rows.view(-1)[: len(values)] = values
             rows = rows.roll(-rank, 0)
         yield from self._deliver(rows)
@@ -76,14 +76,17 @@ class RelayedMean(MpiMean):
 
 
 def _summands(rows: torch.Tensor) -> Sequence[torch.Tensor]:
-    """Return the rows; on the CPU their sum, made in one call. torch's own sums take another order or precision."""
+    """Return the rows; on the CPU their sum, made in one call.
+
+    numpy adds contiguous rows in their order if they have at least two numbers. torch's sum takes another order.
+    """
+    import torch
+
     if not rows.is_cpu:
         return rows.unbind()
-    sums = rows.float() if rows.element_size() == 2 else rows
-    numbers = sums.numpy()
+    numbers = (rows.float() if rows.element_size() == 2 else rows).numpy()
     with np.errstate(all="ignore"):
-        np.add.accumulate(numbers, out=numbers)
-    return [sums[-1]]
+        return [torch.from_numpy(np.add.reduce(numbers, initial=-0.0))]
 
 
 def _distances(ranks: int) -> list[int]:
