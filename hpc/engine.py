@@ -51,8 +51,15 @@ class Engine:
         Returns:
             ``done`` or ``stopped``; in both cases a checkpoint of the current state is on the disk.
         """
-        state = self.state
         self.reporter.start(shown)
+        try:
+            return self._run()
+        finally:  # also after an error, or the loss of a rank: nothing is written once the loop is left
+            self.parts.checkpoints.leave()
+            self.parts.record_file.leave()
+
+    def _run(self) -> str:
+        state = self.state
         if not state.place.ended_by:  # a run that is done stays done
             self.reporter.beat("starting")
         self.parts.model.train()
@@ -80,7 +87,7 @@ class Engine:
             place.step = exchange.made(self.state.taken)
             if pause is not Pause.SAVE:
                 return pause
-            self._save()
+            self._save(wait=False)
             self.reporter.beat("training")
 
     def _train(self) -> Pause:
@@ -107,7 +114,7 @@ class Engine:
             state.taken += 1
             parts.watch.after_step(state.taken)
             exchange.after_step(state.taken)
-            pause = exchange.pause(state.taken, requested=parts.stop.requested)
+            pause = exchange.pause(state.taken, requested=parts.stopping)
             clock.enter("")
             place.step = exchange.made(state.taken)
             self.reporter.show_step()
@@ -135,9 +142,9 @@ class Engine:
 
     def _attend(self) -> Pause:
         """Serve the ranks that train until all ranks pause, and return the reason."""
-        exchange, stop, state = self.parts.exchange, self.parts.stop, self.state
+        exchange, state = self.parts.exchange, self.state
         self._clock.enter("exchange")
-        while (pause := exchange.pause(state.taken, requested=stop.requested)) is None:
+        while (pause := exchange.pause(state.taken, requested=self.parts.stopping)) is None:
             exchange.attend()
             state.place.step = exchange.made(state.taken)
             self.reporter.show_step()
@@ -198,24 +205,23 @@ class Engine:
         self.reporter.record_measured()
         state.record["profile"].append(**self._clock.take())
         if place.ended_by or place.epoch % config.checkpoint.every_epochs == 0:
-            self._save()
+            self._save(wait=bool(place.ended_by))
             state.record["profile"].columns["checkpoint"][-1] += self._clock.take()["checkpoint"]
-        parts.write_record(state.record, "done" if place.ended_by else "running", place.ended_by)
+        if not place.ended_by:
+            parts.record_file.offer(state.record)
         self.reporter.show_epoch(train_loss, valid, test)
         state.ended = place.epoch
 
-    def _evaluate(self, part: Any) -> Score:
+    def _evaluate(self, part: Any, *, alone: bool = False) -> Score:
         parts = self.parts
-        return evaluate(self._forward, parts.feed.evaluation(part), parts.objective, parts.comm, part)
+        batches = parts.feed.evaluation(part, whole=alone, batch_size=parts.config.evaluation.batch_size)
+        return evaluate(self._forward, batches, parts.objective, Alone() if alone else parts.comm, part)
 
     def _evaluate_each_rank(self) -> None:
         """Evaluate the last network of each rank, in addition to their consensus."""
         parts = self.parts
         with result(parts.training, parts.exchange, own=True):
-            scores = [
-                evaluate(self._forward, parts.feed.evaluation(part, whole=True), parts.objective, Alone(), part)
-                for part in (("valid", "test") if parts.exchange.trains else ())
-            ]
+            scores = [self._evaluate(part, alone=True) for part in ("valid", "test") if parts.exchange.trains]
         numbers = [number for score in scores for number in score[:2]] or [math.nan] * 4  # a master has no network
         everyone = parts.comm.gather(numbers, "evaluate each rank")
         columns = ("valid_loss", "valid_accuracy", "test_loss", "test_accuracy")
@@ -245,14 +251,15 @@ class Engine:
     def _finish(self, how: str, ended_by: str) -> str:
         if not self.state.done_by_others:
             self.reporter.record_exchange()
-        self.parts.write_record(self.state.record, how, ended_by)
+        self.parts.record_file.write(self.state.record, how, ended_by)
         return how
 
-    def _save(self) -> None:
-        """Write a checkpoint of the current state. Collective."""
-        state = self.state
+    def _save(self, *, wait: bool = True) -> None:
+        """Write a checkpoint of the current state: until it is on the disk, or in the background. Collective."""
+        state, checkpoints = self.state, self.parts.checkpoints
         here = (state.place.step, state.place.epoch)
         if state.saved == here:
+            checkpoints.finish()
             return
         self.reporter.beat("writing a checkpoint")
         self.reporter.record_measured()
@@ -262,7 +269,7 @@ class Engine:
         if self.parts.exchange.replicated:
             self._compare(shared["network"]["parameters"])
         again = len(state.record["resized"]) + len(state.record.changes)
-        self.parts.checkpoints.save(*here, shared, own, resized=again)
+        (checkpoints.save if wait else checkpoints.begin)(*here, shared, own, resized=again)
         state.saved = here
         self._clock.enter("")
 

@@ -1,6 +1,5 @@
 """Parts of a run: what the loop, recovery and reporting work with."""
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -14,7 +13,7 @@ from structlearn.hpc.data import Batches
 from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.files.checkpoint import Checkpoints
 from structlearn.hpc.files.heartbeat import Heartbeat
-from structlearn.hpc.files.record import Record
+from structlearn.hpc.files.recordfile import RecordFile
 from structlearn.hpc.methods.objective import Objective
 from structlearn.hpc.methods.pruning import Restructuring
 from structlearn.hpc.methods.watch import Watch
@@ -55,8 +54,12 @@ class Parts:
     checkpoints: Checkpoints
     heartbeat: Heartbeat
     stop: Stop
-    write_record: Callable[[Record, str, str], None]
-    """Writes the record's file: (record, state, ended_by)."""
+    record_file: RecordFile
+
+    @property
+    def stopping(self) -> bool:
+        """Whether this rank asks all to stop: for a signal, or for a writer's error, which the stop raises."""
+        return self.stop.requested or self.checkpoints.failed or self.record_file.failed
 
     @property
     def samples_per_step(self) -> int:

@@ -4,7 +4,7 @@ import json
 import sys
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final, TextIO, cast
 
@@ -27,12 +27,13 @@ from structlearn.hpc.config.sources import sources
 from structlearn.hpc.config.training import Gossip, workers
 from structlearn.hpc.data import Batches
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.errors import STOPPED, ConfigError, RunError
+from structlearn.hpc.errors import STOPPED, ConfigError
 from structlearn.hpc.exchange import Agenda
 from structlearn.hpc.exchange.peers import digest
 from structlearn.hpc.files.checkpoint import Checkpoints, Loaded
 from structlearn.hpc.files.heartbeat import Heartbeat, forget, forget_from
 from structlearn.hpc.files.record import Record
+from structlearn.hpc.files.recordfile import RecordFile
 from structlearn.hpc.files.versions import versions
 from structlearn.hpc.methods import alrao, assembly, cutting, device, optimizer, pointers, weights
 from structlearn.hpc.methods.criterion import criterion
@@ -152,9 +153,10 @@ def assemble(config: Config, comm: Communicator, stop: Stop, tell: Callable[[str
     pointers.choose(config, comm, here)
     begun = trained(Path(config.run_dir))
     dataset = data.load(_staged(config.data, comm, tell), config.seed, look=comm.rank == 0, begun=begun)
+    fingerprint = dataset.fingerprint()
+    dataset = data.scored(dataset, config.data, config.evaluation.samples, config.seed)
     for note in dataset.notes:
         tell(note)
-    fingerprint = dataset.fingerprint()
     _compare_data(fingerprint, comm)
     channels_last = config.compute.channels_last
     training = workers(config.exchange, comm.size)
@@ -252,34 +254,30 @@ def _parts_of(
     """Build the parts of a run that depend on its ranks. Collective."""
     run_dir, identity = Path(config.run_dir), run_id(config)
     agenda = Agenda(feed.steps_per_epoch, config.checkpoint.every_steps, workers(config.exchange, comm.size))
+    deadline_s = config.compute.deadline_s
 
-    def write_record(record: Record, state: str, ended_by: str) -> None:
-        if comm.rank == 0:
-            failed = failure(about, record.answer(), ended_by, own_loss=config.loss is not None)
-            attributes = {
-                "run_id": identity,
-                "config": to_yaml(config),
-                "versions": json.dumps(versions(comm.vendor)),
-                "world_size": len(record["exchange"]),
-                "state": state,
-                "ended_by": ended_by,
-                "failed": failed if state == "done" else "",
-                "outputs": about["outputs"],
-            }
-            try:
-                record.write(run_dir / RECORD, attributes)
-            except OSError as error:
-                raise RunError(
-                    f"{run_dir / RECORD} could not be written ({error}); make room and start again"
-                ) from error
+    @cache
+    def constant() -> dict[str, Any]:
+        return {"run_id": identity, "config": to_yaml(config), "versions": json.dumps(versions(comm.vendor))}
+
+    def attributes(record: Record, state: str, ended_by: str) -> dict[str, Any]:
+        own_loss = config.loss is not None
+        return {
+            **constant(),
+            "world_size": len(record["exchange"]),
+            "state": state,
+            "ended_by": ended_by,
+            "failed": failure(about, record.answer(), ended_by, own_loss=own_loss) if state == "done" else "",
+            "outputs": about["outputs"],
+        }
 
     return {
         "comm": comm,
         "feed": feed,
         "exchange": exchange.build(config, comm, model, stepper, agenda),
-        "checkpoints": Checkpoints(run_dir / CHECKPOINTS, comm, identity, config.checkpoint.keep, tell),
+        "checkpoints": Checkpoints(run_dir / CHECKPOINTS, comm, identity, config.checkpoint.keep, tell, deadline_s),
         "heartbeat": Heartbeat(run_dir, comm.rank, comm.size, {"run_id": identity, "epochs": config.epochs}),
-        "write_record": write_record,
+        "record_file": RecordFile(run_dir / RECORD if comm.rank == 0 else None, attributes, deadline_s),
     }
 
 

@@ -14,7 +14,8 @@ MAY_CHANGE: Final = (
     "exchange",
     "schedule",
     "early_stopping",
-    "evaluation",
+    "evaluation.every_epochs",
+    "evaluation.batch_size",
     "record",
     "compute",
 )

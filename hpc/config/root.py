@@ -55,7 +55,14 @@ class Evaluation:
 
     every_epochs: Count = 1
     """Number of epochs between two evaluations. There is always one after the last epoch. `early_stopping`,
-    `schedule.name: plateau` and `pruning` that cuts need one after each epoch."""
+    `schedule.name: plateau` and `pruning` that cuts need one after each epoch: `samples` makes theirs cheaper."""
+    samples: Count | None = None
+    """Largest number of validation samples, and of test samples, that the run uses; null: all. They are drawn once from
+    the seed, with the classes in their shares. All scores of the run are of these, the last ones too, so that epochs
+    can be compared. `structlearn evaluate` scores the trained network on all samples."""
+    batch_size: Count | None = None
+    """Samples in a batch of one rank; null: `data.batch_size`, for samples in memory 256 at least. It changes scores by
+    rounding. With `data.carry` it is the largest number of stretches that a text is read in (null: 256)."""
 
 
 @section
@@ -111,7 +118,7 @@ class Config:
     ema: Ema | None = None
     """null: no average."""
     evaluation: Evaluation = Evaluation()
-    """When the network is evaluated."""
+    """When the network is evaluated, and on what."""
     exchange: ExchangeConfig = Sync()
     """Exchange of gradients or weights between ranks."""
     checkpoint: Checkpoint = Checkpoint()

@@ -4,6 +4,7 @@
 """
 
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,7 +26,7 @@ from structlearn.hpc.data.stream import Stream
 from structlearn.hpc.errors import ConfigError
 from structlearn.seeding import generator
 
-__all__ = ["Batches", "DataSet", "Feed", "Part", "load", "open_feed", "read"]
+__all__ = ["Batches", "DataSet", "Feed", "Part", "load", "open_feed", "read", "scored"]
 
 MEASURED: Final = 1000
 """Samples of a user's object from which their mean and standard deviation are taken."""
@@ -138,6 +139,20 @@ def _read_images(name: str, files: Mapping[str, Path]) -> Source:
             return idx.read(name, files)
 
 
+def scored(dataset: DataSet, config: DataConfig, most: int | None, seed: int) -> DataSet:
+    """Return a data set with ``most`` validation samples and as many test samples at most; None: with all."""
+    notes = list(dataset.notes)
+
+    def fewer(part: Samples, name: str, key: int) -> Samples:
+        if most is None or len(part) <= most:
+            return part
+        notes.append(f"scores are of {most:,} of the {len(part):,} {name} samples (evaluation.samples)")
+        return _subset(part, most, config, dataset.task, generator(seed, "subset", key))
+
+    valid, test = fewer(dataset.valid, "validation", 1), fewer(dataset.test, "test", 2)
+    return replace(dataset, valid=valid, test=test, notes=tuple(notes))
+
+
 def open_feed(
     dataset: DataSet,
     config: DataConfig,
@@ -197,12 +212,17 @@ def _split(source: Source, config: DataConfig, task: Task, seed: int) -> tuple[S
         valid = train.at(torch.empty(0, dtype=torch.int64))
     elif valid is None:
         train, valid = _held(train, validating, task, generator(seed, "split", 1))
-    if config.train_size is not None and isinstance(config, TextFiles) and config.carry:  # one piece of the text
-        first = int(generator(seed, "subset").integers(len(train) - training + 1))
-        train = train.at(torch.arange(first, first + training))
-    elif config.train_size is not None:
-        train, _ = _held(train, len(train) - training, task, generator(seed, "subset"))
+    if config.train_size is not None:
+        train = _subset(train, training, config, task, generator(seed, "subset"))
     return train, valid, test
+
+
+def _subset(part: Samples, count: int, config: DataConfig, task: Task, chance: np.random.Generator) -> Samples:
+    """Return some of the samples; of a text whose state is carried, one piece."""
+    if isinstance(config, TextFiles) and config.carry:
+        first = int(chance.integers(len(part) - count + 1))
+        return part.at(torch.arange(first, first + count))
+    return _held(part, len(part) - count, task, chance)[0]
 
 
 def _held(part: Samples, count: int, task: Task, chance: np.random.Generator) -> tuple[Samples, Samples]:

@@ -72,10 +72,12 @@ class Batches(ABC):
         """
 
     @abstractmethod
-    def evaluation(self, part: Literal["valid", "test"], *, whole: bool = False) -> Iterator[Batch]:
+    def evaluation(
+        self, part: Literal["valid", "test"], *, whole: bool = False, batch_size: int | None = None
+    ) -> Iterator[Batch]:
         """Return this rank's share of a part in order, unaugmented; every sample is in one rank's share.
 
-        With ``whole``, return all of the part instead.
+        With ``whole``, return all of the part instead. Without a ``batch_size``, the feed chooses one.
         """
 
     def some(self) -> Tensor:

@@ -98,15 +98,21 @@ class Feed(Batches):
         share = share.reshape(*index.shape, *share.shape[2:])
         return self._batches("train", index, torch.from_numpy(share).to(self._device))
 
-    def evaluation(self, part: Literal["valid", "test"], *, whole: bool = False) -> Iterator[Batch]:
+    def evaluation(
+        self, part: Literal["valid", "test"], *, whole: bool = False, batch_size: int | None = None
+    ) -> Iterator[Batch]:
         """Return this rank's share of a part in order, or all of it; of a text whose state is carried, by stretches."""
         if self._carry:
             rank, ranks = (0, 1) if whole or self._rank is None else (self._rank, self._world_size)
-            batches = evaluation_stretches(len(self._parts[part]), EVALUATION_BATCH, rank, ranks)
+            batches = evaluation_stretches(len(self._parts[part]), batch_size or EVALUATION_BATCH, rank, ranks)
             return self._batches(part, [torch.from_numpy(each).to(self._home) for each in batches], repeat(None))
         share = self._share(len(self._parts[part]), whole=whole)
+        size = batch_size or max(self._batch_size, EVALUATION_BATCH)
+        if share and self._resident and self._scaled:  # normalising copies the inputs, so they need not be selected
+            samples, own = self._parts[part], slice(share.start, share.stop)
+            pairs = zip(samples.inputs[own].split(size), samples.targets[own].clone().split(size), strict=True)
+            return ((self._finish(inputs.contiguous(), None), targets) for inputs, targets in pairs)
         index = torch.arange(share.start, share.stop, device=self._home)
-        size = max(self._batch_size, EVALUATION_BATCH)
         return self._batches(part, torch.split(index, size) if share else (), repeat(None))
 
     def some(self) -> Tensor:
@@ -152,7 +158,8 @@ class Feed(Batches):
         if change is not None and self._augment is not None:
             inputs = augment(inputs, self._augment.pad, change)
         if self._scaled:
-            inputs = (inputs - self._mean).div_(self._std)
+            small = inputs.dtype == torch.uint8  # a subtraction would convert them into a tensor of its own
+            inputs = (inputs.to(self._mean.dtype).sub_(self._mean) if small else inputs - self._mean).div_(self._std)
         return inputs.contiguous(memory_format=torch.channels_last) if self._channels_last else inputs
 
     def _normalise_all(self) -> Batch | None:

@@ -59,10 +59,12 @@ class Stream(Batches):
         """Return the epoch's training batches from step ``start`` on."""
         return self._read("train", self._order(epoch, start), epoch)
 
-    def evaluation(self, part: Literal["valid", "test"], *, whole: bool = False) -> Iterator[Batch]:
+    def evaluation(
+        self, part: Literal["valid", "test"], *, whole: bool = False, batch_size: int | None = None
+    ) -> Iterator[Batch]:
         """Return this rank's share of a part in order, or all of it."""
         share = self._share(len(self._parts[part]), whole=whole)
-        size = self._batch_size
+        size = batch_size or self._batch_size
         starts = range(share.start, share.stop, size)
         return self._read(part, (np.arange(start, min(start + size, share.stop)) for start in starts), None)
 

@@ -12,14 +12,21 @@ steps alone, a run that has got more ranks would remove its newest checkpoint, a
 A file is written under a temporary name, synced to the disk (fsync) and renamed; then the rename is synced. The
 manifest holds checksums of every byte of the other files, and one of itself. Loading takes the newest checkpoint that
 is intact on every rank, and reports which ones it passed over and why.
+
+While the run goes on, a thread of each rank writes its files from a copy of the state. That of rank 0 adds the manifest
+once it has the receipts of all others. One checkpoint is under way at most, so there is one copy.
 """
 
 import errno
 import json
 import shutil
+import threading
 import zlib
 from collections.abc import Callable
+from concurrent.futures import Future, wait
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -27,8 +34,10 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.fence import confirm
 from structlearn.hpc.config.folder import MANIFEST, sync_folder, write_atomically
 from structlearn.hpc.errors import RunError
-from structlearn.hpc.files import tensorfile
+from structlearn.hpc.files import receipts, tensorfile
+from structlearn.hpc.files.snapshot import Snapshot, snapshot
 from structlearn.hpc.files.tensorfile import FORMAT, VERSION, DamagedFileError
+from structlearn.hpc.files.writer import Writer
 
 SHARED: Final = "shared.h5"
 
@@ -51,8 +60,22 @@ class Loaded:
     """Names the configuration that the run had when it wrote the checkpoint."""
 
 
+@dataclass(frozen=True)
+class _UnderWay:
+    """A checkpoint that this rank's writer has been given."""
+
+    folder: Path
+    step: int
+    written: Future[dict[str, Any]]
+    """Entries of this rank's files."""
+    completed: Future[bool] | None
+    """Whether the manifest is written; on rank 0."""
+    enough: threading.Event
+    """Ends the wait for receipts."""
+
+
 class Checkpoints:
-    """The checkpoints of one run. Every method is collective.
+    """The checkpoints of one run. Methods are collective, unless they say otherwise.
 
     Args:
         folder: the run's ``checkpoints`` folder.
@@ -60,10 +83,27 @@ class Checkpoints:
         run_id: names the configuration; a checkpoint of another one is refused, unless the run had that one before.
         keep: how many of the newest complete checkpoints stay.
         tell: called on rank 0 with a sentence the user should read.
+        deadline_s: longest wait for the disk.
     """
 
-    def __init__(self, folder: Path, comm: Communicator, run_id: str, keep: int, tell: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        comm: Communicator,
+        run_id: str,
+        keep: int,
+        tell: Callable[[str], None],
+        deadline_s: float = 600.0,
+    ) -> None:
         self._folder, self._comm, self._run_id, self._keep, self._tell = folder, comm, run_id, keep, tell
+        self._writer = Writer(folder, deadline_s)
+        self._under_way: _UnderWay | None = None
+        self._copies: dict[str, Snapshot] = {}
+
+    @property
+    def failed(self) -> bool:
+        """Whether this rank has failed to write the checkpoint under way: :meth:`finish` raises. Not collective."""
+        return self._under_way is not None and self._writer.failed
 
     def save(self, step: int, epoch: int, shared: Any, own: Any, resized: int = 0) -> None:
         """Write a checkpoint; returns when it is on the disk and complete on every rank.
@@ -78,29 +118,52 @@ class Checkpoints:
         Raises:
             RunError: on every rank, when one of them could not write. Older checkpoints are untouched.
         """
-        again = f"r{resized:05d}-" if resized else ""
-        folder = self._folder / f"step-{again}{step:09d}-epoch-{epoch:05d}"
-        files: dict[str, Any] = {}
-        problem = None
+        self.finish()
+        self._copies = {}
+        self._submit(step, epoch, resized, {name: snapshot(state) for name, state in self._files(shared, own).items()})
         try:
-            confirm()
-            folder.mkdir(parents=True, exist_ok=True)
-            files[f"rank-{self._comm.rank:04d}.h5"] = self._write(folder / f"rank-{self._comm.rank:04d}.h5", own)
-            if self._comm.rank == 0:
-                files[SHARED] = self._write(folder / SHARED, shared)
-        except OSError as error:
-            problem = f"rank {self._comm.rank}: {_reason(error, folder)}"
-        gathered = self._comm.gather([problem, files], "write a checkpoint")
-        problems = [trouble for trouble, _ in gathered if trouble]
-        if not problems and self._comm.rank == 0:
-            everything = {name: entry for _, entries in gathered for name, entry in entries.items()}
-            problems += self._commit(folder, step, everything)
-        problems = self._comm.gather(problems, "complete a checkpoint")[0] or problems
-        if problems:
-            self._discard(folder)
-            raise RunError(self._cannot_write(step, problems))
-        if self._comm.rank == 0:
-            self._prune()
+            self.finish()
+        finally:
+            self.leave(0.0)
+
+    def begin(self, step: int, epoch: int, shared: Any, own: Any, resized: int = 0) -> None:
+        """Have a checkpoint written in the background, as by :meth:`save`; returns when the state is copied.
+
+        It first waits for the checkpoint before, and raises the errors of that one.
+        """
+        self.finish()
+        for name, state in self._files(shared, own).items():
+            self._copies[name] = snapshot(state, self._copies[name].arrays if name in self._copies else {})
+        self._submit(step, epoch, resized, self._copies)
+
+    def finish(self) -> None:
+        """Wait until the checkpoint under way, if there is one, is complete. Raises RunError as :meth:`save` does."""
+        if (job := self._under_way) is None:
+            return
+        self._agree(job, job.written, "write a checkpoint")
+        job.enough.set()
+        if not self._agree(job, job.completed, "complete a checkpoint"):  # the file system shows receipts late
+            everyone = self._comm.gather(job.written.result(), "list the files of a checkpoint")
+            files = {name: entry for entries in everyone for name, entry in entries.items()}
+            commit = partial(self._commit, job.folder, job.step, files)
+            self._agree(job, self._writer.submit(commit) if self._comm.rank == 0 else None, "complete a checkpoint")
+        self._under_way = None
+
+    def leave(self, patience_s: float = 1.0) -> None:
+        """Let the checkpoint under way become complete if it can, and end the thread. Not collective; raises nothing.
+
+        Args:
+            patience_s: longest wait for other ranks, which may be lost, once this one's files are written.
+        """
+        if (job := self._under_way) is not None:
+            with suppress(Exception):
+                self._writer.wait(job.written)
+                if job.completed is None:
+                    receipts.poll((job.folder / MANIFEST).exists, job.enough, patience_s)
+                else:
+                    wait([job.completed], patience_s)
+            job.enough.set()
+        self._writer.close()
 
     def load(self, unfit: Callable[[Loaded], str] = lambda _: "") -> Loaded | None:
         """Load the newest checkpoint that is intact on every rank; None if no complete one was ever written.
@@ -111,6 +174,7 @@ class Checkpoints:
         Raises:
             RunError: there are checkpoints, but none is intact, or they belong to another run.
         """
+        self.finish()
         names = self._comm.gather(sorted(path.parent.name for path in self._committed()), "list checkpoints")[0]
         passed_over: list[str] = []
         for name in reversed(names):
@@ -150,9 +214,55 @@ class Checkpoints:
             raise RunError(self._none_whole(names, passed_over))
         return None
 
+    # --- a checkpoint under way ------------------------------------------------------------------------
+
+    def _files(self, shared: Any, own: Any) -> dict[str, Any]:
+        """Return the states that this rank writes, by the names of their files."""
+        return {f"rank-{self._comm.rank:04d}.h5": own} | ({SHARED: shared} if self._comm.rank == 0 else {})
+
+    def _submit(self, step: int, epoch: int, resized: int, states: dict[str, Snapshot]) -> None:
+        again = f"r{resized:05d}-" if resized else ""
+        folder, enough = self._folder / f"step-{again}{step:09d}-epoch-{epoch:05d}", threading.Event()
+        self._writer.failed = False
+        written = self._writer.submit(partial(self._write_all, folder, states))
+
+        def complete() -> bool:
+            own = written.result()
+            others = receipts.collect(folder, self._comm.size, enough, self._writer.deadline_s)
+            if others is None or self._writer.given_up:  # the run may not hold its folder any more
+                return False
+            self._commit(folder, step, own | others)
+            return True
+
+        completed = self._writer.submit(complete) if self._comm.rank == 0 else None
+        self._under_way = _UnderWay(folder, step, written, completed, enough)
+
+    def _agree(self, job: _UnderWay, future: Future[Any] | None, what: str) -> bool:
+        """Wait for the writers of all ranks, and return whether rank 0's has a result. If one has failed, all raise."""
+        problem, result = None, None
+        try:
+            result = future and self._writer.wait(future)
+        except OSError as error:
+            problem = f"rank {self._comm.rank}: {_reason(error, job.folder)}"
+        everyone = self._comm.gather([problem, bool(result)], what)
+        if problems := [trouble for trouble, _ in everyone if trouble]:
+            self.leave(0.0)
+            self._under_way = None
+            self._discard(job.folder)
+            raise RunError(self._cannot_write(job.step, problems))
+        return bool(everyone[0][1])
+
     # --- one rank's part -------------------------------------------------------------------------------
 
-    def _write(self, path: Path, state: Any) -> dict[str, Any]:
+    def _write_all(self, folder: Path, states: dict[str, Snapshot]) -> dict[str, Any]:
+        confirm()
+        folder.mkdir(parents=True, exist_ok=True)
+        files = {name: self._write(folder / name, state) for name, state in states.items()}
+        if self._comm.rank > 0:
+            receipts.give(folder, self._comm.rank, files)
+        return files
+
+    def _write(self, path: Path, state: Snapshot) -> dict[str, Any]:
         temporary = path.with_name(f".{path.name}.tmp")
         confirm()
         temporary.unlink(missing_ok=True)
@@ -167,9 +277,10 @@ class Checkpoints:
         sync_folder(path.parent)
         return entry
 
-    def _commit(self, folder: Path, step: int, files: dict[str, Any]) -> list[str]:
+    def _commit(self, folder: Path, step: int, files: dict[str, Any]) -> None:
         if missing := sorted(name for name in files if not (folder / name).exists()):
-            return [f"rank 0: does not see {missing} in {folder}, which other ranks wrote"]
+            raise OSError(f"does not see {missing} there, which other ranks wrote")
+        receipts.remove(folder, self._comm.size)
         manifest = {
             "format": FORMAT,
             "version": VERSION,
@@ -179,12 +290,12 @@ class Checkpoints:
             "files": files,
         }
         text = json.dumps(manifest, sort_keys=True)
+        write_atomically(folder / MANIFEST, f'{{"crc32": {zlib.crc32(text.encode())}, "manifest": {text}}}\n')
+        sync_folder(self._folder)
         try:
-            write_atomically(folder / MANIFEST, f'{{"crc32": {zlib.crc32(text.encode())}, "manifest": {text}}}\n')
-            sync_folder(self._folder)
-        except OSError as error:
-            return [f"rank 0: {_reason(error, folder)}"]
-        return []
+            self._prune()
+        except OSError as error:  # not as an error of writing, for which the new checkpoint would be discarded
+            raise RunError(f"{self._folder}: an old checkpoint cannot be removed ({error}); remove it") from error
 
     def _try(self, folder: Path) -> tuple[Loaded | None, str | None]:
         """Return a checkpoint, or what is wrong with this rank's part. Raises RunError if it is of another run."""

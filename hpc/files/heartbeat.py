@@ -16,6 +16,9 @@ from structlearn.hpc.config.fence import confirm
 from structlearn.hpc.config.folder import LOGS, STATUS, write_atomically
 
 EVERY_S: Final = 5.0
+SPACING_S: Final = 0.5
+BURST: Final = 8
+"""The status is written once in SPACING_S on average, and BURST times in a row at most: the pauses of an epoch."""
 GONE: Final = "that process is gone"
 
 
@@ -39,20 +42,32 @@ class Heartbeat:
             "started": time.time(),
         }
         self._next = 0.0
+        self._spent = 0.0
+        """Time until which the statuses so far would have lasted, SPACING_S each."""
 
     def due(self) -> bool:
         """Return whether the next sign of life is due. In most steps, this check is the only cost."""
         return time.monotonic() >= self._next
 
     def beat(self, state: str, doing: str, **progress: Any) -> None:
-        """Write a sign of life now: the run's ``state`` and what this rank is ``doing``."""
-        self._next = time.monotonic() + EVERY_S
+        """Write a sign of life: the run's ``state`` and what this rank is ``doing``.
+
+        Where epochs are very short, the status leaves some out. A rank's own file leaves
+        none out if there are other ranks, which tell by it where this one was lost.
+        """
+        clock = time.monotonic()
+        spared = self._spent - clock > (BURST - 1) * SPACING_S
+        self._next = clock + EVERY_S
+        if not spared:
+            self._spent = max(self._spent, clock) + SPACING_S
+        elif self._size == 1:
+            return
         now = {"heartbeat": time.time(), "doing": doing, **progress}
         mine = {"rank": self._rank, "pid": self._facts["pid"], "host": self._facts["host"], **now}
         # A disk that is full this moment must not end the training; the next checkpoint will say so if it still is.
         with contextlib.suppress(OSError):
             write_atomically(rank_file(self._run_dir, self._rank), json.dumps(mine), durable=False)
-            if self._rank == 0:
+            if self._rank == 0 and not spared:
                 self.status(state, **now)
 
     def status(self, state: str, **more: Any) -> None:

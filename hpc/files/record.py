@@ -17,7 +17,7 @@ of equal length; and ``alrao`` (:class:`AlraoTable`), ``structure`` (:class:`Str
 import math
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import torch
@@ -77,12 +77,28 @@ ADDED: Final = frozenset({"valid_top5_accuracy", "test_top5_accuracy"})
 """Columns that checkpoints of earlier versions lack; a run that goes on from one has nan there."""
 
 
+class _Converted:
+    """Makes arrays of a list that grows, of which only the last entry may change. Earlier ones are converted once."""
+
+    def __init__(self, kind: type) -> None:
+        self._dtype = np.int64 if kind is int else np.float64
+        self._of: list[Any] | None = None
+        self._array = np.empty(0, self._dtype)
+
+    def __call__(self, values: list[Any]) -> "np.ndarray[Any, Any]":
+        known = max(0, len(self._array) - 1) if values is self._of else 0
+        new = np.array(values[known:], self._dtype)
+        self._of, self._array = values, np.concatenate([self._array[:known], new]) if known else new
+        return self._array
+
+
 class Table:
     """Rows of numbers under fixed columns."""
 
     def __init__(self, columns: Mapping[str, type]) -> None:
         self._types = dict(columns)
         self.columns: dict[str, list[Any]] = {name: [] for name in columns}
+        self._converted = {name: _Converted(kind) for name, kind in columns.items()}
 
     def __len__(self) -> int:
         return len(next(iter(self.columns.values())))
@@ -101,15 +117,11 @@ class Table:
 
     def clear(self) -> None:
         """Remove all rows."""
-        for values in self.columns.values():
-            values.clear()
+        self.columns = {name: [] for name in self.columns}
 
     def arrays(self) -> "dict[str, np.ndarray[Any, Any]]":
         """Return each column as an int64 or float64 array."""
-        return {
-            name: np.array(values, np.int64 if self._types[name] is int else np.float64)
-            for name, values in self.columns.items()
-        }
+        return {name: self._converted[name](values) for name, values in self.columns.items()}
 
     def load(self, arrays: Mapping[str, torch.Tensor]) -> None:
         """Replace all rows by the given columns."""
@@ -126,6 +138,7 @@ class AlraoTable:
         """The rates of each layer's units, as they were drawn."""
         self._steps: list[tuple[int, int, int]] = []
         self._posterior: list[list[float]] = []
+        self._step_array, self._posterior_array = _Converted(int), _Converted(float)
 
     def __len__(self) -> int:
         return len(self._steps)
@@ -137,8 +150,8 @@ class AlraoTable:
 
     def arrays(self) -> "dict[str, np.ndarray[Any, Any]]":
         """Return every dataset of the group by its name."""
-        step, heads, units = np.array(self._steps, np.int64).reshape(-1, 3).T
-        found = {"posterior": np.array(self._posterior, np.float64), "step": step}
+        step, heads, units = self._step_array(self._steps).reshape(-1, 3).T
+        found = {"posterior": self._posterior_array(self._posterior), "step": step}
         found |= {"heads_lost": heads, "units_lost": units}
         return found | {f"rates/{layer}": rates.double().numpy() for layer, rates in self.rates.items()}
 
@@ -146,7 +159,7 @@ class AlraoTable:
         """Return rows and rates; empty if there are none."""
         if not self._steps:
             return {}
-        rows = torch.tensor(self._steps), torch.tensor(self._posterior, dtype=torch.float64)
+        rows = torch.from_numpy(self._step_array(self._steps)), torch.from_numpy(self._posterior_array(self._posterior))
         return {"steps": rows[0], "posterior": rows[1], "rates": dict(self.rates)}
 
     def load(self, state: Mapping[str, Any]) -> None:
@@ -166,6 +179,7 @@ class StructureTable:
         self._phases: list[str] = []
         self._digests: list[str] = []
         self._floors: list[int] = []
+        self._width_array = _Converted(int)
 
     def __len__(self) -> int:
         return len(self._widths)
@@ -193,7 +207,7 @@ class StructureTable:
     def arrays(self) -> "dict[str, np.ndarray[Any, Any]]":
         """Return every dataset of the group by its name."""
         return {
-            "widths": np.array(self._widths, np.int64),
+            "widths": self._width_array(self._widths),
             "layers": np.array([layer.encode() for layer in self.layers]),
             "phase": np.array([phase.encode() for phase in self._phases]),
             "digest": np.array([digest.encode() for digest in self._digests]),
@@ -206,7 +220,7 @@ class StructureTable:
             return {}
         return {
             "layers": list(self.layers),
-            "widths": torch.tensor(self._widths),
+            "widths": torch.from_numpy(self._width_array(self._widths)),
             "phase": list(self._phases),
             "digest": list(self._digests),
             "floor": list(self._floors),
@@ -295,29 +309,41 @@ class Record:
         self.changes.load(state.get("changes", {}))  # checkpoints of earlier versions lack it
         self.answer_epoch = int(state["answer"]["epoch"])
 
+    def contents(self, attributes: Mapping[str, Any]) -> "Contents":
+        """Return what the record's file would hold now. Later rows do not change it."""
+        groups: dict[str, Table | AlraoTable | StructureTable | ChangesTable] = {
+            **self.tables, "alrao": self.alrao, "structure": self.structure, "changes": self.changes,
+        }  # fmt: skip
+        always = COLUMNS.keys() - OPTIONAL
+        return Contents(
+            {"schema_version": SCHEMA_VERSION, **attributes, "answer_epoch": self.answer().get("epoch", 0)},
+            {name: table.arrays() for name, table in groups.items() if len(table) or name in always},
+        )
+
     def write(self, path: Path, attributes: Mapping[str, Any]) -> None:
+        """Replace the record's file: see :meth:`Contents.write`."""
+        self.contents(attributes).write(path)
+
+
+class Contents(NamedTuple):
+    """Attributes of a record's file, and the datasets of each of its groups."""
+
+    attributes: dict[str, Any]
+    groups: "dict[str, dict[str, np.ndarray[Any, Any]]]"
+
+    def write(self, path: Path) -> None:
         """Replace the record's file. Raises OSError where it cannot be written; the old file then stays."""
         temporary = path.with_name(f".{path.name}.tmp")
         confirm()
         temporary.unlink(missing_ok=True)
         try:
             with new_file(temporary) as file:
-                file.attrs["schema_version"] = SCHEMA_VERSION
-                for name, value in {**attributes, "answer_epoch": self.answer().get("epoch", 0)}.items():
+                for name, value in self.attributes.items():
                     file.attrs[name] = np.bytes_(value.encode()) if isinstance(value, str) else value
-                for name, table in self.tables.items():
-                    if name in OPTIONAL and not len(table):
-                        continue
-                    columns = file.create_group(name)
-                    for column, array in table.arrays().items():
-                        columns.create_dataset(column, data=array, fletcher32=len(array) > 0)
-                for group, more in (
-                    ("alrao", self.alrao),
-                    ("structure", self.structure),
-                    ("changes", self.changes),
-                ):
-                    for name, array in more.arrays().items() if len(more) else ():
-                        file.create_dataset(f"{group}/{name}", data=array, fletcher32=True)
+                for name, arrays in self.groups.items():
+                    group = file.create_group(name)
+                    for column, array in arrays.items():
+                        group.create_dataset(column, data=array, fletcher32=len(array) > 0)
             confirm()
             temporary.replace(path)
         except BaseException:

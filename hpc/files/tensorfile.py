@@ -17,22 +17,17 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from structlearn.hpc.files.hdf5 import new_file
-from structlearn.hpc.files.tree import flatten, unflatten
+from structlearn.hpc.files.headers import frame
+from structlearn.hpc.files.snapshot import AS_INTEGER, NAMES, Snapshot, snapshot
+from structlearn.hpc.files.tree import unflatten
 from structlearn.hpc.unlocked import open_unlocked
 
 FORMAT: Final = "structlearn checkpoint"
 VERSION: Final = 1
 
-# numpy has no bfloat16 and HDF5 no bool: their bits are stored, exactly, as integers of the same size.
-_AS_INTEGER: Final = {torch.bfloat16: torch.int16, torch.bool: torch.uint8}
-_TYPES: Final = {
-    str(kind).removeprefix("torch."): kind
-    for kind in (
-        torch.float64, torch.float32, torch.float16, torch.bfloat16,
-        torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8, torch.bool,
-    )
-}  # fmt: skip
+_TYPES: Final = {name: kind for kind, name in NAMES.items()}
+_LARGE: Final = 1 << 24
+"""Bytes of a file from which a second thread for its checksums is worth its start."""
 
 
 class DamagedFileError(Exception):
@@ -40,7 +35,7 @@ class DamagedFileError(Exception):
 
 
 def write(path: Path, state: Any) -> dict[str, Any]:
-    """Write a nested state to a new file and wait until it is on the disk.
+    """Write a nested state, or its :class:`Snapshot`, to a new file and wait until it is on the disk.
 
     Returns:
         The entry that :func:`read` needs: size, checksums, place and shape of each tensor (plain JSON).
@@ -49,24 +44,29 @@ def write(path: Path, state: Any) -> dict[str, Any]:
         OSError: the file cannot be written (a full disk, for instance).
         TypeError: the state holds something other than plain values and tensors.
     """
-    skeleton, tensors = flatten(state)
-    arrays = {name: _to_numpy(name, tensor) for name, tensor in tensors.items()}
-    with ThreadPoolExecutor(1) as pool:  # zlib releases the interpreter's lock: checksums while the disk writes
-        checksums = pool.map(zlib.crc32, map(_bytes, arrays.values()))
-        places = _write_hdf5(path, json.dumps(skeleton), arrays)
-        entries = {
-            name: {
-                "offset": place,
-                "bytes": arrays[name].nbytes,
-                "crc32": checksum,
-                "dtype": str(tensors[name].dtype).removeprefix("torch."),
-                "shape": list(tensors[name].shape),
-            }
-            for (name, place), checksum in zip(places.items(), checksums, strict=True)
+    skeleton, arrays, dtypes = state if isinstance(state, Snapshot) else snapshot(state)
+    text = json.dumps(skeleton, check_circular=False).encode()
+    datasets = {f"tensors/{name}": array for name, array in arrays.items()}
+    before, after, offsets = frame(datasets | {"skeleton": np.frombuffer(text, np.uint8)}, "tensors", FORMAT, VERSION)
+    size = offsets["skeleton"] + len(text) + len(after)
+    contents = [array.data for array in arrays.values()]
+    with ThreadPoolExecutor(1) as pool, path.open("xb", buffering=1 << 16) as file:
+        # zlib releases the interpreter's lock: checksums while the disk writes
+        checksums = pool.map(zlib.crc32, contents) if size >= _LARGE else map(zlib.crc32, contents)
+        file.writelines([before, *contents, text, after])
+        file.flush()
+        os.fsync(file.fileno())
+    entries = {
+        name: {
+            "offset": offsets[f"tensors/{name}"],
+            "bytes": array.nbytes,
+            "crc32": checksum,
+            "dtype": dtypes[name],
+            "shape": list(array.shape),
         }
-    with path.open("rb") as file:
-        rest = _rest_crc32(file.fileno(), path.stat().st_size, entries)
-    return {"size": path.stat().st_size, "rest_crc32": rest, "tensors": entries}
+        for (name, array), checksum in zip(arrays.items(), checksums, strict=True)
+    }
+    return {"size": size, "rest_crc32": zlib.crc32(before + text + after), "tensors": entries}
 
 
 def read(path: Path, entry: dict[str, Any]) -> Any:
@@ -89,32 +89,8 @@ def read(path: Path, entry: dict[str, Any]) -> Any:
         raise DamagedFileError(f"{path.name}: not a checkpoint file ({error})") from error
 
 
-def _to_numpy(name: str, tensor: torch.Tensor) -> "np.ndarray[Any, Any]":
-    if tensor.dtype not in _TYPES.values():
-        raise TypeError(f"state {name}: a tensor of {tensor.dtype} cannot be written to a checkpoint")
-    stored = _AS_INTEGER.get(tensor.dtype)
-    tensor = tensor.cpu().contiguous()
-    return (tensor if stored is None else tensor.view(stored)).numpy()
-
-
 def _bytes(array: "np.ndarray[Any, Any]") -> memoryview:
     return array.reshape(-1).view(np.uint8).data
-
-
-def _write_hdf5(path: Path, skeleton: str, arrays: "dict[str, np.ndarray[Any, Any]]") -> dict[str, int]:
-    """Write the file, and return the offset of each tensor's bytes in it."""
-    places: dict[str, int] = {}
-    with new_file(path) as file:
-        file.attrs["format"] = FORMAT
-        file.attrs["version"] = VERSION
-        file["skeleton"] = np.frombuffer(skeleton.encode(), np.uint8)
-        group = file.create_group("tensors")
-        for name, array in arrays.items():
-            dataset = group.create_dataset(name, array.shape, array.dtype)
-            if array.size:
-                dataset.write_direct(array)
-            places[name] = dataset.id.get_offset() or 0
-    return places
 
 
 def _read_hdf5(path: Path, entries: dict[str, Any]) -> Any:
@@ -127,12 +103,12 @@ def _read_hdf5(path: Path, entries: dict[str, Any]) -> Any:
         skeleton = json.loads(file["skeleton"][()].tobytes())
         for name, entry in entries.items():
             kind = _TYPES[entry["dtype"]]
-            tensor = torch.empty(entry["shape"], dtype=_AS_INTEGER.get(kind, kind))
+            tensor = torch.empty(entry["shape"], dtype=AS_INTEGER.get(kind, kind))
             array = tensor.numpy()
             if array.size:
                 file["tensors"][name].read_direct(array)
             checksums[name] = pool.submit(zlib.crc32, _bytes(array))
-            tensors[name] = tensor if kind not in _AS_INTEGER else tensor.view(kind)
+            tensors[name] = tensor if kind not in AS_INTEGER else tensor.view(kind)
     for name, checksum in checksums.items():
         if checksum.result() != entries[name]["crc32"]:
             raise DamagedFileError(f"{path.name}: tensor {name}: its checksum differs from the one written")

@@ -4,9 +4,12 @@ Only plain values are restored: dicts, lists, tuples, numbers, text, None and te
 so a checkpoint from a stranger cannot run code.
 """
 
-from typing import Any
+from functools import lru_cache
+from typing import Any, Final
 
 import torch
+
+_PLAIN: Final = frozenset({type(None), bool, int, float, str})
 
 
 def flatten(state: Any) -> tuple[Any, dict[str, torch.Tensor]]:
@@ -18,9 +21,11 @@ def flatten(state: Any) -> tuple[Any, dict[str, torch.Tensor]]:
     tensors: dict[str, torch.Tensor] = {}
 
     def walk(value: Any, path: tuple[str, ...]) -> Any:
+        if type(value) in _PLAIN:
+            return {"value": value}
         if isinstance(value, torch.Tensor):
             name = "/".join(path) or "value"
-            tensors[name] = value.detach()
+            tensors[name] = value.detach() if value.requires_grad else value
             return {"tensor": name}
         if isinstance(value, dict):
             for key in value:
@@ -29,9 +34,9 @@ def flatten(state: Any) -> tuple[Any, dict[str, torch.Tensor]]:
             return {"dict": [[key, walk(inner, (*path, _word(key)))] for key, inner in value.items()]}
         if isinstance(value, list | tuple):
             kind = "list" if isinstance(value, list) else "tuple"
+            if _PLAIN.issuperset(map(type, value)):
+                return {kind: [{"value": inner} for inner in value]}
             return {kind: [walk(inner, (*path, str(place))) for place, inner in enumerate(value)]}
-        if value is None or type(value) in {bool, int, float, str}:
-            return {"value": value}
         raise TypeError(f"state {'/'.join(path)}: {type(value).__name__} cannot be written to a checkpoint")
 
     return walk(state, ()), tensors
@@ -58,6 +63,7 @@ def unflatten(skeleton: Any, tensors: dict[str, torch.Tensor]) -> Any:
     raise ValueError(f"not a skeleton: unknown kind {kind!r}")
 
 
+@lru_cache(maxsize=4096)
 def _word(key: str | int) -> str:
     """Return a key as one part of an HDF5 path: no slash, no NUL, not empty, not a dot alone, no clash of 1 and "1"."""
     if isinstance(key, int):

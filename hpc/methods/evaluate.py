@@ -36,6 +36,8 @@ class Score(NamedTuple):
 
 UNKNOWN: Final = Score(math.nan, math.nan)
 """The score after an epoch without an evaluation."""
+_TOGETHER: Final = 1 << 16
+"""Numbers in the answers of small batches that are counted together: it takes 15 operators, however few they are."""
 
 
 def evaluate(
@@ -56,9 +58,27 @@ def evaluate(
     """
     model = Carried(model).calling(model)
     sums = torch.zeros(4, dtype=torch.float64, device=objective.device)
+    losses, counts = sums[0], sums[1:]
+    waiting: list[tuple[torch.Tensor, torch.Tensor]] = []
+
+    def count() -> None:
+        together = map(torch.cat, zip(*waiting, strict=True)) if len(waiting) > 1 else waiting[0]
+        counts.add_(objective.counts(*together))
+        waiting.clear()
+
     with torch.no_grad():
         for inputs, targets in batches:
-            sums += objective.score(objective.answer(model, inputs), targets)
+            answer = objective.answer(model, inputs)
+            losses += objective.loss_sum(answer, targets)
+            # A network may write its next answer into the same memory, and sequences may differ in length.
+            if waiting and waiting[0][0].shape[1:] != answer.shape[1:]:
+                count()
+            full = (len(waiting) + 1) * answer.numel() >= _TOGETHER
+            waiting.append((answer if full else answer.clone(), targets))
+            if full:
+                count()
+        if waiting:
+            count()
     total = sums.cpu()
     comm.sum_(total, f"evaluate on {what}")
     loss, right, answers, near = total.tolist()

@@ -134,7 +134,10 @@ class Objective:
 
         Nothing here waits for a device: a kernel fills in numbers from the host, because a copy would wait.
         """
-        loss = self.loss_sum(answer, targets)
+        return torch.cat([self.loss_sum(answer, targets).reshape(1), self.counts(answer, targets)])
+
+    def counts(self, answer: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+        """Return the last three sums of :meth:`score`: whole numbers, the same however samples are put into batches."""
         if self.task == "regression":
             right = answer.new_full((), math.nan, dtype=torch.float64)
             near = right
@@ -143,7 +146,7 @@ class Objective:
             right = (answer.argmax(-1) == targets).sum().double()
             near = near_sum(answer, targets) if self.has_top else torch.full_like(right, math.nan)
         answers = right.new_full((), targets.numel())
-        return torch.stack([loss, right, answers, near])
+        return torch.stack([right, answers, near])
 
     @property
     def has_top(self) -> bool:

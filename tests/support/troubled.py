@@ -1,8 +1,10 @@
 """A user's own model that makes trouble on demand: on one rank, at one forward pass.
 
 TROUBLE="kill 1 20": rank 1 is killed in its 20th training step. Others: raise, sleep, freeze.
+The checkpoint that is being written becomes complete first, so that a test knows which one is on the disk.
 """
 
+import inspect
 import os
 import signal
 import time
@@ -32,6 +34,8 @@ class Troubled(nn.Module):
     def trouble(self, kind: str, step: int) -> None:
         if self.steps != step:
             return
+        if kind != "term":
+            wait_for_the_writers()
         if kind == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
         elif kind == "term":
@@ -42,6 +46,15 @@ class Troubled(nn.Module):
             time.sleep(60)
         elif kind == "raise":
             raise ValueError("the model has had enough")
+
+
+def wait_for_the_writers() -> None:
+    """Find the engine among the callers, and wait until its files are on the disk."""
+    frame = inspect.currentframe()
+    while type(engine := frame.f_locals.get("self")).__name__ != "Engine":
+        frame = frame.f_back
+    engine.parts.checkpoints.leave(120.0)
+    engine.parts.record_file.leave()
 
 
 def build(input_shape: tuple[int, ...], outputs: int) -> nn.Module:

@@ -31,7 +31,10 @@ KINDS: Final = {"SIGKILL": signal.SIGKILL, "SIGSTOP": signal.SIGSTOP, "SIGTERM":
 ENTERED_BY: Final = {
     "training": (("structlearn.hpc.methods.objective", "Objective.__call__"), ("torch", "Tensor.backward")),
     "mixing": (("structlearn.hpc.exchange.gossip", "Gossip.after_step"),),
-    "checkpoint": (("structlearn.hpc.files.checkpoint", "Checkpoints.save"),),
+    "checkpoint": (
+        ("structlearn.hpc.files.checkpoint", "Checkpoints.begin"),
+        ("structlearn.hpc.files.checkpoint", "Checkpoints.save"),
+    ),
     "drain": (("structlearn.hpc.exchange.gossip", "Gossip.quiesce"),),
 }
 OURS: Final = f"{Path(__file__).parents[3] / 'structlearn'}{os.sep}"

@@ -70,7 +70,7 @@ def test_a_run_stopped_within_an_epoch_ends_with_the_same_bits(tmp_path):
     }
     went_on = Engine(made(tmp_path, checkpoint={"every_steps": 3}, **values))
     kept = []
-    went_on._save, save = lambda: (save(), kept.append(torch.get_rng_state())), went_on._save
+    went_on._save, save = lambda **_: (save(), kept.append(torch.get_rng_state())), went_on._save
     went_on._train_epoch()
     assert len(kept) == 3
     resumed = Engine(made(tmp_path, checkpoint={"every_steps": 3}, **values))

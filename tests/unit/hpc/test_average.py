@@ -97,6 +97,8 @@ def test_it_follows_cuts_and_a_resumed_run_has_the_same_bits(tmp_path):
     for _ in range(3):
         went_on._train_epoch()
         went_on._end_epoch()
+    went_on.parts.checkpoints.finish()
+    went_on.parts.record_file.leave()
     widths = [len(layer.weight) for layer in went_on.parts.model.modules() if isinstance(layer, nn.Linear)]
     assert sum(widths) < 32 + 16 + 10
     resumed = engine(tmp_path / "run", epochs=6, **PRUNED)
@@ -106,6 +108,8 @@ def test_it_follows_cuts_and_a_resumed_run_has_the_same_bits(tmp_path):
     for run in (went_on, resumed):
         run._train_epoch()
         run._end_epoch()
+        run.parts.checkpoints.finish()  # both write into one folder
+        run.parts.record_file.leave()
     averages = [average_of(run.parts.training) for run in (went_on, resumed)]
     assert averages[0].steps == averages[1].steps == 40
     for name, value in averages[0].values.items():

@@ -208,6 +208,8 @@ def test_a_run_that_an_earlier_version_began_ends_with_its_last_network(tmp_path
     for _ in range(4):
         run._train_epoch()
         run._end_epoch()
+    run.parts.checkpoints.finish()
+    run.parts.record_file.leave()
     assert shared(tmp_path / "run")["answer"] is None
     text = (tmp_path / "run" / "config.yaml").read_text()
     (tmp_path / "run" / "config.yaml").write_text(text.replace("answer: last\n", ""))

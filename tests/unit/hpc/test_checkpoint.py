@@ -455,7 +455,7 @@ def assert_refused_and_unharmed(said: str, reason: str) -> None:
     assert f"left {[f'step-000000001-epoch-00000{file}' for file in left]}\n" in said
 
 
-@pytest.mark.parametrize(("limit", "numbers"), [(20_000, 10), (200_000, 50_000)])
+@pytest.mark.parametrize(("limit", "numbers"), [(10_000, 10), (200_000, 50_000)])
 def test_a_file_that_may_not_grow_is_refused_and_the_older_one_stays(folder, limit, numbers):
     """The limit falls on HDF5's own structures (few numbers) or on a tensor (many)."""
     said = fill(

@@ -88,3 +88,17 @@ def test_no_graph_is_built(model):
 
     evaluate(watched, [(inputs, targets)], Objective("classification", CPU, torch.float32), Alone(), "x")
     assert seen == [False]
+
+
+@pytest.mark.parametrize(
+    ("task", "shapes"),
+    [("classification", [(300,)] * 9 + [(7,), (3000,), (2,)]), ("sequence", [(4, 5), (4, 5), (4, 9), (1, 9)])],
+)
+def test_batches_that_are_counted_together_score_as_one_by_one(task, shapes):
+    """Bit for bit, also if the network answers in the same memory each time."""
+    torch.manual_seed(0)
+    given = [(torch.randn(*shape, 30), torch.randint(30, shape)) for shape in shapes]
+    objective, memory = Objective(task, CPU, torch.float32, 30), torch.empty(90_000)
+    loss, right, answers, near = sum(objective.score(*batch) for batch in given).tolist()
+    score = evaluate(lambda x: memory[: x.numel()].view_as(x).copy_(x), given, objective, Alone(), "x")
+    assert score == pytest.approx((loss / answers, right / answers, near / answers), rel=0, abs=0, nan_ok=True)

@@ -199,3 +199,13 @@ def test_before_this_process_has_given_a_sign_those_of_others_are_of_an_earlier_
     sleeper.wait()
     sign_of(run_dir, 0, sleeper.pid, 3600)
     assert last_seen(run_dir, lambda: 6000.0).endswith("3600 s ago")
+
+
+def test_a_flood_of_beats_spares_the_status_but_not_the_sign_that_other_ranks_read(run_dir, clock):
+    heart = beating(run_dir, size=2)
+    for step in range(1, 21):
+        heart.beat("running", "training", step=step)
+    assert (status(run_dir)["step"], json.loads(rank_file(run_dir, 0).read_text())["step"]) == (module.BURST, 20)
+    clock.now += module.SPACING_S
+    heart.beat("running", "training", step=21)
+    assert status(run_dir)["step"] == 21

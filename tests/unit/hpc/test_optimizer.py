@@ -174,7 +174,7 @@ class Feed:
     def batches(self, step: int) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         yield torch.full((2, 6), 3.0), torch.full((2, 3), 100.0)
 
-    def evaluation(self, part: str) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+    def evaluation(self, part: str, **_: Any) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         yield from ()
 
 
@@ -185,7 +185,9 @@ def change_of_one_step(tmp_path, clip_norm: float | None) -> float:
     from structlearn.hpc.engine import Engine
     from structlearn.hpc.exchange.messages.agenda import Agenda
     from structlearn.hpc.exchange.none import NoExchange
+    from structlearn.hpc.files.checkpoint import Checkpoints
     from structlearn.hpc.files.heartbeat import Heartbeat
+    from structlearn.hpc.files.recordfile import RecordFile
     from structlearn.hpc.methods.objective import Objective
     from structlearn.hpc.methods.watch import Watch
     from structlearn.hpc.parts import Parts
@@ -193,10 +195,6 @@ def change_of_one_step(tmp_path, clip_norm: float | None) -> float:
     from structlearn.hpc.signals import StopRequest
     from structlearn.methods.method import Setting
     from structlearn.training import Training
-
-    class Nowhere:
-        def save(self, *_: Any, **__: Any) -> None:
-            """Checkpoints are tested elsewhere."""
 
     config = Config(epochs=1, optimizer=Sgd(lr=1.0, momentum=0.0, clip_norm=clip_norm))
     model, comm, device = network(torch.float64), Alone(), torch.device("cpu")
@@ -215,7 +213,8 @@ def change_of_one_step(tmp_path, clip_norm: float | None) -> float:
         config, comm, device, training, model, training.begin(build(config.optimizer, model)),
         NoExchange(comm, model, Agenda(1, None, 1), seed=0, consensus_every=None),
         Doubles("regression", device, torch.float32), Watch(), Restructuring(), Feed(),
-        "", {}, None, {}, Nowhere(), Heartbeat(tmp_path, 0, 1, {}), StopRequest(), lambda *_: None,
+        "", {}, None, {}, Checkpoints(tmp_path, comm, "", 2, print), Heartbeat(tmp_path, 0, 1, {}), StopRequest(),
+        RecordFile(None, lambda *_: {}, 60.0),
     )  # fmt: skip
     Engine(parts).run(Silent())
     after = torch.cat([parameter.detach().flatten() for parameter in model.parameters()])

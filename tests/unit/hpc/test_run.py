@@ -246,3 +246,30 @@ def test_a_run_that_diverges_is_evaluated_at_its_end(tmp_path, capsys):
     summary, epochs = train(tmp_path, capsys, epochs=5, evaluation={"every_epochs": 4}, optimizer=optimizer)
     assert summary["ended_by"] == "diverged"
     assert len(epochs["epoch"]) == 1
+
+
+def test_an_evaluation_takes_the_chosen_samples_in_batches_of_the_chosen_size(tmp_path):
+    config = validate({**DIGITS, "evaluation": {"samples": 50, "batch_size": 20}, "run_dir": str(tmp_path)})
+    told, sizes = [], []
+    parts = assemble(config, Alone(), StopRequest(), told.append)
+    parts.model.register_forward_pre_hook(lambda _, given: sizes.append(len(given[0])))
+    for part in ("valid", "test"):
+        Engine(parts)._evaluate(part)
+        assert next(parts.feed.evaluation(part))[1].bincount().tolist() == [5] * 10
+        assert parts.data["constant"][part]["samples"] == 50
+    assert sizes == [20, 20, 10] * 2
+    assert sum(text.startswith("scores are of 50 of the ") for text in told) == 2
+    whole = assemble(validate({**DIGITS, "run_dir": str(tmp_path)}), Alone(), StopRequest(), print)
+    assert parts.fingerprint == whole.fingerprint  # by which structlearn evaluate knows the run's data
+
+
+def test_a_run_goes_on_with_the_same_scored_samples_and_with_no_others(tmp_path, capsys):
+    _, whole = train(tmp_path / "whole", capsys)
+    _, straight = train(tmp_path / "straight", capsys, evaluation={"samples": 50})
+    train(tmp_path, capsys, epochs=1, evaluation={"samples": 50})
+    _, resumed = train(tmp_path, capsys, evaluation={"samples": 50, "batch_size": 64})
+    assert list(resumed["train_loss"]) == list(whole["train_loss"])
+    assert list(resumed["valid_loss"]) == list(straight["valid_loss"]) != list(whole["valid_loss"])
+    other = validate({**DIGITS, "epochs": 3, "evaluation": {"samples": 60}, "run_dir": str(tmp_path / "run")})
+    assert run(other, StopRequest(), progress="none") == 2
+    assert "evaluation.samples: 50 in the folder, 60 given" in capsys.readouterr().err

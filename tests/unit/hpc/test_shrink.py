@@ -115,10 +115,10 @@ def test_a_loss_anywhere_in_the_end_of_an_epoch_sends_all_back_into_it(method, e
     owner = engine if method == "_save" else engine.reporter
     before = getattr(owner, method)
 
-    def lost(*arguments):
+    def lost(*arguments, **keys):
         if engine.state.place.epoch == epoch:
             raise ConnectionError("a rank is lost")
-        return before(*arguments)
+        return before(*arguments, **keys)
 
     monkeypatch.setattr(owner, method, lost)
     with pytest.raises(ConnectionError):
@@ -173,10 +173,10 @@ def test_a_loss_after_a_cut_sends_back_into_the_epoch_but_not_the_cut(method, tm
     owner = engine if method == "_save" else engine.reporter
     before = getattr(owner, method)
 
-    def lost(*arguments):
+    def lost(*arguments, **keys):
         if engine.state.place.epoch == 2:
             raise ConnectionError("a rank is lost")
-        return before(*arguments)
+        return before(*arguments, **keys)
 
     monkeypatch.setattr(owner, method, lost)
     with pytest.raises(ConnectionError):

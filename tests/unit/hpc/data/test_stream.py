@@ -81,6 +81,7 @@ def test_every_sample_of_an_evaluation_is_in_one_ranks_share():
     assert torch.cat([y for share in shares for _, y in share]).tolist() == list(range(100, 703))
     assert all((inputs[:, 1] == -1).all() for share in shares for inputs, _ in share)
     assert sum(len(y) for _, y in stream(rank=2, ranks=3).evaluation("valid", whole=True)) == 603
+    assert [len(y) for _, y in stream().evaluation("valid", whole=True, batch_size=400)] == [400, 203]
     assert list(stream().evaluation("test")) == []
     assert list(stream(rank=None, ranks=1).evaluation("valid")) == []
 

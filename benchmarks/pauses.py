@@ -1,0 +1,180 @@
+"""What a run spends beside its steps: on its files, on evaluations, and after a thousand epochs.
+
+    python benchmarks/pauses.py [--rounds 5] [--only files evaluation growth] [--ranks 2]
+
+files: the wall clock of a whole run, from its first step until its last file is on the disk, with a checkpoint after
+each epoch, against the same run that writes no checkpoint, no record and no sign of life. So all that a writer takes
+from the training counts. The wait is the median of the record's /profile/checkpoint. The peer is that run without
+files, with torch.save of network and optimiser, fsync and a rename after each epoch.
+evaluation: one evaluation on the test set, against the forward passes alone on batches that are ready.
+growth: one checkpoint and one record, written to the end, with the rows of so many epochs.
+"""
+
+import json
+import os
+import statistics
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache, partial
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import torch
+from measure import interleave, is_rank, on_ranks, parser, pin, publish, ratio, spread
+
+from structlearn.hpc import data
+from structlearn.hpc.comm.alone import Alone
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.world import connect
+from structlearn.hpc.config.folder import freeze
+from structlearn.hpc.config.read import validate
+from structlearn.hpc.engine import Engine
+from structlearn.hpc.files.lock import alone_in
+from structlearn.hpc.files.recordfile import RecordFile
+from structlearn.hpc.reporting.progress import Silent
+from structlearn.hpc.run import assemble
+from structlearn.hpc.signals import StopRequest
+
+# ruff: noqa: SLF001 - parts of the engine are what is measured
+
+IMAGES = {"name": "fashion-mnist", "train_size": 5000}
+RUNS: dict[str, dict[str, Any]] = {
+    "digits, MLP": {"epochs": 20},
+    "5,000 images, MLP": {"epochs": 6, "data": IMAGES},
+}
+SCORED = {**RUNS, "5,000 images, LeNet": {"data": IMAGES, "model": {"name": "lenet"}}}
+_load = cache(data.load)
+
+
+@contextmanager
+def engine_of(values: dict[str, Any], comm: Communicator) -> Iterator[Engine]:
+    """Return a new run in a folder that it holds."""
+    with tempfile.TemporaryDirectory() as own, patch.object(data, "load", _load):
+        config = validate({**values, "run_dir": comm.gather(own, "hear the folder")[0], "compute": {"threads": 1}})
+        with alone_in(freeze(config), comm):
+            yield Engine(assemble(config, comm, StopRequest(), lambda _: None))
+        comm.barrier("leave the folder")
+
+
+def timed(call: Callable[[], object]) -> float:
+    """Return the milliseconds of a call."""
+    start = time.perf_counter()
+    call()
+    return 1e3 * (time.perf_counter() - start)
+
+
+def torch_save(engine: Engine, **how: bool) -> None:
+    """Write a checkpoint as a plain script does, when the engine would after an epoch."""
+    parts = engine.parts
+    if how and parts.comm.rank == 0:
+        path = Path(parts.config.run_dir, "state.tmp")
+        with path.open("wb") as file:
+            torch.save([parts.model.state_dict(), parts.optimizer.state_dict()], file)
+            file.flush()
+            os.fsync(file.fileno())
+        path.replace(path.with_suffix(".pt"))
+
+
+def files(rounds: int, comm: Communicator) -> Iterator[str]:
+    """Yield the table of whole runs."""
+    yield f"| {comm.size} rank(s) | ms an epoch without files | share of files, % | of torch.save, % | wait, ms |"
+    yield "|---|---|---|---|---|"
+    waits: list[float] = []
+
+    def run(values: dict[str, Any], side: str) -> float:
+        with engine_of(values, comm) as engine:
+            if side != "ours":
+                engine._save = partial(torch_save, engine) if side == "torch" else lambda **_: None
+                engine.parts.record_file = RecordFile(None, lambda *_: {}, 0.0)
+                engine.parts.heartbeat.due, engine.reporter.beat = lambda: False, lambda _: None
+            taken = timed(partial(engine.run, Silent()))
+            waits.extend(engine.state.record["profile"].columns["checkpoint"] if side == "ours" else ())
+            return taken / values["epochs"]
+
+    for name, values in RUNS.items():
+        run({**values, "epochs": 1}, "ours")  # warm up
+        waits.clear()
+        found = interleave({side: partial(run, values, side) for side in ("ours", "none", "torch")}, rounds)
+        ours, theirs = (
+            spread([100 * (1 - none / some) for none, some in zip(found["none"], found[side], strict=True)])
+            for side in ("ours", "torch")
+        )
+        yield f"| {name} | {spread(found['none'])} | {ours} | {theirs} | {1e3 * statistics.median(waits):.2f} |"
+
+
+@torch.no_grad()
+def forward(model: torch.nn.Module, batches: list[torch.Tensor]) -> None:
+    """Make the forward passes alone."""
+    for inputs in batches:
+        model(inputs)
+
+
+def evaluation(rounds: int) -> Iterator[str]:
+    """Yield the table of evaluations."""
+    yield "| run | evaluation | ms | over the forward passes |"
+    yield "|---|---|---|---|"
+    for name, values in SCORED.items():
+        for keys in ({}, {"batch_size": 1024}, {"samples": 1000}) if "data" in values else ({},):
+            with engine_of({**values, "evaluation": keys}, Alone()) as engine:
+                ready = [x for x, _ in engine.parts.feed.evaluation("test", batch_size=keys.get("batch_size"))]
+                sides = {
+                    "ours": partial(timed, partial(engine._evaluate, "test")),
+                    "alone": partial(timed, partial(forward, engine.parts.model.eval(), ready)),
+                }
+                found = interleave(sides, rounds * (3 if sides["ours"]() < 200 else 1))
+            yield f"| {name} | {keys or 'default'} | {spread(found['ours'])} | {ratio(*found.values())} |"
+
+
+def growth(rounds: int) -> Iterator[str]:
+    """Yield the table of records that have grown."""
+    yield "| epochs (digits, a row of /steps every 10) | wait, ms | checkpoint, ms | record, ms |"
+    yield "|---|---|---|---|"
+
+    def save(engine: Engine, *, wait: bool) -> float:
+        engine.state.place.step += 1
+        taken = timed(partial(engine._save, wait=False))
+        rest = timed(engine.parts.checkpoints.finish)
+        return taken + rest if wait else taken
+
+    for epochs in (10, 100, 1000, 10_000):
+        with engine_of({"epochs": 1, "record": {"every_steps": 10}}, Alone()) as engine:
+            engine.run(Silent())
+            record = engine.state.record
+            for table in (record["epochs"], record["profile"], record["steps"]):
+                table.columns = {name: values * epochs for name, values in table.columns.items()}
+            sides = {
+                "wait": partial(save, engine, wait=False),
+                "checkpoint": partial(save, engine, wait=True),
+                "record": partial(timed, partial(engine.parts.record_file.write, record, "running", "")),
+            }
+            yield f"| {epochs:,} | {' | '.join(map(spread, interleave(sides, 3 * rounds).values()))} |"
+
+
+def main() -> None:
+    options, names = parser(__doc__, 5), ("files", "evaluation", "growth")
+    options.add_argument("--only", nargs="+", choices=names, default=names)
+    options.add_argument("--ranks", type=int, default=1, help="of the table on files")
+    arguments = options.parse_args()
+    rounds, ranks = arguments.rounds, arguments.ranks
+    if is_rank():
+        comm = connect(600.0)
+        pin(comm.rank)
+        lines = list(files(rounds, comm))
+        if comm.rank == 0:
+            print(json.dumps(lines))
+        return
+    several = partial(on_ranks, ranks, [__file__, "--rounds", str(rounds)], limit_s=120.0 * rounds)
+    tables = {
+        "files": several if ranks > 1 else partial(files, rounds, Alone()),
+        "evaluation": partial(evaluation, rounds),
+        "growth": partial(growth, rounds),
+    }
+    lines = [line for name in arguments.only for line in (*tables[name](), "")]
+    publish("pauses", "Beside the steps of a run: median [quartiles]", lines)
+
+
+if __name__ == "__main__":
+    main()

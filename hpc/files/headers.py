@@ -1,0 +1,152 @@
+"""The bytes that make an HDF5 file of contiguous arrays: its superblock, and a header for each dataset and group.
+
+The structures are those of the HDF5 File Format Specification 3.0, whose sections are named below: superblock 0, object
+headers 1, groups of link messages. They have no checksums; a checkpoint has its own.
+
+Rejected: h5py. It takes 0.3 ms for each dataset, however small, and holds the interpreter's lock and its own meanwhile:
+a thread that writes with it stops the training.
+"""
+
+from collections.abc import Mapping
+from functools import lru_cache
+from struct import pack
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+_NOWHERE: Final = 2**64 - 1
+_SUPERBLOCK, _HEAP = 96, 4096
+"""Bytes of the superblock, and of the smallest global heap."""
+_DATASPACE, _LINK_INFO, _DATATYPE, _FILL, _LINK, _LAYOUT, _GROUP_INFO, _ATTRIBUTE = 1, 2, 3, 5, 6, 8, 10, 12
+"""Types of messages (IV.A.2)."""
+_MOST: Final = 65_000
+"""Members of a group, and bytes of a name: headers count in 16 bits."""
+
+
+class Frame(NamedTuple):
+    """The bytes before and after the arrays of a file, which follow each other without a gap, and each one's offset."""
+
+    before: bytes
+    after: bytes
+    offsets: dict[str, int]
+
+
+def frame(arrays: Mapping[str, npt.NDArray[Any]], group: str, form: str, version: int) -> Frame:
+    """Return what surrounds arrays of integers or floats in an HDF5 file.
+
+    Args:
+        arrays: the datasets by their paths, in the order of the file.
+        group: a group at the root that is there even without members.
+        form: the root's attribute ``format``, a short text.
+        version: the root's attribute ``version``.
+
+    Raises:
+        TypeError: a group has too many members, or a name is too long.
+    """
+    root: dict[str, Any] = {group: {}}
+    offsets, place = {}, _SUPERBLOCK + _HEAP
+    start = place + sum(array.nbytes for array in arrays.values())
+    after = bytearray()
+    for path, array in arrays.items():
+        *folders, name = path.split("/")
+        members = root
+        for folder in folders:
+            members = members.setdefault(folder, {})
+        size = array.nbytes
+        members[name], offsets[path] = start + len(after), place if size else 0
+        after += _dataset(array.dtype, array.shape) + pack("<QQ6x", place if size else _NOWHERE, size)
+        place += size
+
+    def add(members: dict[str, Any], *more: bytes) -> int:
+        if len(members) > _MOST:
+            raise TypeError(f"state: {len(members)} tensors side by side, but a checkpoint holds {_MOST}; nest them")
+        messages = [*_GROUP, *more]
+        for name, member in members.items():
+            head, padding = _link(name)
+            messages.append(head + pack("<Q", add(member) if isinstance(member, dict) else member) + padding)
+        address = start + len(after)
+        after.extend(_header(*messages))
+        return address
+
+    heap, attributes = _attributes(form.encode(), version)
+    address = add(root, *attributes)
+    return Frame(_superblock(address, start + len(after)) + heap, bytes(after), offsets)
+
+
+def _superblock(root: int, size: int) -> bytes:
+    """Return the superblock (II.A): addresses and lengths of 8 bytes, the file's size, the root's entry (III.C)."""
+    return b"\x89HDF\r\n\x1a\n" + pack("<5xBBxHH4x4Q8xQ24x", 8, 8, 4, 16, 0, _NOWHERE, size, _NOWHERE, root)
+
+
+def _padded(content: bytes) -> bytes:
+    return content + bytes(-len(content) % 8)
+
+
+def _message(kind: int, content: bytes) -> bytes:
+    content = _padded(content)
+    return pack("<HH4x", kind, len(content)) + content
+
+
+def _header(*messages: bytes) -> bytes:
+    """Return an object header (IV.A.1.a) with one link to it."""
+    content = b"".join(messages)
+    return pack("<BxHII4x", 1, len(messages), 1, len(content)) + content
+
+
+_GROUP: Final = _message(_LINK_INFO, pack("<2xQQ", _NOWHERE, _NOWHERE)), _message(_GROUP_INFO, bytes(2))
+
+
+@lru_cache(maxsize=4096)
+def _link(name: str) -> tuple[bytes, bytes]:
+    """Return a hard link with a name in UTF-8 (IV.A.2.g), as the bytes before and after its address."""
+    text = name.encode()
+    if len(text) > _MOST:
+        raise TypeError(f"state {name[:40]}...: a key of {len(text)} bytes, but a checkpoint holds {_MOST}; shorten it")
+    content = pack("<BBBH", 1, 0x11, 1, len(text)) + text
+    whole = _message(_LINK, content + bytes(8))
+    return whole[: 8 + len(content)], whole[16 + len(content) :]
+
+
+@lru_cache(maxsize=1024)
+def _dataset(dtype: np.dtype[Any], shape: tuple[int, ...]) -> bytes:
+    """Return the header of a contiguous dataset, but for its last 22 bytes: address, size and padding (IV.A.2.i)."""
+    return _header(
+        _message(_DATASPACE, _dataspace(shape)),
+        _message(_DATATYPE, _datatype(dtype)),
+        _message(_FILL, bytes([2, 2, 2, 1, 0, 0, 0, 0])),  # the library's default
+        _message(_LAYOUT, pack("<BB22x", 3, 1)),
+    )[:-22]
+
+
+def _dataspace(shape: tuple[int, ...]) -> bytes:
+    """Return a shape (IV.A.2.b)."""
+    return pack(f"<BB6x{len(shape)}Q", 1, len(shape), *shape)
+
+
+def _datatype(dtype: np.dtype[Any]) -> bytes:
+    """Return a type of integers or of IEEE floats (IV.A.2.d)."""
+    bits, big = 8 * dtype.itemsize, dtype.str.startswith(">")
+    if dtype.kind != "f":
+        return pack("<BB2xIHH", 0x10, big | 8 * (dtype.kind == "i"), dtype.itemsize, 0, bits)
+    about = np.finfo(dtype)
+    fields = pack("<4BI", about.nmant, about.nexp, 0, about.nmant, about.maxexp - 1)
+    return pack("<BBBxIHH", 0x11, big | 0x20, bits - 1, dtype.itemsize, 0, bits) + fields
+
+
+@lru_cache(maxsize=1)
+def _attributes(form: bytes, version: int) -> tuple[bytes, tuple[bytes, bytes]]:
+    """Return the global heap (III.E), in which a text of variable length lies, and the two attributes."""
+    heap = b"GCOL" + pack("<B3xQH6xQ", 1, _HEAP, 1, len(form)) + _padded(form)
+    heap += pack("<8xQ", _HEAP - len(heap))  # the rest is free
+    text = pack("<BBBxI", 0x19, 1, 1, 16) + _datatype(np.dtype("u1"))
+    return heap.ljust(_HEAP, b"\0"), (
+        _attribute(b"format\0", text, pack("<IQI", len(form), _SUPERBLOCK, 1)),
+        _attribute(b"version\0", _datatype(np.dtype("<i8")), pack("<q", version)),
+    )
+
+
+def _attribute(name: bytes, datatype: bytes, value: bytes) -> bytes:
+    """Return a scalar attribute (IV.A.2.m)."""
+    fields = name, datatype, _dataspace(())
+    return _message(_ATTRIBUTE, pack("<Bx3H", 1, *map(len, fields)) + b"".join(map(_padded, fields)) + value)

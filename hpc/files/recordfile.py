@@ -1,0 +1,81 @@
+"""The record's file while a run trains: written in the background, and once for several epochs that are short."""
+
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from structlearn.hpc.errors import RunError
+from structlearn.hpc.files.record import Contents, Record
+from structlearn.hpc.files.writer import Writer
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
+
+EVERY_S: Final = 2.0
+"""Least seconds between two files of a run that goes on. One takes 10 ms, and checkpoints hold all rows anyway."""
+
+
+class RecordFile:
+    """Writes the record of a run.
+
+    Args:
+        path: the file; None on a rank that does not write it.
+        attributes: returns the file's attributes for (record, state, ended_by).
+        deadline_s: longest wait for the disk.
+    """
+
+    def __init__(
+        self, path: Path | None, attributes: Callable[[Record, str, str], Mapping[str, Any]], deadline_s: float
+    ) -> None:
+        self._path, self._attributes, self._writer = path, attributes, Writer(path, deadline_s)
+        self._writing: Future[None] | None = None
+        self._withheld: Contents | None = None
+        self._next = 0.0
+
+    @property
+    def failed(self) -> bool:
+        """Whether a file could not be written. :meth:`write` then raises the error."""
+        return self._writer.failed
+
+    def offer(self, record: Record) -> None:
+        """Have the record of a run that goes on written, unless the last file is recent or not complete yet."""
+        self._take(record, "running", "")
+        if time.monotonic() >= self._next and (self._writing is None or self._writing.done()):
+            self._begin()
+
+    def write(self, record: Record, state: str, ended_by: str) -> None:
+        """Write the record, and wait until it is on the disk. Raises RunError if it, or an earlier one, is not."""
+        self._take(record, state, ended_by)
+        self._flush()
+
+    def leave(self) -> None:
+        """Write the last record that was offered, if that is possible: the run has met with an error of its own."""
+        with suppress(Exception):
+            self._flush()
+
+    def _take(self, record: Record, state: str, ended_by: str) -> None:
+        if self._path is not None:
+            self._withheld = record.contents(self._attributes(record, state, ended_by))
+
+    def _flush(self) -> None:
+        try:
+            self._begin()
+            self._wait()
+        finally:
+            self._writer.close()
+
+    def _begin(self) -> None:
+        self._wait()
+        if self._withheld is not None and self._path is not None:
+            self._writing = self._writer.submit(partial(self._withheld.write, self._path))
+            self._withheld, self._next = None, time.monotonic() + EVERY_S
+
+    def _wait(self) -> None:
+        try:
+            if self._writing is not None:
+                self._writer.wait(self._writing)
+        except OSError as error:
+            raise RunError(f"{self._path} could not be written ({error}); make room and start again") from error

@@ -1,0 +1,58 @@
+"""A nested state as plain values and arrays on the host, which a thread can write without torch."""
+
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from structlearn.hpc.files.tree import flatten
+
+# numpy has no bfloat16 and HDF5 no bool: their bits are stored, exactly, as integers of the same size.
+AS_INTEGER: Final = {torch.bfloat16: torch.int16, torch.bool: torch.uint8}
+NAMES: Final = {
+    kind: str(kind).removeprefix("torch.")
+    for kind in (
+        torch.float64, torch.float32, torch.float16, torch.bfloat16,
+        torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8, torch.bool,
+    )
+}  # fmt: skip
+
+
+class Snapshot(NamedTuple):
+    """The skeleton of a state, its tensors as contiguous arrays, and the names of their types in torch."""
+
+    skeleton: Any
+    arrays: dict[str, npt.NDArray[Any]]
+    dtypes: dict[str, str]
+
+
+def snapshot(state: Any, spare: dict[str, npt.NDArray[Any]] | None = None) -> Snapshot:
+    """Return a state in the form in which it is written.
+
+    Args:
+        state: plain values and tensors, on any device.
+        spare: arrays of an earlier copy, or none yet. The state is copied into those that fit, which is quicker than
+            into new memory; the dictionary is emptied. None: the arrays may share the memory of the tensors.
+
+    Raises:
+        TypeError: the state holds something other than plain values and tensors.
+    """
+    skeleton, tensors = flatten(state)
+    arrays, dtypes = {}, {}
+    for name, tensor in tensors.items():
+        kind = tensor.dtype
+        if kind not in NAMES:
+            raise TypeError(f"state {name}: a tensor of {kind} cannot be written to a checkpoint")
+        array = (tensor.view(AS_INTEGER[kind]) if kind in AS_INTEGER else tensor).numpy(force=True)
+        kept = spare.pop(name, None) if spare else None
+        if spare is None or not tensor.is_cpu:  # values from a device are a copy already
+            kept = np.asarray(array, order="C")
+        elif kept is not None and (kept.shape, kept.dtype) == (array.shape, array.dtype):
+            kept[...] = array
+        else:
+            kept = array.copy()
+        arrays[name], dtypes[name] = kept, NAMES[kind]
+    if spare:
+        spare.clear()
+    return Snapshot(skeleton, arrays, dtypes)

@@ -1,0 +1,90 @@
+"""A thread that writes files while its rank trains. It calls neither MPI nor torch.
+
+Rejected: a process. It needs a core of its own to gain anything, and may outlive a rank that was killed.
+"""
+
+import signal
+import threading
+import weakref
+from collections.abc import Callable
+from concurrent.futures import Future
+from queue import SimpleQueue
+from typing import Any, Final, TypeVar
+
+from structlearn.hpc.errors import RunError
+
+LEAST_S: Final = 60.0
+"""Seconds that a disk is given at least, however short the deadline for other ranks is."""
+
+T = TypeVar("T")
+_Jobs = SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None]
+
+
+class Writer:
+    """Does jobs one after the other, in a thread that starts with the first.
+
+    Args:
+        what: the file or folder that is written, for the error of a wait that is too long.
+        deadline_s: longest wait for a job.
+    """
+
+    def __init__(self, what: object, deadline_s: float) -> None:
+        self._what = what
+        self.deadline_s = min(max(deadline_s, LEAST_S), threading.TIMEOUT_MAX)
+        self.failed = False
+        """Whether a job has raised an error, which :meth:`wait` raises again."""
+        self.given_up = False
+        """Whether a wait has passed its deadline. There is no second such wait."""
+        self._jobs: _Jobs = SimpleQueue()
+        self._thread: threading.Thread | None = None
+        weakref.finalize(self, self._jobs.put, None)
+
+    def submit(self, job: Callable[[], T]) -> Future[T]:
+        """Have a job done after all earlier ones."""
+
+        def watched() -> T:
+            try:
+                return job()
+            except BaseException:
+                self.failed = True
+                raise
+
+        if self._thread is None:
+            self._thread = threading.Thread(target=_work, args=(self._jobs,), name="structlearn-write", daemon=True)
+            self._thread.start()
+        future: Future[T] = Future()
+        self._jobs.put((watched, future))
+        return future
+
+    def wait(self, future: Future[T]) -> T:
+        """Return the result of a job, or raise its error. Raises RunError after the deadline."""
+        try:
+            future.exception(0 if self.given_up else self.deadline_s)
+        except TimeoutError:
+            self.given_up = True
+            raise RunError(
+                f"waited {self.deadline_s:g} s for the disk to write {self._what}; check the file system, or raise "
+                f"compute.deadline_s if writing can take that long"
+            ) from None
+        return future.result()
+
+    def close(self) -> None:
+        """End the thread, after all jobs have been waited for. Another job starts a new one."""
+        if self._thread is not None and not self.given_up:
+            self._jobs.put(None)
+            self._thread.join(self.deadline_s)
+            self.given_up, self._thread = self._thread.is_alive(), None
+
+
+def _work(jobs: _Jobs) -> None:
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # they are for the main thread
+    while (each := jobs.get()) is not None:
+        _do(*each)
+        del each  # an idle thread keeps neither its writer nor any state alive
+
+
+def _do(job: Callable[[], T], future: Future[T]) -> None:
+    try:
+        future.set_result(job())
+    except BaseException as error:  # noqa: BLE001 - raised in the thread that waits
+        future.set_exception(error)
