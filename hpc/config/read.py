@@ -289,8 +289,9 @@ def from_folder(values: Mapping[str, Any]) -> Config:
     validate(values)
     config, there = validate(_as_earlier(values)), flatten(values).keys()
     pruned = {"answer": "best"} if isinstance(config.pruning, UnitPruning) else {}  # of fine-tuning, as ever
+    known = flatten(to_values(config))
     for key, value in {**NEWER, **pruned}.items():
-        if key not in there and key in flatten(to_values(config)):
+        if key not in there and key in known:
             config = with_value(config, key, value)
     return config
 

@@ -52,8 +52,8 @@ class Heartbeat:
     def beat(self, state: str, doing: str, **progress: Any) -> None:
         """Write a sign of life: the run's ``state`` and what this rank is ``doing``.
 
-        Where epochs are very short, the status leaves some out. A rank's own file leaves
-        none out if there are other ranks, which tell by it where this one was lost.
+        Where epochs are very short, the status leaves some out. A rank's own file leaves none out if there are other
+        ranks, which tell by it where this one was lost.
         """
         clock = time.monotonic()
         spared = self._spent - clock > (BURST - 1) * SPACING_S

@@ -70,11 +70,10 @@ def evaluate(
         for inputs, targets in batches:
             answer = objective.answer(model, inputs)
             losses += objective.loss_sum(answer, targets)
-            # A network may write its next answer into the same memory, and sequences may differ in length.
-            if waiting and waiting[0][0].shape[1:] != answer.shape[1:]:
+            if waiting and waiting[0][0].shape[1:] != answer.shape[1:]:  # sequences of another length
                 count()
             full = (len(waiting) + 1) * answer.numel() >= _TOGETHER
-            waiting.append((answer if full else answer.clone(), targets))
+            waiting.append((answer if full else answer.clone(), targets))  # the network may use its memory again
             if full:
                 count()
         if waiting:

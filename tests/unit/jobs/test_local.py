@@ -484,7 +484,7 @@ def test_a_sweep_goes_on_after_a_kill_and_a_cancel(sweep, tmp_path) -> None:
     folder = SweepFolder(tmp_path / "s")
     submit_command(sweep, ["--epochs", "100000"], "local", dry_run=False, as_json=False)
     first, second = folder.runs()
-    until(lambda: read_status(folder.run_dir(first)).get("epoch", 0) > 1)  # there is a checkpoint
+    until(lambda: read_status(folder.run_dir(first)).get("epoch", 0) > 2)  # the second checkpoint waits for the first
     (job,) = [each for each in psutil.process_iter() if is_of(each, "structlearn.jobs.clusters.runner", "job", "0")
               and str(tmp_path) in " ".join(each.cmdline())]  # fmt: skip
     ranks = of_run(folder.run_dir(first))
