@@ -10,11 +10,11 @@ import numpy as np
 from matplotlib import colormaps
 from matplotlib.colors import LogNorm, Normalize, to_hex
 
-from structlearn.analysis.groups import broken, finished, keys, ordered, title, value_text
+from structlearn.analysis.groups import broken, finished, keys, ordered, positions, title, value_text
 from structlearn.analysis.style import GREY, Look, look
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     import pandas as pd
 
@@ -70,27 +70,32 @@ def curves(epochs: pd.DataFrame, members: pd.DataFrame, metric: str) -> list[Cur
 
     A mean goes as far as all of its runs go; otherwise it would jump where one ends.
     """
-    together = averaged(members)
-    lines = [_mean(epochs, together, metric)] if together else []
-    for run, failed in zip(members["run"], broken(members), strict=True):
-        if run not in together:
-            own = epochs[epochs["run"] == run]
-            values = own[metric].to_numpy(dtype="float64")
-            real = np.isfinite(values)
-            epoch, values = own["epoch"].to_numpy()[real], values[real]
-            lines.append(Curve(epoch, values, values, values, 1, failed=bool(failed)))
-    return [line for line in lines if len(line.epoch)]
+    return [line for _, _, lines in by_setting(epochs, members.assign(group=""), metric) for line in lines]
 
 
-def _mean(epochs: pd.DataFrame, runs: Sequence[str], metric: str) -> Curve:
-    own = epochs[epochs["run"].isin(runs)]
-    table = own.pivot_table(index="epoch", columns="run", values=metric, dropna=False)
-    values = table.reindex(columns=list(runs)).to_numpy(dtype="float64")
-    real = np.isfinite(values).all(axis=1)
-    values, epoch = values[real], table.index.to_numpy()[real]
-    if not len(epoch):
-        return Curve(epoch, epoch, epoch, epoch, len(runs), failed=False)
-    return Curve(epoch, values.mean(axis=1), values.min(axis=1), values.max(axis=1), len(runs), failed=False)
+def by_setting(epochs: pd.DataFrame, runs: pd.DataFrame, metric: str) -> Iterator[tuple[str, int, list[Curve]]]:
+    """Yield the name of each setting, the number of its runs, and its `curves`. The runs come from `grouped`."""
+    epoch, values = epochs["epoch"].to_numpy(), epochs[metric].to_numpy(dtype="float64")
+    real = {run: rows[np.isfinite(values[rows])] for run, rows in positions(epochs["run"]).items()}
+    rows = [real.get(run, np.zeros(0, dtype="int64")) for run in runs["run"].tolist()]
+    whole, failed = finished(runs).to_numpy(), broken(runs).to_numpy()
+    for group, members in positions(runs["group"]).items():
+        together = whole[members] & (whole[members].sum() > 1)
+        lines = [_mean(epoch, values, [rows[run] for run in members[together]])] if together.any() else []
+        for run in members[~together]:
+            own = values[rows[run]]
+            lines.append(Curve(epoch[rows[run]], own, own, own, 1, failed=bool(failed[run])))
+        yield group, len(members), [line for line in lines if len(line.epoch)]
+
+
+def _mean(epoch: np.ndarray, values: np.ndarray, runs: Sequence[np.ndarray]) -> Curve:
+    """Return the mean of runs, each given by its rows, at the epochs that all of them have."""
+    rows = np.concatenate(runs)
+    rows = rows[np.argsort(epoch[rows], kind="stable")]
+    epochs, counts = np.unique(epoch[rows], return_counts=True)
+    common = counts == len(runs)
+    table = values[rows[np.repeat(common, counts)]].reshape(-1, len(runs))
+    return Curve(epochs[common], table.mean(axis=1), table.min(axis=1), table.max(axis=1), len(runs), failed=False)
 
 
 def looks(runs: pd.DataFrame) -> Looks:

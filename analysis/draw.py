@@ -8,11 +8,14 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from matplotlib import colormaps
 from matplotlib.cm import ScalarMappable
+from matplotlib.collections import LineCollection
 from matplotlib.colors import ListedColormap
 from matplotlib.lines import Line2D
 from matplotlib.ticker import FixedLocator, FuncFormatter, MaxNLocator, NullFormatter
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     import pandas as pd
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
@@ -49,6 +52,23 @@ def line(axes: Axes, metric: str, curve: Curve, own: Look, label: str, *, thin: 
         end = (curve.epoch[-1:], scale * curve.middle[-1:])
         cross: dict[str, Any] = {"marker": "x", "markersize": 6, "markeredgewidth": 1.4, "linestyle": "none"}
         axes.plot(*end, color=own.colour, label="_", zorder=4, **cross)
+
+
+def bundle(axes: Axes, metric: str, lines: Sequence[tuple[Curve, Look]]) -> None:
+    """Draw many thin lines as `line` does, but as one object, which a pdf holds as pixels."""
+    scale = 100.0 if metric in ACCURACIES else 1.0
+    paths = [np.column_stack([curve.epoch, scale * curve.middle]) for curve, _ in lines]
+    colours, dashes = [own.colour for _, own in lines], [own.dash for _, own in lines]
+    axes.add_collection(LineCollection(paths, colors=colours, linestyles=dashes, linewidths=0.7, rasterized=True))
+    points = [place for place, path in enumerate(paths) if len(path) == 1]
+    crosses = [place for place, (curve, _) in enumerate(lines) if curve.failed]
+    for places, marker, area in ((points, "o", 10), (crosses, "x", 36)):
+        if places:
+            epoch, value = np.transpose([paths[place][-1] for place in places])
+            axes.scatter(
+                epoch, value, area, [colours[place] for place in places], marker=marker, zorder=4, rasterized=True
+            )
+    axes.autoscale_view()
 
 
 def finish(axes: Axes, epochs: pd.DataFrame, metrics: list[str]) -> None:

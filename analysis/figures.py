@@ -8,8 +8,8 @@ import numpy as np
 import pandas as pd
 from matplotlib.figure import Figure
 
-from structlearn.analysis.curves import FEW, curves, looks
-from structlearn.analysis.draw import ACCURACIES, LOSSES, TITLES, finish, legend, line, plain, wrap
+from structlearn.analysis.curves import FEW, by_setting, curves, looks
+from structlearn.analysis.draw import ACCURACIES, LOSSES, TITLES, bundle, finish, legend, line, plain, wrap
 from structlearn.analysis.formats import duration
 from structlearn.analysis.groups import compact, finished, grouped
 from structlearn.analysis.schema import PHASES
@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 _PARTS = {"train": "training", "valid": "validation", "test": "test", "parameters": "parameters"}
 _COLOURS = ("#B9B9B9", "#56B4E9", "#0072B2", "#009E73", "#D55E00", "#F0C9A0", "#5B5B5B")  # one per phase
 _MANY = 24  # with more runs, the profile shows the mean of each setting
+BARS = 100
+"""Maximum number of bars in the profile; of more, the longest. A hundred are half a metre high."""
+_LINES = 200  # more thin lines in a panel are drawn as one object
 _WIDE = 30  # letters; of longer settings, only the values are written beside a bar
 
 
@@ -154,11 +157,17 @@ def _share(cells: list[Axes], names: list[str]) -> None:
 def _panel(axes: Axes, epochs: pd.DataFrame, runs: pd.DataFrame, metric: str, appearance: Looks) -> None:
     """Draw one measure of all settings."""
     crowded = len(appearance.of) > FEW
-    for group, members in runs.groupby("group", sort=False):
-        for place, curve in enumerate(curves(epochs, members, metric)):
-            thin = crowded or (curve.runs == 1 and len(members) > 1)
-            label = str(group) if place == 0 else "_"
-            line(axes, metric, curve, appearance.of[str(group)], label, thin=thin, band=not crowded)
+    drawn = [
+        (curve, appearance.of[group], group if place == 0 else "_", crowded or (curve.runs == 1 and members > 1))
+        for group, members, lines in by_setting(epochs, runs, metric)
+        for place, curve in enumerate(lines)
+    ]
+    thin_ones = [(curve, own) for curve, own, _, thin in drawn if thin]
+    if bundled := len(thin_ones) > _LINES:
+        bundle(axes, metric, thin_ones)
+    for curve, own, label, thin in drawn:
+        if not (thin and bundled):
+            line(axes, metric, curve, own, label, thin=thin, band=not crowded)
     axes.set_title(TITLES[metric], loc="left")
     finish(axes, epochs, list(LOSSES) if metric in LOSSES else [metric])
 
@@ -182,6 +191,9 @@ def _phase_seconds(profile: pd.DataFrame, runs: pd.DataFrame) -> tuple[pd.DataFr
         if len(set(short_labels)) == len(labels):
             heading, labels = short_heading, short_labels
     sums.index = pd.Index(labels, name="label")
+    if len(sums) > BARS:
+        heading = f"{BARS} longest of {len(sums):,}" + (f", {heading}" if heading else "")
+        sums = sums.iloc[np.sort(np.argsort(-sums.sum(axis=1).to_numpy(), kind="stable")[:BARS])]
     return sums.loc[:, (sums > 0).any()], heading
 
 

@@ -7,14 +7,17 @@ import math
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
 from structlearn.analysis.places import natural
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     import pandas as pd
 
 SEED = "config.seed"
+_SUBJECT = ("config.model.name", "config.data.name")
 _OWN = {  # settings that may differ between repetitions of a run: the seed, and those that change nothing in training
     SEED,
     *(f"config.{key}" for key in ("run_dir", "answer")),
@@ -32,7 +35,7 @@ def settings(runs: pd.DataFrame) -> list[str]:
 
 def differing(runs: pd.DataFrame) -> list[str]:
     """Return the settings that are not the same in all runs."""
-    return [name for name in settings(runs) if len(set(map(_token, runs[name]))) > 1]
+    return [name for name in settings(runs) if _differ(runs[name].tolist())]
 
 
 def keys(runs: pd.DataFrame) -> list[str]:
@@ -61,12 +64,18 @@ def grouped(runs: pd.DataFrame) -> pd.DataFrame:
     """
     chosen = keys(runs)
     frame = runs.copy()
-    frame["group"] = [_label(row, chosen) for _, row in runs.iterrows()]
+    frame["group"] = [_label(row, chosen) for row in _rows(runs, chosen or ["run", *_SUBJECT])]
     frame["seed"] = runs.get(SEED, math.nan)
-    places = [_order(row, [*chosen, "seed", "run"]) for _, row in frame.iterrows()]
+    places = [list(map(_value_order, row.values())) for row in _rows(frame, [*chosen, "seed", "run"])]
     frame = frame.iloc[sorted(range(len(frame)), key=places.__getitem__)].reset_index(drop=True)
     frame["label"] = _unique(frame)
     return frame
+
+
+def positions(column: pd.Series[str]) -> dict[str, np.ndarray]:
+    """Return the positions at which each value of a column stands, the values in the order in which they occur."""
+    found = column.groupby(column.to_numpy(), sort=False).indices
+    return {value: np.asarray(found[value]) for value in column.unique()}
 
 
 def finished(runs: pd.DataFrame) -> pd.Series[bool]:
@@ -113,6 +122,19 @@ def ordered(values: Iterable[Any]) -> list[Any]:
     return sorted(distinct.values(), key=_value_order)
 
 
+def _rows(runs: pd.DataFrame, names: Sequence[str]) -> Iterator[dict[str, Any]]:
+    """Yield each run's values in these columns, as far as the frame has them."""
+    there = [name for name in names if name in runs]
+    for values in zip(*(runs[name].tolist() for name in there), strict=True):
+        yield dict(zip(there, values, strict=True))
+
+
+def _differ(values: Sequence[Any]) -> bool:
+    """Return whether there are different values. Repetitions are dropped first, which is quicker than `_token`."""
+    distinct = dict(zip(map(repr, values), values, strict=True))
+    return len(set(map(_token, distinct.values()))) > 1
+
+
 def _tuples(runs: pd.DataFrame, names: Sequence[str]) -> list[tuple[str, ...]]:
     return list(zip(*(map(_token, runs[name]) for name in names), strict=True))
 
@@ -139,19 +161,15 @@ def _unique(frame: pd.DataFrame) -> list[str]:
     return [f"{label} ({run})" if times[label] > 1 else label for label, run in zip(labels, frame["run"], strict=True)]
 
 
-def _label(run: pd.Series[Any], chosen: Sequence[str]) -> str:
+def _label(run: Mapping[str, Any], chosen: Sequence[str]) -> str:
     """Return the chosen settings of a run as text."""
     if not chosen:
-        names = [run.get("config.model.name"), run.get("config.data.name")]
+        names = map(run.get, _SUBJECT)
         return " on ".join(str(name) for name in names if isinstance(name, str)) or "all runs"
     present = [name for name in chosen if not _missing(run[name])]
     if not present:
         return ", ".join(f"no {title(name)}" for name in chosen)
     return ", ".join(f"{title(name)}{' ' if name == 'world_size' else '='}{value_text(run[name])}" for name in present)
-
-
-def _order(run: pd.Series[Any], names: Sequence[str]) -> list[Any]:
-    return [_value_order(run[name]) for name in names]
 
 
 def _value_order(value: Any) -> tuple[int, float, list[tuple[int, int, str]]]:

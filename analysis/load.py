@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -31,7 +32,7 @@ from structlearn.analysis.schema import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Sequence
 
     from structlearn.analysis.places import Place
     from structlearn.analysis.read import Columns, Run
@@ -129,10 +130,11 @@ def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> 
     for path in sources:
         for place in find(path):
             places.setdefault(place.file.resolve(), place)
+    seen: dict[str, Run] = {}
     for place in places.values():
         name = place.file.parent.relative_to(root).as_posix()
         try:
-            run = _read_once(place, found.values())
+            run = _read_once(place, seen)
         except RecordError as error:
             if strict or len(places) == 1:
                 raise
@@ -160,12 +162,11 @@ def _name(root: Path) -> str:
     return root.stem if root.is_file() else root.resolve().name
 
 
-def _read_once(place: Place, before: Iterable[Run]) -> Run:
-    """Read a run. A copy of one that was read before is refused, because the run would count twice."""
+def _read_once(place: Place, seen: dict[str, Run]) -> Run:
+    """Read a run, and add it to `seen` by its hash. A copy of another is refused: the run would count twice."""
     run = place.read()
-    for other in before:
-        if other.sha256 == run.sha256:
-            raise RecordError(place.file, f"a copy of {other.file}", "each run once", "remove one of the two")
+    if (other := seen.setdefault(run.sha256, run)) is not run:
+        raise RecordError(place.file, f"a copy of {other.file}", "each run once", "remove one of the two")
     return run
 
 
@@ -213,7 +214,9 @@ def _frame(found: dict[str, Run], group: str, dtypes: dict[str, str]) -> pd.Data
 def _runs(root: Path, found: dict[str, Run]) -> pd.DataFrame:
     """Return the frame with one row per run."""
     frame = pd.DataFrame([_row(root, name, run) for name, run in found.items()])
-    configs = [{key: _as_before(value) for key, value in flatten(run.config).items()} for run in found.values()]
+    configs = [
+        {sys.intern(key): _as_before(value) for key, value in flatten(run.config).items()} for run in found.values()
+    ]
     keys = list(dict.fromkeys(key for config in configs for key in config))
     # Objects, so that an integer stays an integer, and a null differs from a missing key.
     columns = {
@@ -240,11 +243,14 @@ def _as_before(value: Any) -> Any:
 
 def _row(root: Path, name: str, run: Run) -> dict[str, Any]:
     """Return a run's identity, state, and last and best values."""
-    epochs = pd.DataFrame(run.groups["epochs"])
-    last = epochs.iloc[-1] if len(epochs) else pd.Series(np.nan, index=epochs.columns)
-    until = epochs[epochs["epoch"] <= (run.attributes[ANSWER] or np.inf)]
-    valid = _last(until, ["valid_loss", "valid_accuracy"])
-    test = _last(until, ["test_loss", "test_accuracy"])
+    epochs = run.groups["epochs"]
+    begun = len(epochs["epoch"]) > 0
+    until = epochs["epoch"] <= (run.attributes[ANSWER] or np.inf)
+    last = _last(epochs, np.ones_like(until))
+    valid, test = (  # not every epoch has an evaluation
+        _last(epochs, until & ~(np.isnan(epochs[f"{part}_loss"]) & np.isnan(epochs[f"{part}_accuracy"])))
+        for part in ("valid", "test")
+    )
     batch = run.config.get("data", {}).get("batch_size") if isinstance(run.config.get("data"), dict) else None
     batches = last["step"] * run.config.get("accumulate", 1) * run.attributes["world_size"]
     samples = batches * batch if isinstance(batch, int) else np.nan
@@ -261,10 +267,10 @@ def _row(root: Path, name: str, run: Run) -> dict[str, Any]:
         "averaged": state == "done" and not failed,
         "outputs": run.attributes["outputs"],
         "world_size": run.attributes["world_size"],
-        "epochs": int(last["epoch"]) if len(epochs) else 0,
-        "steps": int(last["step"]) if len(epochs) else 0,
-        "answer_epoch": run.attributes[ANSWER] or (int(last["epoch"]) if len(epochs) else 0),
-        "parameters": until["parameters"].iloc[-1] if len(until) else np.nan,
+        "epochs": int(last["epoch"]) if begun else 0,
+        "steps": int(last["step"]) if begun else 0,
+        "answer_epoch": run.attributes[ANSWER] or (int(last["epoch"]) if begun else 0),
+        "parameters": epochs["parameters"][until][-1] if until.any() else np.nan,
         "train_loss": last["train_loss"],
         "valid_loss": valid["valid_loss"],
         "valid_accuracy": valid["valid_accuracy"],
@@ -279,19 +285,19 @@ def _row(root: Path, name: str, run: Run) -> dict[str, Any]:
     }
 
 
-def _last(epochs: pd.DataFrame, columns: list[str]) -> pd.Series[float]:
-    """Return the last epoch in which any of the columns was measured: not every epoch has a test."""
-    measured = epochs[epochs[columns].notna().any(axis=1)]
-    return measured.iloc[-1] if len(measured) else pd.Series(np.nan, index=epochs.columns)
+def _last(epochs: Columns, chosen: np.ndarray) -> dict[str, float]:
+    """Return the values of the last epoch that a mask chooses; NaN if it chooses none."""
+    rows = np.flatnonzero(chosen)
+    return {name: float(column[rows[-1]]) if len(rows) else np.nan for name, column in epochs.items()}
 
 
-def _best_epoch(epochs: pd.DataFrame) -> float:
+def _best_epoch(epochs: Columns) -> float:
     """Return the epoch of the highest validation accuracy (of equal ones, the lowest loss), or of the lowest loss."""
     for column, sign in (("valid_accuracy", 1.0), ("valid_loss", -1.0)):
-        values = sign * epochs[column].to_numpy(dtype="float64")
+        values = sign * epochs[column]
         if np.isfinite(values).any():
-            best = epochs[values == values[np.isfinite(values)].max()]
-            return float(best.sort_values("valid_loss", kind="stable")["epoch"].iloc[0])
+            best = values == values[np.isfinite(values)].max()
+            return float(epochs["epoch"][best][np.argsort(epochs["valid_loss"][best], kind="stable")[0]])
     return float("nan")
 
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 _LONG = 24  # tables with more rows are folded, unless they are the main content
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class Cell:
     """A table's cell: its text, and the class that styles it."""
 
@@ -51,14 +51,15 @@ def table(frame: pd.DataFrame, name: str, caption: str = "", *, best: int | None
     """Return a frame as a table of texts: numbers to the right, and the row `best`, if there is one, marked."""
     shown = formats.formatted(frame)
     kinds = {formats.column(str(n)).heading: _kind(str(n)) for n in frame.columns}
+    heads = [Cell(str(head), kinds[str(head)]) for head in shown.columns]
     rows = [
         [
-            Cell(str(text), f"{kinds[str(head)]} best" if row == best else kinds[str(head)])
-            for head, text in zip(shown.columns, cells, strict=True)
+            Cell(str(text), f"{head.kind} best" if row == best else head.kind)
+            for head, text in zip(heads, cells, strict=True)
         ]
         for row, cells in enumerate(shown.to_numpy())
     ]
-    return Table(name, [Cell(str(head), kinds[str(head)]) for head in shown.columns], rows, caption)
+    return Table(name, heads, rows, caption)
 
 
 def _kind(name: str) -> str:
@@ -138,7 +139,8 @@ def _states(frame: pd.DataFrame) -> pd.DataFrame:
 def summary(records: Records) -> str:
     """Return the line below the title: the number of runs, model and data, how the runs ended, and the best result."""
     runs = records.runs
-    many = len(tables.group_table(runs))
+    settings = tables.group_table(runs)
+    many = len(settings)
     states = outcomes(runs).value_counts()
     ended = ", ".join(
         f"{states[state]} {state}"
@@ -155,7 +157,7 @@ def summary(records: Records) -> str:
     changed = others["run"].nunique()
     if changed:
         text += f" {changed} run{'s' * (changed != 1)} went on with other settings on the way; the last ones are shown."
-    return text + _winner(runs)
+    return text + _winner(runs, settings)
 
 
 def _subject(runs: pd.DataFrame) -> str:
@@ -168,9 +170,8 @@ def _subject(runs: pd.DataFrame) -> str:
     return f" ({' '.join(names).removeprefix('of ')})" if names else ""
 
 
-def _winner(runs: pd.DataFrame) -> str:
+def _winner(runs: pd.DataFrame, settings: pd.DataFrame) -> str:
     """Return the best setting, by validation where there is any, and what it reaches on the test."""
-    settings = tables.group_table(runs)
     if (best := tables.best(settings)) is None:
         return ""
     place, chosen_by = best

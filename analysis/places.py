@@ -173,7 +173,9 @@ def _collected(path: Path) -> list[Place]:
                 ", ".join(map(str, COLLECTED_VERSIONS)),
                 "read it with the version of this package that belongs to the one that wrote it",
             )
-        runs = [name for name in handle if _is_run(handle, name)]
+        links: list[bytes] = []
+        handle.id.links.iterate(links.append)  # in one call: HDF5 may sort all names anew for each that is asked for
+        runs = [name for name in map(bytes.decode, links) if _is_run(handle, name)]
         names = [name for name in runs if _begun(handle, name)]
     if not names:
         raise RecordError(

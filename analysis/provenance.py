@@ -8,8 +8,7 @@ import platform
 from importlib import metadata
 from typing import TYPE_CHECKING, Any
 
-import yaml
-
+from structlearn.analysis.read import parsed
 from structlearn.analysis.schema import VERSIONS
 
 if TYPE_CHECKING:
@@ -54,7 +53,7 @@ def _rows(records: Records) -> list[tuple[Any, ...]]:
 
 def _run(source: dict[str, Any]) -> dict[str, Any]:
     """Return one run's entry. `settings_sha256` is the same for runs that differ in seed and folder only."""
-    config = yaml.safe_load(source["config"])
+    config = parsed(source["config"])
     same = {key: value for key, value in config.items() if key not in ("seed", "run_dir")}
     return {
         "run": source["run"],

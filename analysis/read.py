@@ -32,6 +32,9 @@ if TYPE_CHECKING:
     from structlearn.analysis.schema import Kind
 
 Columns = dict[str, np.ndarray]
+_QUICK_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+_SHALLOW = 400
+"""Number of signs that may open a level of YAML, up to which the parser in C is taken: deep nesting crashes it."""
 
 
 @dataclass(frozen=True)
@@ -151,10 +154,16 @@ def _plain(value: Any) -> Any:
     return value.item() if isinstance(value, np.generic) else value
 
 
+def parsed(text: str) -> Any:
+    """Return the value of a YAML text. Raises yaml.YAMLError."""
+    shallow = sum(map(text.count, "[{-?:")) <= _SHALLOW
+    return yaml.load(text, _QUICK_LOADER if shallow else yaml.SafeLoader)  # noqa: S506 - both are safe ones
+
+
 def _mapping(file: Path, name: str, text: str) -> dict[str, Any]:
     """Return the mapping in an attribute's YAML or JSON text."""
     try:
-        value = json.loads(text) if name == "versions" else yaml.safe_load(text)
+        value = json.loads(text) if name == "versions" else parsed(text)
     except (ValueError, yaml.YAMLError) as error:
         reason = " ".join(str(error).split())
         raise _broken(file, f"attribute {name} does not parse ({reason})", "YAML or JSON text") from error
@@ -210,15 +219,24 @@ def _columns(file: Path, parent: h5py.Group, group: str, kinds: dict[str, Kind])
 
 
 def _array(file: Path, parent: h5py.Group, name: str, kind: Kind, dimensions: int) -> np.ndarray:
-    """Return one dataset, after a check that it is there, and of its number of dimensions and its type."""
-    node = parent.get(name)
+    """Return one dataset, after a check that it is there, and of its number of dimensions and its type.
+
+    This uses h5py's low-level interface: for a short column, its class Dataset takes longer than the reading.
+    """
+    try:
+        node = h5py.h5o.open(parent.id, name.encode())
+    except KeyError:
+        node = None
     allowed = f"a dataset of {dimensions} dimension{'s' * (dimensions > 1)} holding {kind}s"
-    if not isinstance(node, h5py.Dataset):
+    if not isinstance(node, h5py.h5d.DatasetID):
         raise _broken(file, f"no dataset /{name}", allowed)
     kinds, dtype = DTYPES[kind]
-    if node.dtype.kind not in kinds or node.ndim != dimensions:
-        raise _broken(file, f"/{name} of shape {node.shape} and type {node.dtype}", allowed)
-    return np.asarray(node[()]).astype(dtype)
+    shape, stored = node.shape, node.dtype
+    if stored.kind not in kinds or len(shape or ()) != dimensions:
+        raise _broken(file, f"/{name} of shape {shape} and type {stored}", allowed)
+    values = np.zeros(shape, stored)
+    node.read(h5py.h5s.ALL, h5py.h5s.ALL, values)
+    return values.astype(dtype)
 
 
 def _structure(file: Path, handle: h5py.Group, epoch: np.ndarray) -> Columns:

@@ -10,9 +10,8 @@ from typing import TYPE_CHECKING, Any
 import jinja2
 
 from structlearn.analysis import tables
-from structlearn.analysis.curves import averaged
 from structlearn.analysis.figures import folds, learning_curves, time_profile
-from structlearn.analysis.groups import broken, grouped
+from structlearn.analysis.groups import broken, finished, grouped
 from structlearn.analysis.load import load
 from structlearn.analysis.page import context
 from structlearn.analysis.places import expanded
@@ -132,7 +131,8 @@ def _figures(records: Records, out: Path) -> list[dict[str, Any]]:
 def curves_caption(runs: pd.DataFrame) -> str:
     """Return the caption for the learning curves of these runs."""
     text = "Loss and accuracy after each epoch."
-    if any(averaged(members) for _, members in grouped(runs).groupby("group")):
+    frame = grouped(runs)
+    if frame.loc[finished(frame), "group"].duplicated().any():
         text += (
             " Lines with n are means over n finished runs that differ in the seed only; bands reach from the"
             " lowest to the highest of them. Runs that are not averaged are thin lines of their own."

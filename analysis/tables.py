@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -16,6 +17,7 @@ from structlearn.analysis.groups import (
     keys,
     ordered,
     outcomes,
+    positions,
     settings,
     title,
     value_text,
@@ -54,13 +56,18 @@ def group_table(runs: pd.DataFrame) -> pd.DataFrame:
     """Return one row per setting: mean and sample standard deviation over its finished runs, and what is left out."""
     frame = grouped(runs)
     chosen, means = keys(runs), (*_SCORES, *_tops(frame), "parameters", "epochs", "seconds")
+    whole, ended = finished(frame).to_numpy(), outcomes(frame).to_numpy()
+    names = {name: frame[name].to_numpy() for name in chosen or ["group"]}
+    numbers = {name: frame[name].to_numpy(dtype="float64") for name in means}
     rows = []
-    for group, members in frame.groupby("group", sort=False):
-        whole = members[finished(members)]
-        row = {name: members[name].iloc[0] for name in chosen} if chosen else {"group": group}
-        row |= {"runs": len(members), "finished": len(whole), "left_out": _left_out(members)}
-        for name in means:
-            row |= {name: whole[name].mean(skipna=False), f"{name}_std": whole[name].std(skipna=False)}
+    for members in positions(frame["group"]).values():
+        counted, out = members[whole[members]], members[~whole[members]]
+        row = {name: column[members[0]] for name, column in names.items()}
+        row |= {"runs": len(members), "finished": len(counted), "left_out": _left_out(ended[out], len(members))}
+        with np.errstate(invalid="ignore", over="ignore"):  # a loss may be infinite
+            for name, column in numbers.items():
+                row[name] = column[counted].mean() if len(counted) else np.nan
+                row[f"{name}_std"] = column[counted].std(ddof=1) if len(counted) > 1 else np.nan
         rows.append(row)
     return pd.DataFrame(rows)
 
@@ -71,12 +78,10 @@ def _tops(runs: pd.DataFrame) -> list[str]:
     return [name for name in _TOP if many[name].notna().any()]
 
 
-def _left_out(members: pd.DataFrame) -> str:
+def _left_out(ended: np.ndarray, runs: int) -> str:
     """Return how many runs of a setting are not averaged, and why: "1 at chance", "all: 2 diverged, 1 failed"."""
-    out = members[~finished(members)]
-    counts = outcomes(out).value_counts(sort=False)
-    text = ", ".join(f"{count} {outcome}" for outcome, count in counts.items())
-    return f"all: {text}" if len(out) == len(members) else text
+    text = ", ".join(f"{count} {outcome}" for outcome, count in Counter(ended).items())
+    return f"all: {text}" if len(ended) == runs else text
 
 
 def best(settings: pd.DataFrame) -> tuple[int, str] | None:
@@ -129,9 +134,9 @@ def differing_table(runs: pd.DataFrame) -> pd.DataFrame:
         names.append(SEED)
     rows = []
     for name in names:
-        texts = [value_text(value) for value in runs[name]]
+        texts = Counter(map(value_text, runs[name]))
         values = dict.fromkeys(value_text(value) for value in ordered(runs[name]))
-        rows.append((title(name), ", ".join(f"{value} ({texts.count(value)})" for value in values)))
+        rows.append((title(name), ", ".join(f"{value} ({texts[value]})" for value in values)))
     return pd.DataFrame(rows, columns=["key", "value"])
 
 

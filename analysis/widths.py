@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -36,7 +37,7 @@ def layer_widths(structure: pd.DataFrame, runs: pd.DataFrame) -> Figure:
         runs: The frame `runs` of `Records`.
     """
     drawn = grouped(runs[runs["run"].isin(structure["run"])])
-    settings = [(str(group), members) for group, members in drawn.groupby("group", sort=False)][:PANELS]
+    settings = [(str(group), members) for group, members in islice(drawn.groupby("group", sort=False), PANELS)]
     columns = min(_ABREAST, len(settings))
     rows = -(-len(settings) // columns)
     with style():

@@ -215,19 +215,29 @@ def _at_rest(path: Path, content: bytes) -> Iterator[tuple[Any, bytes]]:
 
 
 def _check(record: Any) -> None:
-    """Read the whole record, because a copy takes over damaged columns as they are. Raises one of _DAMAGED."""
+    """Read the whole record, because a copy takes over damaged columns as they are. Raises one of _DAMAGED.
+
+    Numbers are read through h5py's low-level interface: its class Dataset takes longer than a short column's reading.
+    """
     import h5py
+    import numpy as np
 
     if "schema_version" not in record.attrs:
         raise ValueError("an HDF5 file of something else, without the attribute schema_version")
 
-    def look(_: str, node: Any) -> None:
-        list(node.attrs.values())
-        if isinstance(node, h5py.Dataset):
-            node[()]
+    def look(name: bytes) -> None:
+        node = h5py.h5o.open(record.id, name)
+        if h5py.h5a.get_num_attrs(node):
+            list(record[name].attrs.values())
+        if isinstance(node, h5py.h5d.DatasetID):
+            shape, dtype = node.shape, node.dtype
+            if shape and dtype.kind in "iuf":
+                node.read(h5py.h5s.ALL, h5py.h5s.ALL, np.empty(shape, dtype))
+            else:
+                record[name][()]
 
-    look("/", record)
-    record.visititems(look)
+    look(b".")
+    h5py.h5o.visit(record.id, look)
 
 
 def _reason(state: State, problem: str) -> str:

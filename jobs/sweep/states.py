@@ -2,7 +2,7 @@
 
 import time
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -103,20 +103,38 @@ def look(
     runs, jobs = folder.runs(), newest_jobs(folder.submissions())
     at = time.time() if now is None else now
 
-    def one(run: Planned) -> State:
-        run_dir, (_, job) = folder.run_dir(run.id), jobs.get(run.id, ("", ""))
+    def one(run: Planned, run_dir: Path, status: Mapping[str, Any]) -> State:
+        _, job = jobs.get(run.id, ("", ""))
         has = scheduled.get(job) if scheduled is not None else None
-        status, known = read_status(run_dir), scheduled is not None and job not in unheard
-        state = state_of(run, job, status, history(run_dir), has, known=known, now=at, doing=under_way(run_dir))
+        known = scheduled is not None and job not in unheard
+        doing = "" if status.get("state") == "done" else under_way(run_dir)
+        state = state_of(run, job, status, history(run_dir), has, known=known, now=at, doing=doing)
         if state.kind == "new" and (log := log_of(folder, job)) is not None:  # its job ended before the run began
             return replace(state, error=tail(log, 0))
         return state
 
-    every = list(runs.values())
-    parts = [every[start : start + _AT_ONCE] for start in range(0, len(every), _AT_ONCE)]
+    def if_done(run: Planned) -> State | None:
+        """Return the state of a run that is done, which no lock changes; begin to watch the locks of any other."""
+        run_dir = folder.run_dir(run.id)
+        if (status := read_status(run_dir)).get("state") == "done":
+            return one(run, run_dir, status)
+        watch_locks([run_dir])
+        return None
+
+    def watched(run: Planned) -> State:
+        run_dir = folder.run_dir(run.id)
+        return one(run, run_dir, read_status(run_dir))
+
+    found = _read(if_done, list(runs.values()))
+    found |= _read(watched, [run for run in runs.values() if run.id not in found])
+    return [found[name] for name in runs]
+
+
+def _read(state: Callable[[Planned], State | None], runs: Sequence[Planned]) -> dict[str, State]:
+    """Call a function for all runs, in threads; return the states that it finds by their ids."""
+    parts = [runs[start : start + _AT_ONCE] for start in range(0, len(runs), _AT_ONCE)]
     with ThreadPoolExecutor(_READERS) as pool:
-        list(pool.map(lambda part: watch_locks(folder.run_dir(run.id) for run in part), parts))
-        return [state for part in pool.map(lambda part: [one(run) for run in part], parts) for state in part]
+        return {each.id: each for part in pool.map(lambda part: list(map(state, part)), parts) for each in part if each}
 
 
 def log_of(folder: SweepFolder, job: str) -> Path | None:

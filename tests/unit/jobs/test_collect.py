@@ -483,7 +483,7 @@ def test_files_that_analysis_does_not_take(folder, tmp_path, load) -> None:
 def test_a_damaged_file_is_refused_and_never_read_wrong(folder, tmp_path, load, monkeypatch) -> None:
     from structlearn.analysis import RecordError
 
-    monkeypatch.setattr("yaml.safe_load", cache(yaml.safe_load))  # most texts are whole, and the same each time
+    monkeypatch.setattr("yaml.load", cache(yaml.load))  # most texts are whole, and the same each time
     out = tmp_path / "all.h5"
     collect(folder.path, out, as_json=False)
     content, whole = out.read_bytes(), load(out)
