@@ -340,7 +340,7 @@ def data_verify(path: _Images, imagenet: _ImageNet = False, as_json: _Json = Fal
 def doctor(
     context: typer.Context,
     test_job: Annotated[
-        bool, typer.Option("--test-job", help="Also have SLURM start two ranks, and see that they find each other.")
+        bool, typer.Option("--test-job", help="Also have SLURM start two ranks, and measure the network between them.")
     ] = False,
     sweep: Annotated[Path | None, typer.Option(help="A sweep file: the test job asks for what its runs do.")] = None,
     wait: Annotated[float, typer.Option(help="Minutes to wait for the test job; then it is cancelled.", min=0.1)] = 10,
@@ -358,6 +358,51 @@ def doctor(
         raise ConfigError(f"{overrides[0] if overrides else '--sweep'}: goes with --test-job, and nowhere else")
     job = needs(sweep, overrides) if test_job else None
     raise typer.Exit(examine(as_json=as_json, job=job, wait_s=60 * wait))
+
+
+@app.command()
+def forecast(
+    run: Annotated[Path | None, typer.Argument(help="A run of one rank: gives parameters, step and spread.")] = None,
+    *,
+    latency_us: Annotated[float | None, typer.Option(help="Microseconds; doctor --test-job measures it.")] = None,
+    bandwidth_gb: Annotated[float | None, typer.Option(help="Gigabytes a second; measured with the latency.")] = None,
+    ranks_per_node: Annotated[int, typer.Option(help="Ranks that share this bandwidth.")] = 1,
+    parameters: Annotated[int | None, typer.Option(help="Numbers in the network.")] = None,
+    step_ms: Annotated[float | None, typer.Option(help="Milliseconds of a step of one rank alone.")] = None,
+    spread: Annotated[
+        float | None, typer.Option(help="Standard deviation of steps over their mean; left out: the run's, or 0.05.")
+    ] = None,
+    slowest: Annotated[float, typer.Option(help="One rank's steps take so many times as long.")] = 1.0,
+    layers: Annotated[int, typer.Option(help="Layers of 65,536 weights or more: sync averages each alone.")] = 1,
+    gpu: Annotated[bool, typer.Option("--gpu", help="GPUs train, while cores move messages.")] = False,
+    tau: Annotated[int, typer.Option(help="exchange.tau of persyn; gossip has rho 1 / tau.")] = 10,
+    bucket_mb: Annotated[float, typer.Option(help="exchange.bucket_mb of sync.")] = 2.0,
+    ranks: Annotated[list[int] | None, typer.Option(help="May be repeated; left out: 8, 16, ... 4,096.")] = None,
+    out: Annotated[Path | None, typer.Option(help="A figure, .png or .pdf; one that is there is replaced.")] = None,
+    as_json: _Json = False,
+) -> None:
+    """Say what throughput to expect of sync, persyn and gossip on many ranks, and which of them to take."""
+    from structlearn.jobs.commands import forecast as command
+    from structlearn.jobs.forecast.choice import CAUTION
+
+    numbers = {
+        "latency_us": latency_us, "bandwidth_gb": bandwidth_gb, "ranks_per_node": ranks_per_node,
+        "parameters": parameters, "step_ms": step_ms, "spread": spread, "slowest": slowest, "layers": layers,
+        "tau": tau, "bucket_mb": bucket_mb,
+    }  # fmt: skip
+    made = command.forecast(run, numbers, ranks or [], gpu=gpu)
+    if out is not None:
+        if (kind := out.suffix[1:].lower()) not in {"png", "pdf"} or out.is_dir():
+            raise ConfigError(f"--out: got {out}; give the name of a file that ends in .png or .pdf")
+        try:
+            from structlearn.analysis.style import image
+            from structlearn.analysis.throughput import throughput
+        except ModuleNotFoundError as error:
+            raise RunError(f"--out: {error.name} is not installed; pip install 'structlearn[analysis]'") from None
+        figure = throughput([(row.ranks, row.speedup, row.take) for row in made.rows], made.title, CAUTION)
+        out.parent.mkdir(parents=True, exist_ok=True)
+        out.write_bytes(image(figure, kind))
+    command.show(made, out, as_json=as_json)
 
 
 def main() -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from structlearn.jobs.clusters.cluster import suited
-from structlearn.jobs.doctor import locks
+from structlearn.jobs.doctor import locks, network
 from structlearn.jobs.doctor.machine import Finding
 from structlearn.jobs.sweep.output import last_line
 from structlearn.jobs.sweep.resources import Resources
@@ -112,7 +112,7 @@ def verdict(output: str, code: int, mpi: str, resources: Resources) -> list[Find
     if len({task["node"] for task in up}) < resources.nodes:
         says = f"{resources.nodes} were asked for, and all ranks are on one"
         found.append(Finding("nodes", "warn", says, "see whether resources.sbatch has an option that changes that"))
-    found += locks.findings(up)
+    found += locks.findings(up) + network.findings(up, _FABRIC)
     broken = [str(task.get("problem", last)) for task in up if "torch" not in task]
     if broken:
         says = f"it does not load on the nodes: {broken[0]}"

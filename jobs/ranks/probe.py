@@ -70,8 +70,10 @@ except Exception as error:
     say(problem=f"{type(error).__name__}: {error}")
 from pathlib import Path
 from structlearn.jobs.doctor.locks import tried
+from structlearn.jobs.doctor.network import measured
 if world.size == 2:
-    say(locks=tried(Path(sys.argv[1]), world.rank, world.Barrier))
+    say(locks=tried(Path(sys.argv[1]), world.rank, world.Barrier), link=None)
+    say(link=measured(world))
 world.Barrier()
 """
 

@@ -29,7 +29,7 @@ PLANTED = {
         ("analysis/style.py", "import torch"),
         ("analysis/style.py", "import structlearn.hpc.config.read"),
     ],
-    "training never sees analysis; the report command is the one door": [
+    "training never sees analysis; the command line is the one door": [
         ("hpc/files/record.py", "import structlearn.analysis.schema"),
         ("jobs/ranks/launch.py", "import pandas"),
     ],

@@ -80,6 +80,8 @@ def test_two_ranks_on_two_nodes_find_each_other(doctor, slurm, tmp_path):
     assert {each["status"] for each in found.values()} == {"ok"}, (found, err)
     assert "rank 0 on n1, rank 1 on n2" in found["ranks"]["finding"]
     assert found["locks"]["finding"] == "flock holds between n1 and n2"
+    assert found["network"]["finding"].endswith("GB/s each way between n1 and n2")
+    assert "structlearn forecast RUN_DIR --latency-us" in found["exchange"]["remedy"]
     assert "structlearn: job " in err
     assert (left(tmp_path), queue(slurm)) == ([], "")
 

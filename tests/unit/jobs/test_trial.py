@@ -347,6 +347,7 @@ class COMM_WORLD:
     rank, size = int(os.environ["SLURM_PROCID"]), 2
     Allreduce = staticmethod(lambda _, values: values.__imul__(2))
     Barrier = staticmethod(lambda: None)
+    Sendrecv = staticmethod(lambda out, dest, recvbuf, source: recvbuf.__setitem__(slice(None), out))
 """
 TORCH = """
 import os
@@ -381,6 +382,7 @@ Trial(Path({str(tmp_path)!r}), Resources(ranks=2, nodes=2, gpus_per_rank=1), "pm
     assert outcome["code"] == 0
     assert "rank 0 on n0, rank 1 on n1; MPICH Version: 9" in found["ranks"].finding
     assert found["torch"].finding == "torch 9.9"
+    assert "--gpu" in found["exchange"].remedy
     assert found["gpus"].status == "ok"
     assert found["gpus"].finding == (
         "rank 0: 1 device(s) (H900), CUDA_VISIBLE_DEVICES 0; rank 1: 1 device(s) (H900), CUDA_VISIBLE_DEVICES 1"

@@ -1,0 +1,85 @@
+"""``structlearn forecast``: the throughput to expect of sync, persyn and gossip, and which of them to take."""
+
+import json
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.output import say
+from structlearn.jobs.forecast.choice import CAUTION, EXCHANGES, NEAR, RANKS, Row, answer, compared, described
+from structlearn.jobs.forecast.model import Link, Work, pushes
+from structlearn.jobs.forecast.recorded import WIDEST, recorded
+
+_ALLOWED: Final[dict[str, tuple[float, float]]] = {
+    "latency_us": (0, 10**7), "bandwidth_gb": (0.0001, 10**4), "ranks_per_node": (1, 4096), "ranks": (2, 2**20),
+    "parameters": (1, 10**13), "step_ms": (0.001, 10**8), "spread": (0, WIDEST), "slowest": (1, 1000),
+    "layers": (1, 10**6), "tau": (1, 10**5), "bucket_mb": (0.001, 10**6),
+}  # fmt: skip
+
+
+@dataclass(frozen=True)
+class Forecast:
+    """The rows of a forecast, and what they were computed from."""
+
+    work: Work
+    link: Link
+    rows: list[Row]
+
+    @property
+    def title(self) -> str:
+        """The assumptions, in two lines."""
+        work, link = self.work, self.link
+        return (
+            f"{described(work)}\nlatency {1e6 * link.latency_s:g} us, {link.bandwidth / 1e9:.3g} GB/s for each rank; "
+            f"sync: {work.means:,} mean(s) a step, persyn: tau {work.tau}, gossip: rho {1 / work.tau:.3g}"
+        )
+
+
+def forecast(run: Path | None, options: Mapping[str, float | None], ranks: Sequence[int], *, gpu: bool) -> Forecast:
+    """Return the forecast for a command line.
+
+    Args:
+        run: the folder or record of a run, for what the options do not give.
+        options: the numbers of the command line by their names; None: not given.
+        ranks: the numbers of ranks; empty: 8 to 4,096.
+        gpu: whether GPUs train.
+
+    Raises:
+        ConfigError: a number is missing or out of range, or the run has no record.
+    """
+    given: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
+    for name, value in [*given.items(), *(("ranks", each) for each in ranks)]:
+        low, high = _ALLOWED[name]
+        if not low <= value <= high:
+            raise ConfigError(f"--{name.replace('_', '-')}: got {value}; give a number from {low:,} to {high:,}")
+    if not {"latency_us", "bandwidth_gb"} <= given.keys():
+        raise ConfigError("--latency-us and --bandwidth-gb: give both; structlearn doctor --test-job measures them")
+    if run is None and not {"parameters", "step_ms"} <= given.keys():
+        raise ConfigError("--parameters and --step-ms: give both, or the folder of a run, whose record has them")
+    link = Link(given.pop("latency_us") / 1e6, given.pop("bandwidth_gb") * 1e9 / given.pop("ranks_per_node", 1))
+    if "step_ms" in given:
+        given["step_s"] = given.pop("step_ms") / 1e3
+    work = Work(**(recorded(run) if run else {}) | given, gpu=gpu)
+    return Forecast(work, link, compared(work, link, sorted(set(ranks or RANKS))))
+
+
+def show(made: Forecast, figure: Path | None, *, as_json: bool) -> None:
+    """Print a forecast, and where its figure is."""
+    sent = pushes(made.work, made.link) * made.work.tau
+    if as_json:
+        words = {"answer": answer(made.rows), "caution": CAUTION, "figure": str(figure) if figure else None}
+        say(json.dumps(asdict(made) | {"pushes_sent": sent} | words), sys.stdout)
+        return
+    lines = [made.title, "", "Expected throughput over that of one rank alone:"]
+    lines.append(f"{'ranks':>9}{''.join(f'{name:>12}' for name in EXCHANGES)}   take")
+    for row in made.rows:
+        cells = "".join(f"{value:12,.1f}" for value in row.speedup.values())
+        lines.append(f"{row.ranks:9,}{cells}   {row.take}")
+    lines += ["", f"Take {answer(made.rows)}.", f"That is the first of the three with {100 * NEAR:.0f} % of the best."]
+    if sent < NEAR:
+        lines.append(f"Gossip sends only {100 * sent:.2g} % of its pushes: a message is under way for several steps.")
+    lines += [CAUTION, f"figure: {figure}" if figure else "--out FILE.png draws it."]
+    say("\n".join(lines), sys.stdout)
