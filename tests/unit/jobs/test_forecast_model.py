@@ -115,6 +115,6 @@ def test_a_relayed_mean_sends_the_pieces_of_each_round() -> None:
 
 
 def test_a_closer_exchange_is_taken_while_it_is_nearly_as_quick() -> None:
-    rows = compared(Work(), Link(2e-6, 12e9), [8, 16, 256, 2**20])
+    rows = compared(Work(), Link(2e-6, 12e9), [2, 4, 256, 2**20])
     assert rows[0].speedup["sync"] < rows[0].speedup["gossip"]
-    assert answer(rows) == "sync on 8 to 16 ranks, persyn on 256 ranks, gossip on 1,048,576 ranks"
+    assert answer(rows) == "sync on 2 to 4 ranks, persyn on 256 ranks, gossip on 1,048,576 ranks"
