@@ -1,168 +1,135 @@
-"""How the cost of a step of each exchange grows with the number of ranks, in counted messages.
+"""How time and memory of ``status``, ``collect`` and ``report`` grow with ten times the runs, or the epochs.
 
-    python benchmarks/growth.py [--ranks 2 4 8 20] [--steps 100] [--simulated 8 64 512 4096] [--rounds 5]
+    python benchmarks/growth.py [--runs 1000] [--epochs 1000] [--only status] [--folder DIR]
 
-First table: real ranks of MPI train a small network (9,610 parameters). Of each rank, the messages that it sends, their
-bytes and the collective operations that it starts are counted; shown is the mean over ranks, and that of the busiest.
-A master answers every worker: its messages are its work. Ranks at their own pace sum their reports by the clock and not
-by steps, so their collectives depend on the machine.
+Whole commands, each in a process of its own: CPU seconds, and the peak of resident memory. Each is measured at a
+hundredth of the size, at a tenth, and at the size. Growth is the cost of one more run (or epoch) between the last two
+sizes over that between the first two, so that start-up does not count: 1 is linear, 10 quadratic. It is left out
+where the first difference is too small to be measured.
 
-Second table: one rank of many computes a mean, with messages that arrive at once and move nothing. That is the rank's
-own CPU time, without MPI's and the network's: as the mean is made, and if each piece went directly to its rank.
+Records are copies of a real run's, with five seeds for each learning rate; every sixth run has stopped. A sweep of
+100,000 runs takes 3 GB of disk, and its collected file 2 GB. `--folder` keeps the sweeps for the next call.
 """
 
-import argparse
+import io
 import json
+import shutil
 import statistics
+import subprocess
+import sys
+import tempfile
 import time
-from collections import Counter
-from functools import partial
-from types import SimpleNamespace
-from typing import Any
+from dataclasses import asdict
+from pathlib import Path
 
-import torch
-from measure import interleave, is_rank, on_ranks, parser, pin, publish
-from torch import nn
+import h5py
+import numpy as np
+from measure import parser, publish
 
-from structlearn.hpc import exchange
-from structlearn.hpc.comm.mean import MpiMean
-from structlearn.hpc.comm.mpi import Mpi
-from structlearn.hpc.comm.relay import RelayedMean, relayed
-from structlearn.hpc.config.read import validate
+from structlearn.jobs.sweep.attempts import ATTEMPTS, Attempt
+from structlearn.jobs.sweep.folder import RUNS, Submission, SweepFolder
 
-EXCHANGES: dict[str, dict[str, Any]] = {
-    "none": {"name": "none"},
-    "sync": {"name": "sync"},
-    "persyn 10": {"name": "persyn", "tau": 10},
-    "easgd 10": {"name": "easgd", "tau": 10, "mode": "sync"},
-    "gossip 0.1": {"name": "gossip", "rho": 0.1},
-    "easgd 10, master": {"name": "easgd", "tau": 10, "mode": "async"},
-    "downpour 10": {"name": "downpour", "tau": 10},
-}
-COLLECTIVES = {"Iallreduce", "Iallgather", "Iallgatherv", "Ibcast", "Ibarrier", "Ireduce_scatter_block"}
-COUNTED = ("messages", "kB", "collectives")
-NUMBERS = (10_000, 1_000_000)
-"""Sizes of the simulated means."""
-STEP_S = 0.005
-"""Sleep in each step, as if a device computed: a rank with no time for its messages would skip the next ones."""
+COMMANDS = ("status", "collect", "report")
+SEEDS, USUAL_EPOCHS, USUAL_RUNS = 5, 10, 100
+LEAST = (0.2, 2.0)
+"""Smallest differences, in seconds and MB, from which growth is computed."""
+# The peak in getrusage would be the parent's, if that is larger.
+MEASURED = """
+import atexit, re, sys, time
+peak = lambda: int(re.search(r"VmHWM:\\s*(\\d+)", open("/proc/self/status").read())[1]) * 1024 / 1e6
+atexit.register(lambda: print(time.process_time(), peak(), file=sys.stderr))
+from structlearn.jobs.cli import main
+main()
+"""
 
 
-class Counting:
-    """A communicator of mpi4py that counts what is sent through it, and through its copies."""
-
-    def __init__(self, comm: Any, counts: Counter[str]) -> None:
-        self._comm, self._counts = comm, counts
-
-    def __getattr__(self, name: str) -> Any:
-        self._counts["collectives"] += name in COLLECTIVES
-        return getattr(self._comm, name)
-
-    def Isend(self, values: Any, *where: int) -> Any:  # noqa: N802 - as MPI's own
-        """Count a message, and send it."""
-        self._counts["messages"] += 1
-        self._counts["kB"] += values.nbytes / 1000
-        return self._comm.Isend(values, *where)
-
-    def Idup(self) -> tuple["Counting", Any]:  # noqa: N802 - as MPI's own
-        """Start to make a copy that counts, too."""
-        copy, request = self._comm.Idup()
-        return Counting(copy, self._counts), request
+def cost(*words: object) -> list[float]:
+    """Return the CPU seconds and the MB of a command."""
+    line = [sys.executable, "-P", "-c", MEASURED, *map(str, words)]
+    done = subprocess.run(line, capture_output=True, text=True, check=False, timeout=4 * 3600)
+    if done.returncode != (words[0] == "collect") or not done.stdout:  # collect names the runs that have stopped
+        sys.exit(done.stderr)
+    return [float(number) for number in done.stderr.split()[-2:]]
 
 
-def epoch(comm: Mpi, counts: Counter[str], section: dict[str, Any], steps: int) -> list[float]:
-    """Train for an epoch, and return this rank's counts for a step."""
-    torch.manual_seed(0)
-    model = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))
-    optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
-    agenda = exchange.Agenda(steps, None, comm.size)
-    strategy = exchange.build(validate({"exchange": section}), comm, model, optimizer, agenda)
-    strategy.resume(0, 0)
-    counts.clear()
-    step, pause = 0, None
-    while pause is None:
-        time.sleep(STEP_S)
-        model(torch.ones(1, 64)).square().mean().backward()
-        strategy.after_backward()
-        optimizer.step()
-        optimizer.zero_grad()
-        step += 1
-        strategy.after_step(step)
-        pause = strategy.pause(step, requested=False)
-    strategy.quiesce()
-    strategy.close()
-    return [counts[name] / strategy.made(step) for name in COUNTED]
+def stretched(record: Path, epochs: int) -> bytes:
+    """Return a record like that of one epoch, with so many epochs."""
+    memory, epoch = io.BytesIO(), np.arange(1, epochs + 1)
+    with h5py.File(record) as old, h5py.File(memory, "w", libver=("v110", "v110")) as new:
+        new.attrs.update({**old.attrs, "answer_epoch": epochs})
+        old.copy("exchange", new)
+        for group in ("epochs", "profile"):
+            for name, column in old[group].items():
+                power = 1 if name in {"epoch", "step", "seconds"} else -0.5 if name.endswith("loss") else 0
+                new.create_dataset(f"{group}/{name}", data=column[0] * epoch**power, fletcher32=True)
+    return memory.getvalue()
 
 
-def body(arguments: argparse.Namespace) -> None:
-    """Run every exchange on the first so many ranks, while the others wait; rank 0 prints the rows."""
-    from mpi4py import MPI
-
-    pin(None)
-    world = Mpi(MPI, MPI.COMM_WORLD, 300.0)
-    rows: dict[str, list[str]] = {name: [] for name in EXCHANGES}
-    for size in arguments.ranks:
-        part = MPI.COMM_WORLD.Split(world.rank < size)
-        if world.rank < size:
-            counts = Counter[str]()
-            comm = Mpi(MPI, Counting(part, counts), 300.0)
-            for name, section in EXCHANGES.items():
-                everyone = comm.gather(epoch(comm, counts, section, arguments.steps), "collect the counts")
-                cells = [f"{statistics.mean(each):.3g} ({max(each):.3g})" for each in zip(*everyone, strict=True)]
-                rows[name].append(f"| {name} | {size} | {' | '.join(cells)} |")
-        world.barrier("go on with more ranks")
-    if world.rank == 0:
-        print(json.dumps([row for each in rows.values() for row in each]))
-
-
-def simulate(
-    kind: type[MpiMean], values: torch.Tensor, ranks: int, sent: list[int], spare: list[torch.Tensor]
-) -> float:
-    """Return the CPU seconds of one rank in a mean. ``sent`` gets the bytes of each of its messages."""
-    sent.clear()
-    comm = SimpleNamespace(rank=0, size=ranks, Isend=lambda out, *_: sent.append(out.nbytes), Irecv=lambda *_: None)
-    mpi = SimpleNamespace(Request=SimpleNamespace(Testall=lambda _: True))
-    start = time.process_time()
-    kind(lambda _: None, mpi, comm, values, ranks, 0, spare).wait()
-    return time.process_time() - start
+def sweep(folder: Path, runs: int, epochs: int) -> Path:
+    """Return the folder of a sweep; make it, unless it is there."""
+    real, made = folder / "real", SweepFolder(folder / f"{runs}x{epochs}")
+    if (made.own / RUNS).exists():
+        return made.path
+    if not (real / "record.h5").exists():
+        cost("train", "--run_dir", real, "--epochs", 1, "--optimizer.lr", 0.02, "--json")
+    shutil.rmtree(made.path, ignore_errors=True)
+    made.logs.mkdir(parents=True)
+    record, config = stretched(real / "record.h5", epochs), (real / "config.yaml").read_text()
+    status, entries = json.loads((real / "status.json").read_text()), {}
+    for number in range(runs):
+        name, state = f"{number * 0x9E3779B97F4B % 16**12:012x}", "stopped" if number % 6 == 5 else "done"
+        rate, seed = (number // SEEDS + 1) / 1000, number % SEEDS
+        own = config.replace("seed: 0", f"seed: {seed}").replace("lr: 0.02", f"lr: {rate}").replace(str(real), name)
+        memory, run_dir = io.BytesIO(record), made.run_dir(name)
+        with h5py.File(memory, "r+") as file:
+            file.attrs.update(config=np.bytes_(own), state=np.bytes_(state))
+        run_dir.mkdir()
+        (run_dir / ".lock").touch()
+        (run_dir / "record.h5").write_bytes(memory.getvalue())
+        (run_dir / "config.yaml").write_text(own)
+        (run_dir / "status.json").write_text(json.dumps(status | {"state": state}, indent=1))
+        (run_dir / ATTEMPTS).write_text(json.dumps(asdict(Attempt(name, 0.0, time.time(), 0, state))) + "\n")
+        entries[name] = {"label": f"lr={rate} seed={seed}", "resources": {"ranks": 1}}
+    made.note(Submission(time.time(), "debug", {name: [name] for name in entries}))
+    (made.own / RUNS).write_text(json.dumps({"runs": entries}))
+    return made.path
 
 
-def simulated(numbers: int, ranks: int, rounds: int) -> str:
-    """Return a row of the second table."""
-    values = torch.zeros(numbers)
-    kinds = {"made": RelayedMean if relayed(values.nbytes, ranks) else MpiMean, "direct": MpiMean}
-    sent: dict[str, list[int]] = {name: [] for name in kinds}
-    times = interleave({name: partial(simulate, kinds[name], values, ranks, sent[name], []) for name in kinds}, rounds)
-    cells = [
-        f"{len(sent[name])} | {sum(sent[name]) / values.nbytes:.1f} | {1e3 * statistics.median(times[name]):.2f}"
-        for name in kinds
-    ]
-    return f"| {numbers:,} | {ranks} | {' | '.join(cells)} |"
-
-
-def report(arguments: argparse.Namespace) -> None:
-    """Start the ranks, and print both tables."""
-    torch.set_num_threads(1)
-    torch.set_flush_denormal(True)  # what is "received" is whatever the memory held
-    program = [__file__, f"--steps={arguments.steps}", "--ranks", *map(str, arguments.ranks)]
-    lines = [
-        "| exchange | ranks | messages a step: mean (most) | kB a step | collectives a step |",
-        "|---|---|---|---|---|",
-        *on_ranks(max(arguments.ranks), program, limit_s=300 + sum(arguments.ranks) * (10 + arguments.steps / 10)),
-        "",
-        "| numbers | ranks | messages | bytes over the values' | ms | direct: messages | bytes over the values' | ms |",
-        "|---|---|---|---|---|---|---|---|",
-        *(simulated(numbers, ranks, arguments.rounds) for numbers in NUMBERS for ranks in arguments.simulated),
-    ]
-    publish("growth", "The cost of a rank, by the number of ranks", lines)
+def row(command: str, what: str, sweeps: list[Path], rounds: int) -> str:
+    """Return a line of the table: a command on three sweeps, each ten times the one before."""
+    found: dict[Path, list[list[float]]] = {path: [] for path in sweeps}
+    for path in sweeps * rounds:
+        found[path].append(cost(command, path, *(["--out", f"{path}-report"] if command == "report" else [])))
+    cells = [command, what]
+    for place, least in enumerate(LEAST):
+        small, usual, large = (statistics.median(each[place] for each in costs) for costs in found.values())
+        growth = f"{(large - usual) / (usual - small) / 10:.2f}" if usual - small >= least else ""
+        cells += [f"{small:.1f}, {usual:.1f}, {large:.1f}", f"{large / usual:.1f}", growth]
+    return f"| {' | '.join(cells)} |"
 
 
 def main() -> None:
-    options = parser(__doc__, 5)
-    options.add_argument("--ranks", type=int, nargs="+", default=[2, 4, 8, 20])
-    options.add_argument("--steps", type=int, default=100)
-    options.add_argument("--simulated", type=int, nargs="+", default=[8, 64, 512, 4096], help="numbers of ranks")
-    arguments = options.parse_args()
-    (body if is_rank() else report)(arguments)
+    options = parser(__doc__, 1)
+    options.add_argument("--runs", type=int, default=1000, help="a multiple of 1,000; 0: runs are not varied")
+    options.add_argument("--epochs", type=int, default=1000, help="a multiple of 1,000; 0: epochs are not varied")
+    options.add_argument("--only", nargs="+", choices=COMMANDS, default=COMMANDS)
+    options.add_argument("--folder", type=Path)
+    given = options.parse_args()
+    if any(size < 0 or size % 1000 for size in (given.runs, given.epochs)):
+        options.error("--runs and --epochs are multiples of 1,000")
+    lines = ["| command | up to | CPU, s | last over middle | growth | memory, MB | last over middle | growth |"]
+    lines.append("|---" * 8 + "|")
+    ladders = (
+        [(given.runs // part, USUAL_EPOCHS) for part in (100, 10, 1)],
+        [(USUAL_RUNS, given.epochs // part) for part in (100, 10, 1)],
+    )
+    with tempfile.TemporaryDirectory() as name:
+        for sizes in (each for each in ladders if all(each[-1])):
+            sweeps = [sweep(given.folder or Path(name), *size) for size in sizes]
+            for command in given.only:
+                lines.append(row(command, "{:,} runs of {:,} epochs".format(*sizes[-1]), sweeps, given.rounds))
+                print(lines[-1], file=sys.stderr, flush=True)
+    publish("growth", f"A hundredth of the size, a tenth, and the size: median of {given.rounds} round(s)", lines)
 
 
 if __name__ == "__main__":
