@@ -8,9 +8,7 @@ SVD. Blot 2018, section 5.4, has batches of 128; for one core the wide ResNet is
 each value that SHADE looks at, or has small batches. With a GPU also there, with batches of 128.
 
 ``--shade`` prints SHADE on the narrowed wide ResNet alone, in three times as many rounds of one step, with the page
-faults of both sides, and writes no file. The sides share a heap, whose top glibc gives back after each step, so the
-side that needs more memory has nearly all faults. A run keeps its memory, and so does this script with
-``MALLOC_TRIM_THRESHOLD_=2147483647 MALLOC_MMAP_THRESHOLD_=33554432``.
+faults of both sides, and writes no file.
 """
 
 import copy

@@ -10,6 +10,7 @@ import argparse
 import contextlib
 import os
 import sys
+import time
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -45,7 +46,7 @@ def take_part(config: Config, stop: StopRequest, *, progress: str = "auto", as_j
         The exit code: 0 done, 75 stopped and resumable. Errors end all ranks with 1 (or 2, or 75) at once.
     """
     comm: Communicator = Alone()
-    holding = False
+    holding, began = False, time.time()
     try:
         comm = connect(config.compute.deadline_s, kind=_kind(config))
         with alone_in(Path(config.run_dir), comm):
@@ -61,7 +62,7 @@ def take_part(config: Config, stop: StopRequest, *, progress: str = "auto", as_j
         return code
     except BaseException as error:  # noqa: BLE001 - any error that ends one rank must end all ranks
         end_alone(error, config, comm)
-        return end_all(error, config, comm, holding=holding)
+        return end_all(error, config, comm, holding=holding, began=began)
 
 
 def refuse(error: Exception) -> int:

@@ -6,10 +6,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, Final, TextIO, cast
+from typing import Any, Final
 
 import torch
-from rich.console import Console
 from torch import nn
 from torch.optim import Optimizer
 
@@ -40,13 +39,13 @@ from structlearn.hpc.methods.criterion import criterion
 from structlearn.hpc.methods.objective import Objective
 from structlearn.hpc.methods.probe import probe
 from structlearn.hpc.methods.trial import check_network
-from structlearn.hpc.output import Unfailing, say, stream
+from structlearn.hpc.output import say, stream
 from structlearn.hpc.parts import Parts, Stop
 from structlearn.hpc.recovery.resume import restore, unfit
 from structlearn.hpc.recovery.survive import Survival
-from structlearn.hpc.reporting.outcome import advice, failure
+from structlearn.hpc.reporting.closing import conclude
+from structlearn.hpc.reporting.outcome import failure
 from structlearn.hpc.reporting.progress import Shown, Silent, show
-from structlearn.hpc.reporting.summary import closing_table
 from structlearn.hpc.signals import StopRequest
 from structlearn.seeding import seed_for
 
@@ -78,16 +77,7 @@ def run(config: Config, comm: Communicator, stop: StopRequest, *, progress: str 
         survival.close()
     comm = engine.parts.comm
     if comm.rank == 0:
-        if progress != "none" and (out := stream(as_json)) is not None:
-            width = None if out.isatty() else 120
-            console = Console(
-                file=cast("TextIO", Unfailing(out)), width=width, highlight=False, markup=False, emoji=False
-            )
-            console.print(closing_table(summary))
-            if told := advice(summary.get("failed", ""), summary["epochs"], config.optimizer):
-                console.print(told)
-        if as_json:
-            say(json.dumps(summary), sys.stdout)
+        conclude(summary, config, progress=progress, as_json=as_json)
     return DONE if summary["state"] == "done" else STOPPED
 
 

@@ -1,6 +1,7 @@
 """End of a run that cannot continue: one rank reports the reason, and all ranks end."""
 
 import contextlib
+import math
 import os
 import signal
 import sys
@@ -22,7 +23,7 @@ GONE_S: Final = 0.3
 """Longest wait, in seconds, for the process of a lost rank to disappear."""
 
 
-def end_all(error: BaseException, config: Config, comm: Communicator, *, holding: bool) -> int:
+def end_all(error: BaseException, config: Config, comm: Communicator, *, holding: bool, began: float = math.inf) -> int:
     """Report the error of this rank, and end all ranks, even if something else fails meanwhile.
 
     Args:
@@ -30,6 +31,8 @@ def end_all(error: BaseException, config: Config, comm: Communicator, *, holding
         config: the run.
         comm: the ranks.
         holding: whether this run has locked its folder. If not, it must not change the status of another run there.
+        began: when this rank started, in seconds since 1970. If another has reported an error since, it stays in the
+            status: that this rank then waits in vain is only its consequence.
 
     Returns:
         The exit code, where there are no other ranks to end.
@@ -40,7 +43,7 @@ def end_all(error: BaseException, config: Config, comm: Communicator, *, holding
     message = str(error) if isinstance(error, RunError) else f"{type(error).__name__}: {error}"
     if lost := comm.lost(error):
         message = f"{LOST} ({message.strip()})"
-    if isinstance(error, RankTimeoutError) or lost:
+    if left := isinstance(error, RankTimeoutError) or lost:
         code = STOPPED if resumable(run_dir) else 1
         message += f". Last signs of life:\n  {_last_seen(run_dir, lost=lost)}"
         message += "\nRun the same command again to go on from the last checkpoint." if code == STOPPED else ""
@@ -51,7 +54,7 @@ def end_all(error: BaseException, config: Config, comm: Communicator, *, holding
         if not isinstance(error, RunError):  # unexpected: the traceback is needed to find the reason
             where = f" (traceback in {_keep_traceback(error, run_dir, rank)})" if holding else f"\n{_traceback(error)}"
             message += where
-        if holding and not _leaves_run_alone(error, run_dir):
+        if holding and not _leaves_run_alone(error, run_dir) and not (left and _reported(run_dir, began)):
             ended(run_dir, "stopped" if code == STOPPED else "failed", f"{prefix}{message}", code)
     except OSError as trouble:  # a full disk, perhaps
         message += f"\n(and {run_dir} could not be written to: {trouble})"
@@ -94,6 +97,11 @@ def _leaves_run_alone(error: BaseException, run_dir: Path) -> bool:
     """Return whether the status stays: the run is done, or only the command that started it again was wrong."""
     done = read_status(run_dir).get("state") == "done"
     return done or (isinstance(error, ConfigError) and trained(run_dir))
+
+
+def _reported(run_dir: Path, since: float) -> bool:
+    status = read_status(run_dir)
+    return "exit_code" in status and status.get("heartbeat", 0) >= since
 
 
 def _keep_traceback(error: BaseException, run_dir: Path, rank: int) -> Path:

@@ -35,8 +35,8 @@ def model(tmp_path):
 @pytest.mark.parametrize(
     ("trouble", "message"),
     [
-        ("kill", "rank 1 (HOST, pid PID), last seen training at step 35, was ended by a signal (mpiexec returned"),
-        ("freeze", "Last signs of life:\n  rank 1 (HOST, pid PID): training at step 35, "),
+        ("kill", "rank 1 (HOST, pid PID), last seen training at step STEP, was ended by a signal (mpiexec returned"),
+        ("freeze", "Last signs of life:\n  rank 1 (HOST, pid PID): training at step STEP, "),
     ],
 )
 def test_a_rank_that_is_lost_is_named_with_what_it_was_doing(trouble, message, train, tmp_path):
@@ -45,7 +45,8 @@ def test_a_rank_that_is_lost_is_named_with_what_it_was_doing(trouble, message, t
     done = train(*COMMON, "--exchange.name", "none", "--run_dir", str(run_dir), env={"TROUBLE": f"{trouble} 1 38"})
     assert done.returncode == 75, done.stderr
     sign = json.loads((run_dir / "logs" / "rank-0001.json").read_text())
-    message = message.replace("HOST", sign["host"]).replace("PID", str(sign["pid"]))
+    message = message.replace("HOST", sign["host"]).replace("PID", str(sign["pid"])).replace("STEP", str(sign["step"]))
+    assert 35 <= sign["step"] < 38  # that of the checkpoint, or a later one if the machine has stalled for seconds
     assert message in done.stderr
     assert ("; that process is stopped (SIGSTOP)" in done.stderr) == (trouble == "freeze")
     assert "un the same command again to go on from the last checkpoint" in done.stderr

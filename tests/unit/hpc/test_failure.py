@@ -61,6 +61,14 @@ def test_what_ends_a_run_decides_whether_it_can_go_on(error, checkpoint, code, s
     assert kept == (not isinstance(error, RunError))  # nobody foresaw it
 
 
+@pytest.mark.parametrize(("later_s", "kept"), [(-600, "a mistake"), (600, "is gone")])
+def test_the_first_error_of_a_start_stays_in_the_status(later_s, kept, tmp_path):
+    config = validate({"run_dir": str(tmp_path)})
+    end_all(ValueError("a mistake"), config, Leaving(), holding=True)
+    end_all(GONE, config, Leaving(), holding=True, began=time.time() + later_s)
+    assert kept in json.loads((tmp_path / "status.json").read_text())["error"]
+
+
 def test_a_rank_that_is_lost_is_gone_for_mpi_a_moment_before_it_is_for_the_kernel(tmp_path, capsys):
     (tmp_path / "logs").mkdir()
     victim = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)"])

@@ -15,11 +15,13 @@ WORK = Work(parameters=2_000_000, step_s=0.02, spread=0.2)
 
 
 def test_the_constants_are_those_of_the_exchanges() -> None:
+    from structlearn.hpc.comm import relay
     from structlearn.hpc.config.training import Sync
     from structlearn.hpc.exchange import base
     from structlearn.hpc.exchange.messages import buckets, traffic
 
     assert (model.ALONE, model.AGREE_EVERY, model.IDLE) == (buckets.ALONE, base.AGREE_EVERY, traffic.IDLE)
+    assert (model.FEWEST_RANKS, model.DETOUR) == (relay.FEWEST_RANKS, relay.DETOUR)
     assert Work().bucket_mb == Sync().bucket_mb
 
 
