@@ -8,7 +8,7 @@ import torch
 
 from structlearn.hpc.comm.alone import Alone
 from structlearn.hpc.data.batches import Batch
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.errors import RankTimeoutError, RunError
 from structlearn.hpc.exchange import Pause
 from structlearn.hpc.methods.average import result
 from structlearn.hpc.methods.evaluate import UNKNOWN, Score, evaluate
@@ -52,10 +52,15 @@ class Engine:
             ``done`` or ``stopped``; in both cases a checkpoint of the current state is on the disk.
         """
         self.reporter.start(shown)
+        patience_s = self.parts.config.compute.deadline_s / 2  # this rank's error is to come before the others' timeout
         try:
             return self._run()
+        except Exception as error:
+            if isinstance(error, RankTimeoutError) or self.parts.comm.lost(error):
+                patience_s = 1.0  # the files of that rank may never come
+            raise
         finally:  # also after an error, or the loss of a rank: nothing is written once the loop is left
-            self.parts.checkpoints.leave()
+            self.parts.checkpoints.leave(patience_s)
             self.parts.record_file.leave()
 
     def _run(self) -> str:

@@ -129,9 +129,9 @@ class Exchange(ABC):
             return
         values = float_buffers(self.model) if self.replicated else weights_and_buffers(self.model)
         own = [value.clone() for value in values]
-        if values:
-            self._agree(values)
-        try:
+        try:  # also if a rank is lost halfway: the others go on with their own networks
+            if values:
+                self._agree(values)
             yield
         finally:
             copy_all(values, own)

@@ -161,7 +161,7 @@ class Checkpoints:
                 if job.completed is None:
                     receipts.poll((job.folder / MANIFEST).exists, job.enough, patience_s)
                 else:
-                    wait([job.completed], patience_s)
+                    wait([job.completed], min(patience_s, self._writer.deadline_s))
             job.enough.set()
         self._writer.close()
 

@@ -43,11 +43,11 @@ def result(training: Training, exchange: Exchange, *, own: bool = False) -> Iter
         return
     values = weights_and_buffers(model)
     before = [value.clone() for value in values]
-    average.answer(model)
-    different = float_buffers(model) if exchange.replicated else values
-    if different and not own and exchange.comm.size > 1:
-        exchange.unite(different)
     try:
+        average.answer(model)
+        different = float_buffers(model) if exchange.replicated else values
+        if different and not own and exchange.comm.size > 1:
+            exchange.unite(different)
         yield
     finally:
         copy_all(values, before)

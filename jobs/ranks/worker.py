@@ -35,6 +35,7 @@ def load(threads: int) -> None:
     """Make this process a worker for runs with so many threads. Where it cannot be one, commands start anew."""
     if sys.platform != "linux" or built_for() == "hip":  # ROCm may choose its devices as early as it is loaded
         return
+    began = time.time_ns()
     os.environ["OMP_NUM_THREADS"] = str(threads)
     compiler = () if cuda_devices() else ("torch._dynamo",)  # tracing a network needs it, but it may look for GPUs
     try:
@@ -46,7 +47,10 @@ def load(threads: int) -> None:
         say("loading torch has started a GPU's driver: each run loads it for itself", sys.stdout)
         return
     files = (getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values()))
-    _loaded.update({file: _changed(file) for file in files if isinstance(file, str)})
+    found = {file: _changed(file) for file in files if isinstance(file, str)}
+    ours = [when or 0 for file, when in found.items() if "structlearn" in file]  # torch writes modules as it loads
+    if not any(began <= when <= time.time_ns() for when in ours):  # else: perhaps after its import
+        _loaded.update(found)
 
 
 class Fork:

@@ -14,7 +14,7 @@ from structlearn.hpc.comm.alone import Alone
 from structlearn.hpc.config.folder import MANIFEST, complete, freeze
 from structlearn.hpc.config.read import validate
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.errors import RankTimeoutError, RunError
 from structlearn.hpc.files import receipts, recordfile, tensorfile, writer
 from structlearn.hpc.files.checkpoint import Checkpoints
 from structlearn.hpc.files.record import Contents, Record
@@ -194,6 +194,19 @@ def test_a_run_that_fails_leaves_its_last_checkpoint_and_all_rows(engine, tmp_pa
         engine.run(Silent())
     assert max(complete(tmp_path)).name.endswith("epoch-00003")
     assert recorded(tmp_path) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("error", [ValueError, RankTimeoutError])
+def test_a_rank_that_fails_gives_the_others_time_to_write_unless_one_is_missing(error, engine, monkeypatch):
+    def fail():
+        raise error("enough")
+
+    waits = []
+    monkeypatch.setattr(engine, "_train", fail)
+    monkeypatch.setattr(engine.parts.checkpoints, "leave", waits.append)
+    with pytest.raises(error):
+        engine.run(Silent())
+    assert waits == [engine.parts.config.compute.deadline_s / 2 if error is ValueError else 1.0]
 
 
 def test_a_run_trains_while_the_disk_is_busy_and_a_stop_waits_for_it(engine, tmp_path, disk):

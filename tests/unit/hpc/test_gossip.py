@@ -629,3 +629,18 @@ def test_a_message_that_arrives_damaged_ends_the_run(progress):
     world.eager = 1.0  # the sender does not look at it any more
     answers = together(world, body)
     assert "damaged payload; the network between the ranks is faulty" in answers[1]
+
+
+def test_a_rank_that_is_lost_in_the_consensus_leaves_the_others_their_networks():
+    def lose(*_):
+        raise ConnectionError
+
+    def body(comm):
+        run = Run(comm, rho=NEVER, progress="inline")
+        before = [value.clone() for value in weights_and_buffers(run.model)]
+        comm.sum_ = lose
+        with pytest.raises(ConnectionError), run.exchange.consensus():
+            pass
+        return all(map(torch.equal, weights_and_buffers(run.model), before))
+
+    assert together(World(2), body) == [True, True]
