@@ -162,6 +162,7 @@ def test_a_run_that_is_done_stays_done(train, tmp_path):
     """Whatever becomes of a second start."""
     options = (*SMALL, "--run_dir", str(tmp_path / "run"), "--ranks", "2")
     assert train(*options).returncode == 0
+    (tmp_path / "run" / "logs" / "seal").unlink()  # with it, no rank would start
     again = train(*options, env=EARLY | {"EARLY": "torch kill 1"})
     assert again.returncode == 75, again.stderr
     assert state(tmp_path / "run") == "done"
