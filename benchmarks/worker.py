@@ -31,7 +31,7 @@ def main() -> None:
     """Measure, and print the table."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--runs", type=int, default=200)
-    parser.add_argument("--epochs", type=int, default=100, help="of digits; choose so many that they take 5 s")
+    parser.add_argument("--epochs", type=int, default=115, help="of digits; choose so many that they take 5 s")
     given = parser.parse_args()
     with tempfile.TemporaryDirectory() as name:
         folder, file = SweepFolder(Path(name, "runs")), Path(name, "sweep.yaml")
