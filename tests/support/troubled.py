@@ -41,7 +41,8 @@ class Troubled(nn.Module):
         elif kind == "term":
             os.kill(os.getpid(), signal.SIGTERM)
         elif kind == "freeze":
-            os.kill(os.getpid(), signal.SIGSTOP)
+            while True:  # whatever wakes it
+                os.kill(os.getpid(), signal.SIGSTOP)
         elif kind == "sleep":
             time.sleep(60)
         elif kind == "raise":

@@ -167,6 +167,9 @@ def _first(argv, cwd):
 
 def become(request):
     """Take the other process's place, as far as a program can tell."""
+    # The parent's group is orphaned. When a member of such a group ends, the kernel may send SIGHUP and SIGCONT to all
+    # of it, if one is stopped: that would wake a rank that another test has frozen.
+    os.setpgid(0, 0)
     os.chdir(request["cwd"])
     if "SLURM_STEP_ID" in request["environ"] and (number := request["environ"].get("PMI_FD")):
         stand_between(int(number))
