@@ -4,8 +4,8 @@
 
 files: the wall clock of a whole run, from its first step until its last file is on the disk, with a checkpoint after
 each epoch, against the same run that writes no checkpoint, no record and no sign of life. So all that a writer takes
-from the training counts. The wait is the median of the record's /profile/checkpoint. The peer is that run without
-files, with torch.save of network and optimiser, fsync and a rename after each epoch.
+from the training counts. The wait is the record's /profile/checkpoint: its median, and its share of the run. The peer
+is that run without files, with torch.save of network and optimiser, fsync and a rename after each epoch.
 evaluation: one evaluation on the test set, against the forward passes alone on batches that are ready.
 growth: one checkpoint and one record, written to the end, with the rows of so many epochs.
 """
@@ -80,8 +80,8 @@ def torch_save(engine: Engine, **how: bool) -> None:
 
 def files(rounds: int, comm: Communicator) -> Iterator[str]:
     """Yield the table of whole runs."""
-    yield f"| {comm.size} rank(s) | ms an epoch without files | share of files, % | of torch.save, % | wait, ms |"
-    yield "|---|---|---|---|---|"
+    yield f"| {comm.size} rank(s) | ms an epoch without files | share of files, % | of torch.save, % | wait, ms | % |"
+    yield "|---|---|---|---|---|---|"
     waits: list[float] = []
 
     def run(values: dict[str, Any], side: str) -> float:
@@ -102,7 +102,8 @@ def files(rounds: int, comm: Communicator) -> Iterator[str]:
             spread([100 * (1 - none / some) for none, some in zip(found["none"], found[side], strict=True)])
             for side in ("ours", "torch")
         )
-        yield f"| {name} | {spread(found['none'])} | {ours} | {theirs} | {1e3 * statistics.median(waits):.2f} |"
+        wait, share = 1e3 * statistics.median(waits), 1e5 * statistics.mean(waits) / statistics.mean(found["ours"])
+        yield f"| {name} | {spread(found['none'])} | {ours} | {theirs} | {wait:.2f} | {share:.1f} |"
 
 
 @torch.no_grad()

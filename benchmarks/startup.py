@@ -1,4 +1,6 @@
-"""From the command to the end of the first epoch (40 steps on digits), and to the end of ten, over ``import torch``.
+"""From the command to the first step on digits, and to the end of ten epochs, over ``import torch``.
+
+Our first step is the line of the first epoch, less the seconds that the record gives for this epoch.
 
 Beside it the same network and data in a plain script, with DDP under torchrun, and with Lightning where it is
 installed. These read the digits as quickly as we do, and neither evaluate nor write a checkpoint.
@@ -13,6 +15,7 @@ from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
+import h5py
 from measure import interleave, parser, publish, ratio, spread
 
 COMMON = """
@@ -29,12 +32,12 @@ torch.distributed.init_process_group("gloo")
 net, batches = nn.parallel.DistributedDataParallel(net), batches[torch.distributed.get_rank() :: 2]
 """
 LOOP = """
+print("epoch", flush=True)
 for epoch in range(10):
     for inputs, targets in batches:
         optimizer.zero_grad()
         nn.functional.cross_entropy(net(inputs), targets).backward()
         optimizer.step()
-    print("epoch", flush=True)
 if torch.distributed.is_initialized():
     torch.distributed.destroy_process_group()
 """
@@ -43,7 +46,7 @@ import pytorch_lightning as pl
 class Module(pl.LightningModule):
     def training_step(self, batch): return nn.functional.cross_entropy(net(batch[0]), batch[1])
     def configure_optimizers(self): return optimizer
-    def on_train_epoch_end(self): print("epoch", flush=True)
+    def on_train_epoch_start(self): print("epoch", flush=True)
 quiet = dict(logger=False, enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False)
 pl.Trainer(max_epochs=10, **quiet).fit(Module(), torch.utils.data.DataLoader(batches, batch_size=None))
 """
@@ -51,7 +54,7 @@ TRAIN = ["-m", "structlearn.jobs", "train", "--epochs", "10", "--progress", "pla
 
 
 def timed(words: list[str], folder: Path, wholes: list[float]) -> float:
-    """Seconds until Python with these words first speaks of an epoch; those until its end are added to `wholes`."""
+    """Seconds until Python with these words begins to train; those until its end are added to `wholes`."""
     env, cwd = os.environ | {"OMP_NUM_THREADS": "1"}, tempfile.mkdtemp(dir=folder)
     began = time.perf_counter()
     with subprocess.Popen(
@@ -61,7 +64,10 @@ def timed(words: list[str], folder: Path, wholes: list[float]) -> float:
     wholes.append(time.perf_counter() - began)
     if child.returncode:
         raise subprocess.CalledProcessError(child.returncode, words)
-    return times[0]
+    if not (record := Path(cwd, "run", "record.h5")).exists():
+        return times[0]
+    with h5py.File(record) as file:
+        return times[0] - float(file["epochs/seconds"][0])
 
 
 def main() -> None:
@@ -83,12 +89,12 @@ def main() -> None:
             timed(words, folder, [])
         whole: dict[str, list[float]] = {side: [] for side in sides}
         first = interleave({side: partial(timed, words, folder, whole[side]) for side, words in sides.items()}, rounds)
-    lines = ["| | first epoch, s | over import torch | whole command, s |", "|---|---|---|---|"]
+    lines = ["| | first step, s | over import torch | whole command, s |", "|---|---|---|---|"]
     lines += [
         f"| {side} | {spread(first[side])} | {ratio(first[side], first['import torch'])} | {spread(whole[side])} |"
         for side in sides
     ]
-    publish("startup", "From the command to the first epoch", lines)
+    publish("startup", "From the command to the first step", lines)
 
 
 if __name__ == "__main__":

@@ -164,6 +164,7 @@ def open_feed(
     channels_last: bool = False,
     sharing: int = 1,
     cores: int = 1,
+    keep: bool = False,
 ) -> Batches:
     """Return the batches of a data set for one rank: from memory, or read by threads when they are needed.
 
@@ -177,6 +178,7 @@ def open_feed(
         channels_last: give images in torch's channels-last memory format.
         sharing: number of ranks that share the device.
         cores: number of this rank's cores, each of which gets a thread that reads samples.
+        keep: whether batches for evaluations may be given again: nothing writes into them.
 
     Raises:
         ConfigError: there are too few samples for one global batch, or a key is not for such samples.
@@ -189,7 +191,7 @@ def open_feed(
     if isinstance(dataset.train, Part):
         return Feed(
             dataset, config, device, seed=seed, rank=rank, world_size=world_size, channels_last=channels_last,
-            sharing=sharing,
+            sharing=sharing, keep=keep,
         )  # fmt: skip
     if config.placement == "device":
         raise ConfigError(

@@ -19,16 +19,16 @@ FILE: Final = "datasets/data/digits.csv.gz"
 def read() -> Source:
     """Read all samples: images uint8 (1797, 1, 8, 8) with the values 0 to 16 as published, classes int64."""
     rows = _rows()
-    images = torch.from_numpy(rows[:, :-1].astype(np.uint8)).view(-1, 1, 8, 8)
+    images = torch.from_numpy(rows[:, :-1].copy()).view(-1, 1, 8, 8)
     targets = torch.from_numpy(rows[:, -1].astype(np.int64))
     return Source(Part(images, targets), None, None, tuple("0123456789"))
 
 
-def _rows() -> NDArray[np.float64]:
+def _rows() -> NDArray[np.uint8]:
     """Return pixels and class of each sample, from scikit-learn's file: its import takes as long as that of torch."""
     spec = find_spec("sklearn")
     if spec is not None and spec.origin and (path := Path(spec.origin).parent / FILE).is_file():
-        return np.loadtxt(path, delimiter=",")
+        return np.loadtxt(path, delimiter=",", dtype=np.uint8)
     from sklearn.datasets import load_digits  # a version that keeps the file elsewhere
 
-    return np.column_stack(load_digits(return_X_y=True))
+    return np.column_stack(load_digits(return_X_y=True)).astype(np.uint8)

@@ -47,6 +47,8 @@ class Feed(Batches):
         world_size: number of ranks that train.
         channels_last: give images in torch's channels-last memory format. For images only.
         sharing: number of ranks that share the device.
+        keep: on a CPU, normalise validation and test inputs once, if each part takes a quarter of that limit at most.
+            Only for code that never writes into its inputs.
 
     Raises:
         ConfigError: there are too few samples for one global batch.
@@ -63,6 +65,7 @@ class Feed(Batches):
         world_size: int,
         channels_last: bool = False,
         sharing: int = 1,
+        keep: bool = False,
     ) -> None:
         super().__init__(len(dataset.train), config.batch_size, seed=seed, rank=rank, world_size=world_size)
         self._config, self._device = config, device
@@ -83,6 +86,8 @@ class Feed(Batches):
         self._home = device if self._resident else torch.device("cpu")
         self._parts = {name: part.to(self._home) for name, part in self._parts.items()}
         self._ready = self._normalise_all()
+        self._room = _budget(device, world_size) // 4 if keep and device.type == "cpu" else 0
+        self._kept: dict[str, tuple[tuple[range, int], list[Batch]]] = {}
 
     def epoch(self, epoch: int, start: int = 0) -> Iterator[Batch]:
         """Return the epoch's training batches from step ``start`` on."""
@@ -109,11 +114,20 @@ class Feed(Batches):
         share = self._share(len(self._parts[part]), whole=whole)
         size = batch_size or max(self._batch_size, EVALUATION_BATCH)
         if share and self._resident and self._scaled:  # normalising copies the inputs, so they need not be selected
-            samples, own = self._parts[part], slice(share.start, share.stop)
-            pairs = zip(samples.inputs[own].split(size), samples.targets[own].clone().split(size), strict=True)
-            return ((self._finish(inputs.contiguous(), None), targets) for inputs, targets in pairs)
+            return self._normalised(part, share, size, room=0 if whole else self._room)
         index = torch.arange(share.start, share.stop, device=self._home)
         return self._batches(part, torch.split(index, size) if share else (), repeat(None))
+
+    def _normalised(self, part: PartName, share: range, size: int, *, room: int) -> Iterator[Batch]:
+        """Return batches of samples that follow each other, and keep them if they fit into `room` bytes."""
+        if part not in self._kept or self._kept[part][0] != (share, size):
+            samples, own = self._parts[part], slice(share.start, share.stop)
+            pairs = zip(samples.inputs[own].split(size), samples.targets[own].clone().split(size), strict=True)
+            batches = ((self._finish(inputs.contiguous(), None), targets) for inputs, targets in pairs)
+            if 4 * samples.inputs[own].numel() > room:
+                return batches
+            self._kept[part] = (share, size), list(batches)
+        return iter(self._kept[part][1])
 
     def some(self) -> Tensor:
         """Return the inputs of a batch of validation samples, the same on every rank."""

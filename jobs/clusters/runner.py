@@ -225,7 +225,10 @@ def main() -> None:
     """Run one of the two processes."""
     which, path, number = sys.argv[1], Path(sys.argv[2]), int(sys.argv[3])
     if which == "job":
-        sys.exit(job(path, number))
+        code = job(path, number)
+        with contextlib.suppress(OSError):
+            sys.stdout.flush()
+        os._exit(code)  # the next job waits for the tokens, and Python would take half a second to unload torch
     tokens = Tokens()
     kept = tokens.kept()
     runner = Runner(path, tokens, Queue(tokens.path / path.stem))

@@ -14,8 +14,9 @@ if TYPE_CHECKING:
 
 def resize(model: nn.Module, cut: Cut) -> None:
     """Correct the attributes of all layers whose tensors a cut has changed."""
+    modules = dict(model.named_modules())
     for name in dict.fromkeys(name.rpartition(".")[0] for name in cut.names):
-        set_sizes(model.get_submodule(name), depthwise=f"{name}.weight" in cut.along)
+        set_sizes(modules[name], depthwise=f"{name}.weight" in cut.along)
 
 
 def set_sizes(module: nn.Module, *, depthwise: bool) -> None:

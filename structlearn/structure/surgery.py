@@ -59,7 +59,7 @@ def _owners(model: nn.Module) -> dict[int, list[tuple[nn.Module, str]]]:
     """Return, for each buffer's id, the modules that hold the buffer and its name in each."""
     found: dict[int, list[tuple[nn.Module, str]]] = {}
     for module in model.modules():
-        for key, buffer in module.named_buffers(recurse=False):
+        for key, buffer in module._buffers.items():  # noqa: SLF001  named_buffers(recurse=False) is slow
             found.setdefault(id(buffer), []).append((module, key))
     return found
 

@@ -51,10 +51,12 @@ def _begin(module: nn.Module, device: str | None, memo: dict[int, Any]) -> None:
         elif kind not in _CONSTANT and isinstance(value, Tensor) and not value.is_leaf:
             memo[id(value)] = value.detach().clone()  # computed by a hook, such as a masked weight
     if device is not None:
-        for parameter in module.parameters(recurse=False):
-            memo[id(parameter)] = nn.Parameter(torch.empty_like(parameter, device=device), requires_grad=False)
-        for buffer in module.buffers(recurse=False):
-            memo[id(buffer)] = torch.empty_like(buffer, device=device)
+        for parameter in module._parameters.values():  # noqa: SLF001  parameters(recurse=False) is slow
+            if parameter is not None:
+                memo[id(parameter)] = nn.Parameter(torch.empty_like(parameter, device=device), requires_grad=False)
+        for buffer in module._buffers.values():  # noqa: SLF001
+            if buffer is not None:
+                memo[id(buffer)] = torch.empty_like(buffer, device=device)
 
 
 def _plain_copy(module: nn.Module, memo: dict[int, Any]) -> nn.Module | None:

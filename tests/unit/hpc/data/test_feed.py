@@ -154,6 +154,20 @@ def test_evaluation_covers_a_part_once_in_order_unchanged(placement: str) -> Non
     assert not list(feed(settings, 0, 4).evaluation("test"))  # three samples on four ranks
 
 
+def test_batches_that_are_kept_are_those_of_each_share_and_size() -> None:
+    keeping = feed(keep=True)
+    assert next(keeping.evaluation("valid"))[0] is next(keeping.evaluation("valid"))[0]
+    for rank, ranks, size, whole in [(0, 1, None, False), (1, 2, None, False), (1, 2, 9, False), (1, 2, 9, True)] * 2:
+        same(*(each.among(rank, ranks).evaluation("valid", whole=whole, batch_size=size) for each in (keeping, feed())))
+
+
+def test_a_network_may_write_into_batches_that_are_not_kept() -> None:
+    used = feed()
+    for inputs, _ in used.evaluation("valid"):
+        inputs.zero_()
+    same(used.evaluation("valid"), feed().evaluation("valid"))
+
+
 def test_the_data_set_itself_is_left_alone() -> None:
     rows = Part(torch.randn(20, 4, generator=NOISE), torch.randn(20, 2, generator=NOISE))
     before = rows.inputs.clone()
