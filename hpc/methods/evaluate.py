@@ -62,6 +62,8 @@ def evaluate(
     waiting: list[tuple[torch.Tensor, torch.Tensor]] = []
 
     def count() -> None:
+        for each in waiting:  # in a row, while their code is in the caches
+            losses.add_(objective.loss_sum(*each))
         together = map(torch.cat, zip(*waiting, strict=True)) if len(waiting) > 1 else waiting[0]
         counts.add_(objective.counts(*together))
         waiting.clear()
@@ -69,7 +71,6 @@ def evaluate(
     with torch.no_grad():
         for inputs, targets in batches:
             answer = objective.answer(model, inputs)
-            losses += objective.loss_sum(answer, targets)
             if waiting and waiting[0][0].shape[1:] != answer.shape[1:]:  # sequences of another length
                 count()
             full = (len(waiting) + 1) * answer.numel() >= _TOGETHER
