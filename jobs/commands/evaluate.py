@@ -1,4 +1,4 @@
-"""``structlearn evaluate``: score the trained network of a run on samples."""
+"""``structlearn evaluate``: score and time the trained network of a run, or those of a sweep."""
 
 import json
 import sys
@@ -10,19 +10,21 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
+from structlearn.hpc.config.folder import read_status
 from structlearn.hpc.config.read import parse_overrides
-from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.output import Unfailing, say
-from structlearn.jobs.commands.export import check_trained
+from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.output import Unfailing, say, stream
+from structlearn.jobs.commands.export import check_trained, told
+from structlearn.jobs.sweep.folder import OWN, RUNS, SweepFolder
 
 PARTS: Final = {"valid": "validation", "test": "test"}
 
 
 def evaluate(run_dir: Path, overrides: Sequence[str], *, as_json: bool) -> int:
-    """Print the scores; return 0.
+    """Print scores and inference time. Return 0, or 1 if a run of a sweep is done but cannot be scored.
 
     Args:
-        run_dir: the run's folder.
+        run_dir: the folder of a run, or of a sweep.
         overrides: ``--data PATH`` or ``--data.KEY VALUE`` for other data than the run's.
         as_json: print one JSON object.
 
@@ -38,15 +40,58 @@ def evaluate(run_dir: Path, overrides: Sequence[str], *, as_json: bool) -> int:
         given = {f"data.{key}": value for key, value in section.items()} | given
     if others := [key for key in given if not key.startswith("data.")]:
         raise ConfigError(f"--{others[0]}: only the data can be others than the run's: --data.KEY VALUE")
-    from structlearn.hpc.scores import evaluate as score
-
-    found = score(run_dir, {key.removeprefix("data."): value for key, value in given.items()})
+    keys = {key.removeprefix("data."): value for key, value in given.items()}
+    if (run_dir / OWN / RUNS).exists():
+        return _of_sweep(SweepFolder(run_dir), keys, as_json=as_json)
+    found = _of_run(run_dir, keys)
     if as_json:
         say(json.dumps(found), sys.stdout)
     elif sys.stdout is not None:
         console = Console(file=Unfailing(sys.stdout), highlight=False)  # type: ignore[arg-type]
         console.print(table(found))
+        if found["inference"]:
+            say(told(found["inference"]), sys.stdout)
     return 0
+
+
+def _of_run(run_dir: Path, data: dict[str, Any]) -> dict[str, Any]:
+    from structlearn.hpc.inference import note
+    from structlearn.hpc.scores import evaluate as score
+
+    return score(run_dir, data) | {"inference": note(run_dir, again=True)}
+
+
+def _of_sweep(folder: SweepFolder, data: dict[str, Any], *, as_json: bool) -> int:
+    """Evaluate the runs that are done, one after the other, so that their times can be compared."""
+    runs, scored, errors = folder.runs(), {}, {}
+    done = [run for run in runs.values() if read_status(folder.run_dir(run.id)).get("state") == "done"]
+    if not done:
+        raise RunError(f"{folder.path}: none of its {len(runs):,} run(s) is done; see structlearn status")
+    for run in done:
+        try:
+            scored[run.id] = _of_run(folder.run_dir(run.id), data)
+        except RunError as error:
+            if data and not scored and isinstance(error, ConfigError):  # all runs would say the same
+                raise
+            errors[run.id] = str(error)
+            say(f"structlearn: {run.id}: {error}", sys.stderr)
+        else:
+            say(f"{run.id}  {_briefly(scored[run.id])}  {run.label}", stream(as_json))
+    say(f"evaluated {len(scored):,} of {len(runs):,} run(s); {len(runs) - len(done):,} not done", stream(as_json))
+    if as_json:
+        say(json.dumps({"folder": str(folder.path), "runs": scored, "errors": errors}), sys.stdout)
+    return 1 if errors else 0
+
+
+def _briefly(found: dict[str, Any]) -> str:
+    """Return the accuracy of each part, or else its loss, and the time for one sample."""
+    words = []
+    for part, name in PARTS.items():
+        if (accuracy := found.get(f"{part}_accuracy")) is not None:
+            words.append(f"{name} {accuracy:.2%}")
+        elif (loss := found.get(f"{part}_loss")) is not None:
+            words.append(f"{name} loss {loss:.4g}")
+    return "  ".join([*words, f"{found['inference']['ms']:7.3f} ms" if found["inference"] else "not timed"])
 
 
 def table(found: dict[str, Any]) -> Table:

@@ -2,7 +2,7 @@
 
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from structlearn.hpc.errors import ConfigError, RunError
 
@@ -52,10 +52,20 @@ def export(run_dir: Path, kind: Format | None, out: Path) -> str:
     if out.is_dir():
         raise ConfigError(f"--out: {out} is a folder; give the name of a file in it, such as {out / f'network.{kind}'}")
     from structlearn.hpc.export import export as write
+    from structlearn.hpc.inference import note
 
     done = write(run_dir, kind, out)
     said = [f"structlearn: {text}" for text in done.passed_over]
-    return "\n".join([*said, f"export: {out} ({kind}, {done.parameters:,} parameters, {done.bytes:,} bytes)"])
+    said.append(f"export: {out} ({kind}, {done.parameters:,} parameters, {done.bytes:,} bytes)")
+    if timed := note(run_dir, again=False):
+        said.append(told(timed))
+    return "\n".join(said)
+
+
+def told(timed: dict[str, Any]) -> str:
+    """Return a line on a network's inference time."""
+    batch = f", {timed['batch_ms']} ms for {timed['batch']}" if timed["batch_ms"] else ""
+    return f"inference in torch: {timed['ms']} ms for one sample{batch} ({timed['device']})"
 
 
 def _by_ending(out: Path) -> Format:

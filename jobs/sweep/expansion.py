@@ -24,7 +24,9 @@ from structlearn.hpc.config.typed import meant
 from structlearn.hpc.errors import ConfigError
 from structlearn.jobs.sweep import preset
 from structlearn.jobs.sweep.defaults import EARLIER, Defaults
+from structlearn.jobs.sweep.labels import labels
 from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.space import drawn
 from structlearn.jobs.sweep.spelling import as_varied, check_distinct, with_sections
 from structlearn.methods.options import Count, Natural, Text, section
 
@@ -43,6 +45,13 @@ class Sweep:
     """Keys with lists of values: every combination is a run. null: the file's own value."""
     zip: _Values = Field(default_factory=dict)
     """Keys with equally long lists: the first values go together, then the second, ... null: the file's own value."""
+    random: dict[Text, Any] = Field(default_factory=dict)
+    """Keys with a distribution: {log_uniform: [a, b]}, {uniform: [a, b]}, {integer: [a, b]}, {log_integer: [a, b]} or
+    {choice: [a, b, ...]}, also within a list or a section. Each setting drawn goes with all of grid, zip and seeds."""
+    runs: Annotated[Count, Field(le=MAX_RUNS)] | None = None
+    """Number of different settings that are drawn from `random`. A larger number later adds the next ones."""
+    seed: Natural | None = None
+    """Seed of the draws from `random`, not of the training; null: 0."""
     seeds: Count | list[Natural] | None = None
     """Seeds for every combination: a number N for the seeds 0 to N - 1, or a list of seeds; null: the file's `seed`."""
     exclude: list[dict[Text, Any]] = Field(default_factory=list)
@@ -155,50 +164,76 @@ def _file(values: Mapping[str, Any]) -> File:
 
 def _spelled(sweep: Sweep, values: Mapping[str, Any]) -> Sweep:
     """Return the section `sweep` with one spelling for each key and value."""
-    grid, together = with_sections(sweep.grid), with_sections(sweep.zip)
-    varied = grid | together
+    grid, together, random = map(with_sections, (sweep.grid, sweep.zip, sweep.random))
+    sweep = replace(sweep, grid=grid, zip=together, random=random)
+    settings = _drawn(sweep)
+    varied = grid | together | {key: [each.get(key) for each in settings] for key in random}
     check_distinct(varied, values)
-    return replace(sweep, grid=grid, zip=together, exclude=[as_varied(rule, varied) for rule in sweep.exclude])
+    return replace(sweep, exclude=[as_varied(rule, varied) for rule in sweep.exclude])
+
+
+def _drawn(sweep: Sweep) -> list[dict[str, Any]]:
+    return drawn(sweep.random, sweep.runs, sweep.seed or 0) if sweep.random and sweep.runs else [{}]
+
+
+def _of_random(sweep: Sweep) -> Iterator[str]:
+    """Yield the mistakes in how a random search goes with the other keys."""
+    if sweep.random and sweep.runs is None:
+        yield "sweep.runs: missing; say how many settings are drawn from sweep.random"
+    for key in ("runs", "seed"):
+        if getattr(sweep, key) is not None and not sweep.random:
+            yield f"sweep.{key}: it is for sweep.random, which is empty; to repeat each run, give sweep.seeds"
+    for key in sweep.random:
+        if key in sweep.grid or key in sweep.zip:
+            yield f"sweep: {key} stands in random and in {'grid' if key in sweep.grid else 'zip'}; leave one of them"
 
 
 def _check_sweep(sweep: Sweep) -> None:
     """Raise ConfigError for mistakes in the section `sweep`."""
-    problems = []
+    problems = list(_of_random(sweep))
     lengths = {key: len(column) for key, column in sweep.zip.items()}
     if len(set(lengths.values())) > 1:
         told = ", ".join(f"{key} has {length}" for key, length in lengths.items())
         problems.append(f"sweep.zip: its lists go together, so they are equally long, but {told}")
     twice = [key for key in sweep.grid if key in sweep.zip]
     problems += [f"sweep: {key} stands in grid and in zip; leave one of them" for key in twice]
-    varied = [*sweep.grid, *sweep.zip]
+    varied = [*sweep.grid, *sweep.zip, *sweep.random]
     for key in varied:
+        where = "random" if key in sweep.random else "grid or zip"
         if key in {"run_dir", "sweep", "resources"} or key.startswith("sweep."):
-            problems.append(f"sweep: {key} cannot vary over the runs of a sweep; leave it out of grid and zip")
+            problems.append(f"sweep: {key} cannot vary over the runs of a sweep; leave it out of {where}")
         if key == "seed" and sweep.seeds is not None:
-            problems.append("sweep: seed stands in grid or zip, and there is sweep.seeds; leave one of them")
+            problems.append(f"sweep: seed stands in {where}, and there is sweep.seeds; leave one of them")
     for rule in sweep.exclude:
         unknown = [key for key in rule if key not in varied and not (key == "seed" and sweep.seeds is not None)]
         problems += [f"sweep.exclude: {key} does not vary in this sweep; name keys of grid or zip" for key in unknown]
         if not rule:
             problems.append("sweep.exclude: an empty rule leaves every run out; give it keys, or leave it out")
     seeds = 1 if sweep.seeds is None else sweep.seeds if isinstance(sweep.seeds, int) else len(sweep.seeds)
-    if (runs := seeds * prod(map(len, sweep.grid.values())) * max(lengths.values(), default=1)) > MAX_RUNS:
+    runs = seeds * (sweep.runs or 1) * prod(map(len, sweep.grid.values())) * max(lengths.values(), default=1)
+    if runs > MAX_RUNS:
         problems.append(f"sweep: it has {runs:,} combinations, and {MAX_RUNS:,} are allowed; make several sweeps of it")
     if problems:
         raise ConfigError(problems)
 
 
 def combinations(sweep: Sweep) -> Iterator[dict[str, Any]]:
-    """Yield the values that each run sets. Seeds vary slowest, then the grid (last key fastest), and zip fastest."""
+    """Yield the values that each run sets. Seeds vary slowest, then draws, the grid (last key fastest), and zip."""
     seeds = range(sweep.seeds) if isinstance(sweep.seeds, int) else sweep.seeds
     chosen_seeds = [{}] if seeds is None else [{"seed": seed} for seed in seeds]
     rows = [dict(zip(sweep.zip, row, strict=True)) for row in zip(*sweep.zip.values(), strict=True)] or [{}]
-    for seed in chosen_seeds:
-        for point in itertools.product(*sweep.grid.values()):
-            for row in rows:
-                chosen = dict(zip(sweep.grid, point, strict=True)) | row | seed
-                if not any(all(chosen[key] == value for key, value in rule.items()) for rule in sweep.exclude):
-                    yield {key: value for key, value in chosen.items() if value is not None}
+    points = itertools.product(*sweep.grid.values())
+    for seed, setting, point, row in itertools.product(chosen_seeds, _drawn(sweep), points, rows):
+        chosen = dict(zip(sweep.grid, point, strict=True)) | row | setting
+        if setting:  # a section, or its name, replaces all keys below it that were set before
+            chosen = {key: chosen[key] for key in sorted(chosen, key=_depth)}
+        chosen |= seed
+        if not any(all(chosen[key] == value for key, value in rule.items()) for rule in sweep.exclude):
+            yield {key: value for key, value in chosen.items() if value is not None}
+
+
+def _depth(key: str) -> tuple[int, bool]:
+    return key.count("."), not key.lower().endswith(".name")
 
 
 def _expanded(values: dict[str, Any], own: dict[str, Any], file: File, defaults: Defaults) -> Expanded:
@@ -223,7 +258,7 @@ def _expanded(values: dict[str, Any], own: dict[str, Any], file: File, defaults:
             ).append(label)
         repeated += first is not run
     if problems:
-        raise ConfigError([f"{problem}{_whose(labels, file.sweep)}" for problem, labels in problems.items()])
+        raise ConfigError(list(_told(problems, file.sweep)))
     if not runs:
         raise ConfigError("sweep.exclude: it leaves no run; take a rule away")
     return Expanded(folder, tuple(runs.values()), repeated)
@@ -266,57 +301,18 @@ def _identifier(config: Config, ranks: int) -> str:
     return hashlib.blake2b(canonical.encode(), digest_size=6).hexdigest()
 
 
-def labels(every: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Return a label for each combination, with the values that it sets: "lr=0.1 seed=2"."""
-    short = _short(list(dict.fromkeys(key for chosen in every for key in chosen)))
-    texts = {key: _texts([chosen.get(key) for chosen in every]) for key in short}
-    return [
-        " ".join(f"{short[key]}={texts[key][number]}" for key in chosen) or "the only run"
-        for number, chosen in enumerate(every)
-    ]
-
-
-def _short(keys: Sequence[str]) -> dict[str, str]:
-    """Return a short name for each key: its last word, or the whole key if others have that word, too.
-
-    A key that ends in `.name` is named by its section.
-    """
-    found = {}
-    for key in keys:
-        words = key.split(".")
-        if words[-1] == "name" and len(words) > 1:
-            words = words[:-1]
-        found[key] = words[-1]
-    often = Counter(found.values())
-    return {key: word if often[word] == 1 else key for key, word in found.items()}
-
-
-def _texts(values: Sequence[Any]) -> list[str]:
-    """Return a key's values as texts: a section by its name, with its keys if other values have that name, too."""
-    named: dict[str, set[str]] = {}
-    for value in values:
-        if isinstance(value, Mapping):
-            named.setdefault(str(value.get("name")), set()).add(_text(value))
-    alone = {name for name, texts in named.items() if len(texts) == 1}
-    return [
-        str(value["name"]) if isinstance(value, Mapping) and "name" in value and str(value["name"]) in alone
-        else _text(value)
-        for value in values
-    ]  # fmt: skip
-
-
-def _text(value: Any) -> str:
-    """Return a value as a short text without spaces."""
-    if isinstance(value, float):
-        return f"{value:g}"
-    if isinstance(value, Mapping):
-        rest = ",".join(f"{key}={_text(each)}" for key, each in value.items() if key != "name")
-        return f"{value.get('name', '')}({rest})" if rest else str(value.get("name", ""))
-    return (",".join(map(_text, value)) or "none") if isinstance(value, list) else str(value)
+def _told(problems: Mapping[str, Sequence[str]], sweep: Sweep) -> Iterator[str]:
+    """Yield each problem with its runs; of a random search only a few for each key, as each draw has its own."""
+    often = Counter[str]()
+    for problem, whose in problems.items():
+        key = problem.partition(":")[0]
+        often[key] += 1
+        if not sweep.random or often[key] <= _TOLD:
+            yield f"{problem}{_whose(whose, sweep)}"
 
 
 def _whose(labels: Sequence[str], sweep: Sweep) -> str:
-    if not (sweep.grid or sweep.zip):
+    if not (sweep.grid or sweep.zip or sweep.random):
         return ""
     more = f", and {len(labels) - _TOLD} more" if len(labels) > _TOLD else ""
     return f" (in {'; '.join(labels[:_TOLD])}{more})"

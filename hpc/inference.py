@@ -1,0 +1,96 @@
+"""Inference time of a run's trained network, in the form in which it is exported. Reports read it from a file."""
+
+import json
+import math
+import platform
+import re
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.hpc.config.folder import read_status, write_atomically
+from structlearn.hpc.export import load
+from structlearn.hpc.output import say
+
+FILE: Final = "inference.json"
+BATCH: Final = 256
+CALLS, SECONDS = 3, 0.2
+"""Least number of calls, and least time, of a measurement. The quickest call counts: other programs only add time."""
+SLOWEST_MS, LARGEST = 20.0, 1 << 16
+"""A CPU gets no batch if one sample takes longer, or has more numbers: it may be that of a login node."""
+
+
+def note(run_dir: Path, *, again: bool) -> dict[str, Any]:
+    """Measure the inference time, keep it in the run's folder, and return it. Trouble is a line on standard error.
+
+    Args:
+        run_dir: the folder of a run that has ended.
+        again: replace an earlier measurement of this network.
+
+    Returns:
+        That of :func:`measure`; empty if the network cannot be timed.
+    """
+    path, epochs = run_dir / FILE, read_status(run_dir).get("epoch")
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        if not again and (kept := json.loads(path.read_bytes()))["epochs"] == epochs and kept["ms"] > 0:
+            return {key: kept[key] for key in ("device", "ms", "batch", "batch_ms")}
+    try:
+        answer = load(run_dir)
+        found = measure(answer.model, answer.example)
+    except Exception as error:  # noqa: BLE001 - a user's network may raise anything, and its scores still count
+        say(f"structlearn: {run_dir}: no inference time ({type(error).__name__}: {error})", sys.stderr)
+        return {}
+    try:
+        write_atomically(path, json.dumps({"epochs": epochs, **found}) + "\n")
+    except OSError as error:
+        say(f"structlearn: {path} cannot be written ({error.strerror}), so reports lack this time", sys.stderr)
+    return found
+
+
+def measure(model: nn.Module, example: Tensor) -> dict[str, Any]:
+    """Time a network on a GPU if there is one, else on one thread.
+
+    Returns:
+        `device`: its name; `ms`: for one sample; `batch_ms`: for `batch` samples, None if that is too much for it.
+    """
+    gpu, threads, together = torch.cuda.is_available(), torch.get_num_threads(), None
+    if gpu:
+        model, example = model.cuda(), example.cuda()
+    torch.set_num_threads(1)
+    try:
+        alone = _quickest(model, example, 1)
+        if gpu or (alone <= SLOWEST_MS and example[0].numel() <= LARGEST):
+            with suppress(torch.OutOfMemoryError):
+                together = _quickest(model, example, BATCH)
+    finally:
+        torch.set_num_threads(threads)
+    device = torch.cuda.get_device_name() if gpu else f"{_processor()}, 1 thread"
+    return {"device": device, "ms": alone, "batch": BATCH, "batch_ms": together}
+
+
+@torch.no_grad()
+def _quickest(model: nn.Module, example: Tensor, samples: int) -> float:
+    """Return the milliseconds of the quickest call, on inputs that are on the device already."""
+    inputs = example.new_zeros(samples, *example.shape[1:])
+    if inputs.is_floating_point():
+        inputs.normal_(generator=torch.Generator(inputs.device).manual_seed(0))
+    model(inputs)  # loads kernels
+    least, calls, until = math.inf, 0, time.perf_counter() + SECONDS
+    while (began := time.perf_counter()) < until or calls < CALLS:
+        model(inputs)
+        if inputs.is_cuda:
+            torch.cuda.synchronize()
+        least, calls = min(least, time.perf_counter() - began), calls + 1
+    return float(f"{1e3 * least:.4g}")
+
+
+def _processor() -> str:
+    with suppress(OSError):
+        if found := re.search(r"^model name\s*: (.+)", Path("/proc/cpuinfo").read_text(encoding="utf-8"), re.MULTILINE):
+            return found[1].strip()
+    return platform.processor() or platform.machine()

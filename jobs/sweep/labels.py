@@ -1,0 +1,54 @@
+"""Short texts that tell the runs of a sweep apart."""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+
+def labels(every: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return a label for each combination, with the values that it sets: "lr=0.1 seed=2"."""
+    short = _short(list(dict.fromkeys(key for chosen in every for key in chosen)))
+    texts = {key: _texts([chosen.get(key) for chosen in every]) for key in short}
+    return [
+        " ".join(f"{short[key]}={texts[key][number]}" for key in chosen) or "the only run"
+        for number, chosen in enumerate(every)
+    ]
+
+
+def _short(keys: Sequence[str]) -> dict[str, str]:
+    """Return a short name for each key: its last word, or the whole key if others have that word, too.
+
+    A key that ends in `.name` is named by its section.
+    """
+    found = {}
+    for key in keys:
+        words = key.split(".")
+        if words[-1] == "name" and len(words) > 1:
+            words = words[:-1]
+        found[key] = words[-1]
+    often = Counter(found.values())
+    return {key: word if often[word] == 1 else key for key, word in found.items()}
+
+
+def _texts(values: Sequence[Any]) -> list[str]:
+    """Return a key's values as texts: a section by its name, with its keys if other values have that name, too."""
+    named: dict[str, set[str]] = {}
+    for value in values:
+        if isinstance(value, Mapping):
+            named.setdefault(str(value.get("name")), set()).add(_text(value))
+    alone = {name for name, texts in named.items() if len(texts) == 1}
+    return [
+        str(value["name"]) if isinstance(value, Mapping) and "name" in value and str(value["name"]) in alone
+        else _text(value)
+        for value in values
+    ]  # fmt: skip
+
+
+def _text(value: Any) -> str:
+    """Return a value as a short text without spaces."""
+    if isinstance(value, float):
+        return f"{value:g}"
+    if isinstance(value, Mapping):
+        rest = ",".join(f"{key}={_text(each)}" for key, each in value.items() if key != "name")
+        return f"{value.get('name', '')}({rest})" if rest else str(value.get("name", ""))
+    return (",".join(map(_text, value)) or "none") if isinstance(value, list) else str(value)

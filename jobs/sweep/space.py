@@ -1,0 +1,133 @@
+"""The space of a random search (Bergstra and Bengio 2012), and the sequence of settings that a seed draws from it.
+
+A value is a hash of the seed, its key and the number of the draw. Run ids depend on it, so it must stay the same for
+years: numpy does not promise that of its generators. Numbers are rounded, as machines differ in the last bit of exp.
+"""
+
+import hashlib
+import math
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final
+
+from structlearn.hpc.config.typed import alike, bare, meant
+from structlearn.hpc.errors import ConfigError
+
+DIGITS: Final = 4
+"""Significant digits of a drawn number, not counting those that all numbers of its interval have in common."""
+LARGEST: Final = 1e15
+TRIES: Final = 20
+"""Draws for each setting that is asked for, after which a space counts as used up."""
+
+
+def _uniform(low: float, high: float, share: float) -> float:
+    return round(low + share * (high - low), DIGITS - math.ceil(math.log10(high - low)))
+
+
+def _log_uniform(low: float, high: float, share: float) -> float:
+    common = max(0, -math.ceil(math.log10((high - low) / high)))
+    return float(f"{low ** (1 - share) * high**share:.{DIGITS + common}g}")
+
+
+def _integer(low: float, high: float, share: float) -> float:
+    return low + math.floor(share * (high + 1 - low))
+
+
+def _log_integer(low: float, high: float, share: float) -> float:
+    return math.floor(low * math.pow((high + 1) / low, share))
+
+
+QUANTILES: Final[dict[str, Callable[[float, float, float], float]]] = {
+    "log_uniform": _log_uniform, "uniform": _uniform, "integer": _integer, "log_integer": _log_integer,
+}  # fmt: skip
+KINDS: Final = (*QUANTILES, "choice")
+
+_Draw = Callable[[str], Any]
+"""Returns a value for a text that names seed, draw and key."""
+
+
+def drawn(space: Mapping[str, Any], runs: int, seed: int) -> list[dict[str, Any]]:
+    """Return the first different settings of a seed's sequence.
+
+    Args:
+        space: for each key a distribution, or a list or section that has distributions in it.
+        runs: how many.
+        seed: names the sequence.
+
+    Raises:
+        ConfigError: a distribution is wrong, or the space has too few settings.
+    """
+    if problems := [f"sweep.random: {key}: {each}" for key, value in space.items() for each in _problems(value)]:
+        raise ConfigError(problems)
+    draws = [(key, bare(key), _drawing(value)) for key, value in space.items()]
+    found: dict[str, dict[str, Any]] = {}
+    for number in range(TRIES * runs):
+        setting = {key: draw(f"{seed} {number} {name}") for key, name, draw in draws}
+        found.setdefault(repr(setting), setting)
+        if len(found) == runs:
+            return list(found.values())
+    raise ConfigError(
+        f"sweep.runs: got {runs:,}, but sweep.random gives only {len(found):,} different setting(s); ask for fewer, "
+        f"widen the space, or repeat each with sweep.seeds"
+    )
+
+
+def _distribution(value: Any) -> tuple[str, Any] | None:
+    """Return the kind and the arguments of a distribution; None for any other value."""
+    if isinstance(value, Mapping) and len(value) == 1:
+        ((word, given),) = value.items()
+        if kind := alike(str(word), KINDS):
+            return kind, given if kind == "choice" else meant(given, list[float])
+    return None
+
+
+def _within(value: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the distributions in a value, at any depth."""
+    if found := _distribution(value):
+        yield found
+    for each in value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ():
+        yield from _within(each)
+
+
+def _problems(value: Any) -> Iterator[str]:
+    if not (distributions := list(_within(value))):
+        allowed = ", ".join(f"{{{kind}: [low, high]}}" for kind in QUANTILES)
+        yield f"got {value!s:.80}, which is no distribution; write one of {allowed}, {{choice: [a, b, ...]}}"
+    for kind, given in distributions:
+        if wanted := _wanted(kind, given):
+            yield f"{kind}: got {given!s:.80}; give {wanted}"
+
+
+def _wanted(kind: str, given: Any) -> str:
+    """Return what the arguments of a distribution should be; empty if they are."""
+    if kind == "choice":
+        return "" if isinstance(given, list) and given else "a list of one value or more"
+    types, what = ({int}, "whole numbers") if kind.endswith("integer") else ({int, float}, "numbers")
+    if not isinstance(given, list) or len(given) != 2 or not types.issuperset(map(type, given)):
+        return f"two {what}, [low, high]"
+    if not all(abs(each) <= LARGEST for each in given):
+        return f"numbers from {-LARGEST:g} to {LARGEST:g}"
+    if kind.startswith("log") and min(given) <= 0:
+        return "two numbers above 0: the bounds themselves, not their logarithms"
+    return "" if given[0] < given[1] else "[low, high], the first below the second"
+
+
+def _drawing(value: Any) -> _Draw:
+    """Return the function that replaces each distribution in a value by a draw from it."""
+    match _distribution(value):
+        case ("choice", given):
+            options = [_drawing(each) for each in given]
+            return lambda text: options[int(_share(text) * len(options))](f"{text}.")
+        case (kind, (low, high)):
+            return lambda text: min(max(QUANTILES[kind](low, high, _share(text)), low), high)
+    if isinstance(value, Mapping):
+        keys = [(key, bare(str(key)), _drawing(each)) for key, each in value.items()]
+        return lambda text: {key: draw(f"{text}.{name}") for key, name, draw in keys}
+    if isinstance(value, list):
+        items = [_drawing(each) for each in value]
+        return lambda text: [draw(f"{text}.{place}") for place, draw in enumerate(items)]
+    return lambda _: value
+
+
+def _share(text: str) -> float:
+    """Return a uniform number in [0, 1) that depends on a text alone."""
+    return int.from_bytes(hashlib.blake2b(text.encode(errors="replace"), digest_size=6).digest()) / 2**48
