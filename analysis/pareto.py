@@ -1,0 +1,82 @@
+"""The Pareto front of a score against a cost, such as accuracy against size, and its drawing."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter
+
+from structlearn.analysis.draw import plain, short
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from numpy.typing import ArrayLike
+
+    from structlearn.analysis.style import Look
+
+_STEEP = 8  # costs that span more than this factor are shown on a logarithmic scale
+
+
+def front(cost: ArrayLike, score: ArrayLike, *, high: bool = True) -> np.ndarray:
+    """Return a mask of the points on the front: no other is as good in both cost and score, and better in one.
+
+    Equal points are on the front together. A point with a value that is not finite is never on it.
+
+    Args:
+        cost: Lower is better.
+        score: A validation score, if the front is to choose networks.
+        high: Whether a higher score is better.
+    """
+    costs, gains = np.asarray(cost, dtype="float64"), np.asarray(score, dtype="float64") * (1 if high else -1)
+    chosen = np.zeros(len(costs), dtype=bool)
+    last = (-np.inf, -np.inf)
+    for place in np.lexsort((-gains, costs)):
+        point = (costs[place], gains[place])
+        if np.isfinite(point).all() and (point[1] > last[1] or point == last):
+            chosen[place], last = True, point
+    return chosen
+
+
+def draw_front(axes: Axes, cost: ArrayLike, score: ArrayLike, chosen: ArrayLike, own: Look, label: str = "") -> None:
+    """Draw the points of one method, with a staircase through those on its front.
+
+    Args:
+        axes: The panel; call `cost_axis` when all is drawn.
+        cost: Along the horizontal axis.
+        score: Along the vertical axis. It may be the test score of points that validation has chosen.
+        chosen: The mask from `front`.
+        own: The method's look.
+        label: Its entry in the legend.
+    """
+    points(axes, cost, score, chosen, own)
+    mask = np.asarray(chosen, dtype=bool)
+    staircase(axes, np.asarray(cost)[mask], np.asarray(score)[mask], own, label)
+
+
+def points(axes: Axes, cost: ArrayLike, score: ArrayLike, chosen: ArrayLike, own: Look) -> None:
+    """Draw the chosen points filled, and the others hollow and smaller."""
+    costs, scores, mask = np.asarray(cost), np.asarray(score), np.asarray(chosen, dtype=bool)
+    common: dict[str, Any] = {"color": own.colour, "marker": own.marker or "o", "linestyle": "none"}
+    axes.plot(costs[~mask], scores[~mask], fillstyle="none", markeredgewidth=0.6, alpha=0.7, **common)
+    axes.plot(costs[mask], scores[mask], markersize=4.2, zorder=4, **common)
+
+
+def staircase(axes: Axes, cost: ArrayLike, score: ArrayLike, own: Look, label: str = "") -> None:
+    """Draw steps through the points of a front: a slanted line would promise networks between them."""
+    order = np.argsort(np.asarray(cost), kind="stable")
+    steps = np.asarray(cost)[order], np.asarray(score)[order]
+    axes.step(*steps, where="post", color=own.colour, linestyle=own.dash, marker=own.marker, label=plain(label))
+
+
+def cost_axis(axes: Axes, label: str) -> None:
+    """Label the horizontal axis with short numbers, on a logarithmic scale if what is drawn spans much."""
+    low, high = axes.dataLim.intervalx
+    if low > 0 and high > _STEEP * low:
+        axes.set_xscale("log")
+        axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if high < 50 * low else (1,), numticks=7))
+        axes.xaxis.set_minor_formatter(NullFormatter())
+    else:
+        axes.xaxis.set_major_locator(MaxNLocator(5))
+    axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: short(value)))
+    axes.set_xlabel(plain(label))
