@@ -44,7 +44,7 @@ def test_the_quickest_call_counts_and_a_cpu_is_spared_large_batches(seconds, siz
 def runs(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(inference, "SECONDS", 0.0)
     (tmp_path / "s.yaml").write_text(
-        f"{{run_dir: {tmp_path}/s, epochs: 1, model: {{hidden: [8]}}, sweep: {{seeds: 3}}}}"
+        f"{{run_dir: {tmp_path}/s, epochs: 1, model: {{widths: [8]}}, sweep: {{seeds: 3}}}}"
     )
     assert submit(tmp_path / "s.yaml", [], "debug", dry_run=False, as_json=False) == 0
     capsys.readouterr()

@@ -70,8 +70,13 @@ def test_rounding_never_leaves_the_interval(kind, ends):
 def test_the_sequence_is_a_promise(runs):
     """Sweeps that users have begun go on with it."""
     space = f"{RATE}, optimizer.momentum: {{uniform: [0, 0.9]}}, epochs: {{integer: [1, 9]}}"
-    space += ", model.hidden: {choice: [[8], [{log_integer: [8, 512]}, 8]]}"
-    assert [run.label for run in runs(f"random: {{{space}}}, runs: 4")] == PINNED
+    space += ", model.widths: {choice: [[8], [{log_integer: [8, 512]}, 8]]}"
+    assert [run.label for run in runs(f"random: {{{space}}}, runs: 4")] == [
+        "epochs=4 lr=0.001275 momentum=0.0715 widths=138,8",
+        "epochs=1 lr=0.03649 momentum=0.2042 widths=27,8",
+        "epochs=1 lr=0.0004191 momentum=0.4911 widths=8",
+        "epochs=3 lr=0.0001769 momentum=0.872 widths=438,8",
+    ]
 
 
 def test_more_runs_are_the_next_ones_and_another_seed_gives_others(runs):
