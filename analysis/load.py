@@ -66,6 +66,8 @@ class Records:
             the last (see the setting `answer`). If a run broke off, its status file says so, not its record: `state`
             and `error` are then from that file. `failed` says why a run that is done has failed to learn ("diverged",
             "chance"), and `averaged` whether tables and figures average it with others that differ in the seed only.
+            `inference_ms` is the time for one sample, and `inference_batch_ms` for `inference_batch` samples, on
+            `inference_device`; NaN and empty unless they were measured after the run's last epoch.
         epochs: One row for each run and epoch.
         exchange: One row for each run and rank.
         profile: One row for each run and epoch: seconds by phase.
@@ -282,7 +284,18 @@ def _row(root: Path, name: str, run: Run) -> dict[str, Any]:
         "test_epoch": test["epoch"],
         "seconds": last["seconds"],
         "samples_per_second": samples / last["seconds"] if last["seconds"] > 0 else np.nan,
+        **_inference(run.inference if run.inference.get("epochs") == last["epoch"] else {}),
     }
+
+
+def _inference(measured: dict[str, Any]) -> dict[str, Any]:
+    """Return the columns of a run's inference time; NaN for a value that is no positive number."""
+    columns: dict[str, Any] = {}
+    for key in ("ms", "batch", "batch_ms"):
+        value = measured.get(key, 0)
+        valid = type(value) in (int, float) and 0 < value < sys.float_info.max
+        columns[f"inference_{key}"] = float(value) if valid else np.nan
+    return columns | {"inference_device": str(measured.get("device") or "")}
 
 
 def _last(epochs: Columns, chosen: np.ndarray) -> dict[str, float]:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import h5py
 
 from structlearn.analysis.read import read, refused, taken
-from structlearn.analysis.schema import COLLECTED, COLLECTED_VERSIONS, RECORD, STATUS, RecordError
+from structlearn.analysis.schema import COLLECTED, COLLECTED_VERSIONS, INFERENCE, RECORD, STATUS, RecordError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -41,14 +41,14 @@ class InFolder:
     def read(self) -> Run:
         """Return the content of the record, and the state in the status file. Raises RecordError."""
         if not self.file.exists():
-            raise _no_record(self.file, self._status())
-        return replace(read(self.file), status=self._status())
+            raise _no_record(self.file, said(self._text(STATUS)))
+        return replace(read(self.file), status=said(self._text(STATUS)), inference=_object(self._text(INFERENCE)))
 
-    def _status(self) -> tuple[str, str]:
+    def _text(self, name: str) -> bytes:
         try:
-            return said((self.file.parent / STATUS).read_bytes())
+            return (self.file.parent / name).read_bytes()
         except OSError:
-            return "", ""
+            return b""
 
 
 @dataclass(frozen=True)
@@ -70,7 +70,7 @@ class InCollection:
             status = said(_text(group, STATUS))
             if RECORD in group:
                 run = taken(self.file, group[RECORD], str(_plain(group, "sha256")), int(_plain(group, "bytes")))
-                return replace(run, status=status)
+                return replace(run, status=status, inference=_object(_text(group, INFERENCE)))
             if _plain(group, "record") == "missing":
                 raise _no_record(self.file, status)
             raise RecordError(
@@ -147,13 +147,17 @@ def opened(path: Path) -> Any:
 
 def said(status: bytes) -> tuple[str, str]:
     """Return the state and the error in the content of a status file; empty if there are none."""
-    try:
-        values = json.loads(status)
-    except ValueError:
-        values = None
-    if not isinstance(values, dict):
-        return "", ""
+    values = _object(status)
     return str(values.get("state") or ""), " ".join(str(values.get("error") or "").split())
+
+
+def _object(text: bytes) -> dict[str, Any]:
+    """Return the object in a JSON text; empty if there is none."""
+    try:
+        values = json.loads(text) if text else None
+    except (ValueError, RecursionError):
+        return {}
+    return values if isinstance(values, dict) else {}
 
 
 def natural(value: object) -> list[tuple[int, int, str]]:

@@ -46,6 +46,7 @@ class Run:
         sha256: the hash of the record's file, as the run has left it.
         size: the size of that file in bytes.
         status: state and error in the run's status file; empty if there are none.
+        inference: the content of the run's `inference.json`; empty if there is none.
     """
 
     file: Path
@@ -56,6 +57,7 @@ class Run:
     versions: dict[str, Any]
     groups: dict[str, Columns] = field(default_factory=dict)
     status: tuple[str, str] = ("", "")
+    inference: dict[str, Any] = field(default_factory=dict)
 
 
 def read(file: Path) -> Run:

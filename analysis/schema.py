@@ -18,12 +18,13 @@ Kind = Literal["integer", "float"]
 
 RECORD: Final = "record.h5"
 STATUS: Final = "status.json"
+INFERENCE: Final = "inference.json"
 VERSIONS: Final = (1,)
 COLLECTED: Final = "collected_version"
 """The attribute that identifies a file with the records of many runs; its values are COLLECTED_VERSIONS."""
 COLLECTED_VERSIONS: Final = (1,)
 STATES: Final = ("running", "done", "stopped", "failed")
-ENDINGS: Final = ("", "epochs", "early_stopping", "diverged", "pruned", "signal")
+ENDINGS: Final = ("", "epochs", "early_stopping", "diverged", "pruned", "signal", "rung")
 PHASES: Final = ("data", "forward", "backward", "optimizer", "exchange", "evaluate", "checkpoint")
 
 ATTRIBUTES: Final[dict[str, type[int | str]]] = {

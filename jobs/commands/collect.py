@@ -19,7 +19,7 @@ SHOWN: Final = 40
 
 @dataclass(frozen=True)
 class Missing:
-    """A run that is not done, or has no record that can be read."""
+    """A run that is neither done nor paused at a rung, or has no record that can be read."""
 
     id: str
     label: str
@@ -37,7 +37,8 @@ def collect(path: Path, out: Path | None, *, as_json: bool) -> int:
         as_json: print one JSON object.
 
     Returns:
-        0: every run is done, and its record is in the file. 1: the file is written, and something is missing.
+        0: every run is done or paused at a rung, and its record is in the file. 1: the file is written, and something
+        is missing.
 
     Raises:
         ConfigError: the folder holds no sweep, or `out` is a folder or a file that collect did not write.
@@ -55,7 +56,7 @@ def collect(path: Path, out: Path | None, *, as_json: bool) -> int:
     missing = [
         Missing(part.state.id, part.state.label, part.state.kind, part.record, part.reason)
         for part in parts
-        if part.record != "here" or part.state.kind != "done"
+        if part.record != "here" or not (part.state.kind == "done" or part.paused)
     ]
     size, strays = file.stat().st_size, _strays(folder, {part.state.id for part in parts})
     records = sum(part.record == "here" for part in parts)

@@ -2,7 +2,7 @@
 
 /ID/record.h5                       a group: the run's record, copied whole, with its attributes
 /ID/config.yaml, status.json,       texts, one element per line, of each run that has them
-    attempts.jsonl
+    attempts.jsonl, inference.json
 /sweep/runs                         a table of all runs, including those without a record: columns of equal length
 /sweep/runs.json, submissions.jsonl texts
 
@@ -18,6 +18,7 @@ by `analysis`, because a login node need not have pandas.
 import errno
 import hashlib
 import io
+import json
 import os
 import secrets
 import stat
@@ -40,7 +41,7 @@ MARK: Final = "collected_version"
 """The attribute that identifies a collected file."""
 VERSION: Final = 1
 TABLE: Final = "runs"
-_TEXTS: Final = (CONFIG, STATUS, ATTEMPTS)
+_TEXTS: Final = (CONFIG, STATUS, ATTEMPTS, "inference.json")
 _AT_ONCE: Final = 64
 """Number of runs whose files are read ahead: on a network file system each waits for a server; records take memory."""
 _NONE: Final = "no record"
@@ -55,12 +56,14 @@ class Part:
     Attributes:
         state: the run's state.
         record: whether its record is in the file; if not, there is none, or it cannot be read.
-        reason: what is missing, and why; empty: the run is done, and its record is in the file.
+        reason: what is missing, and why; empty: the run is done or paused, and its record is in the file.
+        paused: whether successive halving has paused the run at a rung.
     """
 
     state: State
     record: Literal["here", "missing", "unreadable"]
     reason: str
+    paused: bool = False
 
 
 @dataclass(frozen=True)
@@ -179,7 +182,8 @@ def _put(file: Any, run_dir: Path, state: State, found: _Files) -> Part:
     there: Literal["here", "missing", "unreadable"] = (
         "here" if RECORD in group else "missing" if problem == _NONE else "unreadable"
     )
-    part = Part(state, there, _reason(state, problem))
+    paused = state.kind not in {"pending", "running"} and _ended_by(found) == "rung"
+    part = Part(state, there, problem if paused else _reason(state, problem), paused)
     for name in ("label", "error"):
         group.attrs[name] = _text(getattr(state, name))
     group.attrs["state"] = _text(state.kind)
@@ -238,6 +242,13 @@ def _check(record: Any) -> None:
 
     look(b".")
     h5py.h5o.visit(record.id, look)
+
+
+def _ended_by(found: _Files) -> Any:
+    """Return what has ended a run, by its status file; None if that does not say it."""
+    with suppress(KeyError, TypeError, ValueError):
+        return json.loads(found.texts[STATUS])["ended_by"]
+    return None
 
 
 def _reason(state: State, problem: str) -> str:

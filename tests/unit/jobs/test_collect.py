@@ -254,6 +254,14 @@ def test_a_whole_sweep_is_a_success_and_lies_beside_its_folder(folder, tmp_path,
     assert out.exists()
 
 
+def test_a_run_that_is_paused_at_a_rung_is_missing_only_without_its_record(folder, tmp_path, capsys) -> None:
+    status(folder, "run6", state="stopped", ended_by="rung", epoch=1, epochs=3)
+    assert [each["id"] for each in told(folder, tmp_path / "all.h5", capsys)["missing"]] == ["run5", "run7", "run10"]
+    (folder.run_dir("run6") / "record.h5").unlink()
+    run6 = told(folder, tmp_path / "all.h5", capsys)["missing"][1]
+    assert (run6["id"], run6["reason"]) == ("run6", "no record")
+
+
 def test_many_runs_are_named_in_the_file(tmp_path, capsys) -> None:
     folder = SweepFolder(tmp_path / "s")
     config = validate({})
@@ -437,6 +445,19 @@ def test_a_report_of_the_file_is_that_of_the_folder(folder, tmp_path, load) -> N
     for path in theirs.iterdir():
         if path.suffix != ".pdf":
             assert (ours / path.name).read_bytes() == path.read_bytes(), path.name
+
+
+def test_inference_times_count_if_they_are_of_the_last_epoch(folder, tmp_path, load) -> None:
+    times = {"epochs": 3, "device": "a CPU", "ms": 0.5, "batch": 256, "batch_ms": 4.0}
+    odd = {"epochs": 3, "ms": "fast", "batch": 10**400, "batch_ms": -1}
+    for run, values in {"run1": times, "run2": times | {"epochs": 2}, "run3": odd, "run4": []}.items():
+        (folder.run_dir(run) / "inference.json").write_text(json.dumps(values, indent=1))
+    collect(folder.path, tmp_path / "all.h5", as_json=False)
+    for source in (folder.path, tmp_path / "all.h5"):
+        columns = load(source).runs.filter(like="inference_")
+        assert columns.iloc[0].to_dict() == {f"inference_{key}": times[key] for key in times.keys() - {"epochs"}}
+        assert columns.pop("inference_device").tolist()[1:] == [""] * 6
+        assert columns.iloc[1:].isna().all(axis=None)
 
 
 def test_files_and_folders_are_loaded_together(folder, tmp_path, load, monkeypatch) -> None:
