@@ -1,0 +1,104 @@
+"""Tables and figure of three random searches of equal training time: static networks, ShrinkNets and ScaLP."""
+
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+from matplotlib.figure import Figure
+
+from structlearn.analysis.experiment import folders, publish
+from structlearn.analysis.pareto import cost_axis, draw_front, front
+from structlearn.analysis.style import look, style
+
+SIDES = {"static": "static", "shrinknets": "ShrinkNets", "scalp": "ScaLP"}
+COSTS = {"parameters": "parameters", "inference_batch_ms": "inference time of 256 images, ms"}
+LIMITS = {
+    "10k parameters": ("parameters", 10_000),
+    "20k parameters": ("parameters", 20_000),
+    "50k parameters": ("parameters", 50_000),
+    "0.3 ms for 256 images": ("inference_batch_ms", 0.3),
+    "0.6 ms for 256 images": ("inference_batch_ms", 0.6),
+    "no limit": ("parameters", np.inf),
+}
+PARTS = 3
+LOW, HIGH = 80, 86.3  # the accuracies that the figure shows
+
+
+def read(results: Path) -> dict[str, pd.DataFrame]:
+    """Return each side's runs that fit into the training time of the quickest side, in `PARTS` parts of equal time.
+
+    Runs are taken in the order of their hashes, which does not depend on their results.
+    """
+    sides = {title: pd.read_csv(results / f"{name}.csv").sort_values("run_id") for name, title in SIDES.items()}
+    spent = {title: runs.seconds.cumsum() for title, runs in sides.items()}
+    budget = min(seconds.max() for seconds in spent.values())
+    return {
+        title: runs.assign(part=np.ceil(spent[title] / budget * PARTS))[spent[title] <= budget]
+        for title, runs in sides.items()
+    }
+
+
+def best(runs: pd.DataFrame, cost: str, limit: float) -> float:
+    """Return the test accuracy, in percent, of the best run by validation within a limit; NaN if there is none."""
+    within = runs[runs[cost] <= limit].sort_values(cost, kind="stable")  # of equal ones, the cheapest
+    return 100 * within.test_accuracy[within.valid_accuracy.idxmax()] if len(within) else np.nan
+
+
+def found(runs: pd.DataFrame, cost: str, limit: float) -> str:
+    """Return the result of a whole search and, in brackets, that of each of its parts."""
+    parts = ", ".join(f"{best(part, cost, limit):.1f}" for _, part in runs.groupby("part"))
+    return f"{best(runs, cost, limit):.1f} ({parts})".replace("nan", "–")
+
+
+def table(sides: dict[str, pd.DataFrame]) -> pd.DataFrame:
+    columns = {title: [found(runs, *limit) for limit in LIMITS.values()] for title, runs in sides.items()}
+    return pd.DataFrame({"at most": list(LIMITS), **columns})
+
+
+def summary(title: str, runs: pd.DataFrame) -> dict[str, str | int]:
+    """Return what a search has cost, and how far its runs lie below its own front in validation accuracy."""
+    accuracy = 100 * runs.sort_values(["parameters", "run_id"]).valid_accuracy
+    below = accuracy.cummax() - accuracy
+    return {
+        "side": title,
+        "runs": len(runs),
+        "training, s": f"{runs.seconds.sum():.0f}",
+        "points below its front: median": f"{below.median():.2f}",
+        "most": f"{below.max():.2f}",
+        "one image, median µs": f"{1000 * runs.inference_ms.median():.0f}",
+    }
+
+
+def figure(sides: dict[str, pd.DataFrame]) -> Figure:
+    with style():
+        made = Figure(figsize=(3.5, 5.0), layout="constrained")
+        for axes, (cost, label) in zip(made.subplots(2, sharey=True), COSTS.items(), strict=True):
+            for place, (title, runs) in enumerate(sides.items()):
+                chosen = front(runs[cost], runs.valid_accuracy)
+                name = f"{title}, {len(runs)} runs"
+                draw_front(axes, runs[cost], 100 * runs.test_accuracy, chosen, look(place), name)
+            cost_axis(axes, label)
+            axes.set_ylabel("test accuracy, %")
+        hidden = [
+            f"{title} at {accuracy:.0f} %"
+            for title, runs in sides.items()
+            for accuracy in 100 * runs.test_accuracy
+            if accuracy < LOW
+        ]
+        if hidden:
+            made.axes[1].annotate("below: " + ", ".join(hidden), (1, 0.03), xycoords="axes fraction", ha="right")
+        made.axes[0].set_ylim(LOW, HIGH)
+        made.axes[0].set_title("Three searches of equal training time, Fashion-MNIST")
+        made.axes[0].legend(loc="lower right", title="fronts by validation")
+    return made
+
+
+def main() -> None:
+    results, out = folders(__doc__, Path(__file__).parent)
+    sides = read(results)
+    searches = pd.DataFrame([summary(title, runs) for title, runs in sides.items()])
+    publish({"table": table(sides), "table-searches": searches}, {"figure": figure(sides)}, out)
+
+
+if __name__ == "__main__":
+    main()
