@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 from matplotlib import colormaps
 from matplotlib.colors import LogNorm, Normalize, to_hex
 
-from structlearn.analysis.groups import broken, finished, keys, ordered, positions, title, value_text
+from structlearn.analysis.groups import broken, finished, is_number, keys, ordered, paused, positions, title, value_text
 from structlearn.analysis.style import GREY, Look, look
 
 if TYPE_CHECKING:
@@ -18,13 +17,15 @@ if TYPE_CHECKING:
 
     import pandas as pd
 
+    from structlearn.analysis.names import Names
+
 FEW = 8
 """Maximum number of settings whose lines each have a look of their own; the lines of more are coloured by one key."""
 
 
 @dataclass(frozen=True)
 class Curve:
-    """One line: a run, or the mean of several, with the lowest and highest of them at each epoch."""
+    """One line: a run, or the mean of several, with one standard deviation below and above it."""
 
     epoch: np.ndarray
     middle: np.ndarray
@@ -32,6 +33,7 @@ class Curve:
     high: np.ndarray
     runs: int
     failed: bool
+    paused: bool = False
 
 
 @dataclass(frozen=True)
@@ -78,13 +80,13 @@ def by_setting(epochs: pd.DataFrame, runs: pd.DataFrame, metric: str) -> Iterato
     epoch, values = epochs["epoch"].to_numpy(), epochs[metric].to_numpy(dtype="float64")
     real = {run: rows[np.isfinite(values[rows])] for run, rows in positions(epochs["run"]).items()}
     rows = [real.get(run, np.zeros(0, dtype="int64")) for run in runs["run"].tolist()]
-    whole, failed = finished(runs).to_numpy(), broken(runs).to_numpy()
+    whole, failed, waits = (which(runs).to_numpy() for which in (finished, broken, paused))
     for group, members in positions(runs["group"]).items():
         together = whole[members] & (whole[members].sum() > 1)
         lines = [_mean(epoch, values, [rows[run] for run in members[together]])] if together.any() else []
         for run in members[~together]:
             own = values[rows[run]]
-            lines.append(Curve(epoch[rows[run]], own, own, own, 1, failed=bool(failed[run])))
+            lines.append(Curve(epoch[rows[run]], own, own, own, 1, bool(failed[run]), bool(waits[run])))
         yield group, len(members), [line for line in lines if len(line.epoch)]
 
 
@@ -95,57 +97,54 @@ def _mean(epoch: np.ndarray, values: np.ndarray, runs: Sequence[np.ndarray]) -> 
     epochs, counts = np.unique(epoch[rows], return_counts=True)
     common = counts == len(runs)
     table = values[rows[np.repeat(common, counts)]].reshape(-1, len(runs))
-    return Curve(epochs[common], table.mean(axis=1), table.min(axis=1), table.max(axis=1), len(runs), failed=False)
+    with np.errstate(over="ignore"):
+        mean, deviation = table.mean(axis=1), table.std(axis=1, ddof=1)
+    return Curve(epochs[common], mean, mean - deviation, mean + deviation, len(runs), failed=False)
 
 
-def looks(runs: pd.DataFrame) -> Looks:
-    """Return the looks that tell the settings of these runs apart. The runs come from `grouped`."""
+def looks(runs: pd.DataFrame, names: Names | None = None) -> Looks:
+    """Return the looks that tell the settings of these runs apart. The runs come from `grouped`.
+
+    Many settings are coloured by the first key that has few values or is a number.
+    """
     groups = list(dict.fromkeys(runs["group"]))
     if len(groups) <= FEW:
         own = {group: look(place) for place, group in enumerate(groups)}
-        return Looks(own, [(_counted(runs, group), own[group]) for group in groups])
+        counts = {group: len(averaged(runs[runs["group"] == group])) for group in groups}
+        told = names is not None and len(set(counts.values())) == 1  # by the figure's heading
+        return Looks(own, [(f"{each} (n = {n})" if n and not told else each, own[each]) for each, n in counts.items()])
     first = runs.drop_duplicates("group")
-    candidates = {name: ordered(first[name]) for name in keys(runs)}
+    candidates = {name: ordered(first[name]) for name in (names.keys if names else keys(runs))}
+    candidates = {name: values for name, values in candidates.items() if len(values) > 1}
     for name, values in candidates.items():
         if len(values) <= FEW:
-            return _by_name(first, name, values)
-    for name, values in candidates.items():
-        if all(_number(value) for value in values):
-            return _by_number(first, name, values)
-    return _by_name(first, next(iter(candidates)), next(iter(candidates.values()))[: FEW - 1])
+            return _by_name(first, name, names)
+        if all(map(is_number, values)):
+            return _by_number(first, name, values, names.key(name) if names else title(name))
+    return _by_name(first, next(iter(candidates)), names)
 
 
-def _counted(runs: pd.DataFrame, group: str) -> str:
-    """Return the label of a setting, with the number of its runs if the line is a mean."""
-    together = averaged(runs[runs["group"] == group])
-    return f"{group} (n = {len(together)})" if together else group
-
-
-def _by_name(first: pd.DataFrame, name: str, values: list[Any]) -> Looks:
-    """Return a colour for each value of one key; grey for other values."""
-    entries = [(value_text(value), look(place)) for place, value in enumerate(values)]
-    by_text = {text: Look(own.colour, own.dash) for text, own in entries}
+def _by_name(first: pd.DataFrame, name: str, names: Names | None) -> Looks:
+    """Return a colour for each value of one key; of too many values, grey for the later ones, or for all."""
+    texts = [names.value(name, value) if names else value_text(value) for value in first[name].tolist()]
+    distinct = list(dict.fromkeys(texts))
     other = Look(GREY, "-")
-    own = {
-        group: by_text.get(value_text(value), other) for group, value in zip(first["group"], first[name], strict=True)
-    }
-    legend = [(text, by_text[text]) for text, _ in entries]
-    if other in own.values():
-        legend.append(("other", other))
-    return Looks(own, legend, heading=title(name))
+    if len(distinct) > 2 * FEW:
+        return Looks(dict.fromkeys(first["group"], other), [])
+    named = distinct if len(distinct) <= FEW else distinct[: FEW - 1]
+    by_text = {text: Look(look(place).colour, look(place).dash) for place, text in enumerate(named)}
+    own = {group: by_text.get(text, other) for group, text in zip(first["group"], texts, strict=True)}
+    legend = [*by_text.items(), *([("other", other)] if named != distinct else [])]
+    return Looks(own, legend, heading=names.key(name) if names else title(name))
 
 
-def _by_number(first: pd.DataFrame, name: str, values: list[float]) -> Looks:
+def _by_number(first: pd.DataFrame, name: str, values: list[float], heading: str) -> Looks:
     """Return a colour on a scale for each value of one number."""
     log = values[0] > 0 and values[-1] / values[0] > 50
-    scale = Looks({}, [], title(name), (float(values[0]), float(values[-1])), log)
+    scale = Looks({}, [], heading, (float(values[0]), float(values[-1])), log)
     # The last tenth of the map is a yellow that is lost on white.
     own = {
         group: Look(to_hex(colormaps["viridis"](0.9 * float(scale.norm(value)))))
         for group, value in zip(first["group"], first[name], strict=True)
     }
     return Looks(own, [], scale.heading, scale.scale, log)
-
-
-def _number(value: Any) -> bool:
-    return isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import textwrap
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 from matplotlib import colormaps
@@ -27,10 +27,24 @@ LOSSES = {"train_loss": "training loss", "valid_loss": "validation loss", "test_
 ACCURACIES = {"valid_accuracy": "validation accuracy (%)", "test_accuracy": "test accuracy (%)"}
 TITLES = {**LOSSES, **ACCURACIES, "parameters": "parameters"}
 _STEEP = 50  # a loss that spans more than this factor is shown on a logarithmic scale
+LETTERS = 16
+"""Letters of text to an inch."""
+LINE = 0.125
+"""Inches of a line of text."""
+
+
+def words(measure: str) -> str:
+    """Return the name of a measure in a sentence."""
+    return TITLES[measure].removesuffix(" (%)")
+
+
+def grow(figure: Figure, inches: float) -> None:
+    """Make a figure higher."""
+    figure.set_figheight(figure.get_figheight() + inches)
 
 
 def line(axes: Axes, metric: str, curve: Curve, own: Look, label: str, *, thin: bool, band: bool) -> None:
-    """Draw one line, with the band around a mean, and a cross at the end of a failed run."""
+    """Draw one line, with the band around a mean. A failed run ends in a cross, a paused one in a ring."""
     scale = 100.0 if metric in ACCURACIES else 1.0
     last = len(curve.epoch) - 1
     axes.plot(
@@ -48,8 +62,10 @@ def line(axes: Axes, metric: str, curve: Curve, own: Look, label: str, *, thin: 
     if band and curve.runs > 1:
         low, high = scale * curve.low, scale * curve.high
         axes.fill_between(curve.epoch, low, high, color=own.colour, alpha=0.18, linewidth=0)
+    end = (curve.epoch[-1:], scale * curve.middle[-1:])
+    if curve.paused:
+        axes.plot(*end, "o", color=own.colour, markerfacecolor="white", markeredgewidth=0.6, label="_", zorder=3)
     if curve.failed:
-        end = (curve.epoch[-1:], scale * curve.middle[-1:])
         cross: dict[str, Any] = {"marker": "x", "markersize": 6, "markeredgewidth": 1.4, "linestyle": "none"}
         axes.plot(*end, color=own.colour, label="_", zorder=4, **cross)
 
@@ -62,12 +78,12 @@ def bundle(axes: Axes, metric: str, lines: Sequence[tuple[Curve, Look]]) -> None
     axes.add_collection(LineCollection(paths, colors=colours, linestyles=dashes, linewidths=0.7, rasterized=True))
     points = [place for place, path in enumerate(paths) if len(path) == 1]
     crosses = [place for place, (curve, _) in enumerate(lines) if curve.failed]
-    for places, marker, area in ((points, "o", 10), (crosses, "x", 36)):
+    rings = [place for place, (curve, _) in enumerate(lines) if curve.paused]
+    for places, marker, area in ((points, "o", 10), (rings, "o", 10), (crosses, "x", 36)):
         if places:
             epoch, value = np.transpose([paths[place][-1] for place in places])
-            axes.scatter(
-                epoch, value, area, [colours[place] for place in places], marker=marker, zorder=4, rasterized=True
-            )
+            marks = axes.scatter(epoch, value, area, color=[colours[at] for at in places], marker=marker, zorder=3)
+            marks.set(rasterized=True, **({"facecolor": "white", "linewidth": 0.6} if places is rings else {}))
     axes.autoscale_view()
 
 
@@ -75,7 +91,9 @@ def finish(axes: Axes, epochs: pd.DataFrame, metrics: list[str]) -> None:
     """Set the scale, ticks and label of a panel that shows these measures."""
     axes.set_xlabel("epoch")
     last = int(epochs["epoch"].max())
-    axes.xaxis.set_major_locator(MaxNLocator(integer=True) if last > 1 else FixedLocator([1]))
+    axes.xaxis.set_major_locator(
+        MaxNLocator("auto", integer=True, steps=[1, 2, 5, 10]) if last > 1 else FixedLocator([1])
+    )
     # From the first epoch to the last, with a little room; a single epoch stands in the middle.
     axes.set_xlim(1 - 0.04 * last if last > 1 else 0, last + 0.04 * last if last > 1 else 2)
     values = epochs[metrics].to_numpy(dtype="float64")
@@ -102,40 +120,43 @@ def short(value: float) -> str:
 
 
 def legend(figure: Figure, free: Axes | None, looks: Looks, panels: list[Axes]) -> None:
-    """Draw the legend in a free cell of the grid if it fits there, otherwise below the figure."""
+    """Draw a scale of colours, or the legend: in a free cell if one is given, else below the figure, which grows."""
     if looks.scale:
         low = colormaps["viridis"](np.linspace(0, 0.9, 256))
         colours = ScalarMappable(looks.norm, ListedColormap(low))
-        figure.colorbar(colours, ax=panels, label=plain(looks.heading), aspect=40, fraction=0.03, pad=0.01)
+        bar = figure.colorbar(colours, cax=strip(panels), orientation="horizontal")
+        bar.set_label(plain(looks.heading))
         return
-    # In a cell a label may take two lines, broken between settings; below the figure there is room for one.
-    broken = {label: wrap(label, 30) for label, _ in looks.legend}
-    lines = [part for label in broken.values() for part in label.split("\n")]
-    fits = free is not None and max(map(len, lines)) <= 34 and len(lines) <= 11
-    handles = [
-        Line2D(
-            [],
-            [],
-            color=own.colour,
-            linestyle=own.dash,
-            marker=own.marker,
-            linewidth=1.3,
-            label=plain(broken[label] if fits else label),
-        )
-        for label, own in looks.legend
-    ]
-    heading = plain(looks.heading)
-    if free is not None and fits:
-        free.legend(handles=handles, title=heading, loc="center left", alignment="left")
+    if not looks.legend:
         return
-    longest = max(len(label) for label, _ in looks.legend)
-    columns = max(1, min(len(handles), 110 // (longest + 8)))
-    figure.legend(handles=handles, title=heading, loc="outside lower center", ncols=columns)
+    letters = int(LETTERS * figure.get_figwidth()) if free is None else 38
+    labels = [plain(wrap(label, letters - 8)) for label, _ in looks.legend]
+    handles = [Line2D([], [], color=own.colour, linestyle=own.dash, marker=own.marker) for _, own in looks.legend]
+    longest = max(len(part) for label in labels for part in label.split("\n"))
+    rows = -(-len(labels) // max(1, letters // (longest + 8)))
+    # The texts are set afterwards: matplotlib drops an entry that begins with an underscore.
+    common: dict[str, Any] = {"title": plain(looks.heading), "ncols": -(-len(labels) // rows)}
+    if free is None:
+        made = figure.legend(handles, [" "] * len(labels), loc="outside lower center", **common)
+        grow(figure, 0.1 + 1.2 * LINE * (rows + bool(looks.heading) + "".join(labels).count("\n")))
+    else:
+        made = free.legend(handles, [" "] * len(labels), loc="center left", alignment="left", **common)
+    for text, label in zip(made.get_texts(), labels, strict=True):
+        text.set_text(label)
 
 
-def wrap(label: str, width: int) -> str:
-    """Break a label into lines of about this width, between its settings only."""
+def strip(panels: list[Axes]) -> Axes:
+    """Return the place for a scale of colours, below the panels; their figure grows."""
+    figure = cast("Figure", panels[0].figure)
+    grow(figure, 0.55)
+    height = figure.get_figheight()
+    figure.set_layout_engine("constrained", rect=(0, 0.55 / height, 1, 1 - 0.55 / height))
+    return figure.add_axes((0.25, 0.4 / height, 0.5, 0.08 / height))
+
+
+def wrap(label: str, width: int, between: str = ", ") -> str:
+    """Break a label into lines of this width, between its parts where that will do; eight lines at most."""
     # textwrap takes a no-break space for a letter.
-    whole = ", ".join(part.replace(" ", "\u00a0") for part in label.split(", "))
-    text = textwrap.fill(whole, width, break_long_words=False, break_on_hyphens=False)
+    whole = between.join(part.replace(" ", "\u00a0") if len(part) < width else part for part in label.split(between))
+    text = textwrap.fill(whole, width, break_on_hyphens=False, max_lines=8, placeholder=" …")
     return text.replace("\u00a0", " ")

@@ -13,6 +13,8 @@ from structlearn.analysis.groups import title, value_text
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from structlearn.analysis.names import Names
+
 MISSING = "–"
 
 
@@ -56,6 +58,17 @@ def size(value: float) -> str:
 def general(value: float) -> str:
     """Return a number of unknown meaning."""
     return f"{value:.4g}"
+
+
+def seeds(counts: pd.Series[int]) -> str:
+    """Return how many seeds some settings have: "3 seeds", "2 to 5 seeds"."""
+    least, most = counts.min(), counts.max()
+    return f"{least} to {most} seeds" if least < most else f"{most} seed{'s' * int(most != 1)}"
+
+
+def spread(counts: pd.Series[int]) -> str:
+    """Return what ±, bands and error bars mean, in the words of all tables and figures."""
+    return f"mean ± standard deviation over {seeds(counts[counts > 0])}" if (counts > 1).any() else "1 seed each"
 
 
 @dataclass(frozen=True)
@@ -106,10 +119,24 @@ _COLUMNS = {
     "key": Column("key"),
     "value": Column("value"),
 }
+_REPORTED = {  # only in tables with names: in a table of the user's own, these words may mean something else
+    "seeds": Column("seeds", count),
+    "inference_ms": Column("one sample (ms)", "{:.3g}".format),
+    "inference_batch_ms": Column("batch (ms)", "{:.3g}".format),
+    "pairs": Column("paired seeds", count),
+    "paired": Column("difference", general),
+    "explained": Column("share (%)", general),
+    "between": Column("95 % interval", general),
+}
+KNOWN = (*_COLUMNS, *_REPORTED)
 
 
-def column(name: str) -> Column:
+def column(name: str, names: Names | None = None) -> Column:
     """Return the format of a column; those from the config have their key as heading, and are text."""
+    if names and names.headings.get(name):
+        return Column(names.headings[name], column(name).write)
+    if names and name in _REPORTED:
+        return _REPORTED[name]
     if name in _COLUMNS:
         return _COLUMNS[name]
     # The key `epochs` is the number that a run was asked for, the column `epochs` the number that it made.
@@ -117,11 +144,15 @@ def column(name: str) -> Column:
     return Column(f"{heading} (config)" if heading in _COLUMNS else heading)
 
 
-def cell(name: str, value: Any) -> str:
+def cell(name: str, value: Any, names: Names | None = None) -> str:
     """Return one value of a column as text."""
-    write = column(name).write
+    write = column(name, names).write
     if write is None:
-        return value_text(value) if value != "" else MISSING
+        return (
+            (names.value(name, value) if names and name in names.keys else value_text(value))
+            if value != ""
+            else MISSING
+        )
     if value is None or value is pd.NA or (isinstance(value, float) and math.isnan(value)):
         return MISSING
     if isinstance(value, str):
@@ -129,28 +160,31 @@ def cell(name: str, value: Any) -> str:
     return ("∞" if value > 0 else "−∞") if math.isinf(value) else write(float(value))
 
 
-def formatted(frame: pd.DataFrame) -> pd.DataFrame:
+def formatted(frame: pd.DataFrame, names: Names | None = None) -> pd.DataFrame:
     """Return the frame as text under headings; a column `X_std` goes into X as `value ± spread`.
 
     Columns of numbers that are missing in every row are left out: a regression has no accuracy.
     """
     shown: dict[str, list[str]] = {}
     for name in map(str, frame.columns):
-        how = column(name.removesuffix("_std"))
-        if name.endswith("_std") or (how.write is not None and len(frame) and frame[name].isna().all()):
+        how = column(name, names)
+        if (name.endswith("_std") and not name.startswith("config.")) or (
+            how.write is not None and len(frame) and frame[name].isna().all()
+        ):
             continue
-        spread = frame[f"{name}_std"] if f"{name}_std" in frame else [math.nan] * len(frame)
+        stds = frame[f"{name}_std"] if f"{name}_std" in frame else [math.nan] * len(frame)
         shown[how.heading] = [
-            cell(name, value) + _spread(name, value, std) for value, std in zip(frame[name], spread, strict=True)
+            cell(name, value, names) + _spread(name, value, std, names)
+            for value, std in zip(frame[name], stds, strict=True)
         ]
     return pd.DataFrame(shown, dtype="object", index=frame.index)
 
 
-def _spread(name: str, value: Any, std: float) -> str:
+def _spread(name: str, value: Any, std: float, names: Names | None) -> str:
     """Return the spread behind a mean, to the mean's decimals; empty if there is none, or if all runs must agree."""
     if math.isnan(std) or cell(name, value) == MISSING or (std == 0 and name in ("parameters", "epochs")):
         return ""
     text = cell(name, value)
     if name.endswith("_loss") and "e" not in text:
         return f" ± {std:.4f}"
-    return f" ± {cell(name, std)}"
+    return f" ± {cell(name, std, names)}"

@@ -17,7 +17,10 @@ if TYPE_CHECKING:
     import pandas as pd
 
 SEED = "config.seed"
-_SUBJECT = ("config.model.name", "config.data.name")
+ARRANGED = "arranged"
+"""The column that marks runs whose names and order are settled: they stay the same in any part of the frame."""
+OUTCOMES = ("done", "paused", "running", "stopped", "failed", "diverged", "at chance")
+SUBJECT = ("config.model.name", "config.data.name")
 _OWN = {  # settings that may differ between repetitions of a run: the seed, and those that change nothing in training
     SEED,
     *(f"config.{key}" for key in ("run_dir", "answer")),
@@ -51,20 +54,44 @@ def keys(runs: pd.DataFrame) -> list[str]:
     chosen: list[str] = []
     parts = 1
     for name in sorted(differing(runs), key=rank):
-        more = len(set(_tuples(runs, [*chosen, name])))
+        more = len(set(identities(runs, [*chosen, name])))
         if more > parts:
             chosen, parts = [*chosen, name], more
     return chosen
 
 
-def grouped(runs: pd.DataFrame) -> pd.DataFrame:
+def varied(runs: pd.DataFrame) -> list[str]:
+    """Return the `keys`, and all other settings that differ between runs of the same methods.
+
+    In a random search one drawn key tells all runs apart, but the reader needs the others, too.
+    """
+    chosen = keys(runs)
+    methods = [name for name in chosen if name.endswith(".name")]
+    others = [name for name in differing(runs) if name in chosen or varies(runs, name, methods)]
+    # Each method is followed by its own keys.
+    own = [name for method in methods for name in (method, *others) if name.startswith(method.removesuffix("name"))]
+    return list(dict.fromkeys([*own, *(name for name in chosen if name == "world_size"), *others]))
+
+
+def varies(runs: pd.DataFrame, name: str, within: Sequence[str]) -> bool:
+    """Return whether a column differs between runs that agree in other columns."""
+    return len(set(identities(runs, [*within, name]))) > max(1, len(set(identities(runs, within))))
+
+
+def grouped(runs: pd.DataFrame, groups: Sequence[str] | None = None) -> pd.DataFrame:
     """Return the runs, ordered by setting and seed, with the columns `group`, `seed` and `label`.
 
     Runs of one `group` differ only in the seed. Each `label` belongs to a single run.
+
+    Args:
+        runs: The frame `runs` of `Records`.
+        groups: The name of each run's setting; None: its `keys` with their values.
     """
+    if ARRANGED in runs:
+        return runs.reset_index(drop=True)
     chosen = keys(runs)
     frame = runs.copy()
-    frame["group"] = [_label(row, chosen) for row in _rows(runs, chosen or ["run", *_SUBJECT])]
+    frame["group"] = groups or [_label(row, chosen) for row in _rows(runs, chosen or ["run", *SUBJECT])]
     frame["seed"] = runs.get(SEED, math.nan)
     places = [list(map(_value_order, row.values())) for row in _rows(frame, [*chosen, "seed", "run"])]
     frame = frame.iloc[sorted(range(len(frame)), key=places.__getitem__)].reset_index(drop=True)
@@ -88,9 +115,20 @@ def broken(runs: pd.DataFrame) -> pd.Series[bool]:
     return (runs["state"] == "failed") | (runs["failed"] != "")
 
 
+def paused(runs: pd.DataFrame) -> pd.Series[bool]:
+    """Return which runs halving has paused at a rung."""
+    return (runs["state"] == "stopped") & (runs["ended_by"] == "rung")
+
+
+def rungs(runs: pd.DataFrame) -> list[int]:
+    """Return the epochs at which runs are paused."""
+    return sorted(set(runs.loc[paused(runs), "epochs"].tolist()))
+
+
 def outcomes(runs: pd.DataFrame) -> pd.Series[str]:
-    """Return how each run has ended, or is doing: done, diverged, at chance, failed, stopped, running."""
-    return runs["state"].where(runs["failed"] == "", runs["failed"].replace("chance", "at chance"))
+    """Return how each run has ended, or is doing: one of `OUTCOMES`."""
+    states = runs["state"].mask(paused(runs), "paused")
+    return states.where(runs["failed"] == "", runs["failed"].replace("chance", "at chance"))
 
 
 def compact(runs: pd.DataFrame) -> tuple[str, list[str]]:
@@ -109,7 +147,7 @@ def value_text(value: Any) -> str:
     """Return a config's value as short text; a missing key is a dash."""
     if value is None:
         return "null"
-    if _missing(value):
+    if missing(value):
         return "–"
     if isinstance(value, bool):
         return str(value).lower()
@@ -120,6 +158,21 @@ def ordered(values: Iterable[Any]) -> list[Any]:
     """Return the distinct values: numbers by size, then texts in natural order, then missing values."""
     distinct = {_token(value): value for value in values}
     return sorted(distinct.values(), key=_value_order)
+
+
+def identities(runs: pd.DataFrame, names: Sequence[str]) -> list[tuple[str, ...]]:
+    """Return a tuple for each run that is the same only for runs with the same values in these columns."""
+    return list(zip(*(map(_token, runs[name]) for name in names), strict=True))
+
+
+def missing(value: Any) -> bool:
+    """Return whether a value stands for a key that a run does not have."""
+    return isinstance(value, float) and math.isnan(value)
+
+
+def is_number(value: Any) -> bool:
+    """Return whether a config's value is a finite number."""
+    return isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value)
 
 
 def _rows(runs: pd.DataFrame, names: Sequence[str]) -> Iterator[dict[str, Any]]:
@@ -135,17 +188,9 @@ def _differ(values: Sequence[Any]) -> bool:
     return len(set(map(_token, distinct.values()))) > 1
 
 
-def _tuples(runs: pd.DataFrame, names: Sequence[str]) -> list[tuple[str, ...]]:
-    return list(zip(*(map(_token, runs[name]) for name in names), strict=True))
-
-
-def _missing(value: Any) -> bool:
-    return isinstance(value, float) and math.isnan(value)
-
-
 def _token(value: Any) -> str:
     """Return a text that is the same only for the same value: 1 and True differ, NaN equals NaN."""
-    if _missing(value):
+    if missing(value):
         return ""
     return json.dumps(value, default=str) if not hasattr(value, "item") else json.dumps(value.item())
 
@@ -164,16 +209,16 @@ def _unique(frame: pd.DataFrame) -> list[str]:
 def _label(run: Mapping[str, Any], chosen: Sequence[str]) -> str:
     """Return the chosen settings of a run as text."""
     if not chosen:
-        names = map(run.get, _SUBJECT)
+        names = map(run.get, SUBJECT)
         return " on ".join(str(name) for name in names if isinstance(name, str)) or "all runs"
-    present = [name for name in chosen if not _missing(run[name])]
+    present = [name for name in chosen if not missing(run[name])]
     if not present:
         return ", ".join(f"no {title(name)}" for name in chosen)
     return ", ".join(f"{title(name)}{' ' if name == 'world_size' else '='}{value_text(run[name])}" for name in present)
 
 
 def _value_order(value: Any) -> tuple[int, float, list[tuple[int, int, str]]]:
-    if value is None or _missing(value):
+    if value is None or missing(value):
         return (2, 0.0, [])
     if isinstance(value, int | float) or hasattr(value, "item"):
         return (0, float(value), [])

@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 import pandas as pd
 
 from structlearn.analysis import formats, tables
-from structlearn.analysis.draw import TITLES
-from structlearn.analysis.groups import grouped, outcomes
+from structlearn.analysis.compare.tasks import tasks
+from structlearn.analysis.draw import words
+from structlearn.analysis.groups import OUTCOMES, grouped, outcomes, paused
+from structlearn.analysis.names import Names
 from structlearn.analysis.provenance import tools
 
 if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from structlearn.analysis.compare.tasks import Task
     from structlearn.analysis.load import Records
 
-_LONG = 24  # tables with more rows are folded, unless they are the main content
+_LONG = 24  # tables with more rows are folded
+_TOP = 10  # rows of a folded table that are shown above it
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +34,7 @@ class Cell:
 
     @property
     def badge(self) -> str:
-        """The class of a state: done, diverged, chance, failed, stopped, running."""
+        """The class of a state: done, diverged, chance, failed, paused, stopped, running."""
         return self.text.removeprefix("at ").split(" ")[0]
 
 
@@ -46,15 +52,28 @@ class Table:
         """Whether the table is folded."""
         return len(self.rows) > _LONG
 
+    @property
+    def top(self) -> Table:
+        """The first rows."""
+        return replace(self, rows=self.rows[:_TOP])
 
-def table(frame: pd.DataFrame, name: str, caption: str = "", *, best: int | None = None) -> Table:
-    """Return a frame as a table of texts: numbers to the right, and the row `best`, if there is one, marked."""
-    shown = formats.formatted(frame)
-    kinds = {formats.column(str(n)).heading: _kind(str(n)) for n in frame.columns}
+
+def table(
+    frame: pd.DataFrame,
+    name: str,
+    caption: str = "",
+    *,
+    best: int | Collection[int] | None = None,
+    names: Names | None = None,
+) -> Table:
+    """Return a frame as a table of texts: numbers to the right, and the `best` row or rows marked."""
+    shown = formats.formatted(frame, names)
+    marked = [best] if isinstance(best, int) else best or ()
+    kinds = {formats.column(str(n), names).heading: _kind(str(n), names) for n in frame.columns}
     heads = [Cell(str(head), kinds[str(head)]) for head in shown.columns]
     rows = [
         [
-            Cell(str(text), f"{head.kind} best" if row == best else head.kind)
+            Cell(str(text), f"{head.kind} best" if row in marked else head.kind)
             for head, text in zip(heads, cells, strict=True)
         ]
         for row, cells in enumerate(shown.to_numpy())
@@ -62,16 +81,16 @@ def table(frame: pd.DataFrame, name: str, caption: str = "", *, best: int | None
     return Table(name, heads, rows, caption)
 
 
-def _kind(name: str) -> str:
+def _kind(name: str, names: Names | None) -> str:
     """Return the class that styles a column's cells."""
     if name in ("run", "state", "key", "value"):
         return name
-    return "" if formats.column(name).write is None else "number"
+    return "" if formats.column(name, names).write is None else "number"
 
 
 def _brief(settings: pd.DataFrame) -> pd.DataFrame:
     """Return the columns of the settings' table that fit the page; the table's files have them all."""
-    dropped = ["finished", "epochs", "epochs_std"]
+    dropped = ["runs", "finished", "epochs", "epochs_std"]
     if settings["valid_accuracy"].notna().any():
         dropped += ["valid_loss", "valid_loss_std"]
     if (settings["left_out"] == "").all():
@@ -79,29 +98,60 @@ def _brief(settings: pd.DataFrame) -> pd.DataFrame:
     return settings.drop(columns=dropped)
 
 
-def context(records: Records) -> dict[str, Any]:
-    """Return all that the template needs, apart from the figures."""
-    runs = records.runs
-    settings = tables.group_table(runs)
-    repeated = len(settings) < len(runs)
-    best = tables.best(settings) if len(settings) > 1 else None
+def marks(runs: pd.DataFrame, found: Sequence[Task]) -> tuple[list[int], str]:
+    """Return the rows of the settings' table that are the best on their data, and the table's note."""
+    groups = list(grouped(runs)["group"].unique())
+    contested = [task for task in found if len(task.ranked) and len(task.settings) > 1]
+    counts = pd.concat([task.settings["seeds"] for task in found])
+    note = f"{formats.spread(counts).capitalize()}; finished runs only."
+    if contested:
+        measures = " or ".join(dict.fromkeys(words(task.chosen_by) for task in contested))
+        note += f" Bold: the best setting by {measures}{' on each data set' * (len(found) > 1)}."
+    return [groups.index(task.ranked.index[0]) for task in contested], note
+
+
+def _settings(runs: pd.DataFrame, found: Sequence[Task], names: Names) -> dict[str, Table | None]:
+    """Return the table of settings and, if that is folded, one of the best on each data set."""
+    settings = tables.group_table(runs).set_axis(list(runs["group"].unique()))
+    bold, note = marks(runs, found)
+    whole = table(_brief(settings), "settings", note, best=bold, names=names)
+    best = [group for task in found for group in task.ranked.index[: max(1, _TOP // len(found))]]
+    places = [best.index(settings.index[place]) for place in bold]
+    top = table(_brief(settings.loc[best]), "settings", best=places, names=names)
+    return {"settings": whole if len(runs) > 1 else None, "top": top if whole.long and best else None}
+
+
+def _differing(runs: pd.DataFrame) -> pd.DataFrame:
+    """Return the settings that differ; of many values only the first and the last."""
+    frame = tables.differing_table(runs)
+    values = [text.split("), ") for text in frame["value"]]
+    return frame.assign(
+        value=[
+            f"{len(each)} values: {each[0]}) … {each[-1]}" if len(each) > _TOP else "), ".join(each) for each in values
+        ]
+    )
+
+
+def context(records: Records, names: Names | None = None) -> dict[str, Any]:
+    """Return all that the template needs, apart from the sections with figures."""
+    runs, names = grouped(records.runs), names or Names()
+    found = tasks(runs, names)
     exchange = tables.exchange_table(records.exchange, runs)
     talked = exchange["run"].map(exchange.groupby("run")["sent"].sum()) > 0
     exchange = exchange[talked]
     return {
         "name": records.name,
-        "summary": summary(records),
-        "runs": table(_states(tables.run_table(runs)), "runs"),
-        "settings": table(_brief(settings), "settings", best=best[0] if best else None) if repeated else None,
-        "chosen_by": TITLES[best[1]].removesuffix(" (%)") if best else "",
+        "summary": summary(records, names),
+        "runs": table(_states(tables.run_table(runs)), "runs", names=names),
+        **_settings(runs, found, names),
         "failed": sorted(set(runs["failed"]) - {""}),
         "all_averaged": bool(runs.loc[runs["failed"] != "", "averaged"].all()),
         "exchange": table(exchange, "exchange"),
         "sums": table(tables.exchange_sums(exchange, runs), "exchange_sums"),
         "profile": table(tables.profile_table(records.profile, runs), "profile"),
         "shared": sections(tables.shared_table(runs)),
-        "differing": table(tables.differing_table(runs), "config_differing"),
-        "errors": [(str(run), str(error)) for run, error in zip(runs["run"], runs["error"], strict=True) if error],
+        "differing": table(_differing(runs), "config_differing"),
+        "errors": runs.loc[(runs["error"] != "") & ~paused(runs), ["run", "error"]].to_numpy().tolist(),
         "problems": [(str(p.path), p.got, p.allowed, p.advice) for p in records.problems],
         "tools": ", ".join(f"{name} {version}" for name, version in tools().items()),
         "sources": [
@@ -130,66 +180,52 @@ def writers(versions: str) -> str:
 def _states(frame: pd.DataFrame) -> pd.DataFrame:
     """Put the way in which a run ended into the same cell as its state."""
     ended = frame["ended_by"].replace({"epochs": "", "early_stopping": "stopped early"})
-    state = frame["state"].where(ended == "", frame["state"] + " · " + ended)
+    state = frame["state"].where(ended == "", frame["state"] + " · " + ended).mask(paused(frame), "paused")
     if "failed" in frame:
         state = state.where(frame["failed"] == "", outcomes(frame))
     return frame.assign(state=state).drop(columns=["ended_by", "failed"], errors="ignore")
 
 
-def summary(records: Records) -> str:
+def summary(records: Records, names: Names | None = None) -> str:
     """Return the line below the title: the number of runs, model and data, how the runs ended, and the best result."""
-    runs = records.runs
-    settings = tables.group_table(runs)
-    many = len(settings)
+    runs, names = grouped(records.runs), names or Names()
+    many = runs["group"].nunique()
     states = outcomes(runs).value_counts()
-    ended = ", ".join(
-        f"{states[state]} {state}"
-        for state in ("done", "running", "stopped", "failed", "diverged", "at chance")
-        if state in states
-    )
+    ended = ", ".join(f"{states[state]} {state}" for state in OUTCOMES if state in states)
     text = f"{len(runs)} run{'s' * (len(runs) != 1)}"
     if many > 1 or len(runs) > 1:
         text += f" of {many} setting{'s' * (many != 1)}"
-    text += f"{_subject(runs)}: {ended if len(runs) > 1 else states.index[0]}."
+    text += f"{_subject(runs, names)}: {ended if len(runs) > 1 else states.index[0]}."
     if records.problems:
         text += f" {len(records.problems)} more could not be read."
     others = records.changes[records.changes["key"] != "epochs"]
     changed = others["run"].nunique()
     if changed:
         text += f" {changed} run{'s' * (changed != 1)} went on with other settings on the way; the last ones are shown."
-    return text + _winner(runs, settings)
+    found = tasks(runs, names)
+    scored = [task for task in found if len(task.ranked)]
+    return text + "".join(f" On {task.name}:" * (len(found) > 1) + _winner(task) for task in scored[:_TOP])
 
 
-def _subject(runs: pd.DataFrame) -> str:
+def _subject(runs: pd.DataFrame, names: Names) -> str:
     """Return the model and the data, if all runs share them."""
-    names = []
+    parts = []
     for word, name in (("of", "config.model.name"), ("on", "config.data.name")):
         values = set(map(str, runs[name])) if name in runs else set()
         if len(values) == 1 and isinstance(runs[name].iloc[0], str):
-            names.append(f"{word} {values.pop()}")
-    return f" ({' '.join(names).removeprefix('of ')})" if names else ""
+            parts.append(f"{word} {names.value(name, values.pop())}")
+    return f" ({' '.join(parts).removeprefix('of ')})" if parts else ""
 
 
-def _winner(runs: pd.DataFrame, settings: pd.DataFrame) -> str:
+def _winner(task: Task) -> str:
     """Return the best setting, by validation where there is any, and what it reaches on the test."""
-    if (best := tables.best(settings)) is None:
-        return ""
-    place, chosen_by = best
-    tested = next((name for name in ("test_accuracy", "test_loss") if pd.notna(settings[name].iloc[place])), chosen_by)
-    measures = {name: TITLES[name].removesuffix(" (%)") for name in (tested, chosen_by)}
-    values = {name: _value(settings, name, place) for name in measures}
-    if len(settings) == 1:
-        return f" {measures[tested].capitalize()}: {values[tested]}."
-    group = list(dict.fromkeys(grouped(runs)["group"]))[place]
-    text = f" Best {measures[chosen_by]}: {values[chosen_by]} ({group})"
+    best, chosen_by = task.ranked.iloc[:1], task.chosen_by
+    tested = task.tested if best[task.tested].notna().all() else chosen_by
+    cells = formats.formatted(best).iloc[0]
+    values = {name: cells[formats.column(name).heading] + " %" * task.high for name in (tested, chosen_by)}
+    if len(task.settings) == 1:
+        return f" {words(tested).capitalize()}: {values[tested]}."
+    text = f" Best {words(chosen_by)}: {values[chosen_by]} ({best.index[0]}; {formats.seeds(best['seeds'])})"
     if tested != chosen_by:
-        return f"{text}, with a {measures[tested]} of {values[tested]}."
-    return (
-        f"{text}; chosen by the test, as there is no validation score." if chosen_by.startswith("test") else f"{text}."
-    )
-
-
-def _value(settings: pd.DataFrame, name: str, place: int) -> str:
-    """Return a measure of a setting as text, with its unit."""
-    value = formats.formatted(settings)[formats.column(name).heading].iloc[place]
-    return f"{value} %" if name in tables.HIGH else str(value)
+        return f"{text}, with a {words(tested)} of {values[tested]}."
+    return text + "; chosen by the test, as there is no validation score" * chosen_by.startswith("test") + "."

@@ -9,31 +9,28 @@ from typing import TYPE_CHECKING, Any
 
 import jinja2
 
-from structlearn.analysis import tables
-from structlearn.analysis.figures import folds, learning_curves, time_profile
-from structlearn.analysis.groups import broken, finished, grouped
+from structlearn.analysis import exports, tables
 from structlearn.analysis.load import load
-from structlearn.analysis.page import context
+from structlearn.analysis.options import read_options
+from structlearn.analysis.page import context, marks, table
 from structlearn.analysis.places import expanded
 from structlearn.analysis.provenance import write_provenance
+from structlearn.analysis.schema import RecordError
+from structlearn.analysis.sections import Study, curves_caption, sections
+from structlearn.analysis.selection import arranged, selected
 from structlearn.analysis.sheets import csv_text
 from structlearn.analysis.style import save
-from structlearn.analysis.widths import layer_widths
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    import pandas as pd
-    from matplotlib.figure import Figure
+    from structlearn.analysis.names import Names
+    from structlearn.analysis.options import Options, Words
+    from structlearn.analysis.sections import Section
 
-    from structlearn.analysis.load import Records
+__all__ = ["OutputError", "curves_caption", "report", "write_report"]
 
-_PROFILE = "Time in each phase on rank 0, over all epochs: in absolute terms and as a share of the sum."
-
-_WIDTHS = (
-    "Units of each layer after each epoch, in a panel for each setting: the mean over its finished runs, or one run"
-    " where fewer than two have finished. Layers that are cut together are one line, with the name of the first."
-)
+_PIXELS = 132  # to an inch of a figure on the page
 
 
 class OutputError(OSError):
@@ -48,7 +45,20 @@ class OutputError(OSError):
 
 
 def report(
-    source: Path | str | Sequence[Path | str], out: Path | str, *, strict: bool = False, with_failed: bool = False
+    source: Path | str | Sequence[Path | str],
+    out: Path | str,
+    *,
+    strict: bool = False,
+    with_failed: bool = False,
+    only: Words = (),
+    label: Words = (),
+    order: Words = (),
+    baseline: Words = (),
+    figure: Words = (),
+    panel: Words = (),
+    width: float | None = None,
+    export: Words = (),
+    options: Path | str | None = None,
 ) -> Path:
     """Write `index.html`, and beside it the tables, the figures and their provenance.
 
@@ -60,35 +70,73 @@ def report(
         out: The folder to write to; made if need be, files of the same name are replaced.
         strict: Whether one unreadable run among many is an error.
         with_failed: Whether runs that are done, but have failed to learn, are averaged with the others.
+        only: Conditions that a run must meet: `optimizer.name=sgd,adam`, `optimizer.lr<0.1`.
+        label: Texts for keys and values: `KEY=TEXT`, `KEY:VALUE=TEXT`.
+        order: What settings are sorted by: `KEY`, `KEY=FIRST,SECOND`, `best`.
+        baseline: Conditions for the setting that the others are compared with; of several, the best by validation.
+        figure: The figures to draw, in their order; none: all that say something.
+        panel: The measures of the learning curves, in their order.
+        width: The width of figures in centimetres.
+        export: Formats to write the chosen runs in, each to a folder of its name: tensorboard, wandb, csv.
+        options: A YAML file with any of the keywords above. Arguments come before it.
 
     Returns:
         The page.
 
     Raises:
         RecordError: If there is nothing to read.
+        OptionError: If an option is not understood, or asks for what the runs do not have.
+        ExportError: If an export cannot be made.
         OutputError: If the folder cannot be written to.
     """
-    records = load(source, strict=strict)
-    if with_failed:
-        records = replace(records, runs=records.runs.assign(averaged=records.runs["state"] == "done"))
+    chosen = read_options(
+        options, strict=strict, with_failed=with_failed, only=only, label=label, order=order, baseline=baseline,
+        figure=figure, panel=panel, width=width, export=export,
+    )  # fmt: skip
+    return write_report(source, out, chosen)["report"][0]
+
+
+def write_report(source: Path | str | Sequence[Path | str], out: Path | str, options: Options) -> dict[str, list[Path]]:
+    """Do what `report` does; return the paths of the `report`, of each `figure`, and of each `export`."""
+    for kind in options.export:
+        exports.check(kind)
+    loaded = load(source, strict=options.strict)
+    loaded = replace(loaded, problems=[_within(problem, source) for problem in loaded.problems])
+    study = Study(*arranged(loaded, options), options)
+    found = sections(study)
     out = expanded(out)
     page = out / "index.html"
     try:
         out.mkdir(parents=True, exist_ok=True)
-        _write_tables(records, out)
-        write_provenance(records, out / "provenance.json")
-        page.write_text(_render(records, _figures(records, out)), encoding="utf-8", newline="\n")
+        exported = [exports.write(selected(loaded, options.only), kind, out) for kind in options.export]
+        _write_tables(study, out)
+        write_provenance(study.records, out / "provenance.json")
+        shown = [_write_section(section, study.names, out, name) for name, section in found.items()]
+        text = _render(
+            **context(study.records, study.names), sections=shown, only=options.only, loaded=len(loaded.runs)
+        )
+        page.write_text(text, encoding="utf-8", newline="\n")
     except OSError as error:
         raise OutputError(out, error) from error
-    return page
+    figures = [out / f"{name}.png" for name, section in found.items() if section.draw]
+    return {"report": [page], "figure": figures, "export": exported}
 
 
-def _write_tables(records: Records, out: Path) -> None:
+def _within(problem: RecordError, source: Path | str | Sequence[Path | str]) -> RecordError:
+    """Return a problem with its path within the only source, which is the same in a folder and a collected file."""
+    first, *others = map(expanded, [source] if isinstance(source, str | Path) else source)
+    if others or not problem.path.is_relative_to(first):
+        return problem
+    return RecordError(problem.path.relative_to(first), problem.got, problem.allowed, problem.advice)
+
+
+def _write_tables(study: Study, out: Path) -> None:
     """Write each table in its three formats, and the epochs of all runs as csv for the user's own figures."""
-    runs = records.runs
+    records, runs = study.records, study.records.runs
+    bold, note = marks(runs, study.tasks)
+    tables.write_table(tables.group_table(runs), out, "settings", names=study.names, bold=bold, note=note)
     frames = {
         "runs": tables.run_table(runs),
-        "settings": tables.group_table(runs),
         "exchange": tables.exchange_table(records.exchange, runs),
         "exchange_sums": tables.exchange_sums(records.exchange, runs),
         "profile": tables.profile_table(records.profile, runs),
@@ -96,7 +144,7 @@ def _write_tables(records: Records, out: Path) -> None:
         "config_differing": tables.differing_table(runs),
     }
     for name, frame in frames.items():
-        tables.write_table(frame, out, name)
+        tables.write_table(frame, out, name, names=study.names)
     text = csv_text(records.epochs)
     (out / "epochs.csv").write_text(text, encoding="utf-8", newline="\n")
     if len(records.structure):
@@ -104,49 +152,32 @@ def _write_tables(records: Records, out: Path) -> None:
         (out / "widths.csv").write_text(text, encoding="utf-8", newline="\n")
 
 
-def _figures(records: Records, out: Path) -> list[dict[str, Any]]:
-    """Draw and save the figures; return what the page shows of each."""
-    if not len(records.epochs):
-        return []
-    curves = learning_curves(records.epochs, records.runs)
-    drawn: list[tuple[str, str, str, Figure]] = [
-        ("learning_curves", "Learning curves", curves_caption(records.runs), curves)
-    ]
-    if len(records.structure):
-        drawn.append(("layer_widths", "Units of each layer", _WIDTHS, layer_widths(records.structure, records.runs)))
-    if len(records.profile):
-        text = _PROFILE
-        if folds(grouped(records.runs[records.runs["run"].isin(records.profile["run"])])):
-            text += " Each bar is the mean over the finished runs of a setting."
-        bars = time_profile(records.profile, records.runs)
-        drawn.append(("time_profile", "Where the time went", text, bars))
-    shown = []
-    for name, title, caption, figure in drawn:
+def _write_section(section: Section, names: Names, out: Path, name: str) -> dict[str, Any]:
+    """Save the figure and the table of a section; return what the page shows of it."""
+    shown: dict[str, Any] = {
+        "name": name,
+        "title": section.title,
+        "caption": section.caption,
+        "data": "",
+        "table": None,
+    }
+    if section.draw:
+        figure = section.draw()
         png, _ = save(figure, out, name)
-        data = base64.b64encode(png.read_bytes()).decode("ascii")
-        shown.append({"name": name, "title": title, "caption": caption, "data": data})
+        shown["data"] = base64.b64encode(png.read_bytes()).decode("ascii")
+        shown["pixels"] = round(_PIXELS * figure.get_figwidth())
+    if section.numbers is not None and section.shown is not None:
+        note = f"{section.title}. {section.caption}"
+        tables.write_table(section.numbers, out, name, shown=section.shown, names=names, note=note)
+        shown["table"] = table(section.shown, name, names=names)
     return shown
 
 
-def curves_caption(runs: pd.DataFrame) -> str:
-    """Return the caption for the learning curves of these runs."""
-    text = "Loss and accuracy after each epoch."
-    frame = grouped(runs)
-    if frame.loc[finished(frame), "group"].duplicated().any():
-        text += (
-            " Lines with n are means over n finished runs that differ in the seed only; bands reach from the"
-            " lowest to the highest of them. Runs that are not averaged are thin lines of their own."
-        )
-    if broken(runs).any():
-        text += " A cross marks the end of a run that failed, diverged or stayed at chance."
-    return text
-
-
-def _render(records: Records, figures: list[dict[str, Any]]) -> str:
+def _render(**content: Any) -> str:
     """Return the page as text."""
     template = Path(__file__).with_name("report.html").read_text(encoding="utf-8")
     # Names and configs are written by others: what they hold is text, never markup.
     environment = jinja2.Environment(
         autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True
     )
-    return environment.from_string(template).render(**context(records), figures=figures)
+    return environment.from_string(template).render(**content)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pandas as pd
@@ -14,19 +14,22 @@ from structlearn.analysis.groups import (
     differing,
     finished,
     grouped,
-    keys,
     ordered,
     outcomes,
     positions,
     settings,
     title,
     value_text,
+    varied,
 )
 from structlearn.analysis.schema import PHASES
 from structlearn.analysis.sheets import csv_text
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
     from pathlib import Path
+
+    from structlearn.analysis.names import Names
 
 _SCORES = ("test_accuracy", "test_loss", "valid_accuracy", "valid_loss")
 _TOP = ("test_top5_accuracy", "valid_top5_accuracy")
@@ -40,7 +43,7 @@ HIGH = ("test_accuracy", "valid_accuracy")
 def run_table(runs: pd.DataFrame) -> pd.DataFrame:
     """Return one row per run: the settings that differ, how it ended, and its results."""
     frame = grouped(runs)
-    chosen = keys(runs)
+    chosen = varied(runs)
     first = ["run", *(name for name in chosen if name != "world_size"), "world_size", "seed"]
     late = (frame["test_epoch"] < frame["epochs"]).any()
     last = ["best_epoch", "seconds", "samples_per_second", "parameters"]
@@ -55,21 +58,28 @@ def run_table(runs: pd.DataFrame) -> pd.DataFrame:
 def group_table(runs: pd.DataFrame) -> pd.DataFrame:
     """Return one row per setting: mean and sample standard deviation over its finished runs, and what is left out."""
     frame = grouped(runs)
-    chosen, means = keys(runs), (*_SCORES, *_tops(frame), "parameters", "epochs", "seconds")
+    chosen, means = varied(runs), (*_SCORES, *_tops(frame), "parameters", "epochs", "seconds")
     whole, ended = finished(frame).to_numpy(), outcomes(frame).to_numpy()
     names = {name: frame[name].to_numpy() for name in chosen or ["group"]}
     numbers = {name: frame[name].to_numpy(dtype="float64") for name in means}
+    seeds = frame["seed"].map(value_text).to_numpy()
     rows = []
     for members in positions(frame["group"]).values():
         counted, out = members[whole[members]], members[~whole[members]]
         row = {name: column[members[0]] for name, column in names.items()}
         row |= {"runs": len(members), "finished": len(counted), "left_out": _left_out(ended[out], len(members))}
+        row["seeds"] = len(set(seeds[counted]))
         with np.errstate(invalid="ignore", over="ignore"):  # a loss may be infinite
             for name, column in numbers.items():
                 row[name] = column[counted].mean() if len(counted) else np.nan
                 row[f"{name}_std"] = column[counted].std(ddof=1) if len(counted) > 1 else np.nan
         rows.append(row)
-    return pd.DataFrame(rows)
+    # pandas would make a missing key of a null among numbers.
+    return pd.DataFrame(rows).assign(**{name: _values([row[name] for row in rows]) for name in names})
+
+
+def _values(values: list[Any]) -> pd.Series[Any]:
+    return pd.Series(values, dtype=object if None in values else None)
 
 
 def _tops(runs: pd.DataFrame) -> list[str]:
@@ -92,11 +102,19 @@ def best(settings: pd.DataFrame) -> tuple[int, str] | None:
     Args:
         settings: From `group_table`.
     """
-    for name in _MEASURES:
-        values = settings[name].to_numpy(dtype="float64")
-        if not np.isnan(values).all():
-            return int(np.nanargmax(values) if name in HIGH else np.nanargmin(values)), name
-    return None
+    name = deciding(settings)
+    return (int(ranking(settings)[0]), name) if name else None
+
+
+def deciding(scores: pd.DataFrame) -> str | None:
+    """Return the measure by which runs or settings are chosen; None if they have no score."""
+    return next((name for name in _MEASURES if scores[name].notna().any()), None)
+
+
+def ranking(settings: pd.DataFrame) -> np.ndarray:
+    """Return the rows of a `group_table` from the best to the worst, then those without a score."""
+    name = deciding(settings) or _MEASURES[0]
+    return np.argsort(settings[name].to_numpy(dtype="float64") * (-1 if name in HIGH else 1), kind="stable")
 
 
 def exchange_table(exchange: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
@@ -140,18 +158,37 @@ def differing_table(runs: pd.DataFrame) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=["key", "value"])
 
 
-def write_table(frame: pd.DataFrame, out_dir: Path, name: str) -> list[Path]:
+def write_table(
+    frame: pd.DataFrame,
+    out_dir: Path,
+    name: str,
+    *,
+    shown: pd.DataFrame | None = None,
+    names: Names | None = None,
+    bold: Collection[int] = (),
+    note: str = "",
+) -> list[Path]:
     """Write a frame as `name.csv`, `name.md` and `name.tex`, the same bytes for the same frame.
 
     The csv holds the numbers, to ten digits; the other two hold text for readers.
+
+    Args:
+        frame: The table.
+        out_dir: The folder; made if need be.
+        name: The name of the files.
+        shown: Another frame for readers.
+        names: The words for keys and values.
+        bold: The places of rows to set in bold.
+        note: A line below the table; in TeX a comment, to be taken for the caption.
     """
-    shown = formats.formatted(frame)
-    right = [formats.column(str(column)).write is not None for column in frame.columns]
-    numeric = dict(zip((formats.column(str(column)).heading for column in frame.columns), right, strict=True))
+    shown = frame if shown is None else shown
+    columns = [formats.column(str(column), names) for column in shown.columns]
+    numeric = {column.heading: column.write is not None for column in columns}
+    cells = formats.formatted(shown, names)
     texts = {
         "csv": csv_text(frame),
-        "md": _markdown(shown, numeric),
-        "tex": _tex(shown, numeric),
+        "md": _markdown(cells, numeric, bold, note),
+        "tex": _tex(cells, numeric, bold, note),
     }
     out_dir.mkdir(parents=True, exist_ok=True)
     paths = []
@@ -161,7 +198,7 @@ def write_table(frame: pd.DataFrame, out_dir: Path, name: str) -> list[Path]:
     return paths
 
 
-def _markdown(shown: pd.DataFrame, numeric: dict[str, bool]) -> str:
+def _markdown(shown: pd.DataFrame, numeric: dict[str, bool], bold: Collection[int], note: str) -> str:
     """Return a table as markdown."""
 
     def line(cells: list[str]) -> str:
@@ -173,7 +210,10 @@ def _markdown(shown: pd.DataFrame, numeric: dict[str, bool]) -> str:
     heads = [str(name) for name in shown.columns]
     rule = ["---:" if numeric[head] else ":---" for head in heads]
     rows = [[escape(str(value)) for value in row] for row in shown.to_numpy()]
-    return "\n".join(line(cells) for cells in [[escape(head) for head in heads], rule, *rows]) + "\n"
+    for place in bold:
+        rows[place] = [f"**{cell}**" for cell in rows[place]]
+    lines = [line(cells) for cells in [[escape(head) for head in heads], rule, *rows]]
+    return "\n".join([*lines, "", escape(note)] if note else lines) + "\n"
 
 
 _TEX = {
@@ -190,14 +230,18 @@ _TEX = {
 }
 
 
-def _tex(shown: pd.DataFrame, numeric: dict[str, bool]) -> str:
+def _tex(shown: pd.DataFrame, numeric: dict[str, bool], bold: Collection[int], note: str) -> str:
     """Return a table as TeX, with the rules of the package booktabs."""
 
-    def line(cells: list[str]) -> str:
-        return " & ".join("".join(_TEX.get(sign, sign) for sign in " ".join(cell.split())) for cell in cells) + r" \\"
+    def escape(text: str) -> str:
+        return "".join(_TEX.get(sign, sign) for sign in " ".join(text.split()))
+
+    def line(cells: list[str], strong: bool = False) -> str:
+        text = " & ".join(rf"\textbf{{{escape(cell)}}}" if strong else escape(cell) for cell in cells)
+        return "{}" * text.startswith(("[", "*")) + text + r" \\"  # the end of the row before would take these
 
     heads = [str(name) for name in shown.columns]
     align = "".join("r" if numeric[head] else "l" for head in heads)
-    rows = [line([str(value) for value in row]) for row in shown.to_numpy()]
+    rows = [line([str(value) for value in row], place in bold) for place, row in enumerate(shown.to_numpy())]
     parts = [rf"\begin{{tabular}}{{{align}}}", r"\toprule", line(heads), r"\midrule", *rows]
-    return "\n".join([*parts, r"\bottomrule", r"\end{tabular}"]) + "\n"
+    return "\n".join([*parts, r"\bottomrule", r"\end{tabular}", *([f"% {escape(note)}"] if note else [])]) + "\n"

@@ -9,24 +9,24 @@ import numpy as np
 from matplotlib import colormaps
 from matplotlib.cm import ScalarMappable
 from matplotlib.colors import ListedColormap, Normalize, to_hex
-from matplotlib.figure import Figure
 
-from structlearn.analysis.curves import FEW, averaged
-from structlearn.analysis.draw import finish, plain, wrap
+from structlearn.analysis.curves import FEW, Looks, averaged
+from structlearn.analysis.draw import LETTERS, LINE, finish, legend, plain, strip, wrap
 from structlearn.analysis.groups import grouped
+from structlearn.analysis.panels import grid, sheet
 from structlearn.analysis.style import WIDTH, Look, look, style
 
 if TYPE_CHECKING:
     import pandas as pd
     from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
 
 PANELS = 12
 """Maximum number of settings that are drawn; of more, the first ones."""
-_ABREAST = 3
 _STEEP = 20  # widths that span more than this factor are shown on a logarithmic scale
 
 
-def layer_widths(structure: pd.DataFrame, runs: pd.DataFrame) -> Figure:
+def layer_widths(structure: pd.DataFrame, runs: pd.DataFrame, *, title: str = "", width: float = WIDTH) -> Figure:
     """Draw the units of each layer against epoch: a panel for each setting, the mean over its finished runs.
 
     If a setting has fewer than two finished runs, its first run is drawn. Layers are told apart by colour: few of them
@@ -35,25 +35,30 @@ def layer_widths(structure: pd.DataFrame, runs: pd.DataFrame) -> Figure:
     Args:
         structure: The frame `structure` of `Records`, of one run or more.
         runs: The frame `runs` of `Records`.
+        title: The text above the panels.
+        width: In inches.
     """
     drawn = grouped(runs[runs["run"].isin(structure["run"])])
     settings = [(str(group), members) for group, members in islice(drawn.groupby("group", sort=False), PANELS)]
-    columns = min(_ABREAST, len(settings))
-    rows = -(-len(settings) // columns)
+    columns = min(3 if width > 5 else 2, len(settings))
+    width = width if columns > 1 else min(width, 4.2)
+    headings = [plain(wrap(group, int(LETTERS * (width / columns - 0.35)))) for group, _ in settings]
+    tables = [widths(structure, members) for _, members in settings]
     with style():
-        figure = Figure(figsize=(WIDTH if columns > 1 else 4.2, 2.1 * rows + 0.4), layout="constrained")
-        grid = figure.subplots(rows, columns, squeeze=False, sharey=True).ravel()
-        tables = [widths(structure, members) for _, members in settings]
-        for axes, (group, _), table in zip(grid, settings, tables, strict=False):
+        figure = sheet(width, 0, title)
+        rows = grid(figure, len(settings), columns, 1.6 + LINE * max(text.count("\n") for text in headings))
+        cells = [axes for row in rows for axes in row]
+        for axes, heading, table in zip(cells, headings, tables, strict=True):
+            axes.sharey(cells[0])
             _panel(axes, table)
-            axes.set_title(wrap(plain(group), 36) if len(settings) > 1 else "units", loc="left")
+            axes.set_title(heading, loc="left", fontsize=7)
+        for row in rows:
+            row[0].set_ylabel("units")
         if max(table.to_numpy().max() for table in tables) > _STEEP * min(table.to_numpy().min() for table in tables):
-            grid[0].set_yscale("log")  # of all panels: they share it
+            cells[0].set_yscale("log")  # of all panels: they share it
         else:
-            grid[0].set_ylim(bottom=0)
-        for axes in grid[len(settings) :]:
-            axes.set_axis_off()
-        _legend(figure, list(grid[: len(settings)]), tables)
+            cells[0].set_ylim(bottom=0)
+        _legend(figure, cells, tables)
         return figure
 
 
@@ -101,12 +106,11 @@ def _legend(figure: Figure, panels: list[Axes], tables: list[pd.DataFrame]) -> N
     """Draw one legend if all panels have the same layers, else one in each. Many layers have a scale of colours."""
     if max(table.shape[1] for table in tables) > FEW:
         colours = ListedColormap(colormaps["viridis"](np.linspace(0, 0.9, 256)))
-        bar = figure.colorbar(ScalarMappable(Normalize(0, 1), colours), ax=panels, label="layer", aspect=40, pad=0.01)
+        bar = figure.colorbar(ScalarMappable(Normalize(0, 1), colours), strip(panels), label="layer", location="bottom")
         bar.set_ticks([0, 1], labels=["first", "last"])
     elif len({tuple(table.columns) for table in tables}) > 1:
         for axes in panels:
             axes.legend(loc="best")
     else:
-        handles, labels = panels[0].get_legend_handles_labels()
-        columns = max(1, min(len(labels), 100 // (max(map(len, labels)) + 8)))
-        figure.legend(handles, labels, loc="outside lower center", ncols=columns)
+        layers = tables[0].columns
+        legend(figure, None, Looks({}, list(zip(layers, _looks(len(layers)), strict=True)), "layer"), panels)

@@ -58,17 +58,17 @@ def test_a_single_epoch_is_a_point_that_can_be_seen(tmp_path: Path, write_run: M
     assert axes.get_xticks().tolist() == [1]
 
 
-def test_seeds_are_a_mean_line_and_a_band_from_lowest_to_highest(sweep: Path) -> None:
+def test_seeds_are_a_mean_line_and_a_band_of_one_standard_deviation(sweep: Path) -> None:
     records, figure = _curves(sweep)
     axes = _panel(figure, "test accuracy (%)")
     label = "exchange.name=sync, world 2"
     wanted = records.epochs[records.epochs["run"].str.startswith("sync")]
-    by_epoch = 100 * wanted.groupby("epoch")["test_accuracy"].agg(["mean", "min", "max"])
+    by_epoch = 100 * wanted.groupby("epoch")["test_accuracy"].agg(["mean", "std"])
     np.testing.assert_allclose(_line(axes, label).get_ydata(), by_epoch["mean"])
     assert len(axes.lines) == 4
     bands = [band.get_paths()[0].vertices[:, 1] for band in axes.collections]
-    assert any(np.isclose(band.max(), by_epoch["max"].max()) for band in bands)
-    assert any(np.isclose(band.min(), by_epoch["min"].min()) for band in bands)
+    assert any(np.isclose(band.max(), (by_epoch["mean"] + by_epoch["std"]).max()) for band in bands)
+    assert any(np.isclose(band.min(), (by_epoch["mean"] - by_epoch["std"]).min()) for band in bands)
 
 
 def test_each_setting_is_told_apart_without_colour(sweep: Path) -> None:
@@ -165,7 +165,7 @@ def test_many_values_of_one_number_are_a_scale_of_colours(tmp_path: Path, write_
     records, figure = _curves(tmp_path)
     appearance = looks(grouped(records.runs))
     assert (appearance.scale, appearance.log) == ((1e-9, 1.0), True)
-    assert any(axes.get_ylabel() == "optimizer.lr" for axes in figure.axes)
+    assert any(axes.get_xlabel() == "optimizer.lr" for axes in figure.axes)
 
 
 def test_many_names_keep_the_first_and_grey_the_rest(tmp_path: Path, write_run: Make, config_of: Make) -> None:

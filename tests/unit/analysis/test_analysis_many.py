@@ -37,7 +37,7 @@ def test_of_too_many_bars_the_longest_are_drawn(
     monkeypatch.setattr(figures, "BARS", 2)
     axes = figures.time_profile(records.profile, records.runs).axes[0]
     assert [label.get_text()[-6:] for label in axes.get_yticklabels()] == ["seed 0", "seed 2"]
-    assert "2 longest of 3" in [text.get_text() for text in axes.texts]
+    assert axes.figure.get_suptitle() == "2 longest of 3"
 
 
 def test_a_deeply_nested_config_is_an_error_and_no_crash() -> None:

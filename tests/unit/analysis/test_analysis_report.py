@@ -51,7 +51,7 @@ def test_the_page_needs_nothing_else_and_what_it_links_is_there(sweep: Path, tmp
     beside = [link for link in page.links if not link.startswith("data:")]
     assert all(not link.startswith(("http:", "https:", "//", "/")) for link in beside)
     assert all((file.parent / link).is_file() for link in beside)
-    assert sum(link.startswith("data:image/png;base64,") for link in page.links) == 2
+    assert sum(link.startswith("data:image/png;base64,") for link in page.links) == 3
     assert not {"script", "link", "iframe"} & set(page.tags)
     text = file.read_text(encoding="utf-8")
     assert "url(" not in text
@@ -63,8 +63,8 @@ def test_the_page_needs_nothing_else_and_what_it_links_is_there(sweep: Path, tmp
 
 def test_the_page_says_what_the_runs_are_and_what_they_reached(sweep: Path, tmp_path: Path) -> None:
     text = Page(report(sweep, tmp_path / "out")).text
-    assert "12 runs of 4 settings (mlp on digits): 12 done." in text
-    assert re.search(r"Best validation accuracy: 99.\d\d ± 0.\d\d % \(exchange.name=sync, world 2\), with", text)
+    assert "12 runs of 4 settings (MLP on digits): 12 done." in text
+    assert re.search(r"Best validation accuracy: 99.\d\d ± 0.\d\d % \(sync, 2 ranks; 3 seeds\), with", text)
     assert ", with a test accuracy of 99.34 ± 0.03 %." in text
     assert "easgd (3), gossip (6), sync (3)" in text
     assert "id-gossip-w4-s1" in text
@@ -77,7 +77,7 @@ def test_problems_and_failed_runs_are_seen(sweep: Path, tmp_path: Path, write_ru
     file = report(sweep, tmp_path / "out")
     text = Page(file).text
     assert "Problems 1 run is missing from this page" in text
-    assert str(sweep / "sync-w2-s1" / "record.h5") in text
+    assert " sync-w2-s1/record.h5" in text
     assert 'class="badge failed">failed · diverged' in file.read_text(encoding="utf-8")
     assert len(json.loads((file.parent / "provenance.json").read_text(encoding="utf-8"))["problems"]) == 1
 
@@ -120,7 +120,7 @@ def test_a_choice_by_the_test_says_so(tmp_path: Path, write_run: Make, config_of
             columns["epochs"][name][:] = float("nan")
         write_run(tmp_path / "in" / str(rate), columns=columns, world=1, config=config_of(optimizer__lr=rate))
     text = Page(report(tmp_path / "in", tmp_path / "out")).text
-    assert "(optimizer.lr=0.2); chosen by the test, as there is no validation score." in text
+    assert "(lr 0.2; 1 seed); chosen by the test, as there is no validation score." in text
 
 
 def test_the_same_records_give_the_same_bytes(sweep: Path, tmp_path: Path) -> None:

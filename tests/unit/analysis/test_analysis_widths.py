@@ -71,7 +71,7 @@ def test_many_layers_are_told_apart_by_a_scale_of_colours(tmp_path: Path, write_
     figure = layer_widths(records.structure, records.runs)
     panel, bar = figure.axes
     assert len({line.get_color() for line in panel.lines}) == 20
-    assert [tick.get_text() for tick in bar.get_yticklabels()] == ["first", "last"]
+    assert [tick.get_text() for tick in bar.get_xticklabels()] == ["first", "last"]
 
 
 def test_widths_over_many_sizes_are_on_a_logarithmic_scale(tmp_path: Path, write_run: Make) -> None:

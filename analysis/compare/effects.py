@@ -1,0 +1,141 @@
+"""Which key matters: the share of a score's variance over a search that each key explains by itself.
+
+The score is fitted by least squares as a sum of one function for each key: a constant for each value, or a polynomial
+in the rank of a number, so that its scale does not matter. A key's share is the adjusted R² that is lost without it.
+With keys that are drawn independently, this estimates the first-order Sobol index. Its interval is the jackknife's.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from typing import TYPE_CHECKING, Any, Final
+
+import numpy as np
+import pandas as pd
+
+from structlearn.analysis.compare.student import critical
+from structlearn.analysis.groups import identities, is_number, missing
+
+if TYPE_CHECKING:
+    from numpy.typing import ArrayLike
+
+LEVELS: Final = 5
+"""Number of values up to which a number is taken as a choice."""
+SPARE: Final = 8
+"""Number of settings that are needed beyond the number of fitted coefficients."""
+_COEFFICIENTS: Final = 50  # of one key at most
+
+
+def factors(values: pd.DataFrame) -> pd.DataFrame:
+    """Return the columns that vary, for `effects`.
+
+    Lists of numbers that have many values become a column for each entry. Keys that always change together become one.
+    """
+    columns: dict[str, list[Any]] = {}
+    for name, column in values.items():
+        present = {value for value in map(str, column) if value not in ("nan", "None")}
+        if len(present) > LEVELS and all(re.fullmatch(r"\[[-+.e\d]+(, [-+.e\d]+)*\]", each) for each in present):
+            entries = pd.DataFrame([json.loads(each) if isinstance(each, str) else [] for each in column])
+            columns |= {f"{name} {place + 1}": entries[place].tolist() for place in range(entries.shape[1])}
+        else:
+            columns[str(name)] = column.tolist()
+    alike: dict[bytes, list[str]] = {}
+    for name, own in columns.items():
+        codes = _ranks(own) if continuous(own) else _codes(own)
+        if codes.any():
+            alike.setdefault(codes.tobytes(), []).append(name)
+    return pd.DataFrame({" & ".join(same): columns[same[0]] for same in alike.values()}, dtype=object)
+
+
+def continuous(values: list[Any]) -> bool:
+    """Return whether a key's values are too many numbers to be taken as choices."""
+    return len(set(filter(is_number, values))) > LEVELS
+
+
+def effects(values: pd.DataFrame, score: ArrayLike) -> pd.DataFrame:
+    """Return one row for each key, the largest first: its `share`, the 95 % interval `low` to `high`, and a `verdict`.
+
+    Args:
+        values: A column for each key, and a row for each setting; NaN where a setting has no such key.
+        score: The finite score of each setting.
+    """
+    scores, names = np.asarray(score, dtype="float64"), list(values.columns)
+    found = _shares(values, scores)
+    # The same draws at each point of a grid are no new evidence about the drawn keys: each draw counts once.
+    drawn = [name for name in names if not _crossed(values, name)]
+    if drawn != names and scores.var() > 0 and any(continuous(values[name].tolist()) for name in drawn):
+        _, first, draws = np.unique(_codes(identities(values, drawn)), return_index=True, return_inverse=True)
+        means = np.bincount(draws, scores) / np.bincount(draws)
+        scale = means[draws].var() / scores.var()
+        for name, (share, half, verdict) in _shares(values[drawn].iloc[first], means).items():
+            found[name] = (scale * share, scale * half, verdict)
+    rows = [
+        (name, *np.clip([share, share - half, max(share, 0) + half], 0, 1), verdict)
+        for name, (share, half, verdict) in found.items()
+    ]
+    table = pd.DataFrame(rows, columns=["key", "share", "low", "high", "verdict"])
+    return table.sort_values("share", ascending=False, kind="stable", ignore_index=True)
+
+
+def _crossed(values: pd.DataFrame, name: str) -> bool:
+    """Return whether the values of the other keys are repeated for those of this one, as in a grid."""
+    others = [other for other in values.columns if other != name]
+    return bool(others) and 1.5 * len(set(identities(values, others))) <= len(values)
+
+
+def _shares(values: pd.DataFrame, scores: np.ndarray) -> dict[str, tuple[float, float, str]]:
+    """Return the share of each key, half the width of its interval, and the verdict."""
+    count = len(scores)
+    degree = int(np.clip(count // (5 * values.shape[1]), 2, 8))
+    bases = {name: _basis(values[name].tolist(), degree) for name in values.columns}
+    found = dict.fromkeys(bases, (math.nan, math.nan, "too few settings"))
+    bases = {name: basis for name, basis in bases.items() if basis.shape[1] <= min(count / 2, _COEFFICIENTS)}
+    (total, _), (full, rank) = _residual([], scores), _residual(list(bases.values()), scores)
+    if count - rank < SPARE or total.min() <= 1e-12 * total[0] or not np.ptp(scores):
+        return found
+    for name in bases:
+        without, fewer = _residual([basis for other, basis in bases.items() if other != name], scores)
+        shares = (without - full) / total
+        half = critical(count - rank) * math.sqrt((count - 1) * shares[1:].var())
+        verdict = "matters" if shares[0] - half > 1e-9 else "unclear" if max(shares[0], 0) + half > 0.05 else "little"
+        found[name] = (shares[0], half, verdict) if fewer < rank else (math.nan, math.nan, "tied to other keys")
+    return found
+
+
+def _residual(bases: list[np.ndarray], scores: np.ndarray) -> tuple[np.ndarray, int]:
+    """Return the residual variance of a fit to all rows, then of each fit without one row; and the fit's rank."""
+    left, singular, _ = np.linalg.svd(np.column_stack([np.ones(len(scores)), *bases]), full_matrices=False)
+    left = left[:, singular > 1e-9 * singular[0]]
+    count, rank = left.shape
+    squares, free = (scores - left @ (left.T @ scores)) ** 2, 1 - (left**2).sum(axis=1)
+    counts = free > 1e-9  # any other row has a coefficient to itself
+    sums = squares.sum() - np.append(0, squares / np.where(counts, free, 1))
+    return sums / np.maximum(count - rank - np.append(0, counts), 1), rank
+
+
+def _basis(values: list[Any], degree: int) -> np.ndarray:
+    """Return the functions of one key as columns.
+
+    They are centred, and zero where the key is missing: a method's own keys take nothing from the choice of the method.
+    """
+    present = np.array([not missing(value) for value in values])
+    smooth = np.array([is_number(value) for value in values]) & continuous(values)
+    codes = _codes(values)
+    columns = [codes == code for code in np.unique(codes[present & ~smooth])[: _COEFFICIENTS + 1]]
+    if smooth.any():
+        places = 2 * _ranks(values) / (smooth.sum() + 1) - 1
+        columns += list(np.polynomial.legendre.legvander(places, degree).T[1:] * smooth)
+    basis = np.column_stack(columns).astype("float64")
+    centred: np.ndarray = (basis - basis[present].mean(axis=0)) * present[:, None]
+    return centred if centred.any() else basis  # one value, or none: whether a setting has the key
+
+
+def _ranks(values: list[Any]) -> np.ndarray:
+    """Return the rank of each number, from 1; 0 for other values."""
+    return pd.Series([value if is_number(value) else math.nan for value in values]).rank().fillna(0).to_numpy()
+
+
+def _codes(values: list[Any]) -> np.ndarray:
+    return pd.factorize(pd.Series(list(map(repr, values))))[0]

@@ -1,0 +1,74 @@
+"""Differences between settings, paired by seed, with Student's 95 % interval; and their figure."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Final
+
+import numpy as np
+import pandas as pd
+
+from structlearn.analysis import formats
+from structlearn.analysis.compare.student import critical
+from structlearn.analysis.draw import grow, words
+from structlearn.analysis.groups import finished
+from structlearn.analysis.panels import intervals, sheet
+from structlearn.analysis.style import WIDTH, style
+from structlearn.analysis.tables import HIGH
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+ROWS: Final = 16
+"""Maximum number of settings in the figure."""
+_COLUMNS: Final = ["group", "baseline", "measure", "pairs", "difference", "low", "high", "verdict"]
+
+
+def differences(runs: pd.DataFrame, baseline: str, measure: str) -> pd.DataFrame:
+    """Return one row for each setting that shares a seed with the baseline: its mean difference from it.
+
+    Only finished runs with a finite score count. Runs with the same setting and seed are one sample, their mean.
+    With one pair there is no interval. Intervals are not corrected for the number of settings.
+
+    Args:
+        runs: From `grouped`.
+        baseline: A value of their column `group`.
+        measure: A column of them.
+    """
+    counted = runs[finished(runs) & np.isfinite(runs[measure])]
+    scores = counted.groupby(["group", "seed"], sort=False, as_index=False)[[measure]].mean()
+    own = scores["group"] == baseline
+    steps = scores[measure] - scores["seed"].map(scores[own].set_index("seed")[measure])
+    table = steps[~own].groupby(scores["group"], sort=False).agg(["count", "mean", "sem"])
+    rows = []
+    for group, pairs, mean, error in table[table["count"] > 0].itertuples():
+        half = critical(pairs - 1) * error if pairs > 1 else math.nan
+        side = "better" if (mean > 0) == (measure in HIGH) else "worse"
+        # Accuracies on few samples can differ by the same amount at each seed, which proves nothing.
+        verdict = side if abs(mean) > half > 1e-9 * abs(mean) else "unclear" if pairs > 1 else "one seed"
+        rows.append((group, baseline, measure, pairs, mean, mean - half, mean + half, verdict))
+    return pd.DataFrame(rows, columns=_COLUMNS)
+
+
+def shown(table: pd.DataFrame) -> pd.DataFrame:
+    """Return `differences` from one baseline for readers: accuracies in percentage points, an interval in one cell."""
+    write = "{:+.2%}" if table["measure"].iloc[0] in HIGH else "{:+.3g}"
+    texts = table[["difference", "low", "high"]].map(lambda value: write.format(value).rstrip("%").replace("-", "−"))
+    interval = (texts["low"] + " to " + texts["high"]).where(table["pairs"] > 1, formats.MISSING)
+    return table[["group", "pairs"]].assign(paired=texts["difference"], between=interval, verdict=table["verdict"])
+
+
+def difference_figure(table: pd.DataFrame, title: str, width: float = WIDTH) -> Figure:
+    """Draw each row of `differences` as a point with its interval; filled where the difference is clear."""
+    measure, pairs = table["measure"].iloc[0], table["pairs"]
+    scale, unit, sides = (100, " (points)", "← worse, better →") if measure in HIGH else (1, "", "← better, worse →")
+    labels = table["group"] if pairs.min() == pairs.max() else table["group"] + " (n = " + pairs.astype(str) + ")"
+    note = f"mean and 95 % interval, paired over {formats.seeds(pairs)}; filled: clearly not 0"
+    with style():
+        figure = sheet(min(width, 5.5), 0.7, title, note if pairs.max() > 1 else "1 seed: no interval")
+        axes = figure.subplots()
+        values = scale * table[["difference", "low", "high"]].to_numpy()
+        clear = table["verdict"].isin(["better", "worse"])
+        grow(figure, intervals(axes, list(labels), values, clear, list(shown(table)["paired"])))
+        axes.set_xlabel(f"{words(measure)}{unit}\n{sides}")
+        return figure

@@ -1,0 +1,53 @@
+"""Runs that halving has paused at a rung, compared with the others after the same number of epochs."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+import pandas as pd
+
+from structlearn.analysis.formats import formatted
+from structlearn.analysis.groups import rungs
+from structlearn.analysis.tables import HIGH
+
+if TYPE_CHECKING:
+    from structlearn.analysis.compare.tasks import Task
+
+
+def scores_at(runs: pd.DataFrame, epochs: pd.DataFrame, measure: str, epoch: int) -> pd.Series[float]:
+    """Return each run's score at an epoch; NaN if it has not come so far, or has diverged by then.
+
+    As in halving itself, a run that was done earlier counts with its result.
+    """
+    last = epochs[epochs["epoch"] <= epoch].groupby("run")[measure].last()
+    scores = runs["run"].map(last).astype("float64")
+    scores = scores.where(runs["epochs"] >= epoch, runs[measure].where(runs["state"] == "done"))
+    return scores.mask((runs["failed"] == "diverged") & (runs["epochs"] <= epoch))
+
+
+def rung_table(task: Task, epochs: pd.DataFrame) -> pd.DataFrame:
+    """Return one row for each setting and each rung that it has reached, and for the last epoch of the longest run.
+
+    A row has the mean and standard deviation of the score over the runs that came so far. Settings that came furthest
+    are first, and of these the best.
+    """
+    runs, measure = task.runs, task.chosen_by
+    parts = []
+    for epoch in sorted({*rungs(runs), int(runs["epochs"].max())}, reverse=True):
+        scores = scores_at(runs, epochs, measure, epoch)
+        part = scores[np.isfinite(scores)].groupby(runs["group"], sort=False).agg(["count", "mean", "std"])
+        parts.append(part.sort_values("mean", ascending=measure not in HIGH, kind="stable").assign(epoch=epoch))
+    table = pd.concat(parts).reset_index()[["group", "epoch", "count", "mean", "std"]]
+    return table.set_axis(["group", "epoch", "runs", measure, f"{measure}_std"], axis=1)
+
+
+def side_by_side(table: pd.DataFrame, measure: str) -> pd.DataFrame:
+    """Return a `rung_table` for readers, with a column for each epoch."""
+    texts = formatted(table[[measure, f"{measure}_std"]]).iloc[:, 0]
+    if len(set(table["runs"])) > 1:
+        texts += " (n = " + table["runs"].astype(str) + ")"
+    wide = pd.DataFrame({"group": table["group"].unique()})
+    for epoch, part in table.assign(text=texts).groupby("epoch"):
+        wide[f"epoch {epoch}"] = wide["group"].map(part.set_index("group")["text"]).fillna("")
+    return wide

@@ -1,0 +1,133 @@
+"""The settings of a search with scores that can be compared, and the figure of what each key does."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING, Final
+
+import numpy as np
+import pandas as pd
+
+from structlearn.analysis.compare.effects import continuous, effects, factors
+from structlearn.analysis.compare.rungs import scores_at
+from structlearn.analysis.draw import TITLES, grow, plain, wrap
+from structlearn.analysis.groups import is_number, ordered, rungs, value_text, varied
+from structlearn.analysis.panels import grid, intervals, sheet
+from structlearn.analysis.pareto import cost_axis
+from structlearn.analysis.style import GREY, PALETTE, WIDTH, style
+from structlearn.analysis.tables import HIGH
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
+
+    from structlearn.analysis.compare.tasks import Task
+    from structlearn.analysis.names import Names
+
+_PANELS: Final = 6
+
+
+@dataclass(frozen=True)
+class Search:
+    """The settings of a search.
+
+    Attributes:
+        settings: A row for each setting, from `factors`.
+        scores: The mean of each over its seeds; NaN if a run has diverged.
+        measure: The name of the score.
+        epoch: The first rung, at which the scores are taken; None without halving.
+    """
+
+    settings: pd.DataFrame
+    scores: np.ndarray
+    measure: str
+    epoch: int | None
+
+    @cached_property
+    def effects(self) -> pd.DataFrame:
+        """The `effects` on the rank of the score: a few settings that fail would make up most of its variance."""
+        ranks = pd.Series(self.scores).rank(ascending=self.measure not in HIGH, na_option="bottom")
+        return effects(self.settings, ranks)
+
+
+def search(task: Task, epochs: pd.DataFrame, names: Names) -> Search:
+    """Return the settings of a task that have a result. Those that failed to learn count: they show where it ends."""
+    runs, first = task.runs, min(rungs(task.runs), default=None)
+    diverged = runs["failed"] == "diverged"
+    if first is None:
+        scores = runs[task.chosen_by].where((runs["state"] == "done") & ~diverged)
+    else:
+        scores = scores_at(runs, epochs, task.chosen_by, first)
+    runs = runs.assign(score=scores.where(np.isfinite(scores), np.inf))[scores.notna() | diverged]
+    codes, settings = pd.factorize(runs["group"])[0], runs.drop_duplicates("group")
+    means = np.bincount(codes, runs["score"]) / np.bincount(codes)
+    values = {
+        names.key(name): [
+            names.value(name, value) if isinstance(value, str | bool) and not str(value).startswith("[") else value
+            for value in settings[name].tolist()
+        ]
+        for name in varied(settings)
+    }
+    means[np.isinf(means)] = np.nan
+    return Search(factors(pd.DataFrame(values, dtype=object)), means, task.chosen_by, first)
+
+
+def effect_figure(found: Search, title: str, width: float = WIDTH) -> Figure:
+    """Draw the share of each key, and below it the score against each of the keys that matter most."""
+    table = found.effects.dropna()
+    keys = list(table["key"][table["verdict"] != "little"][:_PANELS]) or list(table["key"][:1])
+    note = "dots: settings; line: their median"
+    shown = found.scores * (100 if found.measure in HIGH else 1)
+    # Settings that fail would leave no room for the differences between the others.
+    low, high = np.nanquantile(shown, [0.25, 0.75])
+    far = shown < low - 3 * (high - low) if found.measure in HIGH else shown > high + 3 * (high - low)
+    outside = np.isnan(shown) | (far & (high > low))
+    if outside.any():
+        note += "; ×: diverged, or far worse"
+        least, most = shown[~outside].min(), shown[~outside].max()
+        shown[outside] = least - (most - least) / 15 if found.measure in HIGH else most + (most - least) / 15
+    with style():
+        figure = sheet(width, 0.5, title, note)
+        parts = figure.add_gridspec(2)
+        bars = figure.add_subplot(parts[0].subgridspec(1, 1)[0])
+        shares = 100 * table[["share", "low", "high"]].to_numpy()
+        height = intervals(bars, list(table["key"]), shares, table["verdict"] == "matters", list(table["verdict"]))
+        grow(figure, height)
+        bars.set(xlim=(-2, 102), xlabel="ranking explained (%), with 95 % interval")
+        rows = grid(figure, len(keys), 3 if width > 5 else 2, 1.7, parts[1])
+        parts.set_height_ratios([0.5 + height, 1.7 * len(rows)])
+        for row in rows:
+            row[0].set_ylabel(TITLES[found.measure])
+            for axes in row:
+                axes.sharey(rows[0][0])
+                axes.tick_params(labelleft=axes is row[0])
+                _panel(axes, found.settings[keys.pop(0)], shown, outside)
+        return figure
+
+
+def _panel(axes: Axes, column: pd.Series[str], scores: np.ndarray, outside: np.ndarray) -> None:
+    """Draw the scores against one key, with the median of each choice, or of each range of numbers."""
+    values = column.tolist()
+    smooth = continuous(values)
+    there = np.array([is_number(value) if smooth else True for value in values])
+    scores, outside = scores[there], outside[there]
+    if smooth:
+        middles = places = column[there].to_numpy(dtype="float64")
+        bins = np.ceil(pd.Series(places).rank(pct=True).to_numpy() * np.clip(len(places) // 8, 3, 8))
+    else:
+        choices = list(dict.fromkeys(map(value_text, ordered(values))))
+        middles = bins = np.array([choices.index(value_text(value)) for value in values])
+        places = bins + 0.4 * (np.arange(len(bins)) * 0.618 % 1 - 0.5)  # side by side
+        slant = 45 * (sum(map(len, choices)) > 18)
+        labels = [plain(wrap(text, 16)) for text in choices]
+        axes.set_xticks(range(len(choices)), labels, rotation=slant, ha="right" if slant else "center")
+        axes.set_xlim(-0.5, len(choices) - 0.5)
+    axes.plot(places[~outside], scores[~outside], "o", color=GREY, markersize=2.5, markeredgewidth=0, alpha=0.7)
+    axes.plot(places[outside], scores[outside], "x", color=GREY, markeredgewidth=0.7)
+    medians = pd.DataFrame({"place": middles, "score": scores}).groupby(bins).median().to_numpy().T
+    axes.plot(*medians, "-" if smooth else "_", color=PALETTE[0], markersize=16, markeredgewidth=1.6, linewidth=1.6)
+    # Numbers that were drawn uniformly have their median near the middle, also where they span decades.
+    if smooth and np.median(places) < 0.35 * places.max():
+        cost_axis(axes, "")
+    axes.set_xlabel(plain(wrap(str(column.name), 24)))

@@ -1,0 +1,70 @@
+"""Sets of runs whose scores can be compared: those on one data set."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING, Final
+
+import pandas as pd
+
+from structlearn.analysis import groups, tables
+
+if TYPE_CHECKING:
+    from structlearn.analysis.names import Names
+
+_OWN_FILES: Final = ("images", "tabular", "text")  # of other data sets, the root is only where a copy lies
+_DATA: Final = tuple(f"config.data.{key}" for key in ("name", "root", "task", "target", "options"))
+
+
+@dataclass(frozen=True)
+class Task:
+    """The runs on one data set, from `grouped`, and its name."""
+
+    name: str
+    runs: pd.DataFrame
+
+    @cached_property
+    def settings(self) -> pd.DataFrame:
+        """The `group_table` of the runs, with the name of each setting as index."""
+        return tables.group_table(self.runs).set_axis(list(self.runs["group"].unique()))
+
+    @cached_property
+    def ranked(self) -> pd.DataFrame:
+        """The rows of `settings` that have a score, the best first."""
+        return self.settings.iloc[tables.ranking(self.settings)].dropna(subset=self.chosen_by)
+
+    @cached_property
+    def chosen_by(self) -> str:
+        """The measure that decides: validation accuracy, or loss; without any validation, the test's."""
+        return tables.deciding(self.settings) or tables.deciding(self.runs) or "valid_loss"
+
+    @property
+    def tested(self) -> str:
+        """The same measure on the test data, if there are any."""
+        name = self.chosen_by.replace("valid", "test")
+        return name if self.settings[name].notna().any() else self.chosen_by
+
+    @property
+    def high(self) -> bool:
+        """Whether a higher score is better."""
+        return self.chosen_by in tables.HIGH
+
+
+def tasks(runs: pd.DataFrame, names: Names) -> list[Task]:
+    """Split runs from `grouped` by their data; regressions also by their loss, which is their score."""
+    data = runs[[name for name in runs.columns if name.startswith(_DATA) or name.split(".")[1:2] == ["loss"]]].copy()
+    if "config.data.name" not in data:
+        return [Task("all runs", runs)]
+    kind = data["config.data.name"].astype(str)
+    classes = runs[list(tables.HIGH)].notna().any(axis=1).groupby(kind).transform("any")
+    for name in data.columns:
+        if name == "config.data.root":
+            data.loc[~kind.isin(_OWN_FILES), name] = float("nan")
+        elif not name.startswith(_DATA):
+            data.loc[classes, name] = float("nan")
+    apart = ["config.data.name", *(name for name in data.columns if groups.varies(data, name, ["config.data.name"]))]
+    codes = pd.factorize(pd.Series(groups.identities(data, apart)))[0]
+    masks = [codes == code for code in range(codes.max() + 1)]
+    titles = names.settings([{name: data[name].iloc[mask.argmax()] for name in apart} for mask in masks])
+    return [Task(title, runs[mask]) for title, mask in zip(titles, masks, strict=True)]

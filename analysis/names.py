@@ -1,0 +1,105 @@
+"""Names of keys, values and settings as people write them: "SGD, 0.01"."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+from structlearn.analysis.groups import missing, title, value_text
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+_SPELLINGS: Final = (
+    "SGD", "Adam", "AdaGrad", "RMSProp", "Alrao", "Alrao-Adam", "PerSyn", "EASGD", "Downpour",
+    "ScaLa", "ScaLP", "ShrinkNets", "SHADE", "REVE", "DropConnect", "L1", "L2", "BN lasso", "group lasso",
+    "reversed group lasso", "sparse group lasso", "label smoothing", "input noise", "weight noise", "label noise",
+    "MLP", "CNN", "CVNN", "LSTM", "LeNet", "AlexNet", "VGG-11", "VGG-16", "VGG-19", "GoogLeNet", "MobileNetV1",
+    "MobileNetV2", "ResNet-18", "ResNet-50", "WideResNet-28-10", "DenseNet-121",
+    "MNIST", "Fashion-MNIST", "CIFAR-10", "CIFAR-100", "SVHN", "ImageNet",
+    "ReLU", "leaky ReLU", "ELU", "SELU", "GELU", "SiLU", "MaxMin",
+)  # fmt: skip
+
+
+def _letters(text: str) -> str:
+    return re.sub(r"[-_ ]", "", text.lower())
+
+
+_USUAL: Final = {_letters(name): name for name in _SPELLINGS}
+
+
+@dataclass(frozen=True)
+class Names:
+    """The words for the keys that differ between runs, and for their values.
+
+    Attributes:
+        keys: The columns of `runs` that tell the settings apart, in the order in which they are named.
+        headings: The user's text for a column.
+        texts: The user's text for a value, by column and `value_text`.
+    """
+
+    keys: Sequence[str] = ()
+    headings: Mapping[str, str] = field(default_factory=dict)
+    texts: Mapping[tuple[str, str], str] = field(default_factory=dict)
+
+    def key(self, name: str) -> str:
+        """Return the word for a column: the last part of its key, or all of it where that would be ambiguous."""
+        if self.headings.get(name):
+            return self.headings[name]
+        alike = sum(_last(other) == _last(name) for other in self.keys)
+        return title(name).removesuffix(".name") if alike > 1 else _last(name)
+
+    def value(self, name: str, value: Any, digits: int = 6) -> str:
+        """Return a value of a column as text."""
+        text = value_text(value)
+        if (name, text) in self.texts:
+            return self.texts[name, text]
+        if _speaks(name):
+            return f"no {self.key(name)}" if text == "none" else _USUAL.get(_letters(text), text)
+        if isinstance(value, float) and not missing(value):
+            return repr(float(f"{value:.{digits}g}")).removesuffix(".0")
+        if name.endswith(".widths") and re.fullmatch(r"\[\d+(, \d+)*\]", text):
+            return text[1:-1].replace(", ", "-")
+        return text
+
+    def phrase(self, name: str, value: Any, digits: int = 6) -> str:
+        """Return a value so that it can stand alone: "Adam", "momentum 0.9", "4 ranks"."""
+        text = self.value(name, value, digits)
+        if (name, value_text(value)) in self.texts:
+            return text
+        if missing(value) or value is False:
+            return f"no {self.key(name)}"
+        if _speaks(name) or self.headings.get(name) == "":
+            return text
+        if name == "world_size" and name not in self.headings:
+            return f"{text} rank{'s' * (value != 1)}"
+        return self.key(name) if value is True else f"{self.key(name)} {text}"
+
+    def settings(self, rows: Sequence[Mapping[str, Any]]) -> list[str]:
+        """Return a different name for each setting, given by its values. Numbers have three digits, if these do."""
+        names = [self._setting(row, 3) for row in rows]
+        times = Counter(names)
+        names = [self._setting(row, 12) if times[name] > 1 else name for name, row in zip(names, rows, strict=True)]
+        times = Counter(names)  # the user's labels may be equal
+        return [f"{name} ({place})" if times[name] > 1 else name for place, name in enumerate(names, 1)]
+
+    def _setting(self, row: Mapping[str, Any], digits: int) -> str:
+        present = [name for name, value in row.items() if not missing(value)] or list(row)[:1]
+        parts = []
+        for before, name in zip(["", *present], present, strict=False):
+            rate = (before, name) == ("config.optimizer.name", "config.optimizer.lr") and name not in self.headings
+            parts.append((self.value if rate else self.phrase)(name, row[name], digits))
+        return ", ".join(parts)
+
+
+def _speaks(name: str) -> bool:
+    """Return whether the values of a column are understood without its key."""
+    return name.endswith((".name", ".activation"))
+
+
+def _last(name: str) -> str:
+    """Return the last word of a column's key."""
+    words = [word for word in title(name).removesuffix(".name").split(".") if not word.isdecimal()] or [name]
+    return "ranks" if name == "world_size" else words[-1].replace("_", " ")

@@ -1,0 +1,157 @@
+"""What a user asks of a report, from arguments and from a YAML file. `selection.py` applies it to runs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, fields
+from difflib import get_close_matches
+from typing import TYPE_CHECKING, Any, Final
+
+import yaml
+
+from structlearn.analysis.exports import KINDS
+from structlearn.analysis.places import expanded
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from pathlib import Path
+
+Words = str | Sequence[str] | Mapping[str, Any]
+"""One word of a command line, or several. `{KEY: VALUE}` is the word `KEY=VALUE`, and `{KEY: [A, B]}` is `KEY=A,B`."""
+
+FIGURES: Final = (
+    "differences", "effects", "pareto_size", "pareto_time", "pareto_batch",
+    "learning_curves", "layer_widths", "time_profile",
+)  # fmt: skip
+PANELS: Final = ("train_loss", "valid_loss", "test_loss", "valid_accuracy", "test_accuracy", "parameters")
+_BYTES: Final = 64_000
+_DEPTH: Final = 5
+_CENTIMETRES: Final = (8, 30)
+_TRUTH: Final = {"true": True, "yes": True, "false": False, "no": False}
+
+
+class OptionError(ValueError):
+    """Error for an option of a report: it says what was given, and what is allowed."""
+
+
+@dataclass(frozen=True)
+class Options:
+    """The options of `report`, each under the name of its flag."""
+
+    only: Sequence[str] = ()
+    label: Sequence[str] = ()
+    order: Sequence[str] = ()
+    baseline: Sequence[str] = ()
+    figure: Sequence[str] = ()
+    panel: Sequence[str] = ()
+    export: Sequence[str] = ()
+    width: float | None = None
+    with_failed: bool = False
+    strict: bool = False
+
+
+def read_options(file: Path | str | None = None, **given: Any) -> Options:
+    """Return the options of a file, replaced by those that are given; labels of both count. Raises OptionError."""
+    found: dict[str, Any] = {}
+    if file is not None:
+        try:
+            found = {name: _checked(name, value) for name, value in _read(expanded(file)).items()}
+        except OptionError as error:
+            raise OptionError(f"{file}: {str(error).removeprefix('--')}") from None
+    for name, value in given.items():
+        if value is not None and (checked := _checked(name, value)):
+            found[name] = [*found.get(name, ()), *checked] if name == "label" else checked
+    options = Options(**found)
+    if options.panel and options.figure and "learning_curves" not in options.figure:
+        raise OptionError("--panel: chooses panels of learning_curves, which --figure leaves out; add it there")
+    return options
+
+
+def unknown(what: str, got: str, allowed: Iterable[str], others: Iterable[str] = ()) -> OptionError:
+    """Return the error for a word that is not allowed. The `others` are allowed, too, but not listed."""
+    words = list(dict.fromkeys(allowed))
+    near = get_close_matches(got[:100], [*words, *others], n=1)
+    listed = ", ".join(words[:12]) + (", ..." if len(words) > 12 or others else "")
+    return OptionError(f"{what}: got {got[:100]!r}; allowed: {listed}" + (f"; did you mean {near[0]}?" if near else ""))
+
+
+def _checked(name: str, value: Any) -> Any:
+    """Return the value of an option as `Options` holds it."""
+    if name not in (names := [each.name for each in fields(Options)]):
+        raise unknown("no such option", name, names)
+    if name == "width":
+        return _width(value)
+    if name in ("with_failed", "strict"):
+        if isinstance(value, str | list | dict) and str(value).lower() not in _TRUTH:
+            raise unknown(name, str(value), ["true", "false"])
+        return _TRUTH.get(str(value).lower(), bool(value))
+    allowed = {"figure": FIGURES, "panel": PANELS, "export": tuple(KINDS)}.get(name)
+    if allowed is None:
+        return _words(value)
+    words = [part.strip() for word in _words(value) for part in word.split(",")]
+    for word in words:
+        if word not in allowed:
+            raise unknown(f"--{name}", word, allowed)
+    return list(dict.fromkeys(words))
+
+
+def _width(value: Any) -> float:
+    least, most = _CENTIMETRES
+    try:
+        if least <= float(value) <= most:
+            return float(value)
+    except (TypeError, ValueError):
+        pass
+    raise OptionError(f"--width: got {value}; give centimetres from {least} to {most}, such as 8.5 for a column")
+
+
+def _words(value: Any) -> list[str]:
+    """Return `Words` as the words of a command line."""
+    if isinstance(value, Mapping):
+        return [f"{key}={_text(each)}" for key, each in value.items()]
+    return [word for each in value for word in _words(each)] if isinstance(value, list | tuple) else [str(value)]
+
+
+def _text(value: Any) -> str:
+    if isinstance(value, Mapping):
+        raise OptionError(f"got {value} as a value; write keys with dots, such as optimizer.lr: 0.01")
+    if isinstance(value, list | tuple):
+        return ",".join(f"[{_text(each)}]" if isinstance(each, list | tuple) else _text(each) for each in value)
+    return "null" if value is None else str(value)
+
+
+class _Loader(yaml.BaseLoader):
+    """Loader that leaves all values text, as on a command line, and refuses a key that is given twice."""
+
+    def construct_mapping(self, node: Any, deep: bool = False) -> Any:
+        """Return the mapping of a node."""
+        mapping = super().construct_mapping(node, deep)
+        if len(mapping) < len(node.value):
+            keys = [key.value for key, _ in node.value]
+            raise OptionError(f"{max(keys, key=keys.count)} is given twice; give it once, with a list if need be")
+        return mapping
+
+
+def _read(file: Path) -> dict[str, Any]:
+    """Return the mapping in a file."""
+    if not file.is_file():
+        raise OptionError("no such file; give --options a YAML file with options of the report")
+    try:
+        with file.open("rb") as stream:
+            content = stream.read(_BYTES + 1)
+        if len(content) > _BYTES:
+            raise OptionError(f"larger than {_BYTES // 1000} kB; give a file with options of the report")
+        text, depth = content.decode(json.detect_encoding(content)), 0
+        for event in yaml.parse(text, _Loader):
+            depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
+            if depth > _DEPTH or isinstance(event, yaml.AliasEvent):
+                raise OptionError(f"has an alias (*) or more than {_DEPTH} levels; write the values out")
+        found = yaml.load(text, _Loader) or {}  # noqa: S506 - makes only texts, lists and mappings
+    except (OSError, UnicodeDecodeError, yaml.YAMLError) as error:
+        mark = getattr(error, "problem_mark", None)
+        reason = f"line {mark.line + 1}: {getattr(error, 'problem', '')}" if mark else " ".join(str(error).split())
+        raise OptionError(f"cannot be read ({reason}); give a YAML file in UTF-8") from None
+    if not isinstance(found, dict):
+        raise OptionError("holds no options; write lines such as 'only: optimizer.name=sgd'")
+    return {name.replace("-", "_"): value for name, value in found.items()}

@@ -1,0 +1,71 @@
+"""The layout of figures of any width: a heading, rows of panels without holes, and a panel of intervals."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+from matplotlib.figure import Figure
+from matplotlib.ticker import MaxNLocator
+
+from structlearn.analysis.draw import LETTERS, LINE, grow, plain, wrap
+from structlearn.analysis.style import PALETTE
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from matplotlib.axes import Axes
+    from matplotlib.gridspec import SubplotSpec
+
+
+def sheet(width: float, height: float, title: str = "", note: str = "") -> Figure:
+    """Return an empty figure with so many inches of room, below a title and a note on how to read it."""
+    heading = "\n".join(wrap(text, int(LETTERS * width), "; ") for text in (title, note) if text)
+    figure = Figure(figsize=(width, height + 0.1 + LINE * len(heading.splitlines())), layout="constrained")
+    if heading:
+        figure.suptitle(plain(heading), x=0.01, ha="left", fontsize=7.5)
+    return figure
+
+
+def grid(figure: Figure, count: int, abreast: int, height: float, place: SubplotSpec | None = None) -> list[list[Axes]]:
+    """Add panels in rows of about equal length, each as wide as the figure, which grows by their height.
+
+    Args:
+        figure: From `sheet`.
+        count: The number of panels.
+        abreast: The most panels in a row.
+        height: Inches of a row.
+        place: The part of the figure; None: all of it.
+    """
+    lengths = [len(row) for row in np.array_split(range(count), -(-count // abreast))]
+    grow(figure, height * len(lengths))
+    rows = figure.add_gridspec(len(lengths)) if place is None else place.subgridspec(len(lengths), 1)
+    cells = [rows[row].subgridspec(1, length) for row, length in enumerate(lengths)]
+    return [[figure.add_subplot(row[column]) for column in range(row.ncols)] for row in cells]
+
+
+def intervals(axes: Axes, labels: Sequence[str], values: np.ndarray, clear: Iterable[bool], texts: list[str]) -> float:
+    """Draw a point with its interval in each row, and a line at zero; return the inches that the rows need.
+
+    Args:
+        axes: The panel.
+        labels: The text at the left of each row.
+        values: The middle, lower and upper end, (rows, 3).
+        clear: Which points are filled.
+        texts: The text at the right of each row.
+    """
+    places = np.arange(len(labels))
+    inches = axes.figure.bbox.width / axes.figure.dpi
+    wrapped = [plain(wrap(label, int(0.4 * LETTERS * inches))) for label in labels]
+    axes.axvline(0, color="#444444", linewidth=0.7)
+    axes.hlines(places, values[:, 1], values[:, 2], color=PALETTE[0])
+    faces = [PALETTE[0] if each else "white" for each in clear]
+    axes.scatter(values[:, 0], places, 20, faces, edgecolors=PALETTE[0], linewidths=1, zorder=3)
+    axes.set_yticks(places, wrapped)
+    axes.set_ylim(len(labels) - 0.5, -0.5)
+    axes.tick_params(axis="y", length=0)
+    axes.xaxis.set_major_locator(MaxNLocator(5, steps=[1, 2, 5, 10]))
+    axes.spines["left"].set_visible(False)
+    for place, text in enumerate(texts):
+        axes.text(1.02, place, text, transform=axes.get_yaxis_transform(), va="center", fontsize=7)
+    return len(labels) * (0.07 + LINE * max(len(label.splitlines()) for label in wrapped))

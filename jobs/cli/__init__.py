@@ -1,0 +1,102 @@
+"""The command ``structlearn``: its commands, and how it ends."""
+
+import sys
+from typing import Annotated, Any
+
+import typer
+
+from structlearn import __version__
+from structlearn.hpc.config.launcher import promise
+from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.output import lead_nowhere, say
+from structlearn.jobs.cli import datasets, results, runs, sweeps
+from structlearn.jobs.cli.shared import Cluster, Progress
+from structlearn.jobs.commands.group import Group
+
+__all__ = ["Cluster", "Progress", "app", "main"]
+
+# The base class of Typer's errors for a wrong command line. It is click's class, or that of the copy of click that
+# newer versions of Typer include; no public name works for both.
+_UsageError: Any = typer.BadParameter.__bases__[0]
+
+app = Group(
+    name="structlearn",
+    help="Train networks whose structure, learning rates and regularisation look after themselves.",
+    pretty_exceptions_enable=False,
+    context_settings={
+        "help_option_names": ["--help", "-h"],
+        "token_normalize_func": lambda word: word.replace("_", "-"),  # --dry_run is --dry-run
+    },
+)
+
+_OVERRIDES = {"allow_extra_args": True, "ignore_unknown_options": True}
+
+app.command(context_settings=_OVERRIDES)(runs.train)
+app.command(context_settings=_OVERRIDES)(sweeps.submit)
+app.command()(sweeps.status)
+app.command()(sweeps.retry)
+app.command()(sweeps.cancel)
+app.command()(sweeps.logs)
+app.command()(sweeps.collect)
+app.command()(sweeps.clean)
+app.command()(results.report)
+app.command()(runs.export)
+app.command(context_settings=_OVERRIDES)(runs.evaluate)
+app.command()(runs.predict)
+app.command()(runs.models)
+app.command(context_settings=_OVERRIDES)(sweeps.doctor)
+app.command()(results.forecast)
+app.add_typer(datasets.data, name="data")
+
+
+def _tell_version(wanted: bool) -> None:
+    if wanted:
+        typer.echo(f"structlearn {__version__}")
+        raise typer.Exit
+
+
+@app.callback()
+def _all(
+    version: Annotated[
+        bool, typer.Option("--version", help="Print the version and leave.", callback=_tell_version, is_eager=True)
+    ] = False,
+) -> None:
+    """Take the options that belong to no command."""
+
+
+def main() -> None:
+    """Run the console script: print one message for an error, no traceback, and exit with the documented code."""
+    arguments = sys.argv[1:]
+    try:
+        # A command's typer.Exit comes back as its code.
+        code = app(arguments or ["--help"], prog_name="structlearn", standalone_mode=False)
+        if sys.stdout is not None:
+            sys.stdout.flush()
+        sys.exit(code if arguments else 2)
+    except typer.Abort:
+        sys.exit(130)
+    except _UsageError as error:
+        where = error.ctx.command_path if error.ctx else "structlearn"
+        message = " ".join(error.format_message().replace("Value error, ", "").split())
+        _say(f"{message.rstrip('.')} (see {where} --help)")
+        sys.exit(2)
+    except RunError as error:
+        _say(str(error))
+        sys.exit(error.exit_code)
+    except OSError as error:  # for example, no process reads the output any more; training does not stop for that
+        if error.filename is None:
+            _say(f"the output cannot be written ({error.strerror}); send it elsewhere")
+        else:
+            _say(f"{error.filename}: {error.strerror}; see that the disk has room, and that you may use it")
+        lead_nowhere(sys.stdout)
+        sys.exit(1)
+
+
+def _say(message: str) -> None:
+    """Print one message on standard error. Under a launcher, only rank 0 prints."""
+    try:
+        made = promise()
+    except ConfigError:  # the launcher's variables are invalid, and the message says so
+        made = None
+    if made is None or not made.rank:
+        say(f"structlearn: {message}", sys.stderr)

@@ -1,0 +1,59 @@
+"""The arguments of ``structlearn data`` and its commands."""
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from structlearn.hpc.errors import ConfigError
+from structlearn.jobs.cli.shared import Json
+from structlearn.jobs.commands.group import Group
+
+data = Group(invoke_without_command=True)
+
+_Images = Annotated[Path, typer.Argument(help="A folder with a folder for each class, or a packed file.")]
+_ImageNet = Annotated[bool, typer.Option("--imagenet", help="The folder is laid out as ImageNet is published.")]
+
+
+@data.callback()
+def data_sets(context: typer.Context, as_json: Json = False) -> None:
+    """List the data sets that there are; or pack, describe and verify images, your own or ImageNet."""
+    if context.invoked_subcommand is None:
+        from structlearn.jobs.commands.choices import data as show
+
+        raise typer.Exit(show(as_json=as_json))
+    if as_json:
+        raise ConfigError(f"--json: give it after {context.invoked_subcommand}")
+
+
+@data.command("pack")
+def data_pack(
+    folder: _Images,
+    out: Annotated[Path, typer.Option(help="The file to write.")],
+    imagenet: _ImageNet = False,
+    size: Annotated[int | None, typer.Option(help="Pixels of the shorter side at most; left out: all.", min=1)] = None,
+    quality: Annotated[
+        int | None, typer.Option(help="Of JPEG files that are written; without --size, of all images.", min=1, max=100)
+    ] = None,
+    as_json: Json = False,
+) -> None:
+    """Pack image files into one HDF5 file. Running it again goes on where it was stopped."""
+    from structlearn.jobs.commands.data import pack
+
+    raise typer.Exit(pack(folder, out, imagenet=imagenet, size=size, quality=quality, as_json=as_json))
+
+
+@data.command("info")
+def data_info(path: _Images, imagenet: _ImageNet = False, as_json: Json = False) -> None:
+    """Say how many images and classes there are, and how large they are."""
+    from structlearn.jobs.commands.data import info
+
+    raise typer.Exit(info(path, imagenet=imagenet, as_json=as_json))
+
+
+@data.command("verify")
+def data_verify(path: _Images, imagenet: _ImageNet = False, as_json: Json = False) -> None:
+    """Decode all images, and name those that cannot be read (then the exit code is 1)."""
+    from structlearn.jobs.commands.data import verify
+
+    raise typer.Exit(verify(path, imagenet=imagenet, as_json=as_json))

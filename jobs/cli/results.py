@@ -1,0 +1,109 @@
+"""The commands that draw. Nothing else in ``jobs`` imports ``analysis``."""
+
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.jobs.cli.shared import Json
+
+
+def _repeated(metavar: str, text: str) -> Any:
+    return typer.Option(metavar=metavar, help=text, rich_help_panel="Options that may be repeated")
+
+
+_Words = list[str] | None
+_FIGURES = "differences, effects, pareto_size, pareto_time, pareto_batch, learning_curves, layer_widths, time_profile"
+_PANELS = "train_loss, valid_loss, test_loss, valid_accuracy, test_accuracy, parameters"
+
+
+def report(
+    source: Annotated[
+        list[Path], typer.Argument(help="A run folder, a folder of run folders, or a collected file; or several.")
+    ],
+    out: Annotated[Path, typer.Option(help="Folder for the page, tables and figures.")] = Path("report"),
+    with_failed: Annotated[
+        bool, typer.Option("--with-failed", help="Average runs that diverged or stayed at chance, too.")
+    ] = False,
+    strict: Annotated[bool, typer.Option("--strict", help="Fail if any run cannot be read.")] = False,
+    only: Annotated[
+        _Words, _repeated("KEY=VALUE", "Take only such runs; also KEY=A,B, KEY!=VALUE, 'KEY<=NUMBER'.")
+    ] = None,
+    label: Annotated[_Words, _repeated("KEY=TEXT", "The name of a key; KEY:VALUE=TEXT: of a value.")] = None,
+    order: Annotated[
+        _Words, _repeated("KEY", "Sort and colour settings by this key; also KEY=FIRST,SECOND, or best.")
+    ] = None,
+    baseline: Annotated[_Words, _repeated("KEY=VALUE", "Compare with the best such setting.")] = None,
+    figure: Annotated[_Words, _repeated("NAME", f"Draw only these: {_FIGURES}.")] = None,
+    panel: Annotated[_Words, _repeated("NAME", f"Panels of the learning curves: {_PANELS}.")] = None,
+    export: Annotated[_Words, _repeated("FORMAT", "Also write the runs for tensorboard or wandb, or as csv.")] = None,
+    width: Annotated[float | None, typer.Option(metavar="CM", help="The width of figures; 8.5 for a column.")] = None,
+    options: Annotated[Path | None, typer.Option(metavar="FILE", help="A YAML file with any of these options.")] = None,
+) -> None:
+    """Make tables, figures and one page that shows them, from the records of runs."""
+    try:
+        from structlearn.analysis.report import OutputError, write_report
+    except ModuleNotFoundError as error:
+        raise RunError(f"report: {error.name} is not installed; pip install 'structlearn[analysis]'") from None
+    from structlearn.analysis import RecordError
+    from structlearn.analysis.exports import ExportError
+    from structlearn.analysis.options import OptionError, read_options
+
+    try:
+        chosen = read_options(
+            options, strict=strict, with_failed=with_failed, only=only, label=label, order=order, baseline=baseline,
+            figure=figure, panel=panel, width=width, export=export,
+        )  # fmt: skip
+        written = write_report(source, out, chosen)
+    except OptionError as error:
+        raise ConfigError(str(error)) from None
+    except (RecordError, ExportError, OutputError) as error:
+        raise RunError(str(error)) from None
+    for kind, paths in written.items():
+        for path in paths:
+            typer.echo(f"{kind}: {path}")
+
+
+def forecast(
+    run: Annotated[Path | None, typer.Argument(help="A run of one rank: gives parameters, step and spread.")] = None,
+    *,
+    latency_us: Annotated[float | None, typer.Option(help="Microseconds; doctor --test-job measures it.")] = None,
+    bandwidth_gb: Annotated[float | None, typer.Option(help="Gigabytes a second; measured with the latency.")] = None,
+    ranks_per_node: Annotated[int, typer.Option(help="Ranks that share this bandwidth.")] = 1,
+    parameters: Annotated[int | None, typer.Option(help="Numbers in the network.")] = None,
+    step_ms: Annotated[float | None, typer.Option(help="Milliseconds of a step of one rank alone.")] = None,
+    spread: Annotated[
+        float | None, typer.Option(help="Standard deviation of steps over their mean; left out: the run's, or 0.05.")
+    ] = None,
+    slowest: Annotated[float, typer.Option(help="One rank's steps take so many times as long.")] = 1.0,
+    layers: Annotated[int, typer.Option(help="Layers of 65,536 weights or more: sync averages each alone.")] = 1,
+    gpu: Annotated[bool, typer.Option("--gpu", help="GPUs train, while cores move messages.")] = False,
+    tau: Annotated[int, typer.Option(help="exchange.tau of persyn; gossip has rho 1 / tau.")] = 10,
+    bucket_mb: Annotated[float, typer.Option(help="exchange.bucket_mb of sync.")] = 2.0,
+    ranks: Annotated[list[int] | None, typer.Option(help="May be repeated; left out: 8, 16, ... 4,096.")] = None,
+    out: Annotated[Path | None, typer.Option(help="A figure, .png or .pdf; one that is there is replaced.")] = None,
+    as_json: Json = False,
+) -> None:
+    """Say what throughput to expect of sync, persyn and gossip on many ranks, and which of them to take."""
+    from structlearn.jobs.commands import forecast as command
+    from structlearn.jobs.forecast.choice import CAUTION
+
+    numbers = {
+        "latency_us": latency_us, "bandwidth_gb": bandwidth_gb, "ranks_per_node": ranks_per_node,
+        "parameters": parameters, "step_ms": step_ms, "spread": spread, "slowest": slowest, "layers": layers,
+        "tau": tau, "bucket_mb": bucket_mb,
+    }  # fmt: skip
+    made = command.forecast(run, numbers, ranks or [], gpu=gpu)
+    if out is not None:
+        if (kind := out.suffix[1:].lower()) not in {"png", "pdf"} or out.is_dir():
+            raise ConfigError(f"--out: got {out}; give the name of a file that ends in .png or .pdf")
+        try:
+            from structlearn.analysis.style import image
+            from structlearn.analysis.throughput import throughput
+        except ModuleNotFoundError as error:
+            raise RunError(f"--out: {error.name} is not installed; pip install 'structlearn[analysis]'") from None
+        figure = throughput([(row.ranks, row.speedup, row.take) for row in made.rows], made.title, CAUTION)
+        out.parent.mkdir(parents=True, exist_ok=True)
+        out.write_bytes(image(figure, kind))
+    command.show(made, out, as_json=as_json)

@@ -1,0 +1,119 @@
+"""Fronts against brute force, paired differences against SciPy, and effects of keys on known functions."""
+
+import numpy as np
+import pandas as pd
+import pytest
+from scipy import stats
+
+from structlearn.analysis.compare.effects import _basis, _residual, effects, factors
+from structlearn.analysis.compare.paired import differences
+from structlearn.analysis.compare.student import critical
+from structlearn.analysis.pareto import front
+
+
+@pytest.fixture
+def rng():
+    return np.random.default_rng(0)
+
+
+def test_the_front_is_what_nothing_dominates(rng) -> None:
+    for count in range(60):
+        cost, score = rng.choice([0, 1, 2, 3, 4, 5, np.nan, np.inf], (2, count))
+        real = [point for point in zip(cost, score, strict=True) if np.isfinite(point).all()]
+        expected = [
+            point in real
+            and not any(other != point and other[0] <= point[0] and other[1] >= point[1] for other in real)
+            for point in zip(cost, score, strict=True)
+        ]
+        assert front(cost, score).tolist() == front(cost, -score, high=False).tolist() == expected
+
+
+@pytest.mark.parametrize("freedom", [1, 2, 3, 4, 9, 30, 1001])
+def test_students_t_is_that_of_scipy(freedom) -> None:
+    assert critical(freedom) == pytest.approx(stats.t.ppf(0.975, freedom), rel=1e-8)
+
+
+def runs_of(**settings):
+    rows = [(group, seed, value) for group, values in settings.items() for seed, value in enumerate(values)]
+    runs = pd.DataFrame(rows, columns=["group", "seed", "test_loss"])
+    return runs.assign(state="done", averaged=True, test_accuracy=runs["test_loss"])
+
+
+@pytest.mark.parametrize("seeds", [2, 3, 10])
+def test_differences_are_scipys_paired_test_on_the_seeds_that_both_have_finished(rng, seeds) -> None:
+    base, other = rng.normal(size=seeds + 2), rng.normal(size=seeds + 1)
+    runs = runs_of(base=base, other=other)
+    runs.loc[0, "state"] = "stopped"
+    shuffled = pd.concat([runs, runs[-1:]]).sample(frac=1, random_state=0, ignore_index=True)  # one seed twice
+    (row,) = differences(shuffled, "base", "test_loss").itertuples()
+    assert row.pairs == seeds
+    assert (row.low, row.high) == pytest.approx(tuple(stats.ttest_rel(other[1:], base[1:-1]).confidence_interval()))
+
+
+def test_a_verdict_needs_an_interval_beside_zero() -> None:
+    runs = runs_of(base=[1, 5, 9], up=[2, 6.1, 10], mixed=[2, 4, 10], single=[7], same_step=[2, 6], none=[np.inf])
+    assert differences(runs, "base", "test_loss")["verdict"].tolist() == ["worse", "unclear", "one seed", "unclear"]
+    assert differences(runs, "base", "test_accuracy")["verdict"][0] == "better"
+
+
+def draws(rng, count):
+    return pd.DataFrame(rng.uniform(-1, 1, (count, 3)), columns=list("abc"))
+
+
+def by_key(values, score):
+    return effects(values, score).set_index("key").sort_index()
+
+
+def test_shares_are_the_sobol_indices_of_the_ishigami_function(rng) -> None:
+    x = np.pi * draws(rng, 4000)
+    score = np.sin(x.a) + 7 * np.sin(x.b) ** 2 + 0.1 * x.c**4 * np.sin(x.a)
+    first, second, joint = (1 + np.pi**4 / 50) ** 2 / 2, 49 / 8, 0.08 * np.pi**8 / 225
+    found = by_key(x.assign(a=10**x.a), score)  # the scale of a key does not matter
+    assert found["share"].to_numpy() == pytest.approx(np.array([first, second, 0]) / (first + second + joint), abs=0.03)
+    assert found["verdict"].tolist() == ["matters", "matters", "little"]
+
+
+@pytest.mark.parametrize("count", [16, 81])
+def test_intervals_cover_the_truth_and_an_idle_key_is_rarely_said_to_matter(rng, count) -> None:
+    truth = np.array([4 / 3, 16 / 45, 0]) / (4 / 3 + 16 / 45 + 0.25)
+    covered = []
+    for _ in range(100):
+        x = draws(rng, count)
+        found = by_key(x, 2 * x.a + 2 * x.b**2 + rng.normal(0, 0.5, count))
+        covered.append((found["low"] <= truth) & (truth <= found["high"]))
+    assert (np.mean(covered, axis=0) >= [0.85, 0.85, 0.95]).all()
+
+
+def test_few_settings_or_equal_scores_give_no_number(rng) -> None:
+    x = draws(rng, 14)
+    assert set(effects(x, x.a)["verdict"]) == {"too few settings"}
+    assert effects(draws(rng, 50), np.ones(50))["share"].isna().all()
+
+
+def test_draws_that_a_grid_repeats_count_once(rng) -> None:
+    x, score = draws(rng, 20), rng.normal(size=20)
+    repeated = pd.concat([x.assign(grid=name) for name in "wxyz"], ignore_index=True)
+    pd.testing.assert_frame_equal(by_key(repeated, np.tile(score, 4))[:3], by_key(x, score))
+
+
+def test_a_key_of_one_method_takes_nothing_from_the_choice_of_method(rng) -> None:
+    x = draws(rng, 2000)
+    values = pd.DataFrame({"method": np.where(x.a > 0, "prune", "none"), "strength": x.b.where(x.a > 0)})
+    assert by_key(values, (x.a > 0) * (1 + x.b))["share"].tolist() == pytest.approx([0.6, 0.4], abs=0.03)
+
+
+def test_lists_are_split_and_keys_that_change_together_are_one(rng) -> None:
+    x = draws(rng, 30)
+    widths = [str([*each, 10]) for each in rng.integers(1, 99, (30, 2)).tolist()]
+    found = factors(x.assign(b=2 * x.a, c=1, widths=widths))
+    assert list(found) == ["a & b", "widths 1", "widths 2"]
+    assert by_key(x.assign(b=-x.a), x.a + x.c)["verdict"].tolist() == [*["tied to other keys"] * 2, "matters"]
+
+
+def test_the_jackknife_is_a_fit_without_each_row(rng) -> None:
+    bases = [_basis(rng.random(20).tolist(), 2), _basis(["rare", *"ab" * 9, "a"], 2)]
+    score, design = rng.random(20), np.column_stack([np.ones(20), *bases])
+    for row, variance in enumerate(_residual(bases, score)[0][1:]):
+        left, right = np.delete(design, row, 0), np.delete(score, row)
+        fit, _, rank, _ = np.linalg.lstsq(left, right, rcond=1e-9)
+        assert variance == pytest.approx(((left @ fit - right) ** 2).sum() / (19 - rank))
