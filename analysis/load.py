@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -17,19 +16,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pandas as pd
 
+from structlearn.analysis.configs import config_columns
+from structlearn.analysis.configs import flatten as flatten  # noqa: PLC0414 - offered here, too
+from structlearn.analysis.outcome import outcome
 from structlearn.analysis.places import expanded, find, is_collection
-from structlearn.analysis.schema import (
-    ADDED,
-    ANSWER,
-    INSTEAD,
-    NEWER,
-    NEWER_IN_LISTS,
-    OPTIONAL,
-    PHASES,
-    REQUIRED,
-    STATES,
-    RecordError,
-)
+from structlearn.analysis.schema import ADDED, OPTIONAL, PHASES, REQUIRED, RecordError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -128,13 +119,10 @@ def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> 
     root = _root(sources)
     found: dict[str, Run] = {}
     problems: list[RecordError] = []
-    places: dict[Path, Place] = {}  # by where a run is: a link to it is the same run
-    for path in sources:
-        for place in find(path):
-            places.setdefault(place.file.resolve(), place)
+    places = _places(sources)
     seen: dict[str, Run] = {}
-    for place in places.values():
-        name = place.file.parent.relative_to(root).as_posix()
+    for place in places:
+        name = _folder(place.file, root)
         try:
             run = _read_once(place, seen)
         except RecordError as error:
@@ -151,6 +139,22 @@ def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> 
             "see the reason",
         )
     return _assemble(root, found, problems)
+
+
+def _places(sources: Sequence[Path]) -> list[Place]:
+    """Return the runs of all sources. A link to a run is the same run."""
+    places = [place for path in sources for place in find(path)]
+    if len(sources) == 1 and not any(os.path.islink(place.file) for place in places):  # noqa: PTH114 - never raises
+        return places  # `find` visits each folder once
+    first: dict[Path, Place] = {}
+    for place in places:
+        first.setdefault(place.file.resolve(), place)
+    return list(first.values())
+
+
+def _folder(file: Path, root: Path) -> str:
+    """Return the folder of a file below the root, relative to it."""
+    return "/".join(file.parts[len(root.parts) : -1]) or "."
 
 
 def _root(sources: Sequence[Path]) -> Path:
@@ -172,29 +176,12 @@ def _read_once(place: Place, seen: dict[str, Run]) -> Run:
     return run
 
 
-def _state(run: Run) -> tuple[str, str]:
-    """Return the state and the error of a run.
-
-    A record is written at the end of an epoch. If the run has ended or was started again since, only the status file
-    says so. Nothing comes after a record whose state is done.
-    """
-    recorded = str(run.attributes["state"])
-    state, error = run.status
-    if recorded == "done" or state not in STATES or state == "done":
-        return recorded, ""
-    return state, error if state in ("failed", "stopped") else ""
-
-
-def _failed(run: Run) -> str:
-    """Return why a run that is done has failed to learn. Older records only say that it has diverged."""
-    return str(run.attributes["failed"]) or ("diverged" if run.attributes["ended_by"] == "diverged" else "")
-
-
 def _assemble(root: Path, found: dict[str, Run], problems: list[RecordError]) -> Records:
     """Return the frames of all runs."""
+    outcomes = pd.DataFrame([outcome(name, _folder(run.file, root), run) for name, run in found.items()])
     return Records(
         name=_name(root),
-        runs=_runs(root, found),
+        runs=pd.concat([outcomes, config_columns([run.config for run in found.values()])], axis=1),
         sources=pd.DataFrame([_source(root, name, run) for name, run in found.items()]),
         problems=problems,
         **{group: _frame(found, group, dtypes) for group, dtypes in _FRAMES.items()},
@@ -213,131 +200,12 @@ def _frame(found: dict[str, Run], group: str, dtypes: dict[str, str]) -> pd.Data
     return pd.DataFrame(columns)
 
 
-def _runs(root: Path, found: dict[str, Run]) -> pd.DataFrame:
-    """Return the frame with one row per run."""
-    frame = pd.DataFrame([_row(root, name, run) for name, run in found.items()])
-    configs = [
-        {sys.intern(key): _as_before(value) for key, value in flatten(run.config).items()} for run in found.values()
-    ]
-    keys = list(dict.fromkeys(key for config in configs for key in config))
-    # Objects, so that an integer stays an integer, and a null differs from a missing key.
-    columns = {
-        f"config.{key}": pd.Series([config.get(key, NEWER.get(key, np.nan)) for config in configs], dtype="object")
-        for key in keys
-    }
-    return pd.concat([frame, pd.DataFrame(columns)], axis=1)
-
-
-def _as_before(value: Any) -> Any:
-    """Return a setting; if it is a list of sections, without the newer keys that mean what was so without them."""
-    if not isinstance(value, list) or not all(isinstance(each, dict) for each in value):
-        return value
-    return [
-        {
-            key: setting
-            for key, setting in section.items()
-            if key not in (newer := NEWER_IN_LISTS.get(str(section.get("name")), {}))
-            or (setting != newer[key] and section.get(INSTEAD.get(key, "")) is None)
-        }
-        for section in value
-    ]
-
-
-def _row(root: Path, name: str, run: Run) -> dict[str, Any]:
-    """Return a run's identity, state, and last and best values."""
-    epochs = run.groups["epochs"]
-    begun = len(epochs["epoch"]) > 0
-    until = epochs["epoch"] <= (run.attributes[ANSWER] or np.inf)
-    last = _last(epochs, np.ones_like(until))
-    valid, test = (  # not every epoch has an evaluation
-        _last(epochs, until & ~(np.isnan(epochs[f"{part}_loss"]) & np.isnan(epochs[f"{part}_accuracy"])))
-        for part in ("valid", "test")
-    )
-    batch = run.config.get("data", {}).get("batch_size") if isinstance(run.config.get("data"), dict) else None
-    batches = last["step"] * run.config.get("accumulate", 1) * run.attributes["world_size"]
-    samples = batches * batch if isinstance(batch, int) else np.nan
-    state, error = _state(run)
-    failed = _failed(run) if state == "done" else ""
-    return {
-        "run": name,
-        "run_id": run.attributes["run_id"],
-        "path": run.file.parent.relative_to(root).as_posix(),
-        "state": state,
-        "ended_by": run.attributes["ended_by"],
-        "error": error,
-        "failed": failed,
-        "averaged": state == "done" and not failed,
-        "outputs": run.attributes["outputs"],
-        "world_size": run.attributes["world_size"],
-        "epochs": int(last["epoch"]) if begun else 0,
-        "steps": int(last["step"]) if begun else 0,
-        "answer_epoch": run.attributes[ANSWER] or (int(last["epoch"]) if begun else 0),
-        "parameters": epochs["parameters"][until][-1] if until.any() else np.nan,
-        "train_loss": last["train_loss"],
-        "valid_loss": valid["valid_loss"],
-        "valid_accuracy": valid["valid_accuracy"],
-        "valid_top5_accuracy": valid["valid_top5_accuracy"],
-        "best_epoch": _best_epoch(epochs),
-        "test_loss": test["test_loss"],
-        "test_accuracy": test["test_accuracy"],
-        "test_top5_accuracy": test["test_top5_accuracy"],
-        "test_epoch": test["epoch"],
-        "seconds": last["seconds"],
-        "samples_per_second": samples / last["seconds"] if last["seconds"] > 0 else np.nan,
-        **_inference(run.inference if run.inference.get("epochs") == last["epoch"] else {}),
-    }
-
-
-def _inference(measured: dict[str, Any]) -> dict[str, Any]:
-    """Return the columns of a run's inference time; NaN for a value that is no positive number."""
-    columns: dict[str, Any] = {}
-    for key in ("ms", "batch", "batch_ms"):
-        value = measured.get(key, 0)
-        valid = type(value) in (int, float) and 0 < value < sys.float_info.max
-        columns[f"inference_{key}"] = float(value) if valid else np.nan
-    return columns | {"inference_device": str(measured.get("device") or "")}
-
-
-def _last(epochs: Columns, chosen: np.ndarray) -> dict[str, float]:
-    """Return the values of the last epoch that a mask chooses; NaN if it chooses none."""
-    rows = np.flatnonzero(chosen)
-    return {name: float(column[rows[-1]]) if len(rows) else np.nan for name, column in epochs.items()}
-
-
-def _best_epoch(epochs: Columns) -> float:
-    """Return the epoch of the highest validation accuracy (of equal ones, the lowest loss), or of the lowest loss."""
-    for column, sign in (("valid_accuracy", 1.0), ("valid_loss", -1.0)):
-        values = sign * epochs[column]
-        if np.isfinite(values).any():
-            best = values == values[np.isfinite(values)].max()
-            return float(epochs["epoch"][best][np.argsort(epochs["valid_loss"][best], kind="stable")[0]])
-    return float("nan")
-
-
-def flatten(config: object, prefix: str = "") -> dict[str, Any]:
-    """Return nested mappings, and lists of them, as one flat mapping with dotted keys.
-
-    A list of plain values stays one value, as text: `[64, 32]` is one choice and not two.
-    """
-    items: list[tuple[Any, Any]]
-    if isinstance(config, dict):
-        items = list(config.items())
-    elif isinstance(config, list) and any(isinstance(item, dict) for item in config):
-        items = list(enumerate(config))
-    else:
-        return {prefix: json.dumps(config, default=str) if isinstance(config, list) else config}
-    flat: dict[str, Any] = {}
-    for key, value in items:
-        flat |= flatten(value, f"{prefix}.{key}" if prefix else str(key))
-    return flat
-
-
 def _source(root: Path, name: str, run: Run) -> dict[str, Any]:
     """Return the origin of a run's numbers."""
     return {
         "run": name,
         "run_id": run.attributes["run_id"],
-        "file": run.file.relative_to(root).as_posix(),
+        "file": "/".join(run.file.parts[len(root.parts) :]),
         "bytes": run.size,
         "sha256": run.sha256,
         "config": run.attributes["config"],

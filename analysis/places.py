@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import re
@@ -12,11 +13,15 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import h5py
 
+from structlearn.analysis.packed import copy_in, unpack
 from structlearn.analysis.read import read, refused, taken
 from structlearn.analysis.schema import COLLECTED, COLLECTED_VERSIONS, INFERENCE, RECORD, STATUS, RecordError
+from structlearn.analysis.stored import Packed, plain
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+    import numpy as np
 
     from structlearn.analysis.read import Run
 
@@ -46,7 +51,8 @@ class InFolder:
 
     def _text(self, name: str) -> bytes:
         try:
-            return (self.file.parent / name).read_bytes()
+            with io.FileIO(str(self.file).removesuffix(self.file.name) + name) as file:  # pathlib doubles the time
+                return file.readall()
         except OSError:
             return b""
 
@@ -69,16 +75,34 @@ class InCollection:
             group = handle[self.name]
             status = said(_text(group, STATUS))
             if RECORD in group:
-                run = taken(self.file, group[RECORD], str(_plain(group, "sha256")), int(_plain(group, "bytes")))
+                run = taken(
+                    self.file, group[RECORD], str(plain(group.attrs["sha256"])), int(plain(group.attrs["bytes"]))
+                )
                 return replace(run, status=status, inference=_object(_text(group, INFERENCE)))
-            if _plain(group, "record") == "missing":
+            if plain(group.attrs["record"]) == "missing":
                 raise _no_record(self.file, status)
             raise RecordError(
                 self.file,
-                f"left out when it was collected: {_plain(group, 'reason')}",
+                f"left out when it was collected: {plain(group.attrs['reason'])}",
                 "a complete record written by a run",
                 "collect the sweep again once that is mended, or leave this run out",
             )
+
+
+@dataclass(frozen=True)
+class InPackedCopy:
+    """A run in the packed copy of a collected file: the hash and size of its record, and its files as bytes."""
+
+    file: Path
+    about: dict[str, Any]
+    files: dict[str, np.ndarray]
+
+    def read(self) -> Run:
+        """Return the content of the record, and the state in the status file when collected. Raises RecordError."""
+        with refused(self.file):
+            record, status, inference = (bytes(self.files[name]) for name in (RECORD, STATUS, INFERENCE))
+            run = taken(self.file, Packed(record), self.about["sha256"], self.about["bytes"])
+        return replace(run, status=said(status), inference=_object(inference))
 
 
 def expanded(path: Path | str) -> Path:
@@ -112,19 +136,24 @@ def find(path: Path) -> Iterator[Place]:
 
 
 def _below(path: Path) -> Iterator[tuple[Path, list[str]]]:
-    """Yield each folder at and below a path once, with its files.
+    """Yield each folder at and below a path once, with its files; not the checkpoints and logs of runs.
 
     Links to folders come last, so that what lies here itself keeps its name. One that leads back ends there.
     """
-    seen: set[str] = set()
+    seen: set[tuple[str, ...]] = set()
     waiting = deque([path])
     while waiting:
-        for where, names, files in os.walk(waiting.popleft()):
-            folder, real = Path(where), os.path.realpath(where)
+        top = waiting.popleft()
+        real_top = Path(os.path.realpath(top)).parts
+        for where, names, files in os.walk(top):
+            folder = Path(where)
+            real = real_top + folder.parts[len(top.parts) :]  # the walk follows no link
             if real in seen:
                 names.clear()
                 continue
             seen.add(real)
+            if RECORD in files:
+                names[:] = [name for name in names if name not in ("checkpoints", "logs")]
             waiting.extend(folder / name for name in sorted(names, key=natural) if (folder / name).is_symlink())
             yield folder, files
 
@@ -179,8 +208,13 @@ def _collected(path: Path) -> list[Place]:
             )
         links: list[bytes] = []
         handle.id.links.iterate(links.append)  # in one call: HDF5 may sort all names anew for each that is asked for
-        runs = [name for name in map(bytes.decode, links) if _is_run(handle, name)]
-        names = [name for name in runs if _begun(handle, name)]
+        with path.open("rb") as file:
+            packed = {
+                about["id"]: InPackedCopy(path.joinpath(about["id"], RECORD), about, files)
+                for about, files in unpack(copy_in(file))
+            }
+        runs = [name for name in map(bytes.decode, links) if name in packed or _is_run(handle, name)]
+        names = [name for name in runs if name in packed or _begun(handle, name)]
     if not names:
         raise RecordError(
             path,
@@ -188,7 +222,7 @@ def _collected(path: Path) -> list[Place]:
             "at least one run that has begun",
             "collect the sweep again when it has been made",
         )
-    return [InCollection(path, name) for name in sorted(names, key=natural)]
+    return [packed.get(name) or InCollection(path, name) for name in sorted(names, key=natural)]
 
 
 def _is_run(handle: h5py.File, name: str) -> bool:
@@ -202,7 +236,7 @@ def _is_run(handle: h5py.File, name: str) -> bool:
 def _begun(handle: h5py.File, name: str) -> bool:
     """Return whether a run has left a record or a status file."""
     try:
-        return _plain(handle[name], "record") != "missing" or STATUS in handle[name]
+        return plain(handle[name].attrs["record"]) != "missing" or STATUS in handle[name]
     except (OSError, RuntimeError, KeyError):
         return True
 
@@ -217,9 +251,3 @@ def _no_record(file: Path, status: tuple[str, str]) -> RecordError:
 def _text(group: h5py.Group, name: str) -> bytes:
     """Return a text file that was collected; empty if there was none."""
     return b"\n".join(group[name][()].tolist()) if name in group else b""
-
-
-def _plain(group: h5py.Group, name: str) -> Any:
-    """Return an attribute as an ordinary Python value."""
-    value = group.attrs[name]
-    return value.decode("utf-8", errors="replace") if isinstance(value, bytes) else value

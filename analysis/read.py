@@ -13,6 +13,7 @@ import h5py
 import numpy as np
 import yaml
 
+from structlearn.analysis.packed import copy_in
 from structlearn.analysis.schema import (
     ADDED,
     ATTRIBUTES,
@@ -24,12 +25,14 @@ from structlearn.analysis.schema import (
     VERSIONS,
     RecordError,
 )
+from structlearn.analysis.stored import InHdf5, Packed, plain
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
     from structlearn.analysis.schema import Kind
+    from structlearn.analysis.stored import Stored
 
 Columns = dict[str, np.ndarray]
 _QUICK_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
@@ -73,12 +76,15 @@ def read(file: Path) -> Run:
         # The file is read at once and opened in memory: so the hash is of exactly these bytes, and no lock is
         # taken. A lock could stop a running job, and some cluster file systems refuse it.
         content = file.read_bytes()
+        sha256 = hashlib.sha256(content).hexdigest()
+        if copy := copy_in(io.BytesIO(content)):
+            return taken(file, Packed(copy), sha256, len(content))
         with h5py.File(io.BytesIO(content), "r") as handle:
-            return taken(file, handle, hashlib.sha256(content).hexdigest(), len(content))
+            return taken(file, handle, sha256, len(content))
 
 
-def taken(file: Path, handle: h5py.Group, sha256: str, size: int) -> Run:
-    """Read and check a record that is open: a file of its own, or a copy in a group of another file.
+def taken(file: Path, handle: h5py.Group | Packed, sha256: str, size: int) -> Run:
+    """Read and check a record that is open: a file of its own, a group of another file, or a packed copy.
 
     Args:
         file: The path of the record, for messages.
@@ -89,15 +95,16 @@ def taken(file: Path, handle: h5py.Group, sha256: str, size: int) -> Run:
     Raises:
         RecordError: If it is foreign, incomplete, or of a version that this reader does not know.
     """
-    attributes = _attributes(file, handle)
+    record = handle if isinstance(handle, Packed) else InHdf5(handle)
+    attributes = _attributes(file, record)
     return Run(
         file=file,
         sha256=sha256,
         size=size,
         attributes=attributes,
-        config=_mapping(file, "config", attributes["config"]),
+        config=record.config if isinstance(record.config, dict) else _mapping(file, "config", attributes["config"]),
         versions=_mapping(file, "versions", attributes["versions"]),
-        groups=_groups(file, handle),
+        groups=_groups(file, record),
     )
 
 
@@ -118,9 +125,9 @@ def refused(file: Path) -> Iterator[None]:
         ) from error
 
 
-def _attributes(file: Path, handle: h5py.Group) -> dict[str, Any]:
+def _attributes(file: Path, record: Stored) -> dict[str, Any]:
     """Return a record's attributes as Python values; the version is checked before all others."""
-    found = {name: _plain(value) for name, value in handle.attrs.items()}
+    found = record.attributes
     if "schema_version" not in found:
         raise RecordError(
             file,
@@ -149,13 +156,6 @@ def _attributes(file: Path, handle: h5py.Group) -> dict[str, Any]:
     return {**{name: found[name] for name in ATTRIBUTES}, **later}
 
 
-def _plain(value: Any) -> Any:
-    """Return a numpy scalar or bytes, which h5py gives, as an ordinary Python value."""
-    if isinstance(value, bytes):
-        return value.decode("utf-8", errors="replace")
-    return value.item() if isinstance(value, np.generic) else value
-
-
 def parsed(text: str) -> Any:
     """Return the value of a YAML text. Raises yaml.YAMLError."""
     shallow = sum(map(text.count, "[{-?:")) <= _SHALLOW
@@ -174,12 +174,12 @@ def _mapping(file: Path, name: str, text: str) -> dict[str, Any]:
     return value
 
 
-def _groups(file: Path, handle: h5py.Group) -> dict[str, Columns]:
+def _groups(file: Path, record: Stored) -> dict[str, Columns]:
     """Return all groups of a file that the schema names."""
-    groups = {name: _required(file, handle, name, kinds) for name, kinds in REQUIRED.items()}
-    groups |= {name: _columns(file, handle, name, kinds) for name, kinds in OPTIONAL.items() if name in handle}
+    groups = {name: _required(file, record, name, kinds) for name, kinds in REQUIRED.items()}
+    groups |= {name: _columns(file, record, name, kinds) for name, kinds in OPTIONAL.items() if name in record}
     epoch = groups["epochs"]["epoch"]
-    if np.any(np.diff(epoch) <= 0) or np.any(epoch < 1):
+    if len(epoch) and (epoch[0] < 1 or (epoch[1:] <= epoch[:-1]).any()):
         raise _broken(file, "/epochs/epoch does not increase from row to row", "each epoch once, from 1")
     rows = len(epoch)
     # A job that was killed between two groups leaves the later one a row short. More rows than epochs would
@@ -187,64 +187,50 @@ def _groups(file: Path, handle: h5py.Group) -> dict[str, Columns]:
     if len(groups["profile"]["data"]) > rows:
         raise _broken(file, f"/profile has more rows than the {rows} of /epochs", "one row an epoch")
     groups["profile"]["epoch"] = epoch[: len(groups["profile"]["data"])]
-    if "structure" in handle:
-        groups["structure"] = _structure(file, handle, epoch)
-        if "phase" in handle["structure"]:
-            groups["pruning"] = _pruning(file, handle, epoch)
-    if "changes" in handle:
-        groups["changes"] = _changes(file, handle)
-    if "alrao" in handle:
-        groups["alrao"], groups["heads_and_units"], groups["rates"] = _alrao(file, handle)
+    if "structure" in record:
+        groups["structure"] = _structure(file, record, epoch)
+        if "structure/phase" in record:
+            groups["pruning"] = _pruning(file, record, epoch)
+    if "changes" in record:
+        groups["changes"] = _changes(file, record)
+    if "alrao" in record:
+        groups["alrao"], groups["heads_and_units"], groups["rates"] = _alrao(file, record)
     return groups
 
 
-def _required(file: Path, handle: h5py.Group, group: str, kinds: dict[str, Kind]) -> Columns:
+def _required(file: Path, record: Stored, group: str, kinds: dict[str, Kind]) -> Columns:
     """Return a required group's columns. Those that the record is too old to have are NaN."""
-    node, added = handle.get(group), ADDED.get(group, {})
-    there = {name: kind for name, kind in added.items() if isinstance(node, h5py.Group) and name in node}
-    columns = _columns(file, handle, group, kinds | there)
-    absent = np.full(len(next(iter(columns.values()))), np.nan)
-    return {name: columns.get(name, absent) for name in kinds | added}
+    added = ADDED.get(group, {})
+    there = {name: kind for name, kind in added.items() if record.is_group(group) and f"{group}/{name}" in record}
+    columns = _columns(file, record, group, kinds | there)
+    rows = len(next(iter(columns.values())))
+    return columns | {name: np.full(rows, np.nan) for name in added if name not in there}
 
 
-def _columns(file: Path, parent: h5py.Group, group: str, kinds: dict[str, Kind]) -> Columns:
+def _columns(file: Path, record: Stored, group: str, kinds: dict[str, Kind]) -> Columns:
     """Return a group's columns, all of the same length and of the type that frames hold."""
-    wanted = "the columns " + ", ".join(kinds)
-    if not isinstance(parent.get(group), h5py.Group):
-        raise _broken(file, f"no group /{group}", wanted)
-    columns = {name: _array(file, parent, f"{group}/{name}", kind, 1) for name, kind in kinds.items()}
-    lengths = {name: len(column) for name, column in columns.items()}
-    if len(set(lengths.values())) > 1:
-        got = ", ".join(f"{name} {length}" for name, length in lengths.items())
+    if not record.is_group(group):
+        raise _broken(file, f"no group /{group}", "the columns " + ", ".join(kinds))
+    columns = {name: _array(file, record, f"{group}/{name}", kind, 1) for name, kind in kinds.items()}
+    if len(set(map(len, columns.values()))) > 1:
+        got = ", ".join(f"{name} {len(column)}" for name, column in columns.items())
         raise _broken(file, f"/{group} has columns of unequal length ({got})", "as many rows in each")
     return columns
 
 
-def _array(file: Path, parent: h5py.Group, name: str, kind: Kind, dimensions: int) -> np.ndarray:
-    """Return one dataset, after a check that it is there, and of its number of dimensions and its type.
-
-    This uses h5py's low-level interface: for a short column, its class Dataset takes longer than the reading.
-    """
-    try:
-        node = h5py.h5o.open(parent.id, name.encode())
-    except KeyError:
-        node = None
-    allowed = f"a dataset of {dimensions} dimension{'s' * (dimensions > 1)} holding {kind}s"
-    if not isinstance(node, h5py.h5d.DatasetID):
-        raise _broken(file, f"no dataset /{name}", allowed)
-    kinds, dtype = DTYPES[kind]
-    shape, stored = node.shape, node.dtype
-    if stored.kind not in kinds or len(shape or ()) != dimensions:
-        raise _broken(file, f"/{name} of shape {shape} and type {stored}", allowed)
-    values = np.zeros(shape, stored)
-    node.read(h5py.h5s.ALL, h5py.h5s.ALL, values)
-    return values.astype(dtype)
+def _array(file: Path, record: Stored, name: str, kind: Kind, dimensions: int) -> np.ndarray:
+    """Return one dataset, after a check that it is there, and of its number of dimensions and its type."""
+    values, (kinds, dtype) = record.array(name), DTYPES[kind]
+    if values is not None and values.dtype.kind in kinds and values.ndim == dimensions:
+        return values.astype(dtype)
+    got = f"no dataset /{name}" if values is None else f"/{name} of shape {values.shape} and type {values.dtype}"
+    raise _broken(file, got, f"a dataset of {dimensions} dimension{'s' * (dimensions > 1)} holding {kind}s")
 
 
-def _structure(file: Path, handle: h5py.Group, epoch: np.ndarray) -> Columns:
+def _structure(file: Path, record: Stored, epoch: np.ndarray) -> Columns:
     """Return the widths, one row for each epoch and layer."""
-    widths = _array(file, handle, "structure/widths", "integer", 2)
-    layers = _texts(handle, "structure/layers")
+    widths = _array(file, record, "structure/widths", "integer", 2)
+    layers = _texts(record, "structure/layers")
     rows, columns = widths.shape
     if columns != len(layers) or rows > len(epoch):
         got = f"/structure/widths of shape {widths.shape} with {len(layers)} layers and {len(epoch)} epochs"
@@ -256,10 +242,10 @@ def _structure(file: Path, handle: h5py.Group, epoch: np.ndarray) -> Columns:
     }
 
 
-def _pruning(file: Path, handle: h5py.Group, epoch: np.ndarray) -> Columns:
+def _pruning(file: Path, record: Stored, epoch: np.ndarray) -> Columns:
     """Return the phase, the digest of all that was cut, and how many layers were held at one unit, by epoch."""
-    floor = _array(file, handle, "structure/floor", "integer", 1)
-    texts = {name: _texts(handle, f"structure/{name}") for name in ("phase", "digest")}
+    floor = _array(file, record, "structure/floor", "integer", 1)
+    texts = {name: _texts(record, f"structure/{name}") for name in ("phase", "digest")}
     rows = {"floor": len(floor), **{name: len(column) for name, column in texts.items()}}
     if len(set(rows.values())) > 1 or len(floor) > len(epoch):
         got = ", ".join(f"/structure/{name} has {count} rows" for name, count in rows.items())
@@ -267,42 +253,35 @@ def _pruning(file: Path, handle: h5py.Group, epoch: np.ndarray) -> Columns:
     return {"epoch": epoch[: len(floor)], **texts, "floor": floor}
 
 
-def _changes(file: Path, handle: h5py.Group) -> Columns:
+def _changes(file: Path, record: Stored) -> Columns:
     """Return the keys of the configuration that have changed between two starts."""
-    columns = {name: _array(file, handle, f"changes/{name}", "integer", 1) for name in ("epoch", "step")}
-    columns |= {name: _texts(handle, f"changes/{name}") for name in ("key", "before", "after")}
+    columns = {name: _array(file, record, f"changes/{name}", "integer", 1) for name in ("epoch", "step")}
+    columns |= {name: _texts(record, f"changes/{name}") for name in ("key", "before", "after")}
     if len({len(column) for column in columns.values()}) > 1:
         got = ", ".join(f"{name} {len(column)}" for name, column in columns.items())
         raise _broken(file, f"/changes has columns of unequal length ({got})", "as many rows in each")
     return columns
 
 
-def _texts(handle: h5py.Group, name: str) -> np.ndarray:
+def _texts(record: Stored, name: str) -> np.ndarray:
     """Return a column of texts; empty if there is none."""
-    node = handle.get(name)
-    values = [_plain(text) for text in node[()]] if isinstance(node, h5py.Dataset) and node.ndim == 1 else []
+    column = record.array(name)
+    values = [plain(text) for text in column.tolist()] if column is not None and column.ndim == 1 else []
     return np.array(values, dtype=object)
 
 
-def _alrao(file: Path, handle: h5py.Group) -> tuple[Columns, Columns, Columns]:
+def _alrao(file: Path, record: Stored) -> tuple[Columns, Columns, Columns]:
     """Return the posterior over output layers, the lost heads and units, and the rates of units, one value per row."""
-    posterior = _array(file, handle, "alrao/posterior", "float", 2)
+    posterior = _array(file, record, "alrao/posterior", "float", 2)
     columns = {
-        name: _array(file, handle, f"alrao/{name}", "integer", 1) for name in ("step", "heads_lost", "units_lost")
+        name: _array(file, record, f"alrao/{name}", "integer", 1) for name in ("step", "heads_lost", "units_lost")
     }
     records, heads = posterior.shape
     for name, column in columns.items():
         if len(column) != records:
             got = f"/alrao/posterior has {records} rows, /alrao/{name} {len(column)}"
             raise _broken(file, got, "as many rows in each")
-    rates: dict[str, np.ndarray] = {}
-
-    def visit(name: str, node: Any) -> None:
-        if isinstance(node, h5py.Dataset):
-            rates[name] = _array(file, handle, f"alrao/rates/{name}", "float", 1)
-
-    if isinstance(handle.get("alrao/rates"), h5py.Group):
-        handle["alrao/rates"].visititems(visit)
+    rates = {name: _array(file, record, f"alrao/rates/{name}", "float", 1) for name in record.below("alrao/rates")}
     sizes = [len(rate) for rate in rates.values()]
     heads_of_rows = np.tile(np.arange(heads, dtype="int64"), records)
     return (

@@ -14,15 +14,18 @@ from typing import IO, Any
 
 import h5py
 
+from structlearn.hpc.files.packed import append
+
 
 @contextmanager
-def new_file(path: Path, newest: str = "v110") -> Iterator[Any]:
+def new_file(path: Path, newest: str = "v110", packed: IO[bytes] | None = None) -> Iterator[Any]:
     """Open a new HDF5 file for writing; it is on the disk when the context ends.
 
     Args:
         path: the file's path.
         newest: the newest HDF5 version that may be needed to read the file. Objects created here need 1.10; copied
             objects may need a later one.
+        packed: holds the packed copy to append (`packed.py`) by the time the context ends.
 
     Raises:
         OSError: the file cannot be written (a full disk, for instance), or it exists. A part already written stays.
@@ -33,6 +36,9 @@ def new_file(path: Path, newest: str = "v110") -> Iterator[Any]:
             yield hdf5
         if file.failure is not None:
             raise file.failure
+        if packed is not None:
+            with os.fdopen(raw.fileno(), "r+b", closefd=False) as buffered:
+                append(buffered, packed)
         os.fsync(raw.fileno())
 
 

@@ -11,9 +11,10 @@ Schema 1: attributes ``schema_version``, ``run_id``, ``config`` (YAML), ``versio
 ``state``, ``ended_by``, ``answer_epoch``; groups ``epochs``, ``exchange``, ``profile`` and, where they apply,
 ``steps``, ``consensus``, ``ranks``, ``resized`` and ``lost``, each with a one-dimensional dataset for each column, all
 of equal length; and ``alrao`` (:class:`AlraoTable`), ``structure`` (:class:`StructureTable`) and ``changes``
-(:class:`ChangesTable`).
+(:class:`ChangesTable`). A packed copy follows (`packed.py`).
 """
 
+import io
 import math
 from collections.abc import Mapping
 from pathlib import Path
@@ -25,6 +26,7 @@ import torch
 from structlearn.hpc.config.fence import confirm
 from structlearn.hpc.config.folder import sync_folder
 from structlearn.hpc.files.hdf5 import new_file
+from structlearn.hpc.files.packed import pack_record
 
 SCHEMA_VERSION: Final = 1
 
@@ -334,10 +336,12 @@ class Contents(NamedTuple):
     def write(self, path: Path) -> None:
         """Replace the record's file. Raises OSError where it cannot be written; the old file then stays."""
         temporary = path.with_name(f".{path.name}.tmp")
+        datasets = {f"{name}/{key}": array for name, arrays in self.groups.items() for key, array in arrays.items()}
+        copy = pack_record(self.attributes, dict.fromkeys(self.groups) | datasets)
         confirm()
         temporary.unlink(missing_ok=True)
         try:
-            with new_file(temporary) as file:
+            with new_file(temporary, packed=io.BytesIO(copy)) as file:
                 for name, value in self.attributes.items():
                     file.attrs[name] = np.bytes_(value.encode()) if isinstance(value, str) else value
                 for name, arrays in self.groups.items():

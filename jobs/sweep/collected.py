@@ -7,7 +7,7 @@
 /sweep/runs.json, submissions.jsonl texts
 
 A run's group also has the attributes label, state, error, record ("here", "missing" or "unreadable") and reason, and
-sha256 and bytes of the record's file.
+sha256 and bytes of the record's file. A packed copy of the records follows the HDF5 part (`hpc/files/packed.py`).
 Functions import h5py when they need it: otherwise every command on a login node would wait for it.
 
 A record keeps its form, its attributes and its checksums. So one reader serves folders and collected files, and its
@@ -22,13 +22,14 @@ import json
 import os
 import secrets
 import stat
+import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import IO, Any, Final, Literal
 
 from structlearn.hpc.config.folder import CONFIG, RECORD, STATUS, sync_folder
 from structlearn.hpc.errors import RunError
@@ -41,7 +42,8 @@ MARK: Final = "collected_version"
 """The attribute that identifies a collected file."""
 VERSION: Final = 1
 TABLE: Final = "runs"
-_TEXTS: Final = (CONFIG, STATUS, ATTEMPTS, "inference.json")
+INFERENCE: Final = "inference.json"
+_TEXTS: Final = (CONFIG, STATUS, ATTEMPTS, INFERENCE)
 _AT_ONCE: Final = 64
 """Number of runs whose files are read ahead: on a network file system each waits for a server; records take memory."""
 _NONE: Final = "no record"
@@ -105,8 +107,8 @@ def write(out: Path, folder: SweepFolder, states: Sequence[State]) -> list[Part]
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         # A copied object stays in the format in which it was written, which may be newer than that of our records.
-        with new_file(temporary, "latest") as file:
-            parts = _fill(file, folder, states)
+        with tempfile.TemporaryFile(dir=out.parent) as packed, new_file(temporary, "latest", packed) as file:
+            parts = _fill(file, packed, folder, states)
         temporary.replace(out)
         sync_folder(out.parent)
     except OSError as error:
@@ -119,7 +121,7 @@ def write(out: Path, folder: SweepFolder, states: Sequence[State]) -> list[Part]
     return parts
 
 
-def _fill(file: Any, folder: SweepFolder, states: Sequence[State]) -> list[Part]:
+def _fill(file: Any, packed: IO[bytes], folder: SweepFolder, states: Sequence[State]) -> list[Part]:
     file.attrs[MARK] = VERSION
     file.attrs["folder"] = _text(str(folder.path.absolute()))
     file.attrs["time"] = time.time()
@@ -129,7 +131,8 @@ def _fill(file: Any, folder: SweepFolder, states: Sequence[State]) -> list[Part]
             some = states[start : start + _AT_ONCE]
             found = pool.map(lambda state: _read(folder.run_dir(state.id)), some)
             parts += [
-                _put(file, folder.run_dir(state.id), state, each) for state, each in zip(some, found, strict=True)
+                _put(file, packed, folder.run_dir(state.id), state, each)
+                for state, each in zip(some, found, strict=True)
             ]
     own = file.create_group(OWN)
     for name in (RUNS, SUBMISSIONS):
@@ -165,15 +168,19 @@ def _content(path: Path) -> bytes:
         return file.read()
 
 
-def _put(file: Any, run_dir: Path, state: State, found: _Files) -> Part:
-    """Write the group of one run."""
+def _put(file: Any, packed: IO[bytes], run_dir: Path, state: State, found: _Files) -> Part:
+    """Write the group of one run, and its entry in the packed copy."""
+    import numpy as np
+
+    from structlearn.hpc.files.packed import copy_in, pack
+
     group, problem, content = file.create_group(state.id), found.problem, found.record or b""
     for name, text in found.texts.items():
         _put_lines(group, name, text)
     if found.record is not None:
         try:
             with _at_rest(run_dir / RECORD, found.record) as (record, content):
-                _check(record)
+                copy = copy_in(content) or _checked(record)  # the copy's checksum covers the whole record
                 record.file.copy(record, group, name=RECORD)
         except _DAMAGED as error:
             problem = f"{RECORD} cannot be read ({' '.join(str(error).split())})"
@@ -189,8 +196,12 @@ def _put(file: Any, run_dir: Path, state: State, found: _Files) -> Part:
     group.attrs["state"] = _text(state.kind)
     group.attrs["record"] = _text(part.record)
     group.attrs["reason"] = _text(part.reason)
-    group.attrs["sha256"] = _text(hashlib.sha256(content).hexdigest() if content else "")
+    group.attrs["sha256"] = _text(sha256 := hashlib.sha256(content).hexdigest() if content else "")
     group.attrs["bytes"] = len(content)
+    if there == "here" and copy:
+        files = {RECORD: copy} | {name: found.texts.get(name, b"") for name in (STATUS, INFERENCE)}
+        arrays = {name: np.frombuffer(each, np.uint8) for name, each in files.items()}
+        packed.write(pack({"id": state.id, "sha256": sha256, "bytes": len(content)}, arrays))
     return part
 
 
@@ -218,30 +229,40 @@ def _at_rest(path: Path, content: bytes) -> Iterator[tuple[Any, bytes]]:
         yield still["/"], content
 
 
-def _check(record: Any) -> None:
-    """Read the whole record, because a copy takes over damaged columns as they are. Raises one of _DAMAGED.
+def _checked(record: Any) -> bytes:
+    """Read the whole record, because HDF5 copies damaged columns as they are. Raises one of _DAMAGED.
 
     Numbers are read through h5py's low-level interface: its class Dataset takes longer than a short column's reading.
+
+    Returns:
+        Its packed copy; empty if it can have none.
     """
     import h5py
     import numpy as np
 
+    from structlearn.hpc.files.packed import pack_record
+
     if "schema_version" not in record.attrs:
         raise ValueError("an HDF5 file of something else, without the attribute schema_version")
 
-    def look(name: bytes) -> None:
+    def read(name: bytes) -> Any:
         node = h5py.h5o.open(record.id, name)
         if h5py.h5a.get_num_attrs(node):
             list(record[name].attrs.values())
-        if isinstance(node, h5py.h5d.DatasetID):
-            shape, dtype = node.shape, node.dtype
-            if shape and dtype.kind in "iuf":
-                node.read(h5py.h5s.ALL, h5py.h5s.ALL, np.empty(shape, dtype))
-            else:
-                record[name][()]
+        if not isinstance(node, h5py.h5d.DatasetID):
+            return None
+        shape, dtype = node.shape, node.dtype
+        if not shape or dtype.kind not in "iuf":
+            return np.asarray(record[name][()])
+        node.read(h5py.h5s.ALL, h5py.h5s.ALL, values := np.zeros(shape, dtype))
+        return values
 
-    look(b".")
-    h5py.h5o.visit(record.id, look)
+    names: list[bytes] = []
+    links: list[bytes] = []
+    h5py.h5o.visit(record.id, names.append)
+    record.id.links.visit(links.append)
+    copy = pack_record(record.attrs, {name.decode(errors="replace"): read(name) for name in names})
+    return copy if len(links) == len(names) else b""  # a copy cannot give an object a second name
 
 
 def _ended_by(found: _Files) -> Any:

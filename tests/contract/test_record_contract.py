@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 from structlearn.analysis import load, schema
-from structlearn.analysis.load import _as_before
+from structlearn.analysis.configs import _as_before
 from structlearn.hpc.config.read import INSTEAD, NEWER, NEWER_IN_LISTS, identity, to_values, to_yaml, validate
 from structlearn.hpc.config.root import Config
 from structlearn.hpc.files import record as written

@@ -102,6 +102,15 @@ def test_lists_of_mappings_are_flattened_by_place() -> None:
     }
 
 
+def test_a_section_that_lacks_a_newer_key_equals_one_that_means_the_same(
+    tmp_path: Path, write_run: Make, config_of: Make
+) -> None:
+    for name, newer in {"a": {}, "b": {"logits": False}, "c": {"logits": True}}.items():
+        write_run(tmp_path / name, config=config_of(regularizers=[{"name": "shade", **newer}]))
+    assert load(tmp_path).runs["config.regularizers.0.logits"].isna().tolist() == [True, True, False]
+    assert load(tmp_path / "b").runs["config.regularizers.0.logits"].tolist() == [False]
+
+
 def test_frames_are_tidy_typed_and_in_natural_order(tmp_path: Path, write_run: Make) -> None:
     for number in (10, 2, 1):
         write_run(tmp_path / f"run{number}", epochs=number)

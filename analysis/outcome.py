@@ -1,0 +1,104 @@
+"""The outcome of a run as one row: its state, its last and best values, its inference time."""
+
+from __future__ import annotations
+
+import math
+import sys
+from bisect import bisect_right
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from structlearn.analysis.schema import ANSWER, STATES
+
+if TYPE_CHECKING:
+    from structlearn.analysis.read import Columns, Run
+
+
+def outcome(name: str, path: str, run: Run) -> dict[str, Any]:
+    """Return a run's identity, state, and last and best values."""
+    epochs = run.groups["epochs"]
+    begun = len(epochs["epoch"]) > 0
+    until = bisect_right(epochs["epoch"].tolist(), run.attributes[ANSWER] or np.inf)
+    last = {key: float(epochs[key][-1]) if begun else np.nan for key in ("epoch", "step", "seconds", "train_loss")}
+    valid, test = _scores(epochs, "valid", until), _scores(epochs, "test", until)
+    batch = run.config.get("data", {}).get("batch_size") if isinstance(run.config.get("data"), dict) else None
+    batches = last["step"] * run.config.get("accumulate", 1) * run.attributes["world_size"]
+    samples = batches * batch if isinstance(batch, int) else np.nan
+    state, error = _state(run)
+    failed = _failed(run) if state == "done" else ""
+    return {
+        "run": name,
+        "run_id": run.attributes["run_id"],
+        "path": path,
+        "state": state,
+        "ended_by": run.attributes["ended_by"],
+        "error": error,
+        "failed": failed,
+        "averaged": state == "done" and not failed,
+        "outputs": run.attributes["outputs"],
+        "world_size": run.attributes["world_size"],
+        "epochs": int(last["epoch"]) if begun else 0,
+        "steps": int(last["step"]) if begun else 0,
+        "answer_epoch": run.attributes[ANSWER] or (int(last["epoch"]) if begun else 0),
+        "parameters": epochs["parameters"][until - 1] if until else np.nan,
+        "train_loss": last["train_loss"],
+        "valid_loss": valid["valid_loss"],
+        "valid_accuracy": valid["valid_accuracy"],
+        "valid_top5_accuracy": valid["valid_top5_accuracy"],
+        "best_epoch": _best_epoch(epochs),
+        "test_loss": test["test_loss"],
+        "test_accuracy": test["test_accuracy"],
+        "test_top5_accuracy": test["test_top5_accuracy"],
+        "test_epoch": test["epoch"],
+        "seconds": last["seconds"],
+        "samples_per_second": samples / last["seconds"] if last["seconds"] > 0 else np.nan,
+        **_inference(run.inference if run.inference.get("epochs") == last["epoch"] else {}),
+    }
+
+
+def _inference(measured: dict[str, Any]) -> dict[str, Any]:
+    """Return the columns of a run's inference time; NaN for a value that is no positive number."""
+    columns: dict[str, Any] = {}
+    for key in ("ms", "batch", "batch_ms"):
+        value = measured.get(key, 0)
+        valid = type(value) in (int, float) and 0 < value < sys.float_info.max
+        columns[f"inference_{key}"] = float(value) if valid else np.nan
+    return columns | {"inference_device": str(measured.get("device") or "")}
+
+
+def _scores(epochs: Columns, part: str, rows: int) -> dict[str, float]:
+    """Return the last evaluation within the first rows, since not every epoch has one; NaN if there is none."""
+    loss, accuracy, *_ = names = f"{part}_loss", f"{part}_accuracy", f"{part}_top5_accuracy", "epoch"
+    for row in reversed(range(rows)):
+        if not (math.isnan(epochs[loss][row]) and math.isnan(epochs[accuracy][row])):
+            return {name: float(epochs[name][row]) for name in names}
+    return dict.fromkeys(names, np.nan)
+
+
+def _best_epoch(epochs: Columns) -> float:
+    """Return the epoch of the highest validation accuracy (of equal ones, the lowest loss), or of the lowest loss."""
+    for column, sign in (("valid_accuracy", 1.0), ("valid_loss", -1.0)):
+        values = sign * epochs[column]
+        if len(finite := values[np.isfinite(values)]):
+            best = values == finite.max()
+            return float(epochs["epoch"][best][epochs["valid_loss"][best].argsort(kind="stable")[0]])
+    return float("nan")
+
+
+def _state(run: Run) -> tuple[str, str]:
+    """Return the state and the error of a run.
+
+    A record is written at the end of an epoch. If the run has ended or was started again since, only the status file
+    says so. Nothing comes after a record whose state is done.
+    """
+    recorded = str(run.attributes["state"])
+    state, error = run.status
+    if recorded == "done" or state not in STATES or state == "done":
+        return recorded, ""
+    return state, error if state in ("failed", "stopped") else ""
+
+
+def _failed(run: Run) -> str:
+    """Return why a run that is done has failed to learn. Older records only say that it has diverged."""
+    return str(run.attributes["failed"]) or ("diverged" if run.attributes["ended_by"] == "diverged" else "")

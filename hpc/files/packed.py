@@ -1,0 +1,95 @@
+"""The packed copy that follows the HDF5 part of a record or a collected file, from which `analysis` loads quickly.
+
+Through h5py and PyYAML a short record takes milliseconds, nearly all for its many small objects. Its copy is a line
+of JSON and the bytes of its arrays. HDF5 ignores what follows its own end. A checksum covers the whole file, so the
+copy counts only as long as no byte of the original has changed. docs/record.md has the layout, and
+`analysis/packed.py` is the reader.
+"""
+
+import json
+import os
+import struct
+import zlib
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import lru_cache
+from typing import IO, Any, Final
+
+import numpy as np
+import yaml
+
+from structlearn.hpc.config.layout import LayoutError, verify
+
+MARK: Final = b"SLPACK1\n"
+MOST_BYTES: Final = 2**20
+"""Size of a record's arrays above which it gets no copy, which would save little and double what is written."""
+_HEAD: Final = struct.Struct("<8sQ")
+_CHECKSUM: Final = struct.Struct("<I")
+_LOADER: Final[Any] = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+
+Nodes = Mapping[str, "np.ndarray[Any, Any] | None"]
+"""Datasets by their paths; None is a group."""
+
+
+def pack(about: Mapping[str, Any], nodes: Nodes) -> bytes:
+    """Return a line of JSON with `about` and the type and shape of each array, followed by the arrays' bytes."""
+    layout = {name: None if array is None else (array.dtype.str, array.shape) for name, array in nodes.items()}
+    line = json.dumps({**about, "nodes": layout}, separators=(",", ":")).encode()
+    return b"".join([line, b"\n", *(array.tobytes() for array in nodes.values() if array is not None)])
+
+
+def pack_record(attributes: Mapping[str, Any], nodes: Nodes) -> bytes:
+    """Return the copy of a record; empty if it is large, or holds anything but numbers and texts of fixed length."""
+    plain = {name: _plain(value) for name, value in attributes.items()}
+    arrays = [array for array in nodes.values() if array is not None]
+    if (
+        sum(array.nbytes for array in arrays) > MOST_BYTES
+        or not all(array.dtype.kind in "iufS" for array in arrays)
+        or not all(isinstance(value, str | int | float) for value in plain.values())
+    ):
+        return b""
+    return pack({"attributes": plain, "config": _parsed(str(plain.get("config")))}, nodes)
+
+
+def append(file: IO[bytes], copy: IO[bytes]) -> None:
+    """Append a copy, unless it is empty, to a complete HDF5 file that is open for buffered reading and writing."""
+    if not (size := copy.seek(0, os.SEEK_END)):
+        return
+    file.seek(0, os.SEEK_END)
+    file.write(_HEAD.pack(MARK, size))
+    checksum = 0
+    for part in (file, copy):
+        part.seek(0)
+        while block := part.read(2**20):
+            checksum = zlib.crc32(block, checksum)
+            if part is copy:
+                file.write(block)
+    file.write(_CHECKSUM.pack(checksum))
+
+
+def copy_in(content: bytes) -> bytes:
+    """Return the copy in a file; empty if it has none, or has changed since. Raises ValueError if it is cut off."""
+    end = int.from_bytes(content[28:36], "little")  # of the HDF5 part, by its superblock
+    head, copy = content[end : end + _HEAD.size], content[end + _HEAD.size : -_CHECKSUM.size]
+    if not head or not MARK.startswith(head[: len(MARK)]):
+        return b""
+    if not copy or len(copy) < _HEAD.unpack(head)[1]:
+        raise ValueError("truncated file")
+    return copy if content.endswith(_CHECKSUM.pack(zlib.crc32(content[: -_CHECKSUM.size]))) else b""
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, bytes):
+        return value.decode(errors="replace")
+    return value.item() if isinstance(value, np.generic) else value
+
+
+@lru_cache(maxsize=1)
+def _parsed(config: str) -> Any:
+    """Return the value of a YAML text as `analysis` would parse it; None if it has none that JSON can hold."""
+    with suppress(yaml.YAMLError, LayoutError, ValueError, TypeError, LookupError, AttributeError, RecursionError):
+        verify(config, _LOADER)
+        value = yaml.load(config, _LOADER)  # noqa: S506 - a safe one
+        if json.loads(json.dumps(value)) == value:
+            return value
+    return None
