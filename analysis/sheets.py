@@ -11,13 +11,13 @@ _FORMULA: Final = re.compile(r"(?![-+](?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?\Z)(?:
 """Start of a text that is no number, and that spreadsheets take for a formula. `hpc/predictions.py` has the same."""
 
 
-def csv_text(frame: pd.DataFrame) -> str:
+def csv_text(frame: pd.DataFrame, float_format: str | None = "%.10g") -> str:
     """Return a frame as csv; a text or heading that would be taken for a formula gets an apostrophe in front."""
     safe = frame.rename(columns=_cell)
     for place, (_, column) in enumerate(frame.items()):
         if not pd.api.types.is_numeric_dtype(column):
             safe.isetitem(place, pd.array([_cell(each) for each in column.tolist()], dtype=object))
-    return safe.to_csv(index=False, float_format="%.10g", lineterminator="\n")
+    return safe.to_csv(index=False, float_format=float_format, lineterminator="\n")
 
 
 def _cell(value: Any) -> Any:

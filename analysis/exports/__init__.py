@@ -1,18 +1,38 @@
-"""Records as the files of other tools: TensorBoard, Weights & Biases, or csv."""
+"""Records as the files of other tools: TensorBoard, Weights & Biases, or csv.
+
+exports.write(load("runs/sweep"), "tensorboard", "report")  # then: tensorboard --logdir report/tensorboard
+"""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from importlib import import_module
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
+from structlearn.analysis.exports import csv_files, tensorboard_files, wandb_files
 from structlearn.analysis.places import expanded
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
     from pathlib import Path
 
     from structlearn.analysis.load import Records
 
-KINDS: Final = ("tensorboard", "wandb", "csv")
+
+class _Kind(NamedTuple):
+    """A kind of export: its files by name, the module that it needs, a pattern for the files of an earlier one."""
+
+    files: Callable[[Records], Iterator[tuple[str, bytes]]]
+    library: str
+    earlier: str = ""
+
+
+_KINDS: Final = {
+    "tensorboard": _Kind(tensorboard_files.files, "tensorboard.compat.proto.event_pb2", tensorboard_files.PATTERN),
+    "wandb": _Kind(wandb_files.files, "wandb.proto.wandb_internal_pb2", wandb_files.PATTERN),
+    "csv": _Kind(csv_files.files, "pandas"),
+}
+KINDS: Final = tuple(_KINDS)
 
 
 class ExportError(ValueError):
@@ -23,12 +43,31 @@ def check(kind: str) -> None:
     """Raise ExportError if a kind of export is unknown, or its library is not installed."""
     if kind not in KINDS:
         raise ExportError(f"export: got {kind!r}; allowed: {', '.join(KINDS)}")
+    try:
+        import_module(_KINDS[kind].library)
+    except ImportError as error:
+        raise ExportError(f"export: {kind} cannot be imported ({error}); pip install 'structlearn[{kind}]'") from None
 
 
 def write(records: Records, kind: str, out: Path | str) -> Path:
-    """Export records to the folder `out/KIND`, and return it."""
+    """Export records to the folder `out/KIND`, and return it. An earlier export there is replaced; other files stay.
+
+    Raises:
+        ExportError: If the kind is not one of KINDS, its library is not installed, or the folder cannot be written.
+    """
     check(kind)
-    folder = expanded(out) / kind
-    folder.mkdir(parents=True, exist_ok=True)
-    import_module(f"{__name__}.{kind}_files").write(records, folder)
+    folder, (files, _, earlier) = expanded(out) / kind, _KINDS[kind]
+    try:
+        for file in list(folder.glob(earlier)) if earlier else []:
+            file.unlink()
+            with suppress(OSError):  # it holds other files
+                file.parent.rmdir()
+        for name, content in files(records):
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / name).write_bytes(content)
+    except OSError as error:
+        reason = error.strerror or error
+        raise ExportError(
+            f"export: {folder} cannot be written ({reason}); make room, or choose another folder"
+        ) from None
     return folder

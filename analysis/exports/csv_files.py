@@ -9,13 +9,13 @@ import pandas as pd
 from structlearn.analysis.sheets import csv_text
 
 if TYPE_CHECKING:
-    from pathlib import Path
+    from collections.abc import Iterator
 
     from structlearn.analysis.load import Records
 
 
-def write(records: Records, folder: Path) -> None:
-    """Write each frame that has rows as `NAME.csv`."""
+def files(records: Records) -> Iterator[tuple[str, bytes]]:
+    """Yield the name and content of a file for each frame, also an empty one. Numbers keep all their digits."""
     for name, frame in vars(records).items():
-        if isinstance(frame, pd.DataFrame) and len(frame):
-            (folder / f"{name}.csv").write_text(csv_text(frame), encoding="utf-8", errors="replace")
+        if isinstance(frame, pd.DataFrame):
+            yield f"{name}.csv", csv_text(frame, float_format=None).encode(errors="backslashreplace")

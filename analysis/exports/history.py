@@ -1,0 +1,119 @@
+"""Runs as trackers of experiments take them: settings, results, and points of curves.
+
+These files are made to be shared. So they leave out what may name a machine or a user: folders, errors, devices.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import numpy as np
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    import pandas as pd
+
+    from structlearn.analysis.load import Records
+
+_CURVES: Final = {
+    "epoch": {"epochs": "epochs", "profile": "profile", "structure": "width"},
+    "step": {"steps": "steps", "consensus": "consensus", "alrao": "posterior", "heads_and_units": "alrao"},
+}
+"""Frames that hold curves over each axis, with the section in which their curves are shown."""
+_LONG: Final = {"structure": ("layer", "width"), "alrao": ("head", "probability")}
+"""Frames with a row for each curve and point: the columns of the curve's name and of its value."""
+_FOLDERS: Final = re.compile(r'(?:^|(?<="))(?:~\w*|\.\.)?/(?:[^"]*/)?(?=[^/"])')
+"""Folders of a path that leaves the working directory, alone or within a list."""
+
+
+class Point(NamedTuple):
+    """Values of curves at one epoch or step (`axis` says which), after so many seconds of training."""
+
+    seconds: float
+    axis: str
+    at: int
+    values: dict[str, float]
+
+
+class History(NamedTuple):
+    """A run. Its results are the numbers in its row of `Records.runs`, and its points are in the order of time."""
+
+    name: str
+    run_id: str
+    state: str
+    settings: dict[str, bool | int | float | str | None]
+    results: dict[str, float]
+    points: list[Point]
+
+    @property
+    def seconds(self) -> float:
+        """Training time up to the last point."""
+        return self.points[-1].seconds if self.points else 0.0
+
+
+def histories(records: Records) -> Iterator[History]:
+    """Yield the history of each run."""
+    frames = {name: _by_run(getattr(records, name)) for names in _CURVES.values() for name in names}
+    numbers = records.runs.select_dtypes("number").columns
+    keys = [key for key in records.runs.columns if key.startswith("config.") and key != "config.run_dir"]
+    for run in records.runs.to_dict("records"):
+        settings = {key.removeprefix("config."): _setting(run[key]) for key in keys if not _absent(run[key])}
+        own = {name: frame[run["run"]] for name, frame in frames.items() if run["run"] in frame}
+        yield History(
+            name=run["run"].encode(errors="backslashreplace").decode(),
+            run_id=run["run_id"],
+            state=run["state"],
+            settings=settings | {"world_size": run["world_size"]},
+            results={f"result/{key}": run[key] for key in numbers if not _absent(run[key])},
+            points=sorted(_points(own), key=lambda point: point.seconds),
+        )
+
+
+def _by_run(frame: pd.DataFrame) -> dict[Any, dict[str, np.ndarray]]:
+    columns = {name: frame[name].to_numpy() for name in frame.columns.drop("run")}
+    places = frame.groupby("run").indices
+    return {run: {name: column[rows] for name, column in columns.items()} for run, rows in places.items()}
+
+
+def _points(frames: dict[str, dict[str, np.ndarray]]) -> Iterator[Point]:
+    """Yield the points of a run's curves. The time of a step is interpolated between the ends of epochs."""
+    epochs = frames.get("epochs", {})
+    for axis, sections in _CURVES.items():
+        values: dict[int, dict[str, float]] = {}
+        for frame in filter(frames.__contains__, sections):
+            for name, places, curve in _curves(frame, frames[frame], axis):
+                for at, value in zip(_rising(places), curve.tolist(), strict=True):
+                    if not _absent(value):
+                        values.setdefault(at, {})[f"{sections[frame]}/{name}"] = value
+        ends = _rising(epochs[axis]) if epochs else []
+        times = np.interp(sorted(values), [0, *ends], [0, *epochs.get("seconds", [])])
+        times = np.maximum.accumulate(np.nan_to_num(times, posinf=0, neginf=0))
+        for at, seconds in zip(sorted(values), times.tolist(), strict=True):
+            yield Point(seconds, axis, at, values[at])
+
+
+def _curves(frame: str, columns: dict[str, np.ndarray], axis: str) -> Iterator[tuple[str, np.ndarray, np.ndarray]]:
+    """Yield the name, the places on the axis, and the values of each curve in a frame."""
+    if frame in _LONG:
+        names, values = (columns[each] for each in _LONG[frame])
+        for name in dict.fromkeys(names.tolist()):
+            yield str(name), columns[axis][names == name], values[names == name]
+    else:
+        yield from ((name, columns[axis], column) for name, column in columns.items() if name != axis)
+
+
+def _rising(steps: np.ndarray) -> list[int]:
+    """Return steps that go on where their count has fallen, as with more ranks: trackers would drop those before."""
+    gaps = np.diff(steps, prepend=0)
+    return [int(step) for step in np.where(gaps < 0, 1, gaps).cumsum()]
+
+
+def _absent(value: object) -> bool:
+    return isinstance(value, float) and math.isnan(value)
+
+
+def _setting(value: object) -> bool | int | float | str | None:
+    return value if value is None or isinstance(value, int | float) else _FOLDERS.sub("", str(value))
