@@ -5,12 +5,12 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final, Protocol, TextIO, cast
-
-from rich.console import Console
-from rich.progress import BarColumn, Progress, ProgressColumn, TaskID, TextColumn, TimeElapsedColumn
+from typing import TYPE_CHECKING, Final, Protocol, TextIO, cast
 
 from structlearn.hpc.output import Unfailing, redrawn, say
+
+if TYPE_CHECKING:  # a job without a terminal starts sooner without rich
+    from rich.console import Console
 
 TERMINAL: Final = "STRUCTLEARN_TERMINAL"
 """Set by the launcher for the terminal that shows the ranks' output: its width, and its device, which tells its width
@@ -184,8 +184,10 @@ class Bar:
     """
 
     def __init__(
-        self, console: Console, rate: Rate, epochs: int, steps: int, first_step: int, device: str = ""
+        self, console: "Console", rate: Rate, epochs: int, steps: int, first_step: int, device: str = ""
     ) -> None:
+        from rich.progress import BarColumn, Progress, ProgressColumn, TextColumn, TimeElapsedColumn
+
         self._rate, self._epochs, self._device = rate, epochs, device
         self._sparing = Sparing()
         self._columns: dict[str, ProgressColumn] = {
@@ -203,7 +205,7 @@ class Bar:
             transient=True,
             auto_refresh=False,  # no thread beside the training: the loop refreshes
         )
-        self._task: TaskID = self._progress.add_task(
+        self._task = self._progress.add_task(
             "", total=steps, completed=first_step, epoch=1, epochs=epochs, loss="-", rate="-", left="-"
         )
         with self._redrawn():
@@ -298,6 +300,8 @@ def show(style: str, *, epochs: int, steps: int, first_step: int, samples_per_st
     on_terminal = width != "0" if width else out.isatty() and not theirs
     rate = Rate(steps, samples_per_step, first_step)
     if style == "bar" or (style == "auto" and on_terminal):
+        from rich.console import Console
+
         file = cast("TextIO", Unfailing(out))  # rich would end the program over a closed pipe
         console = Console(file=file, force_terminal=True, width=(int(width) or None) if width.isdigit() else None)
         return Bar(console, rate, epochs, steps, first_step, device)

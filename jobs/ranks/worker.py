@@ -26,6 +26,8 @@ from structlearn.hpc.signals import SIGNALS, end_with_parent
 LOOK_S: Final = 0.02
 """Seconds between two looks at a process that may have ended."""
 _OURS: Final = ("structlearn.jobs", "structlearn.jobs.clusters.runner")
+_LATE: Final = ("rich.console", "rich.table")
+"""Modules that a run imports when it ends."""
 _DRIVERS: Final = ("/dev/nvidia", "/dev/dxg", "/dev/kfd")
 _loaded: Final[dict[str, int | None]] = {}
 """The files of this process's modules, with the times of their last change; empty if it is no worker."""
@@ -39,7 +41,7 @@ def load(threads: int) -> None:
     os.environ["OMP_NUM_THREADS"] = str(threads)
     compiler = () if cuda_devices() else ("torch._dynamo",)  # tracing a network needs it, but it may look for GPUs
     try:
-        set_up("structlearn.hpc.rank", "structlearn.jobs.cli", "structlearn.jobs.ranks.train", *compiler)
+        set_up("structlearn.hpc.rank", "structlearn.jobs.cli", "structlearn.jobs.ranks.train", *_LATE, *compiler)
     except Exception as error:  # noqa: BLE001 - each run will meet it, too, and says so where the user looks
         say(f"torch cannot be loaded here ({error}): each run tries for itself", sys.stdout)
         return
@@ -48,9 +50,10 @@ def load(threads: int) -> None:
         return
     files = (getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values()))
     found = {file: _changed(file) for file in files if isinstance(file, str)}
-    ours = [when or 0 for file, when in found.items() if "structlearn" in file]  # torch writes modules as it loads
-    if not any(began <= when <= time.time_ns() for when in ours):  # else: perhaps after its import
-        _loaded.update(found)
+    new = {file for file, when in found.items() if began <= (when or 0) <= time.time_ns()}
+    if not any("structlearn" in file for file in new):  # else: perhaps changed after its import
+        # torch 2.6 writes a module as it loads, and the first fork that ends removes it.
+        _loaded.update({file: when for file, when in found.items() if file not in new})
 
 
 class Fork:

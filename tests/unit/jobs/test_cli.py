@@ -376,7 +376,9 @@ def test_export_says_what_it_wrote(structlearn: Called, tmp_path: Path) -> None:
     code, out, err = structlearn("export", "run", "--format", "safetensors", "--out", "out/net.safetensors")
     file = tmp_path / "out" / "net.safetensors"
     assert (code, err) == (0, "")
-    assert out == f"export: out/net.safetensors (safetensors, 610 parameters, {file.stat().st_size:,} bytes)\n"
+    written, timed = out.splitlines()
+    assert written == f"export: out/net.safetensors (safetensors, 610 parameters, {file.stat().st_size:,} bytes)"
+    assert timed.startswith("inference in torch: ")
     assert structlearn("export", "run", "--out", "out/net.safetensors") == (0, out, "")  # as the file's name ends
 
 
