@@ -7,6 +7,7 @@ from typing import Any
 import torch
 
 from structlearn.hpc.comm.alone import Alone
+from structlearn.hpc.config.rung import RUNG
 from structlearn.hpc.data.batches import Batch
 from structlearn.hpc.errors import RankTimeoutError, RunError
 from structlearn.hpc.exchange import Pause
@@ -46,7 +47,7 @@ class Engine:
         self.state.place.seconds = self.reporter.seconds()
 
     def run(self, shown: Shown) -> str:
-        """Train to the end, or until every rank agrees to stop. Collective.
+        """Train to the end, to a rung, or until every rank agrees to stop. Collective.
 
         Returns:
             ``done`` or ``stopped``; in both cases a checkpoint of the current state is on the disk.
@@ -69,10 +70,11 @@ class Engine:
             self.reporter.beat("starting")
         self.parts.model.train()
         while not state.place.ended_by:
-            if self._train_epoch() is Pause.STOP:
+            at_rung = self.parts.at_rung(state.place.epoch)
+            if at_rung or self._train_epoch() is Pause.STOP:
                 self._save()
                 self.parts.exchange.close()
-                return self._finish("stopped", "signal")
+                return self._finish("stopped", RUNG if at_rung else "signal")
             self._end_epoch()
         if not state.done_by_others:
             self._save()  # if it has ended because it has fewer epochs now

@@ -55,6 +55,12 @@ class Parts:
     heartbeat: Heartbeat
     stop: Stop
     record_file: RecordFile
+    rung: int = 0
+    """Number of epochs after which this start pauses, in a sweep with halving; 0: it does not."""
+
+    def at_rung(self, epoch: int) -> bool:
+        """Return whether a run that has finished so many epochs is to pause."""
+        return 0 < self.rung <= epoch
 
     @property
     def stopping(self) -> bool:

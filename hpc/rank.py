@@ -19,9 +19,10 @@ from structlearn.hpc.comm.alone import Alone
 from structlearn.hpc.comm.mpi import Mpi
 from structlearn.hpc.comm.ulfm import Ulfm
 from structlearn.hpc.comm.world import connect
-from structlearn.hpc.config.folder import frozen
+from structlearn.hpc.config.folder import frozen, read_status
 from structlearn.hpc.config.launcher import OUR_LAUNCHER
 from structlearn.hpc.config.root import Config
+from structlearn.hpc.config.rung import paused_at
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.files.lock import alone_in
 from structlearn.hpc.files.seal import inputs_of, seal
@@ -43,7 +44,7 @@ def take_part(config: Config, stop: StopRequest, *, progress: str = "auto", as_j
         as_json: end with one JSON object on standard output; everything else goes to standard error.
 
     Returns:
-        The exit code: 0 done, 75 stopped and resumable. Errors end all ranks with 1 (or 2, or 75) at once.
+        The exit code: 0 done or paused, 75 stopped and resumable. Errors end all ranks with 1 (or 2, or 75) at once.
     """
     comm: Communicator = Alone()
     holding, began = False, time.time()
@@ -56,7 +57,7 @@ def take_part(config: Config, stop: StopRequest, *, progress: str = "auto", as_j
 
             inputs = inputs_of(config) if comm.rank == 0 else ""
             code = run(config, comm, stop, progress=progress, as_json=as_json)
-            if code == DONE:
+            if code == DONE and inputs and not paused_at(read_status(Path(config.run_dir))):
                 seal(Path(config.run_dir), inputs)
         comm.leave()
         return code

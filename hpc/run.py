@@ -23,6 +23,7 @@ from structlearn.hpc.config.images import ImageFolders
 from structlearn.hpc.config.own import Own
 from structlearn.hpc.config.read import flatten, run_id, to_values, to_yaml
 from structlearn.hpc.config.root import Config
+from structlearn.hpc.config.rung import RUNG, asked_rung
 from structlearn.hpc.config.sources import sources
 from structlearn.hpc.config.training import Gossip, workers
 from structlearn.hpc.data import Batches
@@ -64,7 +65,7 @@ def run(config: Config, comm: Communicator, stop: StopRequest, *, progress: str 
         as_json: end with one JSON object on standard output; everything else goes to standard error.
 
     Returns:
-        The exit code: 0 done, 75 stopped and resumable.
+        The exit code: 0 done or paused at a rung, 75 stopped and resumable.
     """
     engine, shown = _start(config, comm, stop, progress, as_json)
     survival = Survival(engine, _among)
@@ -79,7 +80,7 @@ def run(config: Config, comm: Communicator, stop: StopRequest, *, progress: str 
     comm = engine.parts.comm
     if comm.rank == 0:
         conclude(summary, config, progress=progress, as_json=as_json)
-    return DONE if summary["state"] == "done" else STOPPED
+    return DONE if summary["state"] == "done" or summary["ended_by"] == RUNG else STOPPED
 
 
 def _start(config: Config, comm: Communicator, stop: StopRequest, progress: str, as_json: bool) -> tuple[Engine, Shown]:
@@ -208,6 +209,7 @@ def assemble(config: Config, comm: Communicator, stop: Stop, tell: Callable[[str
         probe=probes[0],
         sources=comm.gather(sources([config]), "hear which code rank 0 has")[0],
         stop=stop,
+        rung=asked_rung(),
         **_parts_of(config, comm, feed, model, stepper, about, tell),
     )
 

@@ -19,6 +19,7 @@ _WHY: Final = {
     "early_stopping": ", the validation loss stopped improving",
     "diverged": ", the training loss was not finite any more",
     "pruned": ", pruned",
+    "rung": " at a rung; it goes on if it is among the best there",
     "signal": " by a signal; run the same command again to go on",
 }
 _FAILED: Final = {"chance": ", but no better than chance"}

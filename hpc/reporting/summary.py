@@ -4,6 +4,7 @@ import math
 import time
 from typing import Any, Final
 
+from structlearn.hpc.config.rung import RUNG
 from structlearn.hpc.methods.objective import Objective
 from structlearn.hpc.parts import Parts
 from structlearn.hpc.reporting.closing import closing_table as closing_table  # noqa: PLC0414 - offered here, too
@@ -30,7 +31,7 @@ def summarise(parts: Parts, state: RunState, how: str) -> dict[str, Any]:
     summary = {
         "run_dir": parts.config.run_dir,
         "state": how,
-        "ended_by": place.ended_by or "signal",
+        "ended_by": place.ended_by or (RUNG if parts.at_rung(place.epoch) else "signal"),
         **({"failed": failed} if failed else {}),
         "epochs": place.epoch,
         **({"phase": phase} if (phase := state.record.structure.phase) else {}),

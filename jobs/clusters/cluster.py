@@ -1,5 +1,6 @@
 """The clusters that make the jobs of a sweep: SLURM, this machine, or this process."""
 
+import os
 import re
 import subprocess
 import sys
@@ -9,6 +10,7 @@ from pathlib import Path
 from typing import Final, Literal, Protocol
 
 from structlearn.hpc.config.folder import read_status
+from structlearn.hpc.config.rung import VARIABLE
 from structlearn.hpc.errors import STOPPED, RunError
 from structlearn.hpc.output import say
 from structlearn.jobs.clusters import local, slurm
@@ -18,9 +20,11 @@ from structlearn.jobs.ranks.controller import newest, outcome
 from structlearn.jobs.sweep import jobname
 from structlearn.jobs.sweep.attempts import Attempt, note
 from structlearn.jobs.sweep.folder import SweepFolder
+from structlearn.jobs.sweep.ladder import Ladder
 from structlearn.jobs.sweep.origin import code_version
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.states import Scheduled, State, look, newest_jobs
+from structlearn.jobs.sweep.turns import Turns
 
 Name = Literal["slurm", "local", "debug"]
 
@@ -110,16 +114,17 @@ class Debug:
         code = 0
         for number, run_dirs in enumerate(jobs):
             yield [f"debug-{number}"]
-            for run_dir in run_dirs:
-                if code != STOPPED:
-                    code = self._make(run_dir, resources.ranks, f"debug-{number}")
+            for run_dir, rung in Turns(run_dirs, "debug", f"debug-{number}", None) if code != STOPPED else ():
+                needs = resources if run_dir in run_dirs else SweepFolder(run_dir.parent).runs()[run_dir.name].resources
+                if (code := self._make(run_dir, needs.ranks, f"debug-{number}", rung)) == STOPPED:
+                    break
 
     @staticmethod
-    def _make(run_dir: Path, ranks: int, job: str) -> int:
+    def _make(run_dir: Path, ranks: int, job: str, rung: int) -> int:
         from structlearn.jobs.ranks.train import start  # one rank trains in this process, which then loads torch
 
         began, config, several = time.time(), run_dir / "config.yaml", ranks if ranks > 1 else None
-        said = ""
+        said, os.environ[VARIABLE] = "", str(rung)
         try:
             code = start(
                 config, ["--run_dir", str(run_dir)], ranks=several, progress="auto", as_json=False,
@@ -128,6 +133,8 @@ class Debug:
         except RunError as error:
             say(f"structlearn: {error}", sys.stderr)
             code, said = error.exit_code, str(error).partition("\n")[0]
+        finally:
+            del os.environ[VARIABLE]
         how, reason = outcome(run_dir, began, code, asked=code == STOPPED, said=said)
         note(run_dir, Attempt(job, began, time.time(), code, how, reason, newest(run_dir), code_version()))
         return code
@@ -179,6 +186,7 @@ def suited(library: str) -> str:
 
 def states_of(folder: SweepFolder) -> list[State]:
     """Return the state of every run of a sweep, from its folder and the clusters that have its jobs."""
+    ladder = Ladder.read(folder)  # first: each run that it counts as taken then has its job among the submissions
     names: dict[tuple[str, str], list[str]] = {}
     asked = newest_jobs(folder.submissions())
     if len({jobname.split(job)[1] for _, job in asked.values()}) > 1:  # a cluster that has done its part may be gone
@@ -191,13 +199,16 @@ def states_of(folder: SweepFolder) -> list[State]:
         answer = CLUSTERS[cluster].scheduled(list(dict.fromkeys(jobs)), folder.logs)  # type: ignore[index]
         known |= answer or {}
         unheard.update(jobs if answer is None else ())
-    return look(folder, known, unheard=unheard)
+    states = look(folder, known, unheard=unheard)
+    return ladder.refine(states, live=bool(known or unheard)) if ladder else states
 
 
 def why_waiting(folder: SweepFolder, states: Sequence[State]) -> dict[str, str]:
     """Return why pending runs wait, by their ids, as far as the clusters say."""
     newest = newest_jobs(folder.submissions())
-    jobs = {state.id: newest[state.id] for state in states if state.kind == "pending" and state.id in newest}
+    jobs = {
+        state.id: newest[state.id] for state in states if state.kind == "pending" and state.job and state.id in newest
+    }
     said = {
         (cluster, job): why
         for cluster in dict.fromkeys(cluster for cluster, _ in jobs.values())

@@ -19,6 +19,7 @@ import sys
 import time
 from collections import deque
 from dataclasses import asdict, dataclass
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Final
@@ -35,11 +36,14 @@ from structlearn.jobs.ranks.controller import Controller
 from structlearn.jobs.ranks.launch import outside
 from structlearn.jobs.sweep.folder import SweepFolder
 from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.turns import Turns
 
 POLL_S: Final = 0.5
 """Seconds between two looks at the tokens."""
 BEAT_S: Final = 30.0
 """Seconds between two heartbeats for other machines that see the sweep's folder."""
+_OUTER: Final = "STRUCTLEARN_RUNNER_ENV"
+"""The variable that tells a job the runner's values of the variables that it has its own of, as JSON."""
 
 
 @dataclass(frozen=True)
@@ -168,10 +172,11 @@ class Runner:
         """Start a job, which inherits its tokens."""
         name, running = self._order.job(index), self._queue.start(index)
         program = [sys.executable, "-m", "structlearn.jobs.clusters.runner", "job", str(self._path), str(index)]
-        env = outside(os.environ) | {
+        own = {
             "OMP_NUM_THREADS": str(self._order.resources.cpus_per_rank),
             **dict.fromkeys(("CUDA_VISIBLE_DEVICES", chooser()), ",".join(taken.gpus)),
         }
+        env = outside(os.environ) | own | {_OUTER: json.dumps({key: os.environ.get(key) for key in own})}
         try:
             with (self._path.parent / f"{name}.log").open("ab") as file:
                 child = worker.start(program, env, file, keep=(*taken.descriptors, running), bound=False)
@@ -213,11 +218,15 @@ def train_command(run_dir: Path, ranks: int) -> list[str]:
 def job(path: Path, index: int) -> int:
     """Make the runs of a job; return the exit code of :class:`structlearn.jobs.ranks.controller.Controller`."""
     order = Order.read(path)
+    run_dirs, mine = [Path(each) for each in order.jobs[index]], partial(order.owns, index)
+    outer = os.environ | json.loads(os.environ.get(_OUTER, "{}"))  # further jobs may use all GPUs, not just this one's
+    env = {key: value for key, value in outer.items() if value is not None}
     return Controller(
-        [Path(each) for each in order.jobs[index]],
+        run_dirs,
         lambda run_dir: train_command(run_dir, order.resources.ranks),
         order.job(index),
-        mine=lambda run_dir: order.owns(index, run_dir),
+        mine=mine,
+        turns=Turns(run_dirs, "local", order.job(index), order.resources, mine, env),
     )()
 
 

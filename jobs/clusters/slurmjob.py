@@ -11,6 +11,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -27,6 +28,7 @@ from structlearn.jobs.sweep.folder import Submission, SweepFolder
 from structlearn.jobs.sweep.origin import origin
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.states import newest_jobs
+from structlearn.jobs.sweep.turns import Turns
 
 _LEAKING: Final = ("SUBMITIT_",)
 _THERE: Final = "Job is pending"
@@ -66,11 +68,12 @@ class SlurmJob:
         """Make the runs, and exit with the job's code."""
         name = job_name(os.environ)
         self.claim(name)
-        pass_over_steps(self.run_dirs, name, int(os.environ.get("SLURM_RESTART_COUNT", "0")))
+        run_dirs, mine = self.runs(name), partial(self.owns, name)
+        pass_over_steps(run_dirs, name, int(os.environ.get("SLURM_RESTART_COUNT", "0")))
         environment = self.environment(os.environ)
         code = Controller(
-            self.run_dirs, self.command, name, environment,
-            mine=lambda run_dir: self.owns(name, run_dir), sound=lambda: no_step_left(name),
+            run_dirs, self.command, name, environment, turns=Turns(run_dirs, "slurm", name, self.resources, mine),
+            mine=mine, sound=lambda: no_step_left(name),
             seconds=seconds_to_train(self.resources), extension=lambda: extension(self.resources), outage=Outages(),
         )()  # fmt: skip
         if code == STOPPED and self.left(name) and not cancelled_in_slurm():
@@ -94,13 +97,19 @@ class SlurmJob:
                 runs = [run_dir.name for run_dir in self.run_dirs if run_dir.name not in known]
                 self.folder.note(Submission(time.time(), "slurm", {name: runs}, made))
 
+    def runs(self, name: str) -> list[Path]:
+        """Return the promoted runs that this job has taken, newest first, and then its own."""
+        folder = self.folder
+        noted = [folder.run_dir(run) for each in reversed(folder.submissions()) for run in each.jobs.get(name, ())]
+        return list(dict.fromkeys([*noted, *self.run_dirs]))
+
     def owns(self, name: str, run_dir: Path) -> bool:
         """Return whether this job is the newest of a run."""
         return newest_jobs(self.folder.submissions()).get(run_dir.name) == ("slurm", name)
 
     def left(self, name: str) -> list[Path]:
         """Return the runs that this job has still to make."""
-        mine = [run_dir for run_dir in self.run_dirs if self.owns(name, run_dir)]
+        mine = [run_dir for run_dir in self.runs(name) if self.owns(name, run_dir)]
         pasts = {run_dir: history(run_dir) for run_dir in mine if read_status(run_dir).get("state") != "done"}
         return [run_dir for run_dir, past in pasts.items() if not cancelled(past) and not given_up(past)]
 

@@ -16,7 +16,7 @@ from typing import Final, cast
 from structlearn.hpc.config.folder import read_status, under_way
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.output import say
-from structlearn.jobs.clusters.cluster import CLUSTERS, Name
+from structlearn.jobs.clusters.cluster import CLUSTERS, Name, states_of
 from structlearn.jobs.sweep.attempts import CANCELLED, history, mark
 from structlearn.jobs.sweep.folder import SweepFolder
 from structlearn.jobs.sweep.states import State, newest_jobs
@@ -53,6 +53,25 @@ def cancel_runs(folder: SweepFolder, states: Mapping[str, State], wanted: Collec
     if refusals:
         raise RunError("; ".join(dict.fromkeys(refusals)))
     return len(ending)
+
+
+def withdraw(folder: SweepFolder, states: Collection[State]) -> int:
+    """Cancel runs under halving, paused ones too; return their number. Their jobs stay, to promote others."""
+    run_dirs = [folder.run_dir(state.id) for state in states if state.kind in {"pending", "running", "paused"}]
+    for run_dir in filter(Path.is_dir, run_dirs):
+        mark(run_dir, CANCELLED)
+    return len(run_dirs)
+
+
+def halt(folder: SweepFolder, states: Mapping[str, State]) -> int:
+    """Cancel a whole sweep under halving; return the number of runs that were waiting or training. Raises RunError."""
+    live = {run: state for run, state in states.items() if state.kind in {"pending", "running"}}
+    if not live:
+        return 0
+    folder.halted.touch()  # else jobs would promote other runs in place of those that are cancelled
+    now = {state.id: state for state in states_of(folder)}  # jobs may have taken other runs meanwhile
+    promoted = [state for run, state in live.items() if not state.job and now[run].kind == "paused"]
+    return withdraw(folder, promoted) + cancel_runs(folder, now, now)
 
 
 def _end(jobs: Collection[tuple[str, str]]) -> list[str]:

@@ -2,6 +2,7 @@
 
 A run that is done still needs its newest checkpoint: `structlearn export` reads the network from it, and
 `structlearn train` sees by it that the run is done. Other checkpoints, and those set aside as damaged, are not needed.
+A run that is paused at a rung always keeps its newest: it may still be promoted.
 """
 
 import json
@@ -12,11 +13,12 @@ import zlib
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.config.folder import CHECKPOINTS, MANIFEST, complete, held, locked, read_status, watch_locks
+from structlearn.hpc.config.rung import paused_at
 from structlearn.hpc.output import in_bytes, say
 from structlearn.jobs.sweep.folder import Planned, SweepFolder
 
@@ -38,6 +40,7 @@ class Cleaned:
         bytes: number of bytes that were freed.
         kept: name of the checkpoint that stays; empty: none.
         problem: why checkpoints are left that should be removed; empty: none are.
+        paused: whether the run is paused at a rung, and not done.
     """
 
     id: str
@@ -46,17 +49,18 @@ class Cleaned:
     bytes: int = 0
     kept: str = ""
     problem: str = ""
+    paused: bool = False
 
 
 def clean(path: Path, *, everything: bool, dry_run: bool, as_json: bool) -> int:
-    """Remove checkpoints of a sweep's runs that are done, all but the newest of each.
+    """Remove checkpoints of a sweep's runs that are done or paused, all but the newest of each.
 
-    Runs that are not done, or whose folder another process holds, are never touched. Links are not followed. The next
+    Other runs, and those whose folder another process holds, are never touched. Links are not followed. The next
     clean finishes one that was interrupted.
 
     Args:
         path: the sweep's folder.
-        everything: remove the newest, too: the run's network is then lost, its record stays.
+        everything: remove the newest of a run that is done, too: its network is then lost, its record stays.
         dry_run: say what would be removed, and remove nothing.
         as_json: print one JSON object.
 
@@ -83,9 +87,9 @@ def clean(path: Path, *, everything: bool, dry_run: bool, as_json: bool) -> int:
 
 
 def _clean(folder: SweepFolder, run: Planned, *, everything: bool, dry_run: bool) -> Cleaned | None:
-    """Clean one run; return None if it is not done."""
+    """Clean one run; return None if it is neither done nor paused."""
     run_dir = folder.run_dir(run.id)
-    if not _done(run_dir):
+    if not _at_rest(run_dir):
         return None
     if run_dir.parent != folder.path or run_dir.is_symlink() or (run_dir / CHECKPOINTS).is_symlink():
         return Cleaned(run.id, run.label, problem="its folder, or that of its checkpoints, is a link to elsewhere")
@@ -93,9 +97,11 @@ def _clean(folder: SweepFolder, run: Planned, *, everything: bool, dry_run: bool
         with _alone_in(run_dir, dry_run=dry_run) as ours:
             if not ours():
                 return Cleaned(run.id, run.label, problem=_TAKEN)
-            if not _done(run_dir):  # it was started again in between
+            if not _at_rest(run_dir):  # it was started again in between
                 return None
-            return _remove(run_dir, run, ours, everything=everything, dry_run=dry_run)
+            paused = bool(paused_at(read_status(run_dir)))
+            cleaned = _remove(run_dir, run, ours, everything=everything and not paused, dry_run=dry_run)
+            return replace(cleaned, paused=paused)
     except OSError as error:
         return Cleaned(run.id, run.label, problem=_reason(error))
 
@@ -114,8 +120,9 @@ def _reason(error: OSError) -> str:
     return f"{error.filename}: {error.strerror or error}"
 
 
-def _done(run_dir: Path) -> bool:
-    return read_status(run_dir).get("state") == "done"
+def _at_rest(run_dir: Path) -> bool:
+    status = read_status(run_dir)
+    return status.get("state") == "done" or bool(paused_at(status))
 
 
 def _remove(run_dir: Path, run: Planned, ours: Callable[[], bool], *, everything: bool, dry_run: bool) -> Cleaned:
@@ -189,16 +196,20 @@ def _tell(
     count, runs = sum(len(each.removed) for each in done), sum(bool(each.removed) for each in done)
     freed = sum(each.bytes for each in done)
     would = "would free" if dry_run else "freed"
-    say(f"{path}: {would} {in_bytes(freed)}: {count:,} checkpoint(s) of {runs:,} run(s) that are done", sys.stdout)
-    if everything and runs:
+    paused = sum(each.paused for each in done)
+    which = "done or paused" if paused else "done"
+    say(f"{path}: {would} {in_bytes(freed)}: {count:,} checkpoint(s) of {runs:,} run(s) that are {which}", sys.stdout)
+    if everything and any(each.removed and not each.paused for each in done):
         can = "could not be exported any more" if dry_run else "cannot be exported any more"
         say(f"their networks {can}, only trained anew in another run_dir; their records stay", sys.stdout)
-    elif any(each.kept for each in done):
+    elif any(each.kept and not each.paused for each in done):
         say("the last of each stays: structlearn export reads it (--all removes it, too)", sys.stdout)
+    if paused:
+        say(f"{paused:,} paused run(s) keep their last checkpoint: they may still be promoted", sys.stdout)
     if others:
         say(f"not touched: {others:,} run(s) that are not done", sys.stdout)
     if problems:
-        say(f"left: of {len(problems):,} run(s) that are done", sys.stdout)
+        say(f"left: of {len(problems):,} run(s) that are {which}", sys.stdout)
     for each in problems[:SHOWN]:
         say(f"  {each.id}  {each.label}  {each.problem}", sys.stdout)
     if len(problems) > SHOWN:

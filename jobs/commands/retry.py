@@ -12,10 +12,11 @@ from structlearn.hpc.config.folder import CONFIG, LOGS
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.output import say
 from structlearn.jobs.clusters.cluster import Name, states_of
-from structlearn.jobs.commands.cancel import ASK_S, cancel_runs
+from structlearn.jobs.commands.cancel import ASK_S, cancel_runs, halt, withdraw
 from structlearn.jobs.commands.submit import MISSING, hand_over
 from structlearn.jobs.sweep.attempts import RETRIED, history, mark
 from structlearn.jobs.sweep.folder import Submission, SweepFolder
+from structlearn.jobs.sweep.ladder import Ladder
 from structlearn.jobs.sweep.output import OUTPUT
 from structlearn.jobs.sweep.states import log_of, newest_jobs
 
@@ -37,7 +38,10 @@ def retry(path: Path, cluster: Name | None, *, failed: bool) -> int:
     """
     folder = SweepFolder.existing(path.absolute())
     with folder.locked():
-        chosen = [state for state in states_of(folder) if (state.kind == "failed" if failed else state.kind in MISSING)]
+        if not failed:
+            folder.halted.unlink(missing_ok=True)
+        states = states_of(folder)
+        chosen = [state for state in states if (state.kind == "failed" if failed else state.kind in MISSING)]
         if not chosen:
             say(f"nothing to retry: no run is {'failed' if failed else 'stopped, lost or new'}", sys.stdout)
             return 0
@@ -53,9 +57,13 @@ def retry(path: Path, cluster: Name | None, *, failed: bool) -> int:
         where = cluster or cast("Name", last[0].cluster)
         for state in chosen:
             mark(folder.run_dir(state.id), RETRIED)
+        runs = [state.id for state in chosen]
+        if ladder := Ladder.read(folder):
+            runs = ladder.claim(states, runs, promote=not folder.halted.exists())
+            ladder.save()
         with _as_before(last):
-            jobs = hand_over(folder, [(state.id, known[state.id].resources) for state in chosen], where)
-    say(f"submitted {len(chosen)} run(s) in {len(jobs)} job(s) to {where}", sys.stdout)
+            jobs = hand_over(folder, [(run, known[run].resources) for run in runs], where)
+    say(f"submitted {len(runs)} run(s) in {len(jobs)} job(s) to {where}", sys.stdout)
     return 0
 
 
@@ -71,13 +79,19 @@ def cancel(path: Path, runs: Sequence[str]) -> int:
     A job that has other runs, too, continues with them. SLURM's jobs that train are ended when their ranks have
     stopped, or after `resources.signal_s` and a minute; all others at once.
 
+    Under halving, the jobs of runs that are named go on with other runs. If none is named, no run is promoted any more.
+
     Raises:
         ConfigError: the folder holds no sweep, or not these runs.
         RunError: the cluster does not answer.
     """
     folder = SweepFolder.existing(path)
     states = {state.id: state for state in states_of(folder)}
-    count = cancel_runs(folder, states, dict.fromkeys(_only(states, run) for run in runs) or states)
+    named = dict.fromkeys(_only(states, run) for run in runs)
+    if not folder.halving.exists():
+        count = cancel_runs(folder, states, named or states)
+    else:
+        count = withdraw(folder, [states[run] for run in named]) if named else halt(folder, states)
     say(f"cancelled {count} run(s)" if count else "nothing to cancel: no run waits or is made", sys.stdout)
     return 0
 

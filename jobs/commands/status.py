@@ -15,16 +15,19 @@ from rich.table import Table
 from rich.text import Text
 
 from structlearn.hpc.config.folder import CONFIG, locked, read_status, under_way
+from structlearn.hpc.config.rung import paused_at
 from structlearn.hpc.output import Unfailing, say
 from structlearn.jobs.clusters.cluster import states_of, why_waiting
+from structlearn.jobs.commands import rungs
 from structlearn.jobs.sweep.attempts import history
 from structlearn.jobs.sweep.folder import OWN, Planned, SweepFolder
+from structlearn.jobs.sweep.ladder import Ladder
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.states import Kind, State, counts, state_of
 
 COLOURS: Final[dict[str, str]] = {
     "new": "dim", "pending": "yellow", "starting": "cyan", "running": "cyan", "stopped": "yellow", "lost": "red",
-    "failed": "red", "done": "green",
+    "failed": "red", "paused": "blue", "done": "green",
 }  # fmt: skip
 SHOWN: Final = 40
 """Maximum number of runs in the table, unless all are asked for; runs that need attention come first."""
@@ -37,7 +40,7 @@ _OTHERS: Final = (
 _COLUMNS: Final = ("run", "label", "state", "epoch", "samples/s", "left", "test", "stops")
 _ALWAYS: Final = frozenset({"run", "label", "state"})
 _NUMBERS: Final = frozenset({"epoch", "samples/s", "left", "test", "stops"})
-_FIRST: Final[tuple[Kind, ...]] = ("failed", "lost", "running", "stopped", "pending", "new", "done")
+_FIRST: Final[tuple[Kind, ...]] = ("failed", "lost", "running", "stopped", "pending", "new", "done", "paused")
 _FAILED: Final = {"chance": "at chance"}
 """What is shown in place of "done" of a run that has failed to learn; "diverged" says it itself."""
 
@@ -51,11 +54,13 @@ def status(path: Path, *, everything: bool, as_json: bool) -> int:
     alone = ((path / CONFIG).exists() or locked(path)) and not (path / OWN).exists()
     folder = SweepFolder(path) if alone else SweepFolder.existing(path)
     states = [_state_of(path)] if alone else states_of(folder)
+    ladder = Ladder.read(folder)
+    halving = rungs.summary(ladder, states) if ladder else None
     if as_json:
         why = why_waiting(folder, states)
         runs = [asdict(each) | {"waits": why.get(each.id, "")} for each in states]
         about = {"folder": str(path), "counts": counts(states), "failed_to_learn": sum(map(_failed, states))}
-        say(json.dumps(about | {"runs": runs}), sys.stdout)
+        say(json.dumps(about | ({"halving": halving} if halving else {}) | {"runs": runs}), sys.stdout)
     elif sys.stdout is not None:
         console = Console(file=Unfailing(sys.stdout), highlight=False)  # type: ignore[arg-type]
         console.print(_headline(path, states))
@@ -63,6 +68,8 @@ def status(path: Path, *, everything: bool, as_json: bool) -> int:
         console.print(table(states, most, console.width))
         if most is not None and len(states) > most:
             console.print(Text(f"and {len(states) - most:,} more; --all shows them", "dim"))
+        if halving:
+            console.print(rungs.shown(halving))
         console.print(told({state.id: _error(state) for state in states if state.error}, "red"), end="")
         console.print(told(why_waiting(folder, states), COLOURS["pending"]), end="")
         advice = _advice_alone(path, states[0]) if alone else _advice(path, states)
@@ -76,6 +83,8 @@ def _state_of(run_dir: Path) -> State:
     run = Planned(str(status.get("run_id", "")), "", Resources())
     doing, now = under_way(run_dir), time.time()
     state = state_of(run, "", status, history(run_dir), None, known=False, now=now, doing=doing)
+    if state.kind == "stopped" and paused_at(status):
+        return replace(state, kind="paused")
     died = state.kind == "new" and not (run_dir.parent / OWN).exists()  # only what starts a run makes such a folder
     return replace(state, kind="lost") if died else state
 
@@ -98,7 +107,7 @@ def table(states: Sequence[State], most: int | None, width: int) -> Table:
         most: maximum number of rows; None: all runs.
         width: the terminal's width. On a narrow one the labels wrap: cut off, they would look alike.
     """
-    ordered = sorted(states, key=lambda state: (_FIRST.index(state.kind), not _failed(state)))[:most]
+    ordered = sorted(states, key=_urgency)[:most]
     cells = [_cells(state) for state in ordered]
     shown = [name for name in _COLUMNS if name in _ALWAYS or any(row[name] for row in cells)]
     widest = {name: max([len(name), *(len(row[name]) for row in cells)]) for name in shown}
@@ -116,6 +125,10 @@ def table(states: Sequence[State], most: int | None, width: int) -> Table:
         colour = COLOURS["failed" if _failed(state) else state.kind]
         made.add_row(*[Text(row[name], colour if name == "state" else "") for name in shown])
     return made
+
+
+def _urgency(state: State) -> tuple[int, bool, int]:
+    return _FIRST.index(state.kind), not _failed(state), -state.epoch if state.kind == "paused" else 0
 
 
 def _cells(state: State) -> dict[str, str]:

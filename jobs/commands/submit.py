@@ -19,10 +19,11 @@ from structlearn.jobs.clusters.asking import pinned
 from structlearn.jobs.clusters.cluster import CLUSTERS, Name, states_of
 from structlearn.jobs.clusters.sbatch import FullError, check_folder
 from structlearn.jobs.sweep import expansion as sweep
-from structlearn.jobs.sweep.attempts import RETRIED, cancelled, history, mark
+from structlearn.jobs.sweep.attempts import revive
 from structlearn.jobs.sweep.code import edited
 from structlearn.jobs.sweep.expansion import Expanded, Run
-from structlearn.jobs.sweep.folder import Submission, SweepFolder
+from structlearn.jobs.sweep.folder import Planned, Submission, SweepFolder
+from structlearn.jobs.sweep.ladder import Ladder, plan
 from structlearn.jobs.sweep.origin import origin
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.states import State, counts
@@ -53,29 +54,46 @@ def submit(path: Path, overrides: Sequence[str], cluster: Name, *, dry_run: bool
     if expanded.earlier:
         say("structlearn: this sweep keeps the earlier defaults of its runs; a new run_dir has today's", sys.stderr)
     if dry_run:
-        missing, states = _missing(folder, expanded.runs)
+        _, missing, states = _missing(folder, expanded)
         _tell(_about(folder, expanded, missing, states, cluster), as_json=as_json)
         if not as_json:
             _preview(folder, missing, cluster)
         return 0
     with folder.locked():
         folder.add(expanded.runs)
-        missing, states = _missing(folder, expanded.runs)
+        ladder, missing, states = _missing(folder, expanded)
+        _keep(folder, ladder, promote=expanded.halving is not None)
         if modules := edited(folder, expanded.runs, begun=any(state.epoch for state in states)):
             say(
                 f"structlearn: the code of {', '.join(modules)} has changed since runs of this sweep were trained with "
                 f"it; if it makes other networks or data now, restore it, or give the sweep a new run_dir",
                 sys.stderr,
             )
+        idle = [run for run, state in zip(expanded.runs, states, strict=True) if _idle(state)]
         with ThreadPoolExecutor(_WRITERS) as pool:
-            for _ in pool.map(lambda run: _prepare(folder, run), missing):
+            for _ in pool.map(lambda run: _prepare(folder, run), idle):
                 pass
         # With --cluster debug the runs print, too; --json promises one object.
         with contextlib.redirect_stdout(sys.stderr) if as_json else contextlib.nullcontext():
             jobs = hand_over(folder, [(run.id, run.resources) for run in missing], cluster)
-    unfinished = missing and cluster == "debug" and any(state.kind != "done" for state in _missing(folder, missing)[1])
+    unfinished = missing and cluster == "debug" and not _finished(folder, missing)
     _tell(_about(folder, expanded, missing, states, cluster) | {"jobs": jobs}, as_json=as_json)
     return 1 if unfinished else 0
+
+
+def _keep(folder: SweepFolder, ladder: Ladder | None, *, promote: bool) -> None:
+    """Write the state of halving, or remove it. `promote` lets a sweep that was cancelled promote runs again."""
+    if ladder:
+        ladder.save()
+    else:
+        folder.halving.unlink(missing_ok=True)
+    if promote or not ladder:
+        folder.halted.unlink(missing_ok=True)
+
+
+def _finished(folder: SweepFolder, runs: Sequence[Planned]) -> bool:
+    """Return whether all of these runs are done, or paused at a rung."""
+    return {run.id for run in runs} <= {state.id for state in states_of(folder) if state.kind in {"done", "paused"}}
 
 
 def _presets(expanded: Expanded) -> list[str]:
@@ -85,8 +103,7 @@ def _presets(expanded: Expanded) -> list[str]:
 def _prepare(folder: SweepFolder, run: Run) -> None:
     """Make a run's folder, with all that its job needs."""
     freeze(run.config)
-    if cancelled(history(folder.run_dir(run.id))):
-        mark(folder.run_dir(run.id), RETRIED)
+    revive(folder.run_dir(run.id))
 
 
 def hand_over(folder: SweepFolder, runs: Sequence[tuple[str, Resources]], cluster: Name) -> list[str]:
@@ -137,23 +154,33 @@ def groups(runs: Sequence[tuple[str, Resources]]) -> list[tuple[Resources, list[
     return found
 
 
-def _missing(folder: SweepFolder, runs: Sequence[Run]) -> tuple[list[Run], list[State]]:
-    """Return (the runs to submit, the states of all runs)."""
-    states = {state.id: state for state in states_of(folder)}
+def _idle(state: State) -> bool:
+    """Return whether a run has no job, and is neither done nor failed."""
+    return state.kind in {*MISSING, "paused"} or (state.kind == "pending" and not state.job)
+
+
+def _missing(folder: SweepFolder, expanded: Expanded) -> tuple[Ladder | None, list[Planned], list[State]]:
+    """Return (the state of halving once they are submitted, the runs to submit, the states of the file's runs)."""
+    runs, states = expanded.runs, {state.id: state for state in states_of(folder)}
     mine = [states.get(run.id) or State(run.id, run.label, "new") for run in runs]
-    return [run for run, state in zip(runs, mine, strict=True) if state.kind in MISSING], mine
+    idle = [state.id for state in mine if _idle(state)]
+    ladder, missing = plan(folder, expanded.halving, runs, list(states.values()), idle)
+    known = (folder.runs() if ladder else {}) | {run.id: Planned(run.id, run.label, run.resources) for run in runs}
+    return ladder, [known[run] for run in missing], mine
 
 
 def _about(
-    folder: SweepFolder, expanded: Expanded, missing: Sequence[Run], states: Sequence[State], cluster: Name
+    folder: SweepFolder, expanded: Expanded, missing: Sequence[Planned], states: Sequence[State], cluster: Name
 ) -> dict[str, Any]:
     """Return a summary of a submission as plain values."""
+    rule, epochs = expanded.halving, max(run.config.epochs for run in expanded.runs)
     return {
         "folder": str(folder.path),
         "cluster": cluster,
         "presets": _presets(expanded),
         "runs": len(expanded.runs),
         "repeated": expanded.repeated,
+        **({"rungs": rule.rungs(epochs)} if rule else {}),
         "submitted": len(missing),
         "before": counts(states),
         "ranks": sum(run.resources.ranks for run in missing),
@@ -163,7 +190,7 @@ def _about(
     }
 
 
-def _hours(runs: Sequence[Run], each: str) -> float:
+def _hours(runs: Sequence[Planned], each: str) -> float:
     """Return the hours of all devices if every job uses its full time once. `each` names the devices of a rank."""
     needs = [run.resources for run in runs]
     minutes = sum(every.ranks * getattr(every, each) * every.timeout_min / every.pack for every in needs)
@@ -183,6 +210,8 @@ def _tell(about: dict[str, Any], *, as_json: bool) -> None:
     _say(f"{about['folder']}: {about['runs']} run(s)" + (f" ({kept})" if kept else ""))
     if about["repeated"]:
         _say(f"{about['repeated']} combination(s) of the sweep are runs that it has already")
+    if "rungs" in about:
+        _say(f"halving: runs pause after {', '.join(map(str, about['rungs']))} epoch(s), and the best go on")
     if not about["submitted"]:
         _say(
             "nothing is to be submitted"
@@ -202,7 +231,7 @@ def _tell(about: dict[str, Any], *, as_json: bool) -> None:
         _say(f"to be submitted: {about['submitted']} run(s), {needs}")
 
 
-def _preview(folder: SweepFolder, missing: Sequence[Run], cluster: Name) -> None:
+def _preview(folder: SweepFolder, missing: Sequence[Planned], cluster: Name) -> None:
     for run in missing:
         _say(f"  {run.id}  {run.label}  ({folder.run_dir(run.id)})")
     for resources, group in groups([(run.id, run.resources) for run in missing]):

@@ -6,17 +6,19 @@ import signal
 import socket
 import subprocess
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.config.folder import LOGS, complete, ended, locked, read_status, resumable
+from structlearn.hpc.config.rung import VARIABLE, paused_at
 from structlearn.hpc.errors import STOPPED
 from structlearn.hpc.signals import StopRequest
 from structlearn.jobs.ranks import worker
 from structlearn.jobs.sweep.attempts import Attempt, cancelled, given_up, history, note
 from structlearn.jobs.sweep.origin import code_version
 from structlearn.jobs.sweep.output import OUTPUT, tail
+from structlearn.jobs.sweep.turns import Turn
 
 DONE: Final = 0
 FAILED: Final = 1
@@ -59,6 +61,7 @@ class Controller:
         extension: returns how many seconds more the job has got, when that time is over.
         outage: called with the last line of a command that has failed without a word of its ranks. If the scheduler
             was away, it waits for it, and returns True: that start does not count.
+        turns: the runs to make, each with the rung at which it pauses; None: `run_dirs`, each to its end.
     """
 
     def __init__(
@@ -73,8 +76,10 @@ class Controller:
         *,
         extension: Callable[[], float] = lambda: 0.0,
         outage: Callable[[str], bool] = lambda _: False,
+        turns: Iterable[Turn] | None = None,
     ) -> None:
-        self._run_dirs, self._command, self._job, self._env = list(run_dirs), command, job, env
+        self._turns = [(run_dir, 0) for run_dir in run_dirs] if turns is None else turns
+        self._command, self._job, self._env = command, job, env
         self._mine, self._sound, self._code = mine, sound, code_version()
         self._until, self._extension, self._outage = time.monotonic() + seconds, extension, outage
 
@@ -86,22 +91,22 @@ class Controller:
         """
         codes = []
         with StopRequest() as stop:
-            for run_dir in self._run_dirs:
-                codes.append(self._make(run_dir, stop))
+            for run_dir, rung in self._turns:
+                codes.append(self._make(run_dir, rung, stop))
                 if codes[-1] == STOPPED:
                     return STOPPED
         return FAILED if FAILED in codes else DONE
 
-    def _make(self, run_dir: Path, stop: StopRequest) -> int:
-        """Make one run, to its end or to a stop; return 0, 1 or 75."""
-        while (end := self._end(run_dir)) is None and not stop.requested and not self._late():
+    def _make(self, run_dir: Path, rung: int, stop: StopRequest) -> int:
+        """Make one run, to its end, its rung or a stop; return 0, 1 or 75."""
+        while (end := self._end(run_dir, rung)) is None and not stop.requested and not self._late():
             if not _free(run_dir, stop):
                 break  # another process trains there, or a file server still waits for a node that is lost
-            attempt = self._attempt(run_dir, stop)
+            attempt = self._attempt(run_dir, rung, stop)
             if attempt is None:
                 continue
             note(run_dir, attempt)
-            end = self._end(run_dir)
+            end = self._end(run_dir, rung)
             if attempt.how == "stopped" or (end is None and not self._sound()):
                 break
             if end is None:
@@ -114,20 +119,21 @@ class Controller:
             self._until = time.monotonic() + self._extension()
         return time.monotonic() >= self._until
 
-    def _end(self, run_dir: Path) -> int | None:
+    def _end(self, run_dir: Path, rung: int) -> int | None:
         """Return the exit code of a run that must not be started (again); else None."""
-        past = history(run_dir)
-        if read_status(run_dir).get("state") == "done":
+        past, status = history(run_dir), read_status(run_dir)
+        if status.get("state") == "done" or 0 < rung <= paused_at(status):
             return DONE
         if given_up(past):
             return FAILED
         return DONE if cancelled(past) or not self._mine(run_dir) else None
 
-    def _attempt(self, run_dir: Path, stop: StopRequest) -> Attempt | None:
+    def _attempt(self, run_dir: Path, rung: int, stop: StopRequest) -> Attempt | None:
         """Start a run, and return how that ended; None if the scheduler was away, and started no ranks."""
         began, output = time.time(), run_dir / LOGS / OUTPUT
         before = output.stat().st_size if output.exists() else 0
-        step = Step(run_dir, began, self._command(run_dir), self._env)
+        env = {**(os.environ if self._env is None else self._env), VARIABLE: str(rung)}
+        step = Step(run_dir, began, self._command(run_dir), env)
         code = step.wait(stop, self._late)
         asked, said = step.told or stop.requested, tail(output, before)
         silent = read_status(run_dir).get("heartbeat", 0) < began
@@ -207,7 +213,7 @@ class Step:
 
 
 def outcome(run_dir: Path, began: float, code: int, *, asked: bool, said: str = "") -> tuple[str, str]:
-    """Return (how a start ended: done, stopped or failed; the reason), by the ranks' status or the exit code.
+    """Return (how a start ended: done, paused, stopped or failed; the reason), by the ranks' status or the exit code.
 
     If the ranks could not write their status (killed, out of memory), this function writes what is known, and `said`,
     the last line of their output.
@@ -219,7 +225,7 @@ def outcome(run_dir: Path, began: float, code: int, *, asked: bool, said: str = 
     if fresh and "exit_code" in status:  # a failure that the ranks have reported themselves
         return ("stopped" if asked else "failed"), str(status.get("error", "")).partition("\n")[0]
     if fresh and status.get("state") == "stopped":
-        return "stopped", ""
+        return "paused" if paused_at(status) else "stopped", ""
     taken = locked(run_dir)  # by another process, which owns the status
     if asked or code in _UNHEARD:
         if not taken:

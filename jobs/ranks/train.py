@@ -25,6 +25,7 @@ from structlearn.hpc.config.folder import (
 from structlearn.hpc.config.launcher import Promise, promise
 from structlearn.hpc.config.read import read, schema, to_yaml, values_in
 from structlearn.hpc.config.root import Config
+from structlearn.hpc.config.rung import paused_at
 from structlearn.hpc.errors import LOST, STOPPED, ConfigError, RunError
 from structlearn.hpc.files.seal import sealed
 from structlearn.hpc.output import say, stream
@@ -216,7 +217,7 @@ def _launch(ranks: int, program: Sequence[str], run_dir: Path, stop: StopRequest
             _say_again(run_dir, status, said, str(first))
             return int(status["exit_code"])
         if status["state"] in {"done", "stopped"}:
-            return 0 if status["state"] == "done" else STOPPED
+            return 0 if status["state"] == "done" or paused_at(status) else STOPPED
     if code in {1, 2, STOPPED} and not asked:
         if status.get("heartbeat", 0) >= began:  # rank 0 sent a heartbeat just after another rank's last message
             state = "stopped" if code == STOPPED else "failed"

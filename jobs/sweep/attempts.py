@@ -18,6 +18,8 @@ RETRIED: Final = "retried"
 """Mark in the history: the user has asked for another start, and failures are counted anew."""
 CANCELLED: Final = "cancelled"
 """Mark in the history: the user has cancelled the run's job, which must not be requeued."""
+_DEBUG: Final = re.compile(r"debug-\d+")
+"""Names of jobs with ``--cluster debug``, which do not start a failed run again."""
 USAGE: Final = 2
 """The exit code of a start that found a mistake in its configuration."""
 SAME: Final = 3
@@ -33,7 +35,7 @@ class Attempt:
         began: seconds since 1970.
         ended: seconds since 1970.
         code: the exit code.
-        how: "done", "stopped" (it was asked to, and can go on) or "failed"; or RETRIED, CANCELLED.
+        how: "done", "paused" (at a rung), "stopped" (it was asked to, and can go on), "failed"; or RETRIED, CANCELLED.
         reason: the first line of the error; empty: no error.
         place: the newest checkpoint that it left; empty: none.
         code_version: structlearn's version (:func:`structlearn.jobs.sweep.origin.code_version`).
@@ -88,6 +90,18 @@ def cancelled(past: list[Attempt]) -> bool:
 def given_up(past: list[Attempt]) -> bool:
     """Return whether a run must not start again: it is hopeless, or its configuration has an error."""
     return hopeless(past) or bool(past and past[-1].how == "failed" and past[-1].code == USAGE)
+
+
+def left_out(past: list[Attempt]) -> bool:
+    """Return whether no job starts a run again until the user asks for it."""
+    once = any(each.how == "failed" and _DEBUG.fullmatch(each.job) for each in past[-1:])
+    return once or cancelled(past) or given_up(past)
+
+
+def revive(run_dir: Path) -> None:
+    """Let jobs start a run again that was left out."""
+    if left_out(history(run_dir)):
+        mark(run_dir, RETRIED)
 
 
 def hopeless(past: list[Attempt]) -> bool:

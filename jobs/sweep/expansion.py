@@ -24,6 +24,7 @@ from structlearn.hpc.config.typed import meant
 from structlearn.hpc.errors import ConfigError
 from structlearn.jobs.sweep import preset
 from structlearn.jobs.sweep.defaults import EARLIER, Defaults
+from structlearn.jobs.sweep.halving import Halving, check_count
 from structlearn.jobs.sweep.labels import labels
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.space import drawn
@@ -56,6 +57,8 @@ class Sweep:
     """Seeds for every combination: a number N for the seeds 0 to N - 1, or a list of seeds; null: the file's `seed`."""
     exclude: list[dict[Text, Any]] = Field(default_factory=list)
     """Rules for combinations that are left out: those that have all values of one rule."""
+    halving: Halving | None = None
+    """Rule by which poor runs end early; null: all runs train to their end."""
 
 
 @section
@@ -93,12 +96,14 @@ class Expanded:
         runs: each run once, in the order in which they start: seed by seed.
         repeated: number of combinations that gave a run again.
         earlier: whether runs have the defaults of an earlier version, with which the sweep began.
+        halving: the rule by which poor runs end early, if there is one.
     """
 
     folder: Path
     runs: tuple[Run, ...]
     repeated: int
     earlier: bool = False
+    halving: Halving | None = None
 
 
 def read(path: Path, overrides: Sequence[str] = ()) -> Expanded:
@@ -117,7 +122,10 @@ def read(path: Path, overrides: Sequence[str] = ()) -> Expanded:
         raise ConfigError("run_dir: missing; give the folder that the sweep's runs are to lie in, such as runs/rates")
     file = replace(file, sweep=_spelled(file.sweep, values))
     _check_sweep(file.sweep)
-    return _as_begun(partial(_expanded, values, own, file))
+    expanded, halving = _as_begun(partial(_expanded, values, own, file)), file.sweep.halving
+    if halving and (problems := list(halving.problems([run.config for run in expanded.runs]))):
+        raise ConfigError(problems)
+    return replace(expanded, halving=halving)
 
 
 def _as_begun(expand: Callable[[Defaults], Expanded]) -> Expanded:
@@ -242,6 +250,8 @@ def _expanded(values: dict[str, Any], own: dict[str, Any], file: File, defaults:
     problems: dict[str, list[str]] = {}
     repeated = 0
     every = list(combinations(file.sweep))
+    if file.sweep.halving:
+        check_count(len(every))
     for chosen, label in zip(every, labels(every), strict=True):
         try:
             run = _run(values, own, file.resources, chosen, label, defaults=defaults)

@@ -4,6 +4,8 @@ ID/                        one folder per run (see structlearn.hpc.config.folder
 sweep/runs.json            the runs, in their order, with their labels and resources; replaced atomically
 sweep/submissions.jsonl    one line for each submission: which jobs make which runs
 sweep/code.json            a checksum of each module of the user's own (see structlearn.jobs.sweep.code)
+sweep/halving.json         the rule of halving, and the runs' scores at its rungs (see structlearn.jobs.sweep.ladder)
+sweep/halted               there while the whole sweep is cancelled: no run is promoted
 sweep/logs/                the output of the jobs, and submitit's files
 """
 
@@ -65,6 +67,7 @@ class SweepFolder:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.own = path / OWN
+        self.halving, self.halted = self.own / "halving.json", self.own / "halted"
 
     @classmethod
     def existing(cls, path: Path) -> "SweepFolder":
@@ -84,18 +87,19 @@ class SweepFolder:
         return self.path / identifier
 
     @contextlib.contextmanager
-    def locked(self) -> Iterator[None]:
+    def locked(self, patience_s: float | None = None) -> Iterator[None]:
         """Hold the sweep's lock: only one command at a time submits, so that no run is submitted twice.
 
         Raises:
             RunError: another command does not release the lock in time, or has taken it while this one was suspended.
         """
+        patience_s = patience_s or PATIENCE_S
         self.own.mkdir(parents=True, exist_ok=True)
         with Lease(self.own / LOCK) as lease:
-            if not lease.take(PATIENCE_S):
+            if not lease.take(patience_s):
                 raise RunError(
                     f"{self.path}: another structlearn command has been submitting this sweep for more than "
-                    f"{PATIENCE_S:.0f} s; wait for it, or end it"
+                    f"{patience_s:.0f} s; wait for it, or end it"
                 )
             with fenced(lambda: self._check(lease)):
                 yield

@@ -14,8 +14,8 @@ from structlearn.jobs.sweep.attempts import CANCELLED, RETRIED, Attempt, cancell
 from structlearn.jobs.sweep.folder import Planned, Submission, SweepFolder
 from structlearn.jobs.sweep.output import tail
 
-Kind = Literal["new", "pending", "running", "stopped", "lost", "failed", "done"]
-KINDS: Final[tuple[Kind, ...]] = ("new", "pending", "running", "stopped", "lost", "failed", "done")
+Kind = Literal["new", "pending", "running", "stopped", "lost", "failed", "paused", "done"]
+KINDS: Final[tuple[Kind, ...]] = ("new", "pending", "running", "stopped", "lost", "failed", "paused", "done")
 SILENT_S: Final = 120.0
 """Seconds without a heartbeat after which a run no longer counts as running, unless a scheduler says that it is."""
 _READERS: Final = 16
@@ -36,7 +36,8 @@ class State:
         label: the settings that vary over the sweep.
         kind: "new": never submitted, or its jobs ended before it began. "pending": its job has still to start it.
             "running": its ranks train or start. "stopped": it was told to stop; a waiting job or `structlearn retry`
-            continues it. "lost": it was running, and its processes are gone. "failed". "done".
+            continues it. "lost": it was running, and its processes are gone. "failed". "paused": halving has left it
+            at a rung. "done".
         job: name of its newest job in the scheduler; empty: none.
         epoch: number of epochs trained.
         epochs: number of epochs planned; 0: not known yet.
@@ -50,6 +51,7 @@ class State:
         stops: how often it was preempted or reached its time limit, and could go on.
         host: the machine on which its last ended start began.
         starting: whether it is running, but has not trained yet since it was started.
+        cancelled: whether it is not done, was cancelled, and has not been submitted since.
     """
 
     id: str
@@ -67,6 +69,7 @@ class State:
     stops: int = 0
     host: str = ""
     starting: bool = False
+    cancelled: bool = False
 
 
 def counts(states: Sequence[State]) -> dict[str, int]:
@@ -194,6 +197,7 @@ def state_of(
         stops=sum(each.how == "stopped" for each in made),
         host=made[-1].host if made else "",
         starting=starting,
+        cancelled=kind != "done" and cancelled(past),
     )
 
 

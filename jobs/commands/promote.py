@@ -1,0 +1,35 @@
+"""Submit jobs for the promoted runs that no job of the sweep is about to take. Jobs start this themselves.
+
+python -m structlearn.jobs.commands.promote FOLDER CLUSTER
+"""
+
+import sys
+from pathlib import Path
+from typing import cast
+
+from structlearn.hpc.errors import RunError
+from structlearn.jobs.clusters.cluster import Name
+from structlearn.jobs.commands.submit import hand_over
+from structlearn.jobs.sweep.folder import SweepFolder
+from structlearn.jobs.sweep.ladder import Ladder
+from structlearn.jobs.sweep.turns import unserved
+
+
+def promote(folder: SweepFolder, cluster: Name) -> None:
+    """Submit the jobs. Raises RunError if the cluster refuses; the runs are then left to any job that is free."""
+    with folder.locked():
+        if (ladder := Ladder.read(folder)) is None:
+            return
+        due, planned = ladder.standing().due, folder.runs()
+        runs = unserved(ladder, due)
+        hand_over(folder, [(run, planned[run].resources) for run in runs], cluster)
+        for run in runs:
+            ladder.trials[run].until = due[run]
+        ladder.save()
+
+
+if __name__ == "__main__":
+    try:
+        promote(SweepFolder(Path(sys.argv[1])), cast("Name", sys.argv[2]))
+    except RunError as error:
+        sys.exit(f"structlearn: no jobs were made for promoted runs: {error}")

@@ -1,0 +1,74 @@
+"""The part of ``structlearn status`` on halving: the rungs, and the best setting so far."""
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+from typing import Any
+
+from rich import box
+from rich.console import Group
+from rich.table import Table
+from rich.text import Text
+
+from structlearn.jobs.sweep.halving import Rung, mean
+from structlearn.jobs.sweep.ladder import Ladder
+from structlearn.jobs.sweep.states import State
+
+
+def summary(ladder: Ladder, states: Sequence[State]) -> dict[str, Any]:
+    """Return the rule, the rungs, and the best setting of the highest rung that has one, as plain values."""
+    ladder.catch_up(states)
+    labels = {state.id: state.label for state in states}
+    rungs: list[dict[str, Any]] = [
+        {
+            "epochs": rung.epochs,
+            "reached": len(rung.ranked),
+            "promoted": len(rung.promoted),
+            "best": _best(ladder.rule.metric, rung, level, labels),
+        }
+        for level, rung in enumerate(ladder.standing().rungs)
+    ]
+    return asdict(ladder.rule) | {
+        "rungs": rungs,
+        "best": next((rung["best"] for rung in reversed(rungs) if rung["best"]), None),
+        "epochs_trained": sum(state.epoch for state in states if state.id in ladder.trials),
+        "epochs_without": sum(trial.epochs for trial in ladder.trials.values()),
+    }
+
+
+def _best(metric: str, rung: Rung, level: int, labels: Mapping[str, str]) -> dict[str, Any] | None:
+    setting = rung.ranked[0] if rung.ranked else []
+    lost, accuracy, loss = mean(setting, level)
+    if lost >= 1:
+        return None
+    label = labels.get(setting[0].id, "")
+    return {
+        "label": re.sub(r"(^| )seed=\d+", "", label).strip() if len(setting) > 1 else label,
+        "runs": [trial.id for trial in setting],
+        "epochs": rung.epochs,
+        "metric": metric if accuracy else "valid_loss",  # data of the user's own may turn out to be a regression
+        "score": accuracy if accuracy and metric == "valid_accuracy" else loss,
+    }
+
+
+def shown(about: Mapping[str, Any]) -> Group:
+    """Return a :func:`summary` for the terminal."""
+    head = (
+        f"halving by {about['metric']}: 1 in {about['factor']} settings goes on; "
+        f"{about['epochs_trained']:,} of {about['epochs_without']:,} epochs trained"
+    )
+    table = Table(box=box.SIMPLE, pad_edge=False, padding=(0, 1, 0, 0))
+    for name in ("epochs", "reached", "promoted", "best"):
+        table.add_column(name, justify="right", no_wrap=True)
+    table.add_column("", overflow="fold")
+    for rung in about["rungs"]:
+        promoted = "" if rung is about["rungs"][-1] else f"{rung['promoted']:,}"
+        cells = (_score(rung["best"]), Text(rung["best"]["label"])) if rung["best"] else ()
+        table.add_row(f"{rung['epochs']:,}", f"{rung['reached']:,}", promoted, *cells)
+    if not (best := about["best"]):
+        return Group(Text(head), table)
+    return Group(Text(head), table, Text(f"best so far: {_score(best)}  {best['label']}  ({', '.join(best['runs'])})"))
+
+
+def _score(best: Mapping[str, Any]) -> str:
+    return f"{100 * best['score']:.2f} %" if best["metric"] == "valid_accuracy" else f"loss {best['score']:.4g}"

@@ -1,0 +1,179 @@
+"""Asynchronous successive halving (Li 2020, ASHA): the section ``sweep.halving``, and its rule as a pure function.
+
+The rule remembers no decisions: how far runs have come says which were promoted. So it may be changed, runs may be
+added, and a process may die at any moment.
+"""
+
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from operator import itemgetter
+from typing import Annotated, Final, Literal, NamedTuple
+
+from pydantic import Field
+
+from structlearn.hpc.config.root import Config
+from structlearn.hpc.errors import ConfigError
+from structlearn.methods.options import Count, section
+
+MAX_TRIALS: Final = 20_000
+"""Largest number of runs under halving: jobs decide one at a time, and each decision looks at all runs."""
+
+
+@section
+class Halving:
+    """Successive halving: runs pause at rungs, and only the best go on ([how](halving.md))."""
+
+    metric: Literal["valid_accuracy", "valid_loss"] = "valid_accuracy"
+    """Score by which settings are compared, as the mean over their seeds. Of equal accuracies the lower loss wins."""
+    factor: Annotated[Count, Field(ge=2, le=100)] = 3
+    """One in so many settings goes on from a rung, and the next rung is at so many times the epochs."""
+    from_epochs: Count = 1
+    """Epochs that every run trains: the first rung. It is a multiple of `evaluation.every_epochs`."""
+
+    def rungs(self, epochs: int) -> list[int]:
+        """Return the rungs below a number of epochs."""
+        found, rung = [], self.from_epochs
+        while rung < epochs:
+            found.append(rung)
+            rung *= self.factor
+        return found
+
+    def problems(self, configs: Sequence[Config]) -> Iterator[str]:
+        """Yield a message for each reason why these runs cannot be compared at rungs."""
+        if self.from_epochs >= (most := max(config.epochs for config in configs)):
+            yield (
+                f"sweep.halving.from_epochs: got {self.from_epochs}, but no run has more than {most} epoch(s), so none "
+                f"would pause; make it smaller than epochs"
+            )
+        if any(config.data.validation == 0 for config in configs):
+            yield (
+                f"sweep.halving: it compares runs by {self.metric}, but data.validation is 0; hold some samples out, "
+                f"for example data.validation: 0.1"
+            )
+        if self.metric == "valid_accuracy" and any(getattr(each.data, "task", "") == "regression" for each in configs):
+            yield "sweep.halving.metric: a regression has no valid_accuracy; give valid_loss"
+        if self.from_epochs % (every := math.lcm(*{config.evaluation.every_epochs for config in configs})):
+            yield (
+                f"sweep.halving.from_epochs: got {self.from_epochs}, but not all runs are evaluated then "
+                f"(evaluation.every_epochs); give a multiple of {every}"
+            )
+
+
+def check_count(runs: int) -> None:
+    """Raise ConfigError if so many runs are too many for halving."""
+    if runs > MAX_TRIALS:
+        raise ConfigError(f"sweep.halving: got {runs:,} runs, and {MAX_TRIALS:,} are allowed; make several sweeps")
+
+
+Score = Sequence[float] | None
+"""Validation accuracy (0 in a regression) and loss; None: the loss is not finite, or not known."""
+
+
+@dataclass
+class Trial:
+    """A run that takes part in halving.
+
+    Attributes:
+        id: the run's id.
+        setting: a name that it shares with the runs that differ from it only in their seeds.
+        epochs: number of epochs planned.
+        needs: a name that it shares with the runs that have the same resources.
+        epoch: number of epochs that it had trained when a job last let go of it.
+        until: the epoch up to which a job is to train it; 0: no job has it.
+        done: whether it has ended, perhaps early.
+        out: whether it has failed or is cancelled. No run waits for it.
+        scores: its score at each rung that it has reached, and if it is done, that of its answer.
+    """
+
+    id: str
+    setting: str
+    epochs: int
+    needs: str = ""
+    epoch: int = 0
+    until: int = 0
+    done: bool = False
+    out: bool = False
+    scores: list[Score] = field(default_factory=list)
+
+    def score(self, level: int) -> Score:
+        """Return the score at a rung, by its number. An answer's stands for all later rungs, a divergence for all."""
+        return self.scores[-1] and self.scores[min(level, len(self.scores) - 1)]
+
+
+Setting = Sequence[Trial]
+
+
+class Rung(NamedTuple):
+    """The settings at a rung, or at the end."""
+
+    epochs: int
+    ranked: list[Setting]
+    """Settings with a run that has reached it, best first."""
+    promoted: list[Setting]
+    """Settings that go on from it, or have gone on."""
+
+
+class Standing(NamedTuple):
+    """The decision of the rule."""
+
+    rungs: list[Rung]
+    """All rungs; the last is the end of the longest runs."""
+    due: dict[str, int]
+    """Runs that are to train, with the epoch at which they pause: the highest rung first, there the best first."""
+
+
+def standing(rule: Halving, trials: Iterable[Trial]) -> Standing:
+    """Return which runs are to train, and how far.
+
+    A setting goes on from a rung when all its runs have reached it, and it is among the best n // factor of the n
+    settings there. Once no more can come, the best one goes on even if n is smaller than the factor.
+    """
+    settings: dict[str, list[Trial]] = {}
+    for trial in trials:
+        settings.setdefault(trial.setting, []).append(trial)
+    field: list[Setting] = list(settings.values())
+    end = max(trial.epochs for setting in field for trial in setting)
+    rungs, due = [], dict[str, int]()
+    for level, epochs in enumerate([*rule.rungs(end), end]):
+        for setting in field:
+            for trial in setting:
+                if not (trial.done or trial.out) and (trial.until or trial.epoch < epochs):
+                    due.pop(trial.id, None)
+                    due[trial.id] = epochs
+        coming = {trial.setting for setting in field for trial in setting if trial.id in due and trial.epoch < epochs}
+        merits = [(merit, setting) for setting in field if (merit := _merit(rule, setting, level))]
+        ranked = [setting for _, setting in sorted(merits, key=itemgetter(0))]
+        places = max(len(ranked) // rule.factor, 0 if due else 1)
+        best = [each for each in ranked[:places] if each[0].setting not in coming and not all(run.out for run in each)]
+        past = [each for each in field if _past(each, epochs, epochs * rule.factor)]
+        field = list({each[0].setting: each for each in best + past}.values()) if epochs < end else []
+        rungs.append(Rung(epochs, ranked, field))
+    return Standing(rungs, dict(sorted(due.items(), key=itemgetter(1), reverse=True)))
+
+
+def _past(setting: Setting, rung: int, following: int) -> bool:
+    """Return whether a setting has gone on from a rung. A run that was left between two rungs competes again."""
+    return any(run.until > rung or run.epoch >= following or (run.done and run.epoch > rung) for run in setting)
+
+
+def _merit(rule: Halving, setting: Setting, level: int) -> tuple[float, float, float, str] | None:
+    """Return what orders settings at a rung, smallest first; None if none of a setting's runs has reached it."""
+    there = [run for run in setting if run.done or level < len(run.scores)]
+    if not there:
+        return None
+    lost, accuracy, loss = mean(there, level)
+    return lost, -accuracy if rule.metric == "valid_accuracy" else 0.0, loss, setting[0].setting
+
+
+def mean(setting: Setting, level: int) -> tuple[float, float, float]:
+    """Return the share of a setting's runs at a rung that have diverged, and the others' mean accuracy and loss.
+
+    The share is infinite if all runs that are there have failed or are cancelled.
+    """
+    scores = [run.score(level) for run in setting if not run.out and (run.done or level < len(run.scores))]
+    finite = list(filter(None, scores))
+    if not finite:
+        return 1.0 if scores else math.inf, 0.0, 0.0
+    accuracy, loss = map(math.fsum, zip(*finite, strict=True))
+    return 1 - len(finite) / len(scores), accuracy / len(finite), loss / len(finite)

@@ -1,0 +1,184 @@
+"""The state of a sweep's halving, in ``sweep/halving.json``: the rule, and each run's scores at the rungs.
+
+It is changed under the sweep's lock, and replaced atomically. Scores are copies from the runs' records, so that a
+decision reads one file, and not thousands. What a killed job has not copied, the next command does.
+"""
+
+import hashlib
+import json
+import math
+from collections.abc import Collection, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from structlearn.hpc.config.folder import CONFIG, RECORD, read_status, write_atomically
+from structlearn.hpc.config.read import identity
+from structlearn.hpc.config.rung import paused_at
+from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.unlocked import open_unlocked
+from structlearn.jobs.sweep.attempts import history, left_out
+from structlearn.jobs.sweep.expansion import Run
+from structlearn.jobs.sweep.folder import SweepFolder
+from structlearn.jobs.sweep.halving import Halving, Score, Standing, Trial, check_count, standing
+from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.states import State
+
+
+@dataclass
+class Ladder:
+    """The runs of a sweep that take part in halving, by their ids. Changes are in memory until :meth:`save`."""
+
+    folder: SweepFolder
+    rule: Halving
+    trials: dict[str, Trial] = field(default_factory=dict)
+    parallel: dict[str, int] = field(default_factory=dict)
+    """`resources.parallel`, by the names of resources (:func:`needs_of`)."""
+
+    @classmethod
+    def read(cls, folder: SweepFolder) -> "Ladder | None":
+        """Return a sweep's ladder; None if it has no halving. Raises ConfigError if the file is damaged."""
+        try:
+            values = json.loads(folder.halving.read_bytes())
+            trials = {each["id"]: Trial(**each) for each in values["trials"]}
+            return cls(folder, Halving(**values["rule"]), trials, values["parallel"]) if trials else None
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        except (OSError, ValueError, KeyError, TypeError) as error:
+            raise ConfigError(
+                f"{folder.halving}: cannot be read ({error}); submit the sweep again with this file moved away: it is "
+                f"made anew from the runs' records"
+            ) from None
+
+    def save(self) -> None:
+        """Write the file. The caller locks the folder."""
+        values = {"rule": asdict(self.rule), "parallel": self.parallel, "trials": list(map(vars, self.trials.values()))}
+        write_atomically(self.folder.halving, json.dumps(values, separators=(",", ":")) + "\n")
+
+    def standing(self) -> Standing:
+        """Apply the rule."""
+        return standing(self.rule, self.trials.values())
+
+    def enrol(self, rule: Halving, runs: Sequence[Run], states: Sequence[State]) -> None:
+        """Add runs, and take a rule that may be new. Raises ConfigError if there are too many runs."""
+        check_count(len({*self.trials, *(run.id for run in runs)}))
+        if replace(rule, metric=self.rule.metric) != self.rule:  # other rungs: all scores are read anew
+            for run, old in self.trials.items():
+                self.trials[run] = Trial(run, old.setting, old.epochs, old.needs, until=min(old.until, 1))
+        self.rule, live = rule, {state.id for state in states if state.kind in {"pending", "running"}}
+        for run in runs:
+            if run.id not in self.trials:
+                setting = _name(identity(run.config) | {"seed": None, "ranks": run.resources.ranks})
+                self.trials[run.id] = Trial(run.id, setting, run.config.epochs, until=int(run.id in live))
+            needs = self.trials[run.id].needs = needs_of(run.resources)
+            self.parallel[needs] = run.resources.parallel
+
+    def observe(self, trial: Trial) -> None:
+        """Bring a trial up to date with its folder. Its job lets go of it if it is at its rung, done or out."""
+        run_dir = self.folder.run_dir(trial.id)
+        status = read_status(run_dir)
+        done, paused = status.get("state") == "done", paused_at(status)
+        trial.done, trial.out = done, not done and (left_out(history(run_dir)) or not (run_dir / CONFIG).exists())
+        if done or trial.out or paused >= trial.until:
+            scores, answer = _scores(run_dir / RECORD)
+            trial.until, trial.epoch = 0, int(status.get("epoch", 0)) if done or paused else max(scores, default=0)
+            rungs = self.rule.rungs(trial.epoch if done else min(trial.epoch + 1, trial.epochs))
+            trial.scores = [scores.get(rung) for rung in rungs]
+            if done:
+                trial.scores.append(None if status.get("ended_by") == "diverged" else scores.get(answer))
+            else:  # it may have died between its last epoch and its end
+                trial.epoch = min(trial.epoch, trial.epochs - 1)
+
+    def catch_up(self, states: Sequence[State]) -> None:
+        """Observe the trials whose folders may say something new."""
+        for state in states:
+            if (trial := self.trials.get(state.id)) is None:
+                continue
+            moved = (trial.epoch, trial.done) != (state.epoch, state.kind == "done")
+            if moved or trial.out or state.cancelled or state.error or None in trial.scores:
+                self.observe(trial)
+
+    def refine(self, states: Sequence[State], *, live: bool) -> list[State]:
+        """Return the states as halving has them. `live` says whether a job of the sweep waits or runs.
+
+        A promoted run that the next free job will take is pending, and has no job.
+        """
+        self.catch_up(states)
+        due = {} if self.folder.halted.exists() else self.standing().due
+
+        def refined(state: State) -> State:
+            trial = self.trials.get(state.id)
+            if trial is None or trial.until or trial.out or trial.done or not trial.scores or state.kind == "running":
+                return state
+            if state.id not in due:
+                return replace(state, kind="paused", error="")
+            return replace(state, kind="pending" if live else "stopped", job="")
+
+        return list(map(refined, states))
+
+    def claim(self, states: Sequence[State], wanted: Collection[str], *, promote: bool = True) -> list[str]:
+        """Return the runs that need a new job, most urgent first, and count them as having one.
+
+        Args:
+            states: the states of all runs.
+            wanted: runs without a job that the user wants made, even if they have failed or were cancelled.
+            promote: also return other runs that are promoted, and that no job has taken.
+        """
+        self.catch_up(states)
+        for run in self.trials.keys() & wanted:
+            self.trials[run].out = False
+        idle = {state.id for state in states if promote and state.kind != "running"}
+        free = {*wanted, *(run for run, trial in self.trials.items() if run in idle and not trial.until)}
+        chosen = {run: rung for run, rung in self.standing().due.items() if run in free}
+        for run, rung in chosen.items():
+            self.trials[run].until = rung
+        return [*chosen, *(run for run in wanted if run not in self.trials)]
+
+
+def plan(
+    folder: SweepFolder, rule: Halving | None, runs: Sequence[Run], states: Sequence[State], missing: Sequence[str]
+) -> tuple[Ladder | None, list[str]]:
+    """Return the ladder after a submission, None if no run is under halving then, and the runs that need a job.
+
+    Args:
+        folder: the sweep's folder, which is not changed.
+        rule: the submission's; None: its runs go to their end, even if they are paused.
+        runs: the submission's runs.
+        states: the states of all runs in the folder.
+        missing: the submission's runs that have no job, and are neither done nor failed.
+    """
+    ladder, named = Ladder.read(folder), {run.id for run in runs}
+    if rule is not None:
+        ladder = ladder or Ladder(folder, rule)
+        ladder.enrol(rule, runs, states)
+        return ladder, ladder.claim(states, missing)
+    if ladder is None or ladder.trials.keys() <= named:
+        return None, list(missing)
+    ladder.claim(states, missing, promote=False)
+    for trial in ladder.trials.values():
+        if trial.id in named and not (trial.done or trial.out):
+            trial.until = trial.epochs
+    return ladder, list(missing)
+
+
+def needs_of(resources: Resources) -> str:
+    """Return a name for resources. A job can make any run whose resources have the name of its own."""
+    return _name(asdict(resources))
+
+
+def _name(values: dict[str, Any]) -> str:
+    return hashlib.blake2b(json.dumps(values, sort_keys=True).encode(), digest_size=6).hexdigest()
+
+
+def _scores(record: Path) -> tuple[dict[int, Score], int]:
+    """Return a record's scores by epoch, and the epoch of its answer; nothing if it cannot be read."""
+    try:
+        with open_unlocked(record) as file:
+            columns = [file["epochs"][name][()].tolist() for name in ("epoch", "valid_accuracy", "valid_loss")]
+            answer = int(file.attrs.get("answer_epoch", max(columns[0], default=0)))
+        return {
+            epoch: [accuracy if math.isfinite(accuracy) else 0.0, loss] if math.isfinite(loss) else None
+            for epoch, accuracy, loss in zip(*columns, strict=True)
+        }, answer
+    except (OSError, KeyError, ValueError, RuntimeError):
+        return {}, 0

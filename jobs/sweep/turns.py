@@ -1,0 +1,125 @@
+"""The order in which a job makes runs: its own, and under halving the promoted runs that no other job has taken.
+
+A job that brings a run to a rung is free just when another may be promoted. So promotions do not wait in a queue, and
+no process has to watch the sweep.
+"""
+
+import contextlib
+import subprocess
+import sys
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from importlib import import_module
+from pathlib import Path
+from typing import Final
+
+from structlearn.hpc.config.folder import read_status
+from structlearn.hpc.config.rung import paused_at
+from structlearn.hpc.output import say
+from structlearn.jobs.sweep.folder import Submission, SweepFolder
+from structlearn.jobs.sweep.ladder import Ladder, needs_of
+from structlearn.jobs.sweep.resources import Resources
+
+PATIENCE_S: Final = 1800.0
+"""Seconds that a job waits for the sweep's lock: a thousand jobs may start together."""
+
+Turn = tuple[Path, int]
+"""A run's folder, and the epoch at which it pauses; 0: at none."""
+
+
+@dataclass
+class Turns:
+    """The turns of one job. The caller ends each before it asks for the next.
+
+    Attributes:
+        run_dirs: the folders of the job's own runs.
+        cluster: the cluster's name.
+        job: the job's name in the scheduler.
+        resources: the job's resources. None: it is the submitting command, which makes any run, and has the lock.
+        mine: returns whether a run still belongs to this job.
+        env: the environment in which further jobs are submitted; None: that of this process.
+    """
+
+    run_dirs: Sequence[Path]
+    cluster: str
+    job: str
+    resources: Resources | None
+    mine: Callable[[Path], bool] = lambda _: True
+    env: Mapping[str, str] | None = None
+
+    def __iter__(self) -> Iterator[Turn]:
+        folder, own = SweepFolder(self.run_dirs[0].parent), deque(self.run_dirs)
+        last: Turn | None = None
+        while last := self._next(folder, own, last):
+            yield last
+            if last[1] and paused_at(read_status(last[0])):  # the rule may have changed meanwhile
+                own.appendleft(last[0])
+
+    def _next(self, folder: SweepFolder, own: deque[Path], last: Turn | None) -> Turn | None:
+        """Note what the last turn has come to, and return the next; None if the job has nothing more to do."""
+        halving = folder.halving.exists() or (last is not None and last[1])
+        if halving and last:
+            import_module("h5py")  # for its record: on a network file system this takes too long to do under the lock
+        with folder.locked(PATIENCE_S) if halving and self.resources else contextlib.nullcontext():
+            if not halving or (ladder := Ladder.read(folder)) is None:
+                return (own.popleft(), 0) if own else None
+            if last and last[0].name in ladder.trials:
+                ladder.observe(ladder.trials[last[0].name])
+            while own and not self._waits(ladder, own[0]):
+                own.popleft()
+            turn, due = self._take(ladder, own)
+            ladder.save()
+        if self.resources and unserved(ladder, due):
+            self._call_for_jobs(folder)
+        return turn
+
+    def _waits(self, ladder: Ladder, run_dir: Path) -> bool:
+        """Return whether one of the job's own runs is still to be made by it."""
+        if (trial := ladder.trials.get(run_dir.name)) is None:
+            return True
+        ladder.observe(trial)
+        return bool(trial.until) and self.mine(run_dir)
+
+    def _take(self, ladder: Ladder, own: deque[Path]) -> tuple[Turn | None, dict[str, int]]:
+        """Take the run that goes to the highest rung, of equals the job's own; return it and all that are due."""
+        folder, needs = ladder.folder, self.resources and needs_of(self.resources)
+        while True:
+            due = ladder.standing().due
+            rung = due.get(own[0].name, 0) if own else 0
+            higher = (ladder.trials[run] for run in due if due[run] > rung)
+            trial = next((each for each in higher if not each.until and needs in {None, each.needs}), None)
+            if trial is None or folder.halted.exists():
+                break
+            ladder.observe(trial)  # the user may have cancelled it, or trained it by hand
+            if not (trial.out or trial.done):
+                folder.note(Submission(time.time(), self.cluster, {self.job: [trial.id]}, {"folder": str(Path.cwd())}))
+                trial.until = due[trial.id]
+                return (folder.run_dir(trial.id), trial.until), due
+        if rung:
+            ladder.trials[own[0].name].until = rung
+        return ((own.popleft(), rung) if own else None), due
+
+    def _call_for_jobs(self, folder: SweepFolder) -> None:
+        """Have jobs submitted for promoted runs. If that fails, they wait for a job that is free, or for `retry`."""
+        line = [sys.executable, "-m", "structlearn.jobs.commands.promote", str(folder.path), self.cluster]
+        try:
+            subprocess.run(line, env=self.env, stdin=subprocess.DEVNULL, timeout=PATIENCE_S, check=False)
+        except (OSError, subprocess.TimeoutExpired) as error:
+            say(f"structlearn: no jobs were made for promoted runs: {error}", sys.stderr)
+
+
+def unserved(ladder: Ladder, due: Mapping[str, int]) -> list[str]:
+    """Return the promoted runs that need new jobs, as far as `resources.parallel` allows.
+
+    As long as runs with the same resources are on their way to the first rung, their jobs will be free soon enough.
+    """
+    trials, found = [ladder.trials[run] for run in due], []
+    taken = Counter(trial.needs for trial in trials if trial.until)
+    soon = {trial.needs for trial in trials if 0 < trial.until <= ladder.rule.from_epochs}
+    for trial in trials:
+        if not trial.until and trial.needs not in soon and taken[trial.needs] < ladder.parallel[trial.needs]:
+            taken[trial.needs] += 1
+            found.append(trial.id)
+    return [] if ladder.folder.halted.exists() else found
