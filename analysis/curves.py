@@ -132,7 +132,7 @@ def _by_name(first: pd.DataFrame, name: str, names: Names | None) -> Looks:
     if len(distinct) > 2 * FEW:
         return Looks(dict.fromkeys(first["group"], other), [])
     named = distinct if len(distinct) <= FEW else distinct[: FEW - 1]
-    by_text = {text: Look(look(place).colour, look(place).dash) for place, text in enumerate(named)}
+    by_text = {text: look(place) for place, text in enumerate(named)}
     own = {group: by_text.get(text, other) for group, text in zip(first["group"], texts, strict=True)}
     legend = [*by_text.items(), *([("other", other)] if named != distinct else [])]
     return Looks(own, legend, heading=names.key(name) if names else title(name))

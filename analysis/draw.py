@@ -11,7 +11,7 @@ from matplotlib.cm import ScalarMappable
 from matplotlib.collections import LineCollection
 from matplotlib.colors import ListedColormap
 from matplotlib.lines import Line2D
-from matplotlib.ticker import FixedLocator, FuncFormatter, MaxNLocator, NullFormatter
+from matplotlib.ticker import FixedLocator, FuncFormatter, LogLocator, MaxNLocator, NullFormatter
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -100,6 +100,10 @@ def finish(axes: Axes, epochs: pd.DataFrame, metrics: list[str]) -> None:
     values = values[np.isfinite(values)]
     if metrics[0] in LOSSES and values.min() > 0 and values.max() / values.min() > _STEEP:
         axes.set_yscale("log")
+        axes.yaxis.set_major_locator(
+            LogLocator(subs=(1, 3) if values.max() < 1000 * values.min() else (1,), numticks=7)
+        )
+        axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:g}"))
         axes.yaxis.set_minor_formatter(NullFormatter())
     if metrics == ["parameters"]:
         axes.set_ylim(bottom=0)

@@ -5,45 +5,37 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import numpy as np
-import pandas as pd
-from matplotlib.figure import Figure
 
 from structlearn.analysis.curves import FEW, by_setting, curves, looks
 from structlearn.analysis.draw import (
     ACCURACIES,
-    LETTERS,
-    LINE,
     LOSSES,
     TITLES,
     bundle,
     finish,
     legend,
     line,
-    plain,
-    wrap,
 )
-from structlearn.analysis.formats import duration, seeds, spread
-from structlearn.analysis.groups import ARRANGED, broken, compact, finished, grouped, paused, rungs
-from structlearn.analysis.panels import grid, sheet
-from structlearn.analysis.schema import PHASES
+from structlearn.analysis.formats import seeds, spread
+from structlearn.analysis.groups import broken, finished, grouped, paused, rungs
+from structlearn.analysis.panels import empty, grid, sheet
+from structlearn.analysis.phases import BARS, folds, time_profile
 from structlearn.analysis.style import WIDTH, Look, look, style
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    import pandas as pd
     from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
 
     from structlearn.analysis.curves import Looks
     from structlearn.analysis.names import Names
 
+__all__ = ["BARS", "folds", "learning_curves", "measured", "time_profile"]
+
 _PARTS = {"train": "training", "valid": "validation", "test": "test", "parameters": "parameters"}
-# One per phase, light and dark in turn, so that neighbours differ in grey, too.
-_COLOURS = ("#DDDDDD", "#56B4E9", "#005A8D", "#7FD6B5", "#B84F00", "#F0C9A0", "#333333")
-_MANY = 12  # with more runs, the profile shows the mean of each setting
-BARS = 16
-"""Maximum number of bars in the profile; of more, the longest."""
 _LINES = 200  # more thin lines in a panel are drawn as one object
-_WIDE = 30  # letters; of longer settings, only the values are written beside a bar
 
 
 def measured(epochs: pd.DataFrame) -> list[str]:
@@ -59,7 +51,7 @@ def learning_curves(
     *,
     names: Names | None = None,
     panels: Sequence[str] = (),
-    best: str = "",
+    ranked: Sequence[str] = (),
     title: str = "",
     width: float = WIDTH,
 ) -> Figure:
@@ -74,7 +66,7 @@ def learning_curves(
         runs: The frame `runs` of `Records`.
         names: The words for keys and values; None: those of the config.
         panels: Some of the `measured`, in their order; none: all.
-        best: The setting that stands out among many.
+        ranked: Settings from the best to the worst. Among many, the best of each entry of the legend stands out.
         title: The text above the panels.
         width: In inches.
     """
@@ -82,11 +74,11 @@ def learning_curves(
     metrics = list(panels or measured(epochs))
     with style():
         if not metrics:
-            return _empty("no epoch has finished")
+            return empty("no epoch has finished")
         if len(drawn) == 1:
             return _single(epochs, drawn, metrics, title, width)
         appearance = looks(drawn, names)
-        best = best if len(appearance.of) > FEW else ""
+        best = _standing_out(appearance, ranked)
         figure = sheet(width if len(metrics) > 1 else min(width, 4.2), 0, title, _note(drawn, best))
         abreast, height = (3, 2.0) if width > 5 else (1, 1.7) if len(metrics) <= 3 else (2, 1.5)
         cells = [axes for row in grid(figure, len(metrics), abreast, height) for axes in row]
@@ -98,44 +90,6 @@ def learning_curves(
                 _rung_axis(axes, sorted({*ticks, epochs["epoch"].max()}))
         legend(figure, None, appearance, cells)
         return figure
-
-
-def time_profile(profile: pd.DataFrame, runs: pd.DataFrame, *, title: str = "", width: float = WIDTH) -> Figure:
-    """Draw the time in each phase: seconds on the left, and the share of their sum on the right.
-
-    Args:
-        profile: The frame `profile` of `Records`.
-        runs: The frame `runs` of `Records`.
-        title: The text above the panels.
-        width: In inches.
-    """
-    seconds, heading = _phase_seconds(profile, runs)
-    with style():
-        if not len(seconds):
-            return _empty("no epoch has finished")
-        total = seconds.sum(axis=1)
-        unit, name = next(
-            (pair for pair in ((3600.0, "hours"), (60.0, "minutes")) if total.max() >= 3 * pair[0]),
-            (1.0, "seconds"),
-        )
-        labels = [plain(wrap(str(label), int(0.38 * LETTERS * width))) for label in seconds.index]
-        height = len(labels) * (0.08 + LINE * max(len(label.splitlines()) for label in labels))
-        figure = sheet(width, height + 0.85, title, heading)
-        left, right = figure.subplots(1, 2, sharey=True)
-        _bars(left, seconds / unit)
-        _bars(right, seconds.div(total.where(total > 0), axis=0).fillna(0.0) * 100)
-        left.set_yticks(np.arange(len(labels)), labels)
-        _bar_axes(left, right, seconds, name, 6 if width > 5 else 20)
-        entries, phases = left.get_legend_handles_labels()
-        columns = len(phases) if width > 6 else 4
-        figure.legend(entries, phases, loc="outside lower center", ncols=columns, handlelength=1, columnspacing=1)
-        return figure
-
-
-def _empty(text: str) -> Figure:
-    figure = Figure(figsize=(WIDTH, 1.0))
-    figure.text(0.5, 0.5, text, ha="center", va="center", color="#666666")
-    return figure
 
 
 def _single(epochs: pd.DataFrame, run: pd.DataFrame, measures: list[str], heading: str, width: float) -> Figure:
@@ -164,7 +118,16 @@ def _kinds(metrics: list[str]) -> dict[str, list[str]]:
     return found
 
 
-def _note(runs: pd.DataFrame, best: str) -> str:
+def _standing_out(appearance: Looks, ranked: Sequence[str]) -> dict[str, Look]:
+    """Return the settings that are drawn thick among many, with their looks."""
+    if len(appearance.of) <= FEW:
+        return {}
+    if not appearance.legend:
+        return dict.fromkeys(ranked[:1], Look("#000000"))
+    return {group: own for own, group in {appearance.of[group]: group for group in reversed(ranked)}.items()}
+
+
+def _note(runs: pd.DataFrame, best: dict[str, Look]) -> str:
     """Return what lines, bands and marks mean."""
     counts, settings = runs[finished(runs)].groupby("group")["seed"].nunique(), runs["group"].nunique()
     many = f"{settings} settings" + (f", mean over {seeds(counts)}" if (counts > 1).any() else "")
@@ -172,7 +135,7 @@ def _note(runs: pd.DataFrame, best: str) -> str:
         many if settings > FEW else spread(counts): True,
         "○ paused by halving": paused(runs).any(),
         "× failed": broken(runs).any(),
-        f"thick: the best ({best})": best,
+        "thick: the best " + ("of each kind" if len(best) > 1 else f"({''.join(best)})"): best,
     }
     return "; ".join(note for note, needed in notes.items() if needed)
 
@@ -207,7 +170,9 @@ def _rung_axis(axes: Axes, ticks: list[int]) -> None:
     axes.grid(visible=True, axis="x")
 
 
-def _panel(axes: Axes, epochs: pd.DataFrame, runs: pd.DataFrame, metric: str, appearance: Looks, best: str) -> None:
+def _panel(
+    axes: Axes, epochs: pd.DataFrame, runs: pd.DataFrame, metric: str, appearance: Looks, best: dict[str, Look]
+) -> None:
     """Draw one measure of all settings."""
     crowded = len(appearance.of) > FEW
     drawn = [
@@ -221,70 +186,11 @@ def _panel(axes: Axes, epochs: pd.DataFrame, runs: pd.DataFrame, metric: str, ap
     for curve, own, label, thin in drawn:
         if not (thin and bundled):
             line(axes, metric, curve, own, label, thin=thin, band=not crowded)
+    if best:
+        for artist in (*axes.lines, *axes.collections):
+            artist.set_alpha(0.12 if bundled else 0.45)
     for curve, _, label, _ in drawn:
-        if label == best:
-            line(axes, metric, curve, Look("#000000"), "_", thin=False, band=False)
+        if label in best:
+            line(axes, metric, curve, best[label], "_", thin=False, band=False)
             axes.lines[-1].set(linewidth=1.8, zorder=5)
     axes.set_title(TITLES[metric], loc="left")
-
-
-def _phase_seconds(profile: pd.DataFrame, runs: pd.DataFrame) -> tuple[pd.DataFrame, str]:
-    """Return the seconds of each phase, one row per bar under its label, and a heading for the labels.
-
-    Phases that never happened are left out.
-    """
-    frame = grouped(runs[runs["run"].isin(profile["run"])])
-    sums = profile.groupby("run")[list(PHASES)].sum().reindex(frame["run"])
-    labels, heading = frame["label"].tolist(), ""
-    if folds(frame):
-        # If a setting has a finished run, only its finished runs count.
-        counted = (finished(frame) | ~frame["group"].isin(frame.loc[finished(frame), "group"])).to_numpy()
-        sums = sums[counted].groupby(frame["group"].to_numpy()[counted], sort=False).mean()
-        frame = frame.drop_duplicates("group")
-        labels = frame["group"].tolist()
-    if ARRANGED not in frame and labels and max(map(len, labels)) > _WIDE:
-        short_heading, short_labels = compact(frame)
-        if len(set(short_labels)) == len(labels):
-            heading, labels = short_heading, short_labels
-    sums.index = pd.Index(labels, name="label")
-    if len(sums) > BARS:
-        heading = f"{BARS} longest of {len(sums):,}" + (f", {heading}" if heading else "")
-        sums = sums.iloc[np.sort(np.argsort(-sums.sum(axis=1).to_numpy(), kind="stable")[:BARS])]
-    return sums.loc[:, (sums > 0).any()], heading
-
-
-def folds(runs: pd.DataFrame) -> bool:
-    """Return whether the profile of these runs, which come from `grouped`, has one bar per setting and not per run."""
-    return len(runs) > _MANY and bool(runs["group"].duplicated().any())
-
-
-def _bars(axes: Axes, values: pd.DataFrame) -> None:
-    """Draw stacked bars, the first row on top."""
-    places = np.arange(len(values))
-    left = np.zeros(len(values))
-    for phase in values.columns:
-        widths = values[phase].to_numpy(dtype="float64")
-        colour = _COLOURS[PHASES.index(str(phase))]
-        axes.barh(places, widths, 0.72, left, color=colour, edgecolor="white", linewidth=0.4, label=str(phase))
-        left = left + widths
-
-
-def _bar_axes(left: Axes, right: Axes, seconds: pd.DataFrame, unit: str, least: float) -> None:
-    """Add the labels and the most important numbers: the sum, and the shares of at least so many percent."""
-    left.set_ylim(len(seconds) - 0.4, -0.6)
-    left.set_xlabel(unit)
-    right.set_xlabel("share (%)")
-    right.set_xlim(0, 100)
-    for axes in (left, right):
-        axes.grid(visible=False, axis="y")
-        axes.tick_params(axis="y", length=0)
-        axes.spines["left"].set_visible(False)
-    left.margins(x=0.18)
-    for container in left.containers[-1:]:
-        texts = [duration(value) for value in seconds.sum(axis=1)]
-        left.bar_label(container, labels=texts, padding=3, fontsize=6.5, color="#444444")  # type: ignore[arg-type]
-    for container, phase in zip(right.containers, seconds.columns, strict=True):
-        widths = [bar.get_width() for bar in container]
-        ink = "white" if phase in ("backward", "exchange", "checkpoint") else "black"
-        texts = [f"{width:.0f}" if width >= least else "" for width in widths]
-        right.bar_label(container, labels=texts, label_type="center", fontsize=6, color=ink)  # type: ignore[arg-type]

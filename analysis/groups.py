@@ -67,7 +67,8 @@ def varied(runs: pd.DataFrame) -> list[str]:
     """
     chosen = keys(runs)
     methods = [name for name in chosen if name.endswith(".name")]
-    others = [name for name in differing(runs) if name in chosen or varies(runs, name, methods)]
+    apart = [name for name in differing(runs) if name in chosen or not name.startswith("config.record.")]
+    others = [name for name in apart if name in chosen or varies(runs, name, methods)]
     # Each method is followed by its own keys.
     own = [name for method in methods for name in (method, *others) if name.startswith(method.removesuffix("name"))]
     return list(dict.fromkeys([*own, *(name for name in chosen if name == "world_size"), *others]))

@@ -11,7 +11,7 @@ import pandas as pd
 from structlearn.analysis import formats, tables
 from structlearn.analysis.compare.tasks import tasks
 from structlearn.analysis.draw import words
-from structlearn.analysis.groups import OUTCOMES, grouped, outcomes, paused
+from structlearn.analysis.groups import OUTCOMES, finished, grouped, outcomes, paused
 from structlearn.analysis.names import Names
 from structlearn.analysis.provenance import tools
 
@@ -227,5 +227,8 @@ def _winner(task: Task) -> str:
         return f" {words(tested).capitalize()}: {values[tested]}."
     text = f" Best {words(chosen_by)}: {values[chosen_by]} ({best.index[0]}; {formats.seeds(best['seeds'])})"
     if tested != chosen_by:
-        return f"{text}, with a {words(tested)} of {values[tested]}."
-    return text + "; chosen by the test, as there is no validation score" * chosen_by.startswith("test") + "."
+        text += f", with a {words(tested)} of {values[tested]}"
+    elif chosen_by.startswith("test"):
+        text += "; chosen by the test, as there is no validation score"
+    own = task.runs.loc[finished(task.runs) & (task.runs["group"] == best.index[0]), "run"].tolist()
+    return f"{text}. Run{'s' * (len(own) > 1)}: {', '.join(own[:3])}{' and others' * (len(own) > 3)}."

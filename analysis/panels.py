@@ -9,7 +9,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
 from structlearn.analysis.draw import LETTERS, LINE, grow, plain, wrap
-from structlearn.analysis.style import PALETTE
+from structlearn.analysis.style import PALETTE, WIDTH
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -24,6 +24,13 @@ def sheet(width: float, height: float, title: str = "", note: str = "") -> Figur
     figure = Figure(figsize=(width, height + 0.1 + LINE * len(heading.splitlines())), layout="constrained")
     if heading:
         figure.suptitle(plain(heading), x=0.01, ha="left", fontsize=7.5)
+    return figure
+
+
+def empty(text: str) -> Figure:
+    """Return a figure that only says why there is nothing to draw."""
+    figure = Figure(figsize=(WIDTH, 1.0))
+    figure.text(0.5, 0.5, text, ha="center", va="center", color="#666666")
     return figure
 
 

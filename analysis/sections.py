@@ -111,10 +111,10 @@ def _rungs(study: Study, task: Task) -> Iterator[Section]:
 
 def _differences(study: Study, task: Task) -> Iterator[Section]:
     runs, asked = study.records.runs, study.options.baseline
-    candidates = task.ranked.index.intersection(runs["group"][matching(runs, asked, "--baseline")].unique(), sort=False)
+    candidates = task.ranked.index[task.ranked.index.isin(runs["group"][matching(runs, asked, "--baseline")])]
     if not len(candidates):
         return
-    baseline = next(group for group in task.ranked.index if group in candidates)
+    baseline = candidates[0]
     table = paired.differences(task.runs, baseline, task.tested)
     if not (table["pairs"] > (0 if asked else 1)).any():
         return
@@ -189,9 +189,16 @@ def _curves(study: Study, task: Task) -> Iterator[Section]:
     panels = [name for name in study.options.panel or measured(epochs) if name in measured(epochs)]
     if not panels:
         return
-    title, best = f"{task.name}: learning curves", next(iter(task.ranked.index), "")
+    title, ranked = f"{task.name}: learning curves", list(task.ranked.index)
     draw = partial(
-        learning_curves, epochs, task.runs, names=study.names, panels=panels, best=best, title=title, width=study.width
+        learning_curves,
+        epochs,
+        task.runs,
+        names=study.names,
+        panels=panels,
+        ranked=ranked,
+        title=title,
+        width=study.width,
     )
     yield Section(title, curves_caption(task.runs), draw)
 

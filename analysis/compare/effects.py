@@ -25,6 +25,7 @@ LEVELS: Final = 5
 """Number of values up to which a number is taken as a choice."""
 SPARE: Final = 8
 """Number of settings that are needed beyond the number of fitted coefficients."""
+_LITTLE: Final = 0.05
 _COEFFICIENTS: Final = 50  # of one key at most
 
 
@@ -38,7 +39,8 @@ def factors(values: pd.DataFrame) -> pd.DataFrame:
         present = {value for value in map(str, column) if value not in ("nan", "None")}
         if len(present) > LEVELS and all(re.fullmatch(r"\[[-+.e\d]+(, [-+.e\d]+)*\]", each) for each in present):
             entries = pd.DataFrame([json.loads(each) if isinstance(each, str) else [] for each in column])
-            columns |= {f"{name} {place + 1}": entries[place].tolist() for place in range(entries.shape[1])}
+            for place in range(count := entries.shape[1]):
+                columns[f"{name} {place + 1}" if count > 1 else str(name)] = entries[place].tolist()
         else:
             columns[str(name)] = column.tolist()
     alike: dict[bytes, list[str]] = {}
@@ -99,7 +101,7 @@ def _shares(values: pd.DataFrame, scores: np.ndarray) -> dict[str, tuple[float, 
         without, fewer = _residual([basis for other, basis in bases.items() if other != name], scores)
         shares = (without - full) / total
         half = critical(count - rank) * math.sqrt((count - 1) * shares[1:].var())
-        verdict = "matters" if shares[0] - half > 1e-9 else "unclear" if max(shares[0], 0) + half > 0.05 else "little"
+        verdict = "little" if max(shares[0], 0) + half < _LITTLE else "matters" if shares[0] > half else "unclear"
         found[name] = (shares[0], half, verdict) if fewer < rank else (math.nan, math.nan, "tied to other keys")
     return found
 

@@ -28,7 +28,7 @@ def front_table(task: Task, cost: str) -> pd.DataFrame:
     runs, measures = task.runs, list(dict.fromkeys([cost, task.chosen_by, task.tested]))
     counted = runs[finished(runs) & np.isfinite(runs[cost]) & np.isfinite(runs[task.chosen_by])]
     settings = counted.groupby("group", sort=False)
-    table = settings["seed"].nunique(dropna=False).to_frame("seeds")
+    table: pd.DataFrame = settings["seed"].nunique(dropna=False).to_frame("seeds")
     for name in measures:
         table[name], table[f"{name}_std"] = settings[name].mean(), settings[name].std()
     return table.assign(front=front(table[cost], table[task.chosen_by], high=task.high)).reset_index()

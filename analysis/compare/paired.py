@@ -65,7 +65,7 @@ def difference_figure(table: pd.DataFrame, title: str, width: float = WIDTH) -> 
     labels = table["group"] if pairs.min() == pairs.max() else table["group"] + " (n = " + pairs.astype(str) + ")"
     note = f"mean and 95 % interval, paired over {formats.seeds(pairs)}; filled: clearly not 0"
     with style():
-        figure = sheet(min(width, 5.5), 0.7, title, note if pairs.max() > 1 else "1 seed: no interval")
+        figure = sheet(width, 0.7, title, note if pairs.max() > 1 else "1 seed: no interval")
         axes = figure.subplots()
         values = scale * table[["difference", "low", "high"]].to_numpy()
         clear = table["verdict"].isin(["better", "worse"])

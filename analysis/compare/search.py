@@ -11,10 +11,9 @@ import pandas as pd
 
 from structlearn.analysis.compare.effects import continuous, effects, factors
 from structlearn.analysis.compare.rungs import scores_at
-from structlearn.analysis.draw import TITLES, grow, plain, wrap
+from structlearn.analysis.draw import LETTERS, TITLES, grow, plain, wrap
 from structlearn.analysis.groups import is_number, ordered, rungs, value_text, varied
 from structlearn.analysis.panels import grid, intervals, sheet
-from structlearn.analysis.pareto import cost_axis
 from structlearn.analysis.style import GREY, PALETTE, WIDTH, style
 from structlearn.analysis.tables import HIGH
 
@@ -102,11 +101,11 @@ def effect_figure(found: Search, title: str, width: float = WIDTH) -> Figure:
             for axes in row:
                 axes.sharey(rows[0][0])
                 axes.tick_params(labelleft=axes is row[0])
-                _panel(axes, found.settings[keys.pop(0)], shown, outside)
+                _panel(axes, found.settings[keys.pop(0)], shown, outside, (width - 0.8) / len(row))
         return figure
 
 
-def _panel(axes: Axes, column: pd.Series[str], scores: np.ndarray, outside: np.ndarray) -> None:
+def _panel(axes: Axes, column: pd.Series[str], scores: np.ndarray, outside: np.ndarray, inches: float) -> None:
     """Draw the scores against one key, with the median of each choice, or of each range of numbers."""
     values = column.tolist()
     smooth = continuous(values)
@@ -115,11 +114,13 @@ def _panel(axes: Axes, column: pd.Series[str], scores: np.ndarray, outside: np.n
     if smooth:
         middles = places = column[there].to_numpy(dtype="float64")
         bins = np.ceil(pd.Series(places).rank(pct=True).to_numpy() * np.clip(len(places) // 8, 3, 8))
+        if 2 * len(set(places)) <= min(len(places), 24):  # the values of a grid
+            bins = places
     else:
-        choices = list(dict.fromkeys(map(value_text, ordered(values))))
+        choices = list(dict.fromkeys(map(value_text, ordered(values) if any(map(is_number, values)) else values)))
         middles = bins = np.array([choices.index(value_text(value)) for value in values])
         places = bins + 0.4 * (np.arange(len(bins)) * 0.618 % 1 - 0.5)  # side by side
-        slant = 45 * (sum(map(len, choices)) > 18)
+        slant = 45 * (len(choices) * max(map(len, choices)) > LETTERS * inches)
         labels = [plain(wrap(text, 16)) for text in choices]
         axes.set_xticks(range(len(choices)), labels, rotation=slant, ha="right" if slant else "center")
         axes.set_xlim(-0.5, len(choices) - 0.5)
@@ -128,6 +129,6 @@ def _panel(axes: Axes, column: pd.Series[str], scores: np.ndarray, outside: np.n
     medians = pd.DataFrame({"place": middles, "score": scores}).groupby(bins).median().to_numpy().T
     axes.plot(*medians, "-" if smooth else "_", color=PALETTE[0], markersize=16, markeredgewidth=1.6, linewidth=1.6)
     # Numbers that were drawn uniformly have their median near the middle, also where they span decades.
-    if smooth and np.median(places) < 0.35 * places.max():
-        cost_axis(axes, "")
+    if smooth and 0 < 20 * places.min() < places.max() and np.median(places) < 0.35 * places.max():
+        axes.set_xscale("log")
     axes.set_xlabel(plain(wrap(str(column.name), 24)))

@@ -239,6 +239,22 @@ def test_paused_runs_are_not_broken_and_are_compared_at_equal_epochs(add, tmp_pa
     assert "too few" in sections(study(tmp_path / "in", only="optimizer.lr>0.005"))["effects"].caption
 
 
+def test_many_settings_have_a_front_for_each_method_and_the_colours_of_what_matters(add, tmp_path) -> None:
+    for place in range(24):
+        method, idle = {"name": "scalp" if place < 4 else "none"}, 7 * place % 24
+        add(0.5 + place / 100, 0.5, 30 - place, pruning=method, data__batch_size=idle)
+    figure = sections(study(tmp_path / "in"))["pareto_size"].draw()
+    assert [text.get_text() for text in figure.legends[0].get_texts()] == ["no pruning", "ScaLP"]
+    steps = [line.get_xydata() for line in figure.axes[0].lines if line.get_drawstyle() == "steps-post"]
+    np.testing.assert_allclose(steps, [[[27, 53]], [[7, 73]]])
+    records = load(tmp_path / "in")
+    runs = records.runs.drop(columns=["config.model.widths", "config.pruning.name"])
+    records = replace(records, runs=runs.assign(**{"config.optimizer.lr": runs["valid_accuracy"]}))
+    for options, key in ((Options(), "lr"), (Options(order=["data.batch_size"]), "batch size")):
+        curves = sections(Study(*arranged(records, options), options))["learning_curves"].draw()
+        assert curves.axes[-1].get_xlabel() == key
+
+
 @pytest.mark.parametrize(("count", "lengths"), [(1, [1]), (4, [2, 2]), (7, [3, 2, 2])])
 def test_a_grid_has_no_holes(count, lengths) -> None:
     rows = grid(sheet(7, 0), count, 3, 1)

@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from structlearn.analysis import RecordError, figures, load
+from structlearn.analysis import RecordError, figures, load, phases
 from structlearn.analysis.read import parsed, refused
 from structlearn.analysis.throughput import throughput
 
@@ -34,7 +34,7 @@ def test_of_too_many_bars_the_longest_are_drawn(
     for seed, epochs in enumerate([2, 1, 3]):
         write_run(tmp_path / str(seed), config=config_of(seed=seed), epochs=epochs)
     records = load(tmp_path)
-    monkeypatch.setattr(figures, "BARS", 2)
+    monkeypatch.setattr(phases, "BARS", 2)
     axes = figures.time_profile(records.profile, records.runs).axes[0]
     assert [label.get_text()[-6:] for label in axes.get_yticklabels()] == ["seed 0", "seed 2"]
     assert axes.figure.get_suptitle() == "2 longest of 3"

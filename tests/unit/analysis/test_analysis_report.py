@@ -120,7 +120,7 @@ def test_a_choice_by_the_test_says_so(tmp_path: Path, write_run: Make, config_of
             columns["epochs"][name][:] = float("nan")
         write_run(tmp_path / "in" / str(rate), columns=columns, world=1, config=config_of(optimizer__lr=rate))
     text = Page(report(tmp_path / "in", tmp_path / "out")).text
-    assert "(lr 0.2; 1 seed); chosen by the test, as there is no validation score." in text
+    assert "(lr 0.2; 1 seed); chosen by the test, as there is no validation score. Run: 0.2." in text
 
 
 def test_the_same_records_give_the_same_bytes(sweep: Path, tmp_path: Path) -> None:
