@@ -19,7 +19,7 @@ import pandas as pd
 from structlearn.analysis.configs import config_columns
 from structlearn.analysis.configs import flatten as flatten  # noqa: PLC0414 - offered here, too
 from structlearn.analysis.outcome import outcome
-from structlearn.analysis.places import expanded, find, is_collection
+from structlearn.analysis.places import expanded, find, is_collection, prefetched
 from structlearn.analysis.schema import ADDED, OPTIONAL, PHASES, REQUIRED, RecordError
 
 if TYPE_CHECKING:
@@ -121,7 +121,7 @@ def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> 
     problems: list[RecordError] = []
     places = _places(sources)
     seen: dict[str, Run] = {}
-    for place in places:
+    for place in prefetched(places):
         name = _folder(place.file, root)
         try:
             run = _read_once(place, seen)
@@ -196,7 +196,7 @@ def _frame(found: dict[str, Run], group: str, dtypes: dict[str, str]) -> pd.Data
     columns = {"run": pd.Series(names, dtype="str" if len(names) else "object")}
     for column, dtype in dtypes.items():
         arrays = [part[column] for part in parts.values()]
-        columns[column] = pd.Series(np.concatenate([*arrays, np.zeros(0, dtype=dtype)]).astype(dtype))
+        columns[column] = pd.Series(np.concatenate([*arrays, np.zeros(0, dtype=dtype)]).astype(dtype, copy=False))
     return pd.DataFrame(columns)
 
 

@@ -19,7 +19,7 @@ from structlearn.analysis.schema import COLLECTED, COLLECTED_VERSIONS, INFERENCE
 from structlearn.analysis.stored import Packed, plain
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     import numpy as np
 
@@ -47,14 +47,29 @@ class InFolder:
         """Return the content of the record, and the state in the status file. Raises RecordError."""
         if not self.file.exists():
             raise _no_record(self.file, said(self._text(STATUS)))
-        return replace(read(self.file), status=said(self._text(STATUS)), inference=_object(self._text(INFERENCE)))
+        return _completed(read(self.file), self._text)
+
+    def prefetch(self) -> None:
+        """Ask the system to bring the run's files into memory, without waiting for them."""
+        for name in (RECORD, INFERENCE) if hasattr(os, "posix_fadvise") else ():
+            try:
+                descriptor = os.open(self._beside(name), os.O_RDONLY | os.O_NONBLOCK)
+                try:
+                    os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_WILLNEED)
+                finally:
+                    os.close(descriptor)
+            except OSError:  # reading tells what is wrong
+                continue
 
     def _text(self, name: str) -> bytes:
         try:
-            with io.FileIO(str(self.file).removesuffix(self.file.name) + name) as file:  # pathlib doubles the time
+            with io.FileIO(self._beside(name)) as file:
                 return file.readall()
         except OSError:
             return b""
+
+    def _beside(self, name: str) -> str:
+        return str(self.file).removesuffix(self.file.name) + name  # a Path takes as long as reading a small file
 
 
 @dataclass(frozen=True)
@@ -73,14 +88,13 @@ class InCollection:
         """Return the content of the record, and the state in the status file when collected. Raises RecordError."""
         with refused(self.file), opened(self.collection) as handle:
             group = handle[self.name]
-            status = said(_text(group, STATUS))
             if RECORD in group:
                 run = taken(
                     self.file, group[RECORD], str(plain(group.attrs["sha256"])), int(plain(group.attrs["bytes"]))
                 )
-                return replace(run, status=status, inference=_object(_text(group, INFERENCE)))
+                return _completed(run, lambda name: _text(group, name))
             if plain(group.attrs["record"]) == "missing":
-                raise _no_record(self.file, status)
+                raise _no_record(self.file, said(_text(group, STATUS)))
             raise RecordError(
                 self.file,
                 f"left out when it was collected: {plain(group.attrs['reason'])}",
@@ -100,9 +114,8 @@ class InPackedCopy:
     def read(self) -> Run:
         """Return the content of the record, and the state in the status file when collected. Raises RecordError."""
         with refused(self.file):
-            record, status, inference = (bytes(self.files[name]) for name in (RECORD, STATUS, INFERENCE))
-            run = taken(self.file, Packed(record), self.about["sha256"], self.about["bytes"])
-        return replace(run, status=said(status), inference=_object(inference))
+            run = taken(self.file, Packed(bytes(self.files[RECORD])), self.about["sha256"], self.about["bytes"])
+            return _completed(run, lambda name: bytes(self.files[name]))
 
 
 def expanded(path: Path | str) -> Path:
@@ -133,6 +146,15 @@ def find(path: Path) -> Iterator[Place]:
             "give the run_dir of a run, the folder of a sweep, or what structlearn collect has written",
         )
     yield from (InFolder(folder / RECORD) for folder in sorted(folders, key=natural))
+
+
+def prefetched(places: Sequence[Place], ahead: int = 128) -> Iterator[Place]:
+    """Yield places, while the disk fetches the files of those that come next."""
+    for start in range(0, len(places), ahead):
+        for place in places[start + ahead : start + 2 * ahead]:
+            if isinstance(place, InFolder):
+                place.prefetch()
+        yield from places[start : start + ahead]
 
 
 def _below(path: Path) -> Iterator[tuple[Path, list[str]]]:
@@ -178,6 +200,12 @@ def said(status: bytes) -> tuple[str, str]:
     """Return the state and the error in the content of a status file; empty if there are none."""
     values = _object(status)
     return str(values.get("state") or ""), " ".join(str(values.get("error") or "").split())
+
+
+def _completed(run: Run, text: Callable[[str], bytes]) -> Run:
+    """Return a run with what the files beside its record say. No status overrides a record that is done."""
+    status = ("done", "") if run.attributes["state"] == "done" else said(text(STATUS))
+    return replace(run, status=status, inference=_object(text(INFERENCE)))
 
 
 def _object(text: bytes) -> dict[str, Any]:

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from structlearn.analysis.stored import Stored
 
 Columns = dict[str, np.ndarray]
+_TYPES = {kind: (kinds, np.dtype(dtype)) for kind, (kinds, dtype) in DTYPES.items()}
 _QUICK_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 _SHALLOW = 400
 """Number of signs that may open a level of YAML, up to which the parser in C is taken: deep nesting crashes it."""
@@ -48,7 +49,7 @@ class Run:
         file: the path of the record. In a collected file, it is the path as if that file were a folder.
         sha256: the hash of the record's file, as the run has left it.
         size: the size of that file in bytes.
-        status: state and error in the run's status file; empty if there are none.
+        status: state and error in the run's status file, which is not read once the record is done.
         inference: the content of the run's `inference.json`; empty if there is none.
     """
 
@@ -220,9 +221,9 @@ def _columns(file: Path, record: Stored, group: str, kinds: dict[str, Kind]) -> 
 
 def _array(file: Path, record: Stored, name: str, kind: Kind, dimensions: int) -> np.ndarray:
     """Return one dataset, after a check that it is there, and of its number of dimensions and its type."""
-    values, (kinds, dtype) = record.array(name), DTYPES[kind]
+    values, (kinds, dtype) = record.array(name), _TYPES[kind]
     if values is not None and values.dtype.kind in kinds and values.ndim == dimensions:
-        return values.astype(dtype)
+        return values if values.dtype == dtype else values.astype(dtype)
     got = f"no dataset /{name}" if values is None else f"/{name} of shape {values.shape} and type {values.dtype}"
     raise _broken(file, got, f"a dataset of {dimensions} dimension{'s' * (dimensions > 1)} holding {kind}s")
 

@@ -8,7 +8,8 @@ sizes over that between the first two, so that start-up does not count: 1 is lin
 where the first difference is too small to be measured.
 
 Records are copies of a real run's, with five seeds for each learning rate; every sixth run has stopped. A sweep of
-100,000 runs takes 3 GB of disk, and its collected file 2 GB. `--folder` keeps the sweeps for the next call.
+100,000 runs takes 3 GB of disk, and its collected file 2 GB. `--folder` keeps the sweeps for the next call. The
+records have no packed copy, which is the slow case; `loading.py` measures those that have one.
 """
 
 import io

@@ -44,7 +44,7 @@ def collect(path: Path, out: Path | None, *, as_json: bool) -> int:
         ConfigError: the folder holds no sweep, or `out` is a folder or a file that collect did not write.
         RunError: the file cannot be written.
     """
-    from structlearn.jobs.sweep.collected import is_collected, write
+    from structlearn.jobs.sweep.collected import COMPLETE, is_collected, write
 
     folder = SweepFolder.existing(path)
     file = _beside(path) if out is None else out
@@ -56,7 +56,7 @@ def collect(path: Path, out: Path | None, *, as_json: bool) -> int:
     missing = [
         Missing(part.state.id, part.state.label, part.state.kind, part.record, part.reason)
         for part in parts
-        if part.record != "here" or not (part.state.kind == "done" or part.paused)
+        if part.record != "here" or part.state.kind not in COMPLETE
     ]
     size, strays = file.stat().st_size, _strays(folder, {part.state.id for part in parts})
     records = sum(part.record == "here" for part in parts)

@@ -18,7 +18,6 @@ by `analysis`, because a login node need not have pandas.
 import errno
 import hashlib
 import io
-import json
 import os
 import secrets
 import stat
@@ -42,6 +41,8 @@ MARK: Final = "collected_version"
 """The attribute that identifies a collected file."""
 VERSION: Final = 1
 TABLE: Final = "runs"
+COMPLETE: Final = ("done", "paused")
+"""States of a run that has trained as far as it was asked to."""
 INFERENCE: Final = "inference.json"
 _TEXTS: Final = (CONFIG, STATUS, ATTEMPTS, INFERENCE)
 _AT_ONCE: Final = 64
@@ -59,13 +60,11 @@ class Part:
         state: the run's state.
         record: whether its record is in the file; if not, there is none, or it cannot be read.
         reason: what is missing, and why; empty: the run is done or paused, and its record is in the file.
-        paused: whether successive halving has paused the run at a rung.
     """
 
     state: State
     record: Literal["here", "missing", "unreadable"]
     reason: str
-    paused: bool = False
 
 
 @dataclass(frozen=True)
@@ -189,8 +188,7 @@ def _put(file: Any, packed: IO[bytes], run_dir: Path, state: State, found: _File
     there: Literal["here", "missing", "unreadable"] = (
         "here" if RECORD in group else "missing" if problem == _NONE else "unreadable"
     )
-    paused = state.kind not in {"pending", "running"} and _ended_by(found) == "rung"
-    part = Part(state, there, problem if paused else _reason(state, problem), paused)
+    part = Part(state, there, _reason(state, problem))
     for name in ("label", "error"):
         group.attrs[name] = _text(getattr(state, name))
     group.attrs["state"] = _text(state.kind)
@@ -265,17 +263,10 @@ def _checked(record: Any) -> bytes:
     return copy if len(links) == len(names) else b""  # a copy cannot give an object a second name
 
 
-def _ended_by(found: _Files) -> Any:
-    """Return what has ended a run, by its status file; None if that does not say it."""
-    with suppress(KeyError, TypeError, ValueError):
-        return json.loads(found.texts[STATUS])["ended_by"]
-    return None
-
-
 def _reason(state: State, problem: str) -> str:
     """Return what is missing of a run, and why."""
     why = [problem] if problem else []
-    if state.kind != "done" and not problem:
+    if state.kind not in COMPLETE and not problem:
         why = [f"as far as epoch {state.epoch}" + (f" of {state.epochs}" if state.epochs else "")]
     return ": ".join([*why, state.error] if state.error else why)
 

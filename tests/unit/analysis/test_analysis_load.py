@@ -13,7 +13,7 @@ import pytest
 
 from structlearn.analysis import RecordError, load
 from structlearn.analysis.load import flatten
-from structlearn.analysis.places import natural
+from structlearn.analysis.places import find, natural, prefetched
 from structlearn.analysis.schema import OPTIONAL, REQUIRED
 
 if TYPE_CHECKING:
@@ -109,6 +109,13 @@ def test_a_section_that_lacks_a_newer_key_equals_one_that_means_the_same(
         write_run(tmp_path / name, config=config_of(regularizers=[{"name": "shade", **newer}]))
     assert load(tmp_path).runs["config.regularizers.0.logits"].isna().tolist() == [True, True, False]
     assert load(tmp_path / "b").runs["config.regularizers.0.logits"].tolist() == [False]
+
+
+@pytest.mark.parametrize("ahead", [1, 5, 12, 13])
+def test_fetching_ahead_keeps_all_runs_in_their_order(sweep: Path, ahead: int) -> None:
+    places = list(find(sweep))
+    places[-1].file.unlink()
+    assert list(prefetched(places, ahead)) == places
 
 
 def test_frames_are_tidy_typed_and_in_natural_order(tmp_path: Path, write_run: Make) -> None:

@@ -530,7 +530,9 @@ def test_a_damaged_file_is_refused_and_never_read_wrong(folder, tmp_path, load, 
 def test_writer_and_reader_agree_on_names() -> None:
     pytest.importorskip("pandas")
     from structlearn.analysis import schema
+    from structlearn.hpc import inference
     from structlearn.hpc.config.folder import RECORD, STATUS
 
     assert (collected.MARK, RECORD, STATUS) == (schema.COLLECTED, schema.RECORD, schema.STATUS)
+    assert collected.INFERENCE == schema.INFERENCE == inference.FILE
     assert collected.VERSION in schema.COLLECTED_VERSIONS
