@@ -11,7 +11,7 @@ from structlearn.analysis.compare import paired
 from structlearn.analysis.compare.effects import SPARE, continuous
 from structlearn.analysis.compare.fronts import front_figure, front_table
 from structlearn.analysis.compare.rungs import rung_table, side_by_side
-from structlearn.analysis.compare.search import effect_figure, search
+from structlearn.analysis.compare.search import Search, effect_figure, search
 from structlearn.analysis.compare.tasks import Task, tasks
 from structlearn.analysis.draw import words
 from structlearn.analysis.figures import folds, learning_curves, measured, time_profile
@@ -64,6 +64,11 @@ class Study:
     def tasks(self) -> list[Task]:
         """The runs of each data set."""
         return tasks(self.records.runs, self.names)
+
+    @cached_property
+    def searches(self) -> dict[str, Search]:
+        """The settings and scores of each task, by its name."""
+        return {task.name: search(task, self.records.epochs, self.names) for task in self.tasks}
 
     @property
     def width(self) -> float:
@@ -132,14 +137,14 @@ def _differences(study: Study, task: Task) -> Iterator[Section]:
 
 
 def _effects(study: Study, task: Task) -> Iterator[Section]:
-    found, title = search(task, study.records.epochs, study.names), f"{task.name}: which key matters"
+    found, title = study.searches[task.name], f"{task.name}: which key matters"
     count, many = len(found.scores), [name for name in found.settings if continuous(found.settings[name].tolist())]
-    if found.settings.shape[1] < 2 and not many:
-        return
     table = found.effects
+    expected = len(many) > 1 or "effects" in study.options.figure  # two drawn numbers: a random search
+    if not expected and not (table["verdict"] == "matters").any():
+        return
     if table["share"].isna().all():
-        if len(many) > 1:  # a random search, of which the reader expects an answer
-            yield Section(title, f"{count} settings are too few, or too alike, to tell. It takes {_ENOUGH}.")
+        yield Section(title, f"{count} settings are too few, or too alike, to tell. It takes {_ENOUGH}.")
         return
     basis = f"{count} settings, ranked by {words(found.measure)}" + (f" at epoch {found.epoch}" if found.epoch else "")
     caption = (
@@ -190,17 +195,27 @@ def _curves(study: Study, task: Task) -> Iterator[Section]:
     if not panels:
         return
     title, ranked = f"{task.name}: learning curves", list(task.ranked.index)
+    names = _colouring(study, task)
     draw = partial(
         learning_curves,
         epochs,
         task.runs,
-        names=study.names,
+        names=names,
         panels=panels,
         ranked=ranked,
         title=title,
         width=study.width,
     )
     yield Section(title, curves_caption(task.runs), draw)
+
+
+def _colouring(study: Study, task: Task) -> Names:
+    """Return the names with their keys in the order in which they may colour lines: methods, then what matters most."""
+    names, shares = study.names, study.searches[task.name].effects.set_index("key")["share"].dropna()
+    if set(study.options.order) - {"best"}:
+        return names
+    keys = sorted(names.keys, key=lambda key: (not key.endswith(".name"), -shares.get(names.key(key), 0)))
+    return replace(names, keys=keys)
 
 
 def curves_caption(runs: pd.DataFrame) -> str:

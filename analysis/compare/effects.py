@@ -64,7 +64,7 @@ def effects(values: pd.DataFrame, score: ArrayLike) -> pd.DataFrame:
         score: The finite score of each setting.
     """
     scores, names = np.asarray(score, dtype="float64"), list(values.columns)
-    found = _shares(values, scores)
+    found = _shares(values, scores) if names else {}
     # The same draws at each point of a grid are no new evidence about the drawn keys: each draw counts once.
     drawn = [name for name in names if not _crossed(values, name)]
     if drawn != names and scores.var() > 0 and any(continuous(values[name].tolist()) for name in drawn):

@@ -121,7 +121,7 @@ def _panel(axes: Axes, column: pd.Series[str], scores: np.ndarray, outside: np.n
         middles = bins = np.array([choices.index(value_text(value)) for value in values])
         places = bins + 0.4 * (np.arange(len(bins)) * 0.618 % 1 - 0.5)  # side by side
         slant = 45 * (len(choices) * max(map(len, choices)) > LETTERS * inches)
-        labels = [plain(wrap(text, 16)) for text in choices]
+        labels = [plain(wrap(text if len(text) <= 32 else text[:31] + "…", 16)) for text in choices]
         axes.set_xticks(range(len(choices)), labels, rotation=slant, ha="right" if slant else "center")
         axes.set_xlim(-0.5, len(choices) - 0.5)
     axes.plot(places[~outside], scores[~outside], "o", color=GREY, markersize=2.5, markeredgewidth=0, alpha=0.7)
