@@ -12,7 +12,7 @@ sweep:
     optimizer.lr: {log_uniform: [0.001, 1]}
     optimizer.momentum: {uniform: [0, 0.95]}
     optimizer.weight_decay: {log_uniform: [0.00001, 0.1]}
-    model.hidden: [{log_integer: [8, 64]}]
+    model.widths: [{log_integer: [16, 64]}]
   runs: 81
   halving: {metric: valid_accuracy, factor: 3, from_epochs: 1}
 resources: {parallel: 1, pack: 81}

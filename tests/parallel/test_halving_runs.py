@@ -87,10 +87,10 @@ def test_jobs_of_this_machine_promote_a_run_of_two_ranks(structlearn, tmp_path) 
 
 
 def test_ranks_at_their_own_speed_pause_together_and_stay_there(train, tmp_path) -> None:
-    words = "--ranks 2 --exchange.name gossip --data.train_size 256 --run_dir r".split()  # noqa: SIM905
+    words = "--ranks 2 --exchange.name gossip --exchange.rho 0.5 --data.train_size 256 --run_dir r"
     steps = []
     for _ in range(2):  # the second start is that of a run which was killed right after its checkpoint
-        done = train(*words, env={"STRUCTLEARN_RUNG": "2"})
+        done = train(*words.split(), env={"STRUCTLEARN_RUNG": "2"})
         status = read_status(tmp_path / "r")
         assert (done.returncode, status["epoch"], status["ended_by"]) == (0, 2, "rung"), done.stderr
         steps.append(status["step"])

@@ -86,7 +86,7 @@ def size(path: Path) -> int:
 def test_all_but_the_newest_go(folder, capsys) -> None:
     freed = size(folder.run_dir("a") / "checkpoints" / OLD)
     assert told(folder, capsys) == {
-        "id": "a", "label": "is a", "removed": [OLD], "bytes": freed, "kept": NEW, "problem": "",
+        "id": "a", "label": "is a", "removed": [OLD], "bytes": freed, "kept": NEW, "problem": "", "paused": False,
     }  # fmt: skip
     assert left(folder, "a") == [NEW]
     assert told(folder, capsys)["removed"] == []
@@ -189,7 +189,7 @@ def test_a_run_whose_folder_is_held_is_not_touched(dry_run, folder, capsys) -> N
 
 def test_a_run_that_is_started_in_between_is_not_touched(folder, monkeypatch, capsys) -> None:
     answers = iter([True, False, False])  # b comes after a, or before: it is not done either way
-    monkeypatch.setattr(cleaning, "_done", lambda run_dir: run_dir.name == "a" and next(answers))
+    monkeypatch.setattr(cleaning, "_at_rest", lambda run_dir: run_dir.name == "a" and next(answers))
     clean(folder.path, everything=True, dry_run=False, as_json=False)
     assert "freed 0 bytes" in capsys.readouterr().out
     assert left(folder, "a") == [OLD, NEW]
