@@ -70,8 +70,8 @@ def halt(folder: SweepFolder, states: Mapping[str, State]) -> int:
         return 0
     folder.halted.touch()  # else jobs would promote other runs in place of those that are cancelled
     now = {state.id: state for state in states_of(folder)}  # jobs may have taken other runs meanwhile
-    promoted = [state for run, state in live.items() if not state.job and now[run].kind == "paused"]
-    return withdraw(folder, promoted) + cancel_runs(folder, now, now)
+    promoted = sum(not state.job and now[run].kind == "stopped" for run, state in live.items())
+    return promoted + cancel_runs(folder, now, now)
 
 
 def _end(jobs: Collection[tuple[str, str]]) -> list[str]:

@@ -38,8 +38,6 @@ def retry(path: Path, cluster: Name | None, *, failed: bool) -> int:
     """
     folder = SweepFolder.existing(path.absolute())
     with folder.locked():
-        if not failed:
-            folder.halted.unlink(missing_ok=True)
         states = states_of(folder)
         chosen = [state for state in states if (state.kind == "failed" if failed else state.kind in MISSING)]
         if not chosen:
@@ -58,6 +56,8 @@ def retry(path: Path, cluster: Name | None, *, failed: bool) -> int:
         for state in chosen:
             mark(folder.run_dir(state.id), RETRIED)
         runs = [state.id for state in chosen]
+        if not failed:
+            folder.halted.unlink(missing_ok=True)
         if ladder := Ladder.read(folder):
             runs = ladder.claim(states, runs, promote=not folder.halted.exists())
             ladder.save()

@@ -17,7 +17,6 @@ from structlearn.jobs.sweep.states import State
 
 def summary(ladder: Ladder, states: Sequence[State]) -> dict[str, Any]:
     """Return the rule, the rungs, and the best setting of the highest rung that has one, as plain values."""
-    ladder.catch_up(states)
     labels = {state.id: state.label for state in states}
     rungs: list[dict[str, Any]] = [
         {
@@ -26,7 +25,7 @@ def summary(ladder: Ladder, states: Sequence[State]) -> dict[str, Any]:
             "promoted": len(rung.promoted),
             "best": _best(ladder.rule.metric, rung, level, labels),
         }
-        for level, rung in enumerate(ladder.standing().rungs)
+        for level, rung in enumerate(ladder.outlook(states).rungs)
     ]
     return asdict(ladder.rule) | {
         "rungs": rungs,

@@ -98,13 +98,18 @@ class Ladder:
             if moved or trial.out or state.cancelled or state.error or None in trial.scores:
                 self.observe(trial)
 
+    def outlook(self, states: Sequence[State]) -> Standing:
+        """Apply the rule to what the folders say. If the whole sweep is cancelled, its runs keep their places."""
+        self.catch_up(states)
+        back = {state.id for state in states if state.cancelled} if self.folder.halted.exists() else set()
+        return standing(self.rule, (replace(run, out=False) if run.id in back else run for run in self.trials.values()))
+
     def refine(self, states: Sequence[State], *, live: bool) -> list[State]:
         """Return the states as halving has them. `live` says whether a job of the sweep waits or runs.
 
         A promoted run that the next free job will take is pending, and has no job.
         """
-        self.catch_up(states)
-        due = {} if self.folder.halted.exists() else self.standing().due
+        due, live = self.outlook(states).due, live and not self.folder.halted.exists()
 
         def refined(state: State) -> State:
             trial = self.trials.get(state.id)

@@ -55,6 +55,7 @@ def test_paused_runs_lose_nothing_even_by_clean(structlearn, tmp_path) -> None:
     structlearn("submit s.yaml --cluster debug --run_dir whole --sweep.halving null")
     assert differences(halved / best.id, whole / best.id) == []
 
+    structlearn("collect halved")  # ends with 0: nothing is missing
     assert "2 paused run(s) keep" in structlearn("clean halved --all")
     assert [len(list(complete(halved / each.id))) for each in states] == [1, 0, 0, 1]
     assert "resumed at epoch 1" in structlearn(f"train halved/{poor.id}/config.yaml")

@@ -230,6 +230,16 @@ def test_a_cancelled_sweep_promotes_nothing_until_it_is_retried(lab, monkeypatch
     assert lab.finish() == HALVED
 
 
+def test_the_best_of_a_cancelled_sweep_stays_the_best(lab, capsys) -> None:
+    lab.send(rates=RATES[:3])
+    for _ in range(9):
+        lab.step()
+    cancel(lab.folder.path, [])
+    assert lab.counts() == {"stopped": 1, "paused": 2}
+    status(lab.folder.path, everything=False, as_json=False)
+    assert "best so far: 90.00 %" in capsys.readouterr().out
+
+
 @pytest.mark.parametrize("steps", [3, 9], ids=["paused", "promoted"])
 def test_a_cancelled_run_leaves_its_place_to_the_next(lab, steps) -> None:
     lab.send(rates=RATES[:3])
