@@ -63,8 +63,8 @@ class Ladder:
         """Add runs, and take a rule that may be new. Raises ConfigError if there are too many runs."""
         check_count(len({*self.trials, *(run.id for run in runs)}))
         if replace(rule, metric=self.rule.metric) != self.rule:  # other rungs: all scores are read anew
-            for run, old in self.trials.items():
-                self.trials[run] = Trial(run, old.setting, old.epochs, old.needs, until=min(old.until, 1))
+            for old in self.trials.values():
+                self.trials[old.id] = Trial(old.id, old.setting, old.epochs, old.needs, until=min(old.until, 1))
         self.rule, live = rule, {state.id for state in states if state.kind in {"pending", "running"}}
         for run in runs:
             if run.id not in self.trials:

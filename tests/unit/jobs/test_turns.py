@@ -175,7 +175,7 @@ def test_runs_that_are_added_compete_with_the_paused_ones(lab) -> None:
         (None, [9] * 9),
         ({"from_epochs": 3}, [9, 9, 9, 3, 3, 3, 3, 3, 3]),
         ({"factor": 2}, [9, 4, 3, 2, 1, 1, 1, 1, 1]),
-        ({"metric": "valid_loss"}, [9, 3, 9, 1, 1, 1, 3, 3, 9]),
+        ({"metric": "valid_loss"}, [9, 3, 9, 1, 1, 1, 3, 9, 9]),  # the best of three at epoch 3, then two of six
     ],
 )
 def test_another_rule_goes_on_from_what_is_trained(lab, halving, epochs) -> None:
