@@ -25,6 +25,7 @@ from structlearn.jobs.sweep.attempts import Attempt, note
 from structlearn.jobs.sweep.expansion import Run
 from structlearn.jobs.sweep.folder import Submission, SweepFolder
 from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.states import look
 
 COLUMNS = {
     "epochs": {
@@ -254,8 +255,9 @@ def test_a_whole_sweep_is_a_success_and_lies_beside_its_folder(folder, tmp_path,
     assert out.exists()
 
 
-def test_a_run_that_is_paused_at_a_rung_is_missing_only_without_its_record(folder, tmp_path, capsys) -> None:
-    status(folder, "run6", state="stopped", ended_by="rung", epoch=1, epochs=3)
+def test_a_paused_run_is_missing_only_without_its_record(folder, tmp_path, capsys, monkeypatch) -> None:
+    states = [replace(each, kind="paused") if each.id == "run6" else each for each in look(folder, {})]
+    monkeypatch.setattr("structlearn.jobs.commands.collect.states_of", lambda _: states)
     assert [each["id"] for each in told(folder, tmp_path / "all.h5", capsys)["missing"]] == ["run5", "run7", "run10"]
     (folder.run_dir("run6") / "record.h5").unlink()
     run6 = told(folder, tmp_path / "all.h5", capsys)["missing"][1]
