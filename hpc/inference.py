@@ -13,7 +13,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
-from structlearn.hpc.config.folder import read_status, write_atomically
+from structlearn.hpc.config.folder import frozen, read_status, write_atomically
 from structlearn.hpc.export import load
 from structlearn.hpc.output import say
 
@@ -35,30 +35,33 @@ def note(run_dir: Path, *, again: bool) -> dict[str, Any]:
     Returns:
         That of :func:`measure`; empty if the network cannot be timed.
     """
-    path, epochs = run_dir / FILE, read_status(run_dir).get("epoch")
+    path, status = run_dir / FILE, read_status(run_dir)
+    network = {"epochs": status.get("epoch"), "answer_epoch": status.get("answer_epoch", status.get("epoch"))}
     with suppress(OSError, ValueError, KeyError, TypeError):
-        if not again and (kept := json.loads(path.read_bytes()))["epochs"] == epochs and kept["ms"] > 0:
+        kept = json.loads(path.read_bytes())
+        if not again and {key: kept[key] for key in network} == network and kept["ms"] > 0:
             return {key: kept[key] for key in ("device", "ms", "batch", "batch_ms")}
     try:
-        answer = load(run_dir)
-        found = measure(answer.model, answer.example)
+        answer, config = load(run_dir), frozen(run_dir)
+        gpu = config is not None and config.compute.device != "cpu" and torch.cuda.is_available()
+        found = measure(answer.model, answer.example, gpu=gpu)
     except Exception as error:  # noqa: BLE001 - a user's network may raise anything, and its scores still count
         say(f"structlearn: {run_dir}: no inference time ({type(error).__name__}: {error})", sys.stderr)
         return {}
     try:
-        write_atomically(path, json.dumps({"epochs": epochs, **found}) + "\n")
+        write_atomically(path, json.dumps(network | found) + "\n")
     except OSError as error:
         say(f"structlearn: {path} cannot be written ({error.strerror}), so reports lack this time", sys.stderr)
     return found
 
 
-def measure(model: nn.Module, example: Tensor) -> dict[str, Any]:
-    """Time a network on a GPU if there is one, else on one thread.
+def measure(model: nn.Module, example: Tensor, *, gpu: bool = False) -> dict[str, Any]:
+    """Time a network on a GPU, or on one thread.
 
     Returns:
         `device`: its name; `ms`: for one sample; `batch_ms`: for `batch` samples, None if that is too much for it.
     """
-    gpu, threads, together = torch.cuda.is_available(), torch.get_num_threads(), None
+    threads, together = torch.get_num_threads(), None
     if gpu:
         model, example = model.cuda(), example.cuda()
     torch.set_num_threads(1)

@@ -35,9 +35,9 @@ def sources(configs: Iterable[Config]) -> dict[str, str]:
 def _file(module: str) -> Path | None:
     """Return the source file of a module as it would be imported, also from the current folder."""
     places: list[str] | None = [*sys.path, str(Path.cwd())]
-    words, origin = module.split("."), None
-    for count in range(1, len(words) + 1):
-        spec = PathFinder.find_spec(".".join(words[:count]), places) if places is not None else None
+    origin = None
+    for word in module.split("."):  # not by the dotted name: a folder without __init__.py would need its parent loaded
+        spec = PathFinder.find_spec(word, places) if places is not None else None
         if spec is None:
             return None
         places, origin = spec.submodule_search_locations, spec.origin

@@ -3,17 +3,16 @@
 import json
 import sys
 from pathlib import Path
-from typing import Any, Final, TextIO, cast
-
-from rich import box
-from rich.console import Console
-from rich.table import Table
+from typing import TYPE_CHECKING, Any, Final, TextIO, cast
 
 from structlearn.hpc.config.folder import RECORD
 from structlearn.hpc.config.root import Config
 from structlearn.hpc.output import Unfailing, say, stream
 from structlearn.hpc.reporting.outcome import advice
 from structlearn.hpc.reporting.progress import duration
+
+if TYPE_CHECKING:
+    from rich.table import Table
 
 _WHY: Final = {
     "early_stopping": ", the validation loss stopped improving",
@@ -29,6 +28,8 @@ _PHASES: Final = {"pruning": "pruning", "fine_tuning": "fine-tuning"}
 def conclude(summary: dict[str, Any], config: Config, *, progress: str, as_json: bool) -> None:
     """Print what a run has come to, and advice if it has learnt nothing."""
     if progress != "none" and (out := stream(as_json)) is not None:
+        from rich.console import Console  # not before the first step
+
         width = None if out.isatty() else 120
         console = Console(file=cast("TextIO", Unfailing(out)), width=width, highlight=False, markup=False, emoji=False)
         console.print(closing_table(summary))
@@ -38,8 +39,11 @@ def conclude(summary: dict[str, Any], config: Config, *, progress: str, as_json:
         say(json.dumps(summary), sys.stdout)
 
 
-def closing_table(summary: dict[str, Any]) -> Table:
+def closing_table(summary: dict[str, Any]) -> "Table":
     """Return the table that is printed at the end of a run."""
+    from rich import box
+    from rich.table import Table
+
     run_dir = Path(summary["run_dir"])
     rows = {
         "state": f"{summary['state']}{_WHY.get(summary['ended_by'], '')}{_FAILED.get(summary.get('failed', ''), '')}",

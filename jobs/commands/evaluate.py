@@ -58,7 +58,7 @@ def _of_run(run_dir: Path, data: dict[str, Any]) -> dict[str, Any]:
     from structlearn.hpc.inference import note
     from structlearn.hpc.scores import evaluate as score
 
-    return score(run_dir, data) | {"inference": note(run_dir, again=True)}
+    return score(run_dir, data) | {"inference": note(run_dir, again=not data)}
 
 
 def _of_sweep(folder: SweepFolder, data: dict[str, Any], *, as_json: bool) -> int:

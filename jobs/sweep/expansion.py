@@ -20,14 +20,14 @@ from structlearn.hpc.config.check import check
 from structlearn.hpc.config.explain import OF_SWEEPS, explain
 from structlearn.hpc.config.read import identity, put, understood, values_in
 from structlearn.hpc.config.root import Config
-from structlearn.hpc.config.typed import meant
+from structlearn.hpc.config.typed import bare, meant
 from structlearn.hpc.errors import ConfigError
 from structlearn.jobs.sweep import preset
 from structlearn.jobs.sweep.defaults import EARLIER, Defaults
 from structlearn.jobs.sweep.halving import Halving, check_count
 from structlearn.jobs.sweep.labels import labels
 from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.space import drawn
+from structlearn.jobs.sweep.space import dotted, drawn, leaves
 from structlearn.jobs.sweep.spelling import as_varied, check_distinct, with_sections
 from structlearn.methods.options import Count, Natural, Text, section
 
@@ -172,11 +172,14 @@ def _file(values: Mapping[str, Any]) -> File:
 
 def _spelled(sweep: Sweep, values: Mapping[str, Any]) -> Sweep:
     """Return the section `sweep` with one spelling for each key and value."""
-    grid, together, random = map(with_sections, (sweep.grid, sweep.zip, sweep.random))
+    grid, together, random = map(with_sections, (sweep.grid, sweep.zip, dotted(sweep.random)))
     sweep = replace(sweep, grid=grid, zip=together, random=random)
     settings = _drawn(sweep)
     varied = grid | together | {key: [each.get(key) for each in settings] for key in random}
     check_distinct(varied, values)
+    inner = {bare(leaf): key for each in settings for key in each for leaf, _ in leaves(key, each[key]) if leaf != key}
+    if twice := next((key for key in varied if bare(key) in inner), None):
+        raise ConfigError(f"sweep: {twice} varies, and is also drawn with {inner[bare(twice)]}; leave one of them")
     return replace(sweep, exclude=[as_varied(rule, varied) for rule in sweep.exclude])
 
 

@@ -45,6 +45,31 @@ _Draw = Callable[[str], Any]
 """Returns a value for a text that names seed, draw and key."""
 
 
+def dotted(space: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a space with dotted keys in place of sections, so that a draw leaves the file's other keys as they are.
+
+    Raises:
+        ConfigError: a key is given in both ways.
+    """
+    found = {}
+    for section, whole in space.items():
+        varies = any(_within(whole))
+        for key, value in leaves(section, whole) if varies else [(section, whole)]:
+            if key in found:
+                raise ConfigError(f"sweep.random: {key} is given twice; keep one")
+            found[key] = {"choice": [value]} if varies and not any(_within(value)) else value
+    return found
+
+
+def leaves(key: str, value: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the values and distributions in a section by their dotted keys; any other value as it is."""
+    if isinstance(value, Mapping) and value and not _distribution(value):
+        for word, inner in value.items():
+            yield from leaves(f"{key}.{word}", inner)
+    else:
+        yield key, value
+
+
 def drawn(space: Mapping[str, Any], runs: int, seed: int) -> list[dict[str, Any]]:
     """Return the first different settings of a seed's sequence.
 

@@ -3,6 +3,7 @@
 import pytest
 
 from structlearn.hpc.config.read import validate
+from structlearn.hpc.config.sources import sources
 from structlearn.jobs.sweep.code import edited
 from structlearn.jobs.sweep.expansion import Run
 from structlearn.jobs.sweep.folder import SweepFolder
@@ -42,3 +43,10 @@ def test_what_nothing_was_trained_with_may_change(look):
 def test_a_sweep_of_an_earlier_version_says_nothing(look):
     assert look("width = 1\n", begun=True) == []
     assert look("width = 2\n", begun=True) == ["net"]
+
+
+def test_a_module_is_found_in_folders_that_are_no_packages(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "outer" / "inner").mkdir(parents=True)
+    (tmp_path / "outer" / "inner" / "net.py").write_text("width = 1\n")
+    assert list(sources([validate({"model": {"name": "outer.inner.net:build"}})])) == ["outer.inner.net"]

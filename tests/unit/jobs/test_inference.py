@@ -35,7 +35,6 @@ class Ticking(nn.Module):
 def test_the_quickest_call_counts_and_a_cpu_is_spared_large_batches(seconds, size, times, monkeypatch):
     model = Ticking(seconds)
     monkeypatch.setattr(inference, "time", SimpleNamespace(perf_counter=lambda: model.now))
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     found = inference.measure(model, torch.zeros(2, size))
     assert (found["ms"], found["batch_ms"]) == times
 
@@ -60,7 +59,7 @@ def test_of_a_sweep_all_is_evaluated_that_can_be(runs, capsys):
     assert (list(said["runs"]), list(said["errors"])) == ([whole.name], [cleaned.name])
     scored = said["runs"][whole.name]
     assert scored["test_accuracy"] == json.loads((whole / "status.json").read_text())["test_accuracy"]
-    assert json.loads((whole / "inference.json").read_text()) == {"epochs": 1, **scored["inference"]}
+    assert json.loads((whole / "inference.json").read_text()) == {"epochs": 1, "answer_epoch": 1, **scored["inference"]}
     for run in (whole, cleaned):
         (run / "status.json").unlink()
     with pytest.raises(RunError, match="none of its 3"):
@@ -69,10 +68,10 @@ def test_of_a_sweep_all_is_evaluated_that_can_be(runs, capsys):
 
 def test_export_keeps_a_time_of_the_same_network_and_evaluate_replaces_it(runs, tmp_path, capsys):
     path, kept = runs[0] / "inference.json", {"device": "another", "ms": 7, "batch": 256, "batch_ms": None}
-    for epochs in (0, 1):
-        path.write_text(json.dumps({"epochs": epochs, **kept}))
+    for epochs, answer in ((2, 1), (1, 0), (1, 1)):
+        path.write_text(json.dumps({"epochs": epochs, "answer_epoch": answer, **kept}))
         said = export(runs[0], None, tmp_path / "net.safetensors")
-        assert ("another" in said, "another" in path.read_text()) == (epochs == 1,) * 2
+        assert ("another" in said, "another" in path.read_text()) == (epochs == answer,) * 2
     assert evaluate(runs[0], [], as_json=False) == 0
     assert "another" not in path.read_text()
     assert "ms for one sample" in capsys.readouterr().out
@@ -82,7 +81,7 @@ def test_scores_come_where_no_time_can_be_kept_or_measured(runs, monkeypatch, ca
     (runs[0] / "inference.json").mkdir()
     assert evaluate(runs[0], [], as_json=False) == 0
     assert "reports lack this time" in capsys.readouterr().err
-    monkeypatch.setattr(inference, "measure", lambda model, _: model(torch.zeros(1, 1)))
+    monkeypatch.setattr(inference, "measure", lambda model, *_, **__: model(torch.zeros(1, 1)))
     assert evaluate(runs[1], [], as_json=False) == 0
     out, err = capsys.readouterr()
     assert "validation" in out

@@ -114,6 +114,13 @@ def test_a_section_that_is_drawn_keeps_the_keys_that_vary_below_it(runs, choice)
     assert {(run.config.optimizer.name, run.config.optimizer.lr) for run in found} == {("sgd", 0.5), ("adam", 0.5)}
 
 
+def test_nested_keys_are_dotted_ones_and_leave_the_rest_of_their_section(runs):
+    rest = ("--optimizer.momentum", "0.7")
+    nested = runs("random: {optimizer: {name: sgd, lr: {log_uniform: [1e-4, 1]}}}, runs: 3", *rest)
+    assert [run.id for run in nested] == [run.id for run in runs(f"random: {{{RATE}}}, runs: 3", *rest)]
+    assert {run.config.optimizer.momentum for run in nested} == {0.7}
+
+
 def test_no_setting_comes_twice_and_rules_exclude_drawn_ones(runs):
     found = runs("random: {epochs: {integer: [1, 6]}}, runs: 6, exclude: [{epochs: 4}]")
     assert sorted(run.config.epochs for run in found) == [1, 2, 3, 5, 6]
@@ -128,6 +135,8 @@ def test_no_setting_comes_twice_and_rules_exclude_drawn_ones(runs):
         (f"random: {{{RATE}}}, runs: 1000000000", "sweep.runs: .*100,?000"),
         (f"random: {{{RATE}}}, runs: 1000, seeds: 101", "101,000 combinations"),
         (f"random: {{{RATE}}}, runs: 2, grid: {{optimizer.lr: [1]}}", "in random and in grid"),
+        ("random: {optimizer: {choice: [{lr: 2}]}}, runs: 1, grid: {optimizer.lr: [1]}", "also drawn with optimizer"),
+        (f"random: {{{RATE}, optimizer: {{lr: {{choice: [1]}}}}}}, runs: 1", "optimizer.lr is given twice"),
         ("random: {run_dir: {choice: [a]}}, runs: 1", "leave it out of random"),
         ("random: {epochs: [1, 2]}, runs: 2", "no distribution; write one of"),
         ("random: {epochs: {normal: [1, 2]}}, runs: 2", "no distribution"),
