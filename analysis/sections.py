@@ -168,9 +168,8 @@ def _front(study: Study, task: Task, cost: str, what: str, axis: str, note: str 
         f" {words(task.chosen_by)}; {formats.spread(table['seeds'])}.{note}"
     )
     shown = table[table["front"]].drop(columns="front").sort_values(cost, kind="stable")
-    yield Section(
-        title, caption, partial(front_figure, task, cost, study.names, title, axis, study.width), table, shown
-    )
+    draw = partial(front_figure, task, cost, _colouring(study, task), title, axis, study.width)
+    yield Section(title, caption, draw, table, shown)
 
 
 def _times(study: Study, task: Task, cost: str) -> Iterator[Section]:
@@ -210,7 +209,7 @@ def _curves(study: Study, task: Task) -> Iterator[Section]:
 
 
 def _colouring(study: Study, task: Task) -> Names:
-    """Return the names with their keys in the order in which they may colour lines: methods, then what matters most."""
+    """Return the names with their keys in the order in which they may give colours: methods, then what matters most."""
     names, shares = study.names, study.searches[task.name].effects.set_index("key")["share"].dropna()
     if set(study.options.order) - {"best"}:
         return names

@@ -151,11 +151,14 @@ def _sorted(runs: pd.DataFrame, name: str, first: str | None = None) -> dict[str
 
 
 def _column(runs: pd.DataFrame, key: str, flag: str) -> str:
-    """Return the column of `runs` that a key names; a section stands for its name."""
+    """Return the column of `runs` that a key names. A section stands for its name, `lr` for `optimizer.lr`."""
     ranks = ["world_size"] if key in ("ranks", "world", "resources.ranks") else []
     for name in (f"config.{key}.name", f"config.{key}", key, *ranks):
         if name in runs:
             return name
+    endings = [name for name in groups.differing(runs) if name.endswith(f".{key}")]
+    if len(endings) == 1:
+        return endings[0]
     everything = [title(str(name)) for name in runs.columns]
     raise unknown(f"{flag}: no such key", key, [title(name) for name in groups.varied(runs)] or everything, everything)
 

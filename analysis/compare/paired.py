@@ -70,5 +70,12 @@ def difference_figure(table: pd.DataFrame, title: str, width: float = WIDTH) -> 
         values = scale * table[["difference", "low", "high"]].to_numpy()
         clear = table["verdict"].isin(["better", "worse"])
         grow(figure, intervals(axes, list(labels), values, clear, list(shown(table)["paired"])))
+        if measure in HIGH and np.nanmax(abs(values)) > 20 * max(1, abs(values[:, 0]).min()):
+            # Settings that hardly learn would hide the intervals of the close ones.
+            axes.set_xscale("symlog", linthresh=1)
+            axes.xaxis.set_major_formatter("{x:g}")
+            axes.tick_params(axis="x", labelrotation=90 * (width < 5))
+            axes.autoscale(axis="x")
+            unit = " (points, log scale)"
         axes.set_xlabel(f"{words(measure)}{unit}\n{sides}")
         return figure

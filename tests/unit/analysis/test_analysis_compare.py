@@ -60,7 +60,7 @@ def study(source, **given):
         ({}, [ADAM, SLOW, FAST]),
         ({"order": "best"}, [FAST, ADAM, SLOW]),
         ({"order": ["optimizer=SGD", "best"]}, [FAST, SLOW, ADAM]),
-        ({"only": "optimizer.lr=1e-3,0.1"}, ["Adam", "SGD"]),
+        ({"only": "lr=1e-3,0.1"}, ["Adam", "SGD"]),
         ({"only": "model.widths=[10,5],[30, 5]", "order": "optimizer=sgd"}, ["SGD", "Adam"]),
         ({"only": ["optimizer!=ad*", "parameters<=10", "state!=paused", "ranks=1"]}, ["MLP on digits"]),
         ({"only": "optimizer.lr<0.1", "label": {"optimizer:sgd": "x=y", "optimizer.lr:0.1": "-"}}, ["Adam", "x=y"]),
