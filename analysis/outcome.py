@@ -27,12 +27,15 @@ def outcome(name: str, path: str, run: Run) -> dict[str, Any]:
     samples = batches * batch if isinstance(batch, int) else np.nan
     state, error = _state(run)
     failed = _failed(run) if state == "done" else ""
+    promoted = run.attributes["ended_by"] == "rung" and (state != "stopped" or error)  # since its last record
+    answer = run.attributes[ANSWER] or (int(last["epoch"]) if begun else 0)
+    timed = run.inference.get("epochs") == last["epoch"] and run.inference.get(ANSWER, answer) == answer
     return {
         "run": name,
         "run_id": run.attributes["run_id"],
         "path": path,
         "state": state,
-        "ended_by": run.attributes["ended_by"],
+        "ended_by": "" if promoted else run.attributes["ended_by"],
         "error": error,
         "failed": failed,
         "averaged": state == "done" and not failed,
@@ -40,7 +43,7 @@ def outcome(name: str, path: str, run: Run) -> dict[str, Any]:
         "world_size": run.attributes["world_size"],
         "epochs": int(last["epoch"]) if begun else 0,
         "steps": int(last["step"]) if begun else 0,
-        "answer_epoch": run.attributes[ANSWER] or (int(last["epoch"]) if begun else 0),
+        "answer_epoch": answer,
         "parameters": epochs["parameters"][until - 1] if until else np.nan,
         "train_loss": last["train_loss"],
         "valid_loss": valid["valid_loss"],
@@ -53,7 +56,7 @@ def outcome(name: str, path: str, run: Run) -> dict[str, Any]:
         "test_epoch": test["epoch"],
         "seconds": last["seconds"],
         "samples_per_second": samples / last["seconds"] if last["seconds"] > 0 else np.nan,
-        **_inference(run.inference if run.inference.get("epochs") == last["epoch"] else {}),
+        **_inference(run.inference if timed else {}),
     }
 
 

@@ -58,13 +58,15 @@ def write(records: Records, kind: str, out: Path | str) -> Path:
     check(kind)
     folder, (files, _, earlier) = expanded(out) / kind, _KINDS[kind]
     try:
-        for file in list(folder.glob(earlier)) if earlier else []:
-            file.unlink()
-            with suppress(OSError):  # it holds other files
-                file.parent.rmdir()
+        stale = set(folder.glob(earlier) if earlier else ())
         for name, content in files(records):
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             (folder / name).write_bytes(content)
+            stale.discard(folder / name)
+        for file in stale:
+            file.unlink()
+            with suppress(OSError):  # it holds other files
+                file.parent.rmdir()
     except OSError as error:
         reason = error.strerror or error
         raise ExportError(

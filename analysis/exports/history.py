@@ -59,8 +59,9 @@ def histories(records: Records) -> Iterator[History]:
     frames = {name: _by_run(getattr(records, name)) for names in _CURVES.values() for name in names}
     numbers = records.runs.select_dtypes("number").columns
     keys = [key for key in records.runs.columns if key.startswith("config.") and key != "config.run_dir"]
+    seen: dict[str, dict[str, dict[str, int]]] = {key: {} for key in keys}
     for run in records.runs.to_dict("records"):
-        settings = {key.removeprefix("config."): _setting(run[key]) for key in keys if not _absent(run[key])}
+        settings = {key.removeprefix("config."): _setting(run[key], seen[key]) for key in keys if not _absent(run[key])}
         own = {name: frame[run["run"]] for name, frame in frames.items() if run["run"] in frame}
         yield History(
             name=run["run"].encode(errors="backslashreplace").decode(),
@@ -115,5 +116,11 @@ def _absent(value: object) -> bool:
     return isinstance(value, float) and math.isnan(value)
 
 
-def _setting(value: object) -> bool | int | float | str | None:
-    return value if value is None or isinstance(value, int | float) else _FOLDERS.sub("", str(value))
+def _setting(value: object, seen: dict[str, dict[str, int]]) -> bool | int | float | str | None:
+    """Return a setting without its folders. Values of a key that differ in nothing else are numbered in `seen`."""
+    if value is None or isinstance(value, int | float):
+        return value
+    short = _FOLDERS.sub("", str(value))
+    alike = seen.setdefault(short, {})
+    number = alike.setdefault(str(value), len(alike) + 1)
+    return short if number == 1 else f"{short} ({number})"

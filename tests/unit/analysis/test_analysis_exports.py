@@ -175,6 +175,8 @@ def test_wandb_reads_messages_that_end_anywhere_near_the_end_of_a_block(records,
 def test_settings_keep_the_last_part_of_a_path(records):
     settings = next(histories(records)).settings
     assert (settings["data.root"], settings["data.files"]) == ("images/", '["a.csv", "own/b.csv"]')
+    records.runs["config.weights"] = ["/a/net.pt", "/b/net.pt", "/a/net.pt"]
+    assert [run.settings["weights"] for run in histories(records)] == ["net.pt", "net.pt (2)", "net.pt"]
 
 
 @pytest.mark.parametrize("kind", ["tensorboard", "wandb"])

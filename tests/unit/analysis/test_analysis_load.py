@@ -323,6 +323,13 @@ def test_what_ended_a_run_after_its_last_epoch_is_in_its_status(
     assert (run["state"], run["error"]) == expected
 
 
+def test_a_run_that_has_left_its_rung_is_not_paused(tmp_path: Path, write_run: Make) -> None:
+    for name, status in enumerate([{"state": "stopped"}, {"state": "running"}, {"state": "stopped", "error": "lost"}]):
+        file = write_run(tmp_path / str(name), state="stopped", ended_by="rung")
+        file.with_name("status.json").write_text(json.dumps(status))
+    assert load(tmp_path).runs["ended_by"].tolist() == ["rung", "", ""]
+
+
 def test_sources_name_file_hash_and_versions(tmp_path: Path, write_run: Make) -> None:
     file = write_run(tmp_path / "a")
     source = load(tmp_path).sources.iloc[0]

@@ -452,7 +452,8 @@ def test_a_report_of_the_file_is_that_of_the_folder(folder, tmp_path, load) -> N
 def test_inference_times_count_if_they_are_of_the_last_epoch(folder, tmp_path, load) -> None:
     times = {"epochs": 3, "device": "a CPU", "ms": 0.5, "batch": 256, "batch_ms": 4.0}
     odd = {"epochs": 3, "ms": "fast", "batch": 10**400, "batch_ms": -1}
-    for run, values in {"run1": times, "run2": times | {"epochs": 2}, "run3": odd, "run4": []}.items():
+    stale = {"run2": times | {"epochs": 2}, "run8": times | {"answer_epoch": 2}}
+    for run, values in {"run1": times | {"answer_epoch": 3}, "run3": odd, "run4": [], **stale}.items():
         (folder.run_dir(run) / "inference.json").write_text(json.dumps(values, indent=1))
     collect(folder.path, tmp_path / "all.h5", as_json=False)
     for source in (folder.path, tmp_path / "all.h5"):
