@@ -116,6 +116,11 @@ def broken(runs: pd.DataFrame) -> pd.Series[bool]:
     return (runs["state"] == "failed") | (runs["failed"] != "")
 
 
+def dropped(runs: pd.DataFrame) -> pd.Series[bool]:
+    """Return which runs are in no average because they failed to learn."""
+    return (runs["failed"] != "") & ~runs["averaged"]
+
+
 def paused(runs: pd.DataFrame) -> pd.Series[bool]:
     """Return which runs halving has paused at a rung."""
     return (runs["state"] == "stopped") & (runs["ended_by"] == "rung")

@@ -151,7 +151,7 @@ def context(records: Records, names: Names | None = None) -> dict[str, Any]:
         "profile": table(tables.profile_table(records.profile, runs), "profile"),
         "shared": sections(tables.shared_table(runs)),
         "differing": table(_differing(runs), "config_differing"),
-        "errors": runs.loc[(runs["error"] != "") & ~paused(runs), ["run", "error"]].to_numpy().tolist(),
+        "errors": runs.loc[runs["error"] != "", ["run", "error"]].to_numpy().tolist(),
         "problems": [(str(p.path), p.got, p.allowed, p.advice) for p in records.problems],
         "tools": ", ".join(f"{name} {version}" for name, version in tools().items()),
         "sources": [

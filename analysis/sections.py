@@ -93,7 +93,7 @@ def sections(study: Study) -> dict[str, Section]:
         made = [section for task in study.tasks for section in make(study, task)]
         if kind in options.figure and not any(section.draw for section in made):
             raise OptionError(f"--figure {kind}: nothing to draw; it needs {needs}")
-        if kind == "differences" and options.baseline and not made:
+        if kind == "differences" and options.baseline and all(section.numbers is None for section in made):
             raise OptionError("--baseline: no other setting has finished with the same seed and data; choose another")
         for place, section in enumerate(made, 1):
             wanted = kind in (options.figure or FIGURES) and place <= _ALIKE
@@ -118,6 +118,8 @@ def _differences(study: Study, task: Task) -> Iterator[Section]:
     runs, asked = study.records.runs, study.options.baseline
     candidates = task.ranked.index[task.ranked.index.isin(runs["group"][matching(runs, asked, "--baseline")])]
     if not len(candidates):
+        if asked:
+            yield Section(f"{task.name}: differences", f"No finished setting has {' and '.join(asked)}.")
         return
     baseline = candidates[0]
     table = paired.differences(task.runs, baseline, task.tested)

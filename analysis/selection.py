@@ -5,8 +5,10 @@ from __future__ import annotations
 import math
 import operator
 import re
+from collections import Counter
 from dataclasses import replace
 from fnmatch import fnmatchcase
+from itertools import compress
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
@@ -113,7 +115,7 @@ def arranged(records: Records, options: Options) -> tuple[Records, Names]:
 
 
 def _groups(runs: pd.DataFrame, names: Names) -> list[str]:
-    """Return the name of each run's setting."""
+    """Return the name of each run's setting. It says so if the setting's mean is that of its luckier seeds."""
     if not names.keys:
         subject = [names.value(name, runs[name].iloc[0]) for name in groups.SUBJECT if name in runs]
         return [" on ".join(subject) or "all runs"] * len(runs)
@@ -125,6 +127,9 @@ def _groups(runs: pd.DataFrame, names: Names) -> list[str]:
         first = [name for name, value in row.items() if not groups.missing(value)][:_PARTS]
         rows[identity] = {name: value for name, value in row.items() if name in first or name in needed}
     texts = dict(zip(rows, names.settings(list(rows.values())), strict=True))
+    sizes = Counter(identities)
+    for identity, count in Counter(compress(identities, groups.dropped(runs))).items():
+        texts[identity] += f", {count} of {sizes[identity]} failed" * (count < sizes[identity])
     return [texts[identity] for identity in identities]
 
 

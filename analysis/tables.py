@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import unicodedata
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
@@ -114,7 +116,9 @@ def deciding(scores: pd.DataFrame) -> str | None:
 def ranking(settings: pd.DataFrame) -> np.ndarray:
     """Return the rows of a `group_table` from the best to the worst, then those without a score."""
     name = deciding(settings) or _MEASURES[0]
-    return np.argsort(settings[name].to_numpy(dtype="float64") * (-1 if name in HIGH else 1), kind="stable")
+    scores, losses = settings[[name, name.replace("accuracy", "loss")]].to_numpy(dtype="float64").T
+    order: np.ndarray = np.lexsort((losses, -scores if name in HIGH else scores))
+    return order
 
 
 def exchange_table(exchange: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
@@ -187,8 +191,8 @@ def write_table(
     cells = formats.formatted(shown, names)
     texts = {
         "csv": csv_text(frame),
-        "md": _markdown(cells, numeric, bold, note),
-        "tex": _tex(cells, numeric, bold, note),
+        "md": _markdown(cells, numeric, bold, note, markup=names is None),
+        "tex": _tex(cells, numeric, bold, note, _TEX if names is None else _TEX | _SYMBOLS),
     }
     out_dir.mkdir(parents=True, exist_ok=True)
     paths = []
@@ -198,14 +202,15 @@ def write_table(
     return paths
 
 
-def _markdown(shown: pd.DataFrame, numeric: dict[str, bool], bold: Collection[int], note: str) -> str:
-    """Return a table as markdown."""
+def _markdown(shown: pd.DataFrame, numeric: dict[str, bool], bold: Collection[int], note: str, *, markup: bool) -> str:
+    """Return a table as markdown. With `markup`, emphasis, code, links and formulas in its cells keep their meaning."""
 
     def line(cells: list[str]) -> str:
         return "| " + " | ".join(cells) + " |"
 
     def escape(text: str) -> str:
-        return " ".join(text.replace("\\", "\\\\").replace("|", "\\|").replace("<", "&lt;").split())
+        text = " ".join(text.replace("\\", "\\\\").replace("|", "\\|").replace("<", "&lt;").split())
+        return text if markup else re.sub(r"[*`$~]|\b_|_\b|\](?=\()", r"\\\g<0>", text)
 
     heads = [str(name) for name in shown.columns]
     rule = ["---:" if numeric[head] else ":---" for head in heads]
@@ -228,13 +233,19 @@ _TEX = {
     "±": r"$\pm$",
     "∞": r"$\infty$",
 }
+_GREEK = {
+    sign: unicodedata.name(sign).split()[-1].replace("LAMDA", "LAMBDA") for sign in "αβγδεζηθικλμνξπρστυφχψωΓΔΘΛΞΠΣΦΨΩ"
+}
+_SYMBOLS = {"|": r"\textbar{}", "≤": r"$\leq$", "≥": r"$\geq$"} | {
+    sign: f"$\\{name.lower() if sign.islower() else name.title()}$" for sign, name in _GREEK.items()
+}
 
 
-def _tex(shown: pd.DataFrame, numeric: dict[str, bool], bold: Collection[int], note: str) -> str:
+def _tex(shown: pd.DataFrame, numeric: dict[str, bool], bold: Collection[int], note: str, signs: dict[str, str]) -> str:
     """Return a table as TeX, with the rules of the package booktabs."""
 
     def escape(text: str) -> str:
-        return "".join(_TEX.get(sign, sign) for sign in " ".join(text.split()))
+        return "".join(signs.get(sign, sign) for sign in " ".join(text.split()))
 
     def line(cells: list[str], strong: bool = False) -> str:
         text = " & ".join(rf"\textbf{{{escape(cell)}}}" if strong else escape(cell) for cell in cells)

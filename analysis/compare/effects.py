@@ -1,7 +1,8 @@
 """Which key matters: the share of a score's variance over a search that each key explains by itself.
 
 The score is fitted by least squares as a sum of one function for each key: a constant for each value, or a polynomial
-in the rank of a number, so that its scale does not matter. A key's share is the adjusted R² that is lost without it.
+in the rank of a number, so that its scale does not matter. A key's share is the adjusted R² that it adds to the
+other keys that improve the fit.
 With keys that are drawn independently, this estimates the first-order Sobol index. Its interval is the jackknife's.
 """
 
@@ -10,6 +11,7 @@ from __future__ import annotations
 import json
 import math
 import re
+from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
@@ -38,9 +40,10 @@ def factors(values: pd.DataFrame) -> pd.DataFrame:
     for name, column in values.items():
         present = {value for value in map(str, column) if value not in ("nan", "None")}
         if len(present) > LEVELS and all(re.fullmatch(r"\[[-+.e\d]+(, [-+.e\d]+)*\]", each) for each in present):
-            entries = pd.DataFrame([json.loads(each) if isinstance(each, str) else [] for each in column])
-            for place in range(count := entries.shape[1]):
-                columns[f"{name} {place + 1}" if count > 1 else str(name)] = entries[place].tolist()
+            lists = [json.loads(each) if isinstance(each, str) else [] for each in column]
+            entries = list(zip_longest(*lists, fillvalue=math.nan))
+            for place, entry in enumerate(entries, 1):
+                columns[f"{name} {place}" if len(entries) > 1 else str(name)] = list(entry)
         else:
             columns[str(name)] = column.tolist()
     alike: dict[bytes, list[str]] = {}
@@ -94,16 +97,32 @@ def _shares(values: pd.DataFrame, scores: np.ndarray) -> dict[str, tuple[float, 
     bases = {name: _basis(values[name].tolist(), degree) for name in values.columns}
     found = dict.fromkeys(bases, (math.nan, math.nan, "too few settings"))
     bases = {name: basis for name, basis in bases.items() if basis.shape[1] <= min(count / 2, _COEFFICIENTS)}
-    (total, _), (full, rank) = _residual([], scores), _residual(list(bases.values()), scores)
+    total, rank = _residual([], scores)[0], _residual(list(bases.values()), scores)[1]
     if count - rank < SPARE or total.min() <= 1e-12 * total[0] or not np.ptp(scores):
         return found
-    for name in bases:
-        without, fewer = _residual([basis for other, basis in bases.items() if other != name], scores)
+    useful = _useful(bases, scores)
+    for name, own in bases.items():
+        _, fewer = _residual([basis for other, basis in bases.items() if other != name], scores)
+        others = [bases[other] for other in useful if other != name]
+        (without, _), (full, fitted) = _residual(others, scores), _residual([*others, own], scores)
         shares = (without - full) / total
-        half = critical(count - rank) * math.sqrt((count - 1) * shares[1:].var())
+        half = critical(count - fitted) * math.sqrt((count - 1) * shares[1:].var())
         verdict = "little" if max(shares[0], 0) + half < _LITTLE else "matters" if shares[0] > half else "unclear"
         found[name] = (shares[0], half, verdict) if fewer < rank else (math.nan, math.nan, "tied to other keys")
     return found
+
+
+def _useful(bases: dict[str, np.ndarray], scores: np.ndarray) -> list[str]:
+    """Return the keys that forward selection takes, with BIC's penalty. Idle keys would widen all intervals."""
+
+    def cost(names: list[str]) -> float:
+        variances, rank = _residual([bases[name] for name in names], scores)
+        return len(scores) * math.log(variances[0] + 1e-12 * scores.var()) + rank * math.log(len(scores))
+
+    chosen: list[str] = []
+    for _ in bases:
+        chosen = min([chosen, *([*chosen, name] for name in bases if name not in chosen)], key=cost)
+    return chosen
 
 
 def _residual(bases: list[np.ndarray], scores: np.ndarray) -> tuple[np.ndarray, int]:

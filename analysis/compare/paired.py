@@ -11,7 +11,7 @@ import pandas as pd
 from structlearn.analysis import formats
 from structlearn.analysis.compare.student import critical
 from structlearn.analysis.draw import grow, words
-from structlearn.analysis.groups import finished
+from structlearn.analysis.groups import dropped, finished
 from structlearn.analysis.panels import intervals, sheet
 from structlearn.analysis.style import WIDTH, style
 from structlearn.analysis.tables import HIGH
@@ -40,10 +40,14 @@ def differences(runs: pd.DataFrame, baseline: str, measure: str) -> pd.DataFrame
     own = scores["group"] == baseline
     steps = scores[measure] - scores["seed"].map(scores[own].set_index("seed")[measure])
     table = steps[~own].groupby(scores["group"], sort=False).agg(["count", "mean", "sem"])
+    failures, learnt = (part.groupby("group")["seed"].agg(set).to_dict() for part in (runs[dropped(runs)], counted))
     rows = []
     for group, pairs, mean, error in table[table["count"] > 0].itertuples():
         half = critical(pairs - 1) * error if pairs > 1 else math.nan
         side = "better" if (mean > 0) == (measure in HIGH) else "worse"
+        leader, other = (group, baseline) if side == "better" else (baseline, group)
+        if failures.get(leader, set()) & learnt[other]:  # it leads only at the seeds that it has survived
+            side = "unclear"
         # Accuracies on few samples can differ by the same amount at each seed, which proves nothing.
         verdict = side if abs(mean) > half > 1e-9 * abs(mean) else "unclear" if pairs > 1 else "one seed"
         rows.append((group, baseline, measure, pairs, mean, mean - half, mean + half, verdict))
@@ -63,7 +67,7 @@ def difference_figure(table: pd.DataFrame, title: str, width: float = WIDTH) -> 
     measure, pairs = table["measure"].iloc[0], table["pairs"]
     scale, unit, sides = (100, " (points)", "← worse, better →") if measure in HIGH else (1, "", "← better, worse →")
     labels = table["group"] if pairs.min() == pairs.max() else table["group"] + " (n = " + pairs.astype(str) + ")"
-    note = f"mean and 95 % interval, paired over {formats.seeds(pairs)}; filled: clearly not 0"
+    note = f"mean and 95 % interval, paired over {formats.seeds(pairs)}; filled: a clear difference"
     with style():
         figure = sheet(width, 0.7, title, note if pairs.max() > 1 else "1 seed: no interval")
         axes = figure.subplots()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import cached_property
+from pathlib import PurePath
 from typing import TYPE_CHECKING, Final
 
 import pandas as pd
@@ -63,8 +64,24 @@ def tasks(runs: pd.DataFrame, names: Names) -> list[Task]:
             data.loc[~kind.isin(_OWN_FILES), name] = float("nan")
         elif not name.startswith(_DATA):
             data.loc[classes, name] = float("nan")
-    apart = ["config.data.name", *(name for name in data.columns if groups.varies(data, name, ["config.data.name"]))]
+    within, whole = ["config.data.name"], data.copy()
+    if "config.data.root" in data:  # as in the identity of a run: the same file may lie elsewhere, or be packed
+        data["config.data.root"] = data["config.data.root"].map(_file_name, na_action="ignore")
+    apart = within + [name for name in data.columns if groups.varies(data, name, within) and not _searched(runs, name)]
     codes = pd.factorize(pd.Series(groups.identities(data, apart)))[0]
     masks = [codes == code for code in range(codes.max() + 1)]
     titles = names.settings([{name: data[name].iloc[mask.argmax()] for name in apart} for mask in masks])
-    return [Task(title, runs[mask]) for title, mask in zip(titles, masks, strict=True)]
+    mixed = [[names.key(name) for name in whole.columns if groups.varies(whole[mask], name, [])] for mask in masks]
+    return [
+        Task(title + "".join(f" ({key} varies)" for key in keys), runs[mask])
+        for title, keys, mask in zip(titles, mixed, masks, strict=True)
+    ]
+
+
+def _file_name(root: object) -> str:
+    return PurePath(str(root)).name.removesuffix(".h5")
+
+
+def _searched(runs: pd.DataFrame, name: str) -> bool:
+    """Return whether a column is an option of the user's data with a value that only one setting has."""
+    return name.startswith("config.data.options") and runs.groupby(runs[name].map(repr))["group"].nunique().min() < 2

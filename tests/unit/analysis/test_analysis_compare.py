@@ -199,6 +199,32 @@ def test_devices_and_data_sets_are_kept_apart_and_a_regression_has_its_loss(thre
     assert context(made.records, made.names)["summary"].count("Best validation") == 3
 
 
+def test_the_survivors_of_a_setting_do_not_win_unsaid(add, tmp_path) -> None:
+    for seed in range(3):
+        add(0.7, 0.7, 10, seed=seed)
+        add(0.9, 0.9 + seed / 1000, 20, seed=seed, ends={} if seed else {"ended_by": "diverged"})
+    for baseline in ("parameters=10", "parameters=20"):
+        made = study(tmp_path / "in", baseline=baseline)
+        assert sections(made)["differences"].numbers["verdict"].tolist() == ["unclear"]
+    assert "widths 20-5, 1 of 3 failed" in context(made.records, made.names)["summary"]
+
+
+def test_a_searched_option_or_a_copy_is_no_other_data_set_and_the_loss_breaks_ties(add, tmp_path) -> None:
+    for size in (10, 20):
+        add(0.5, 0.5, size, data={"name": "my:data", "options": {"jitter": size}})
+        add(0.5, 0.5, size, data={"name": "tabular", "root": f"/{size}/x.csv"})
+    made = study(tmp_path / "in", baseline="data=tabular")
+    assert [task.name for task in made.tasks] == ["my:data (jitter varies)", "tabular (root varies)"]
+    assert [task.ranked["parameters"].tolist() for task in made.tasks] == [[20, 10]] * 2
+    assert "No finished setting" in sections(made)["differences"].caption
+
+
+def test_labels_stay_text_in_tex_and_markdown(tmp_path) -> None:
+    _, md, tex = tables.write_table(pd.DataFrame({"key": ["λ|Δ *a* _b_c $"]}), tmp_path, "a", names=Names())
+    assert r"$\lambda$\textbar{}$\Delta$" in tex.read_text(encoding="utf-8")
+    assert r"\*a\* \_b_c \$" in md.read_text(encoding="utf-8")
+
+
 def test_one_network_has_no_front_and_flat_widths_no_figure(add, tmp_path) -> None:
     for rate in (0.1, 0.2):
         add(rate, rate, 10, optimizer__lr=rate)

@@ -36,7 +36,7 @@ def test_students_t_is_that_of_scipy(freedom) -> None:
 def runs_of(**settings):
     rows = [(group, seed, value) for group, values in settings.items() for seed, value in enumerate(values)]
     runs = pd.DataFrame(rows, columns=["group", "seed", "test_loss"])
-    return runs.assign(state="done", averaged=True, test_accuracy=runs["test_loss"])
+    return runs.assign(state="done", failed="", averaged=True, test_accuracy=runs["test_loss"])
 
 
 @pytest.mark.parametrize("seeds", [2, 3, 10])
@@ -73,15 +73,25 @@ def test_shares_are_the_sobol_indices_of_the_ishigami_function(rng) -> None:
     assert found["verdict"].tolist() == ["matters", "matters", "little"]
 
 
-@pytest.mark.parametrize("count", [16, 81])
-def test_intervals_cover_the_truth_and_an_idle_key_is_rarely_said_to_matter(rng, count) -> None:
+@pytest.mark.parametrize(("count", "least"), [(16, 0.77), (81, 0.85)])
+def test_intervals_cover_the_truth_and_an_idle_key_is_rarely_said_to_matter(rng, count, least) -> None:
+    """The bounds are three standard errors below the coverage in 400 searches, 0.87 and 0.93."""
     truth = np.array([4 / 3, 16 / 45, 0]) / (4 / 3 + 16 / 45 + 0.25)
     covered = []
     for _ in range(100):
         x = draws(rng, count)
         found = by_key(x, 2 * x.a + 2 * x.b**2 + rng.normal(0, 0.5, count))
         covered.append((found["low"] <= truth) & (truth <= found["high"]))
-    assert (np.mean(covered, axis=0) >= [0.85, 0.85, 0.95]).all()
+    assert (np.mean(covered, axis=0) >= [least, least, 0.95]).all()
+
+
+def test_a_strong_key_is_found_among_many_idle_ones_in_a_small_search(rng) -> None:
+    said = []
+    for _ in range(30):
+        x = pd.DataFrame(rng.uniform(-1, 1, (24, 7)), columns=list("abcdefg"))
+        said.append(by_key(x, (x.a + rng.normal(0, 0.25, 24)).rank())["verdict"] == "matters")
+    assert np.mean(said, axis=0)[0] >= 0.9
+    assert np.mean(said, axis=0)[1:].mean() <= 0.05
 
 
 def test_few_settings_or_equal_scores_give_no_number(rng) -> None:
@@ -107,6 +117,7 @@ def test_lists_are_split_and_keys_that_change_together_are_one(rng) -> None:
     widths = [str([*each, 10]) for each in rng.integers(1, 99, (30, 2)).tolist()]
     found = factors(x.assign(b=2 * x.a, c=1, widths=widths))
     assert list(found) == ["a & b", "widths 1", "widths 2"]
+    assert factors(pd.DataFrame({"widths": ["[1]", *widths]}))["widths 2"].isna().sum() == 1
     assert by_key(x.assign(b=-x.a), x.a + x.c)["verdict"].tolist() == [*["tied to other keys"] * 2, "matters"]
 
 
