@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import re
@@ -12,11 +13,15 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import h5py
 
+from structlearn.analysis.packed import copy_in, unpack
 from structlearn.analysis.read import read, refused, taken
 from structlearn.analysis.schema import COLLECTED, COLLECTED_VERSIONS, INFERENCE, RECORD, STATUS, RecordError
+from structlearn.analysis.stored import Packed, plain
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator, Sequence
+
+    import numpy as np
 
     from structlearn.analysis.read import Run
 
@@ -42,13 +47,29 @@ class InFolder:
         """Return the content of the record, and the state in the status file. Raises RecordError."""
         if not self.file.exists():
             raise _no_record(self.file, said(self._text(STATUS)))
-        return replace(read(self.file), status=said(self._text(STATUS)), inference=_object(self._text(INFERENCE)))
+        return _completed(read(self.file), self._text)
+
+    def prefetch(self) -> None:
+        """Ask the system to bring the run's files into memory, without waiting for them."""
+        for name in (RECORD, INFERENCE) if hasattr(os, "posix_fadvise") else ():
+            try:
+                descriptor = os.open(self._beside(name), os.O_RDONLY | os.O_NONBLOCK)
+                try:
+                    os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_WILLNEED)
+                finally:
+                    os.close(descriptor)
+            except OSError:  # reading tells what is wrong
+                continue
 
     def _text(self, name: str) -> bytes:
         try:
-            return (self.file.parent / name).read_bytes()
+            with io.FileIO(self._beside(name)) as file:
+                return file.readall()
         except OSError:
             return b""
+
+    def _beside(self, name: str) -> str:
+        return str(self.file).removesuffix(self.file.name) + name  # a Path takes as long as reading a small file
 
 
 @dataclass(frozen=True)
@@ -67,18 +88,34 @@ class InCollection:
         """Return the content of the record, and the state in the status file when collected. Raises RecordError."""
         with refused(self.file), opened(self.collection) as handle:
             group = handle[self.name]
-            status = said(_text(group, STATUS))
             if RECORD in group:
-                run = taken(self.file, group[RECORD], str(_plain(group, "sha256")), int(_plain(group, "bytes")))
-                return replace(run, status=status, inference=_object(_text(group, INFERENCE)))
-            if _plain(group, "record") == "missing":
-                raise _no_record(self.file, status)
+                run = taken(
+                    self.file, group[RECORD], str(plain(group.attrs["sha256"])), int(plain(group.attrs["bytes"]))
+                )
+                return _completed(run, lambda name: _text(group, name))
+            if plain(group.attrs["record"]) == "missing":
+                raise _no_record(self.file, said(_text(group, STATUS)))
             raise RecordError(
                 self.file,
-                f"left out when it was collected: {_plain(group, 'reason')}",
+                f"left out when it was collected: {plain(group.attrs['reason'])}",
                 "a complete record written by a run",
                 "collect the sweep again once that is mended, or leave this run out",
             )
+
+
+@dataclass(frozen=True)
+class InPackedCopy:
+    """A run in the packed copy of a collected file: the hash and size of its record, and its files as bytes."""
+
+    file: Path
+    about: dict[str, Any]
+    files: dict[str, np.ndarray]
+
+    def read(self) -> Run:
+        """Return the content of the record, and the state in the status file when collected. Raises RecordError."""
+        with refused(self.file):
+            run = taken(self.file, Packed(bytes(self.files[RECORD])), self.about["sha256"], self.about["bytes"])
+            return _completed(run, lambda name: bytes(self.files[name]))
 
 
 def expanded(path: Path | str) -> Path:
@@ -111,20 +148,34 @@ def find(path: Path) -> Iterator[Place]:
     yield from (InFolder(folder / RECORD) for folder in sorted(folders, key=natural))
 
 
+def prefetched(places: Sequence[Place], ahead: int = 128) -> Iterator[Place]:
+    """Yield places, while the disk fetches the files of those that come next."""
+    for start in range(0, len(places), ahead):
+        for place in places[start + ahead : start + 2 * ahead]:
+            if isinstance(place, InFolder):
+                place.prefetch()
+        yield from places[start : start + ahead]
+
+
 def _below(path: Path) -> Iterator[tuple[Path, list[str]]]:
-    """Yield each folder at and below a path once, with its files.
+    """Yield each folder at and below a path once, with its files; not the checkpoints and logs of runs.
 
     Links to folders come last, so that what lies here itself keeps its name. One that leads back ends there.
     """
-    seen: set[str] = set()
+    seen: set[tuple[str, ...]] = set()
     waiting = deque([path])
     while waiting:
-        for where, names, files in os.walk(waiting.popleft()):
-            folder, real = Path(where), os.path.realpath(where)
+        top = waiting.popleft()
+        real_top = Path(os.path.realpath(top)).parts
+        for where, names, files in os.walk(top):
+            folder = Path(where)
+            real = real_top + folder.parts[len(top.parts) :]  # the walk follows no link
             if real in seen:
                 names.clear()
                 continue
             seen.add(real)
+            if RECORD in files:
+                names[:] = [name for name in names if name not in ("checkpoints", "logs")]
             waiting.extend(folder / name for name in sorted(names, key=natural) if (folder / name).is_symlink())
             yield folder, files
 
@@ -149,6 +200,12 @@ def said(status: bytes) -> tuple[str, str]:
     """Return the state and the error in the content of a status file; empty if there are none."""
     values = _object(status)
     return str(values.get("state") or ""), " ".join(str(values.get("error") or "").split())
+
+
+def _completed(run: Run, text: Callable[[str], bytes]) -> Run:
+    """Return a run with what the files beside its record say. No status overrides a record that is done."""
+    status = ("done", "") if run.attributes["state"] == "done" else said(text(STATUS))
+    return replace(run, status=status, inference=_object(text(INFERENCE)))
 
 
 def _object(text: bytes) -> dict[str, Any]:
@@ -179,8 +236,13 @@ def _collected(path: Path) -> list[Place]:
             )
         links: list[bytes] = []
         handle.id.links.iterate(links.append)  # in one call: HDF5 may sort all names anew for each that is asked for
-        runs = [name for name in map(bytes.decode, links) if _is_run(handle, name)]
-        names = [name for name in runs if _begun(handle, name)]
+        with path.open("rb") as file:
+            packed = {
+                about["id"]: InPackedCopy(path.joinpath(about["id"], RECORD), about, files)
+                for about, files in unpack(copy_in(file))
+            }
+        runs = [name for name in map(bytes.decode, links) if name in packed or _is_run(handle, name)]
+        names = [name for name in runs if name in packed or _begun(handle, name)]
     if not names:
         raise RecordError(
             path,
@@ -188,7 +250,7 @@ def _collected(path: Path) -> list[Place]:
             "at least one run that has begun",
             "collect the sweep again when it has been made",
         )
-    return [InCollection(path, name) for name in sorted(names, key=natural)]
+    return [packed.get(name) or InCollection(path, name) for name in sorted(names, key=natural)]
 
 
 def _is_run(handle: h5py.File, name: str) -> bool:
@@ -202,7 +264,7 @@ def _is_run(handle: h5py.File, name: str) -> bool:
 def _begun(handle: h5py.File, name: str) -> bool:
     """Return whether a run has left a record or a status file."""
     try:
-        return _plain(handle[name], "record") != "missing" or STATUS in handle[name]
+        return plain(handle[name].attrs["record"]) != "missing" or STATUS in handle[name]
     except (OSError, RuntimeError, KeyError):
         return True
 
@@ -217,9 +279,3 @@ def _no_record(file: Path, status: tuple[str, str]) -> RecordError:
 def _text(group: h5py.Group, name: str) -> bytes:
     """Return a text file that was collected; empty if there was none."""
     return b"\n".join(group[name][()].tolist()) if name in group else b""
-
-
-def _plain(group: h5py.Group, name: str) -> Any:
-    """Return an attribute as an ordinary Python value."""
-    value = group.attrs[name]
-    return value.decode("utf-8", errors="replace") if isinstance(value, bytes) else value

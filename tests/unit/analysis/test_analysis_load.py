@@ -13,7 +13,7 @@ import pytest
 
 from structlearn.analysis import RecordError, load
 from structlearn.analysis.load import flatten
-from structlearn.analysis.places import natural
+from structlearn.analysis.places import find, natural, prefetched
 from structlearn.analysis.schema import OPTIONAL, REQUIRED
 
 if TYPE_CHECKING:
@@ -100,6 +100,22 @@ def test_lists_of_mappings_are_flattened_by_place() -> None:
         "penalties.1.name": "l2",
         "rest": "[]",
     }
+
+
+def test_a_section_that_lacks_a_newer_key_equals_one_that_means_the_same(
+    tmp_path: Path, write_run: Make, config_of: Make
+) -> None:
+    for name, newer in {"a": {}, "b": {"logits": False}, "c": {"logits": True}}.items():
+        write_run(tmp_path / name, config=config_of(regularizers=[{"name": "shade", **newer}]))
+    assert load(tmp_path).runs["config.regularizers.0.logits"].isna().tolist() == [True, True, False]
+    assert load(tmp_path / "b").runs["config.regularizers.0.logits"].tolist() == [False]
+
+
+@pytest.mark.parametrize("ahead", [1, 5, 12, 13])
+def test_fetching_ahead_keeps_all_runs_in_their_order(sweep: Path, ahead: int) -> None:
+    places = list(find(sweep))
+    places[-1].file.unlink()
+    assert list(prefetched(places, ahead)) == places
 
 
 def test_frames_are_tidy_typed_and_in_natural_order(tmp_path: Path, write_run: Make) -> None:
@@ -305,6 +321,13 @@ def test_what_ended_a_run_after_its_last_epoch_is_in_its_status(
     (tmp_path / "a" / "status.json").write_text(json.dumps(status))
     run = load(tmp_path / "a").runs.iloc[0]
     assert (run["state"], run["error"]) == expected
+
+
+def test_a_run_that_has_left_its_rung_is_not_paused(tmp_path: Path, write_run: Make) -> None:
+    for name, status in enumerate([{"state": "stopped"}, {"state": "running"}, {"state": "stopped", "error": "lost"}]):
+        file = write_run(tmp_path / str(name), state="stopped", ended_by="rung")
+        file.with_name("status.json").write_text(json.dumps(status))
+    assert load(tmp_path).runs["ended_by"].tolist() == ["rung", "", ""]
 
 
 def test_sources_name_file_hash_and_versions(tmp_path: Path, write_run: Make) -> None:

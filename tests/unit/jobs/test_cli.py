@@ -376,7 +376,9 @@ def test_export_says_what_it_wrote(structlearn: Called, tmp_path: Path) -> None:
     code, out, err = structlearn("export", "run", "--format", "safetensors", "--out", "out/net.safetensors")
     file = tmp_path / "out" / "net.safetensors"
     assert (code, err) == (0, "")
-    assert out == f"export: out/net.safetensors (safetensors, 610 parameters, {file.stat().st_size:,} bytes)\n"
+    written, timed = out.splitlines()
+    assert written == f"export: out/net.safetensors (safetensors, 610 parameters, {file.stat().st_size:,} bytes)"
+    assert timed.startswith("inference in torch: ")
     assert structlearn("export", "run", "--out", "out/net.safetensors") == (0, out, "")  # as the file's name ends
 
 
@@ -479,7 +481,7 @@ def test_the_choices_of_the_command_line_are_those_that_there_are() -> None:
 
 def test_home_is_replaced_in_paths_where_a_shell_leaves_it(structlearn: Called, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setattr(cli, "write_export", lambda *given: " ".join(map(str, given)))
+    monkeypatch.setattr(cli.runs, "write_export", lambda *given: " ".join(map(str, given)))
     told = structlearn("export", "$HOME/run", "--out=~/net", "--format", "ONNX")
     assert told == (0, f"{tmp_path}/run onnx {tmp_path}/net\n", "")
     (tmp_path / "~" / "run").mkdir(parents=True)  # a run that lies there is still found
