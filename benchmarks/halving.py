@@ -39,7 +39,7 @@ def main() -> None:
             del ladder
             for _ in range(7):
                 began = time.perf_counter()
-                assert not list(Turns([worst], "local", "job", Resources()))
+                assert not list(Turns([worst], "local", "job", Resources())())
                 times.append(1000 * (time.perf_counter() - began))
             spread, size = f"{min(times):.0f} to {max(times):.0f}", folder.halving.stat().st_size
             print(f"{count:>6,} runs: {statistics.median(times):4.0f} ms ({spread}), {size:,} bytes")

@@ -38,7 +38,7 @@ def table(runs: pd.DataFrame, best: pd.DataFrame) -> pd.DataFrame:
                 "its test, %": f"{100 * found.test_accuracy:.2f}",
                 f"its rank of {len(whole)}": str(1 + (whole > whole[found.run]).sum()),
                 "starts": str(mine.starts.sum()),
-                "seconds": f"{mine.seconds.sum():.0f}",
+                "time, s": f"{mine.seconds.sum():.0f}",
             }
         )
     return pd.DataFrame(rows)

@@ -114,7 +114,7 @@ class Debug:
         code = 0
         for number, run_dirs in enumerate(jobs):
             yield [f"debug-{number}"]
-            for run_dir, rung in Turns(run_dirs, "debug", f"debug-{number}", None) if code != STOPPED else ():
+            for run_dir, rung in Turns(run_dirs, "debug", f"debug-{number}", None)() if code != STOPPED else ():
                 needs = resources if run_dir in run_dirs else SweepFolder(run_dir.parent).runs()[run_dir.name].resources
                 if (code := self._make(run_dir, needs.ranks, f"debug-{number}", rung)) == STOPPED:
                     break

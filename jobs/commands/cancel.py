@@ -7,6 +7,7 @@ Rejected: ``scancel --signal``. It is a request for each job, and is repeated fo
 tasks (22.05).
 """
 
+import contextlib
 import sys
 import time
 from collections.abc import Collection, Mapping
@@ -19,6 +20,7 @@ from structlearn.hpc.output import say
 from structlearn.jobs.clusters.cluster import CLUSTERS, Name, states_of
 from structlearn.jobs.sweep.attempts import CANCELLED, history, mark
 from structlearn.jobs.sweep.folder import SweepFolder
+from structlearn.jobs.sweep.ladder import Ladder
 from structlearn.jobs.sweep.states import State, newest_jobs
 
 NOTICE_S: Final = 60.0
@@ -57,9 +59,10 @@ def cancel_runs(folder: SweepFolder, states: Mapping[str, State], wanted: Collec
 
 def withdraw(folder: SweepFolder, states: Collection[State]) -> int:
     """Cancel runs under halving, paused ones too; return their number. Their jobs stay, to promote others."""
-    run_dirs = [folder.run_dir(state.id) for state in states if state.kind in {"pending", "running", "paused"}]
+    run_dirs = [folder.run_dir(state.id) for state in states if state.kind not in {"done", "failed"}]
     for run_dir in filter(Path.is_dir, run_dirs):
         mark(run_dir, CANCELLED)
+    _tell_jobs(folder, [run_dir.name for run_dir in run_dirs])
     return len(run_dirs)
 
 
@@ -69,9 +72,21 @@ def halt(folder: SweepFolder, states: Mapping[str, State]) -> int:
     if not live:
         return 0
     folder.halted.touch()  # else jobs would promote other runs in place of those that are cancelled
+    _tell_jobs(folder, ())
     now = {state.id: state for state in states_of(folder)}  # jobs may have taken other runs meanwhile
     promoted = sum(not state.job and now[run].kind == "stopped" for run, state in live.items())
     return promoted + cancel_runs(folder, now, now)
+
+
+def _tell_jobs(folder: SweepFolder, runs: Collection[str]) -> None:
+    """Wait for a decision that is under way, and let the next ones know that these runs are cancelled."""
+    if any(each.cluster == "debug" for each in folder.submissions()[-1:]):  # it keeps the lock while it trains
+        return
+    with contextlib.suppress(RunError), folder.locked():  # a process that hangs must not keep runs from being cancelled
+        if runs and (ladder := Ladder.read(folder)):
+            for run in ladder.trials.keys() & runs:
+                ladder.observe(ladder.trials[run])
+            ladder.save()
 
 
 def _end(jobs: Collection[tuple[str, str]]) -> list[str]:

@@ -17,6 +17,7 @@ from structlearn.jobs.sweep.states import State
 
 def summary(ladder: Ladder, states: Sequence[State]) -> dict[str, Any]:
     """Return the rule, the rungs, and the best setting of the highest rung that has one, as plain values."""
+    planned = {run: trial.epochs for run, trial in ladder.trials.items() if not trial.aside}
     labels = {state.id: state.label for state in states}
     rungs: list[dict[str, Any]] = [
         {
@@ -30,8 +31,8 @@ def summary(ladder: Ladder, states: Sequence[State]) -> dict[str, Any]:
     return asdict(ladder.rule) | {
         "rungs": rungs,
         "best": next((rung["best"] for rung in reversed(rungs) if rung["best"]), None),
-        "epochs_trained": sum(state.epoch for state in states if state.id in ladder.trials),
-        "epochs_without": sum(trial.epochs for trial in ladder.trials.values()),
+        "epochs_trained": sum(state.epoch for state in states if state.id in planned),
+        "epochs_without": sum(planned.values()),
     }
 
 

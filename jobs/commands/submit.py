@@ -87,6 +87,8 @@ def _keep(folder: SweepFolder, ladder: Ladder | None, *, promote: bool) -> None:
         ladder.save()
     else:
         folder.halving.unlink(missing_ok=True)
+    if promote and ladder and (aside := sum(trial.aside for trial in ladder.trials.values())):
+        say(f"structlearn: {aside:,} earlier run(s) are not in this file: they do not compete any more", sys.stderr)
     if promote or not ladder:
         folder.halted.unlink(missing_ok=True)
 

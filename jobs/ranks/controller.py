@@ -6,19 +6,19 @@ import signal
 import socket
 import subprocess
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.config.folder import LOGS, complete, ended, locked, read_status, resumable
 from structlearn.hpc.config.rung import VARIABLE, paused_at
-from structlearn.hpc.errors import STOPPED
+from structlearn.hpc.errors import STOPPED, RunError
 from structlearn.hpc.signals import StopRequest
 from structlearn.jobs.ranks import worker
 from structlearn.jobs.sweep.attempts import Attempt, cancelled, given_up, history, note
 from structlearn.jobs.sweep.origin import code_version
 from structlearn.jobs.sweep.output import OUTPUT, tail
-from structlearn.jobs.sweep.turns import Turn
+from structlearn.jobs.sweep.turns import Turns
 
 DONE: Final = 0
 FAILED: Final = 1
@@ -76,9 +76,9 @@ class Controller:
         *,
         extension: Callable[[], float] = lambda: 0.0,
         outage: Callable[[str], bool] = lambda _: False,
-        turns: Iterable[Turn] | None = None,
+        turns: Turns | None = None,
     ) -> None:
-        self._turns = [(run_dir, 0) for run_dir in run_dirs] if turns is None else turns
+        self._turns = turns or (lambda _: iter([(run_dir, 0) for run_dir in run_dirs]))
         self._command, self._job, self._env = command, job, env
         self._mine, self._sound, self._code = mine, sound, code_version()
         self._until, self._extension, self._outage = time.monotonic() + seconds, extension, outage
@@ -91,10 +91,15 @@ class Controller:
         """
         codes = []
         with StopRequest() as stop:
-            for run_dir, rung in self._turns:
-                codes.append(self._make(run_dir, rung, stop))
-                if codes[-1] == STOPPED:
+            try:
+                for run_dir, rung in self._turns(lambda: stop.requested or self._late()):
+                    codes.append(self._make(run_dir, rung, stop))
+                    if codes[-1] == STOPPED:
+                        return STOPPED
+            except RunError:
+                if stop.requested or self._late():  # while it waited for the sweep's lock
                     return STOPPED
+                raise
         return FAILED if FAILED in codes else DONE
 
     def _make(self, run_dir: Path, rung: int, stop: StopRequest) -> int:

@@ -11,7 +11,8 @@ sweep/logs/                the output of the jobs, and submitit's files
 
 import contextlib
 import json
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -87,8 +88,10 @@ class SweepFolder:
         return self.path / identifier
 
     @contextlib.contextmanager
-    def locked(self, patience_s: float | None = None) -> Iterator[None]:
+    def locked(self, patience_s: float | None = None, give_up: Callable[[], bool] = lambda: False) -> Iterator[None]:
         """Hold the sweep's lock: only one command at a time submits, so that no run is submitted twice.
+
+        The wait for it ends after `patience_s`, or as soon as `give_up` returns True.
 
         Raises:
             RunError: another command does not release the lock in time, or has taken it while this one was suspended.
@@ -96,7 +99,10 @@ class SweepFolder:
         patience_s = patience_s or PATIENCE_S
         self.own.mkdir(parents=True, exist_ok=True)
         with Lease(self.own / LOCK) as lease:
-            if not lease.take(patience_s):
+            until = time.monotonic() + patience_s
+            while not lease.take(min(1.0, patience_s)):
+                if time.monotonic() < until and not give_up():
+                    continue
                 raise RunError(
                     f"{self.path}: another structlearn command has been submitting this sweep for more than "
                     f"{patience_s:.0f} s; wait for it, or end it"

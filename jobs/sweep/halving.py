@@ -53,6 +53,12 @@ class Halving:
             )
         if self.metric == "valid_accuracy" and any(getattr(each.data, "task", "") == "regression" for each in configs):
             yield "sweep.halving.metric: a regression has no valid_accuracy; give valid_loss"
+        for key in ("name", "target", "task"):
+            if len({getattr(config.data, key, None) for config in configs}) > 1:
+                yield f"sweep.halving: data.{key} varies, so scores cannot be compared; make a sweep for each value"
+                break
+        if self.metric == "valid_loss" and any(config.loss != configs[0].loss for config in configs):
+            yield "sweep.halving.metric: loss varies, so valid_loss cannot be compared; make a sweep for each loss"
         if self.from_epochs % (every := math.lcm(*{config.evaluation.every_epochs for config in configs})):
             yield (
                 f"sweep.halving.from_epochs: got {self.from_epochs}, but not all runs are evaluated then "
@@ -84,6 +90,8 @@ class Trial:
         done: whether it has ended, perhaps early.
         out: whether it has failed or is cancelled. No run waits for it.
         scores: its score at each rung that it has reached, and if it is done, that of its answer.
+        unread: whether its record could not be read. It ranks last until that succeeds.
+        aside: whether the sweep's file no longer has it. It does not compete, and stays at its next rung.
     """
 
     id: str
@@ -95,6 +103,8 @@ class Trial:
     done: bool = False
     out: bool = False
     scores: list[Score] = field(default_factory=list)
+    unread: bool = False
+    aside: bool = False
 
     def score(self, level: int) -> Score:
         """Return the score at a rung, by its number. An answer's stands for all later rungs, a divergence for all."""
@@ -130,8 +140,12 @@ def standing(rule: Halving, trials: Iterable[Trial]) -> Standing:
     settings there. Once no more can come, the best one goes on even if n is smaller than the factor.
     """
     settings: dict[str, list[Trial]] = {}
+    aside = {}
     for trial in trials:
-        settings.setdefault(trial.setting, []).append(trial)
+        if not trial.aside:
+            settings.setdefault(trial.setting, []).append(trial)
+        elif trial.until:
+            aside[trial.id] = max(trial.until, rule.from_epochs)
     field: list[Setting] = list(settings.values())
     end = max(trial.epochs for setting in field for trial in setting)
     rungs, due = [], dict[str, int]()
@@ -149,7 +163,7 @@ def standing(rule: Halving, trials: Iterable[Trial]) -> Standing:
         past = [each for each in field if _past(each, epochs, epochs * rule.factor)]
         field = list({each[0].setting: each for each in best + past}.values()) if epochs < end else []
         rungs.append(Rung(epochs, ranked, field))
-    return Standing(rungs, dict(sorted(due.items(), key=itemgetter(1), reverse=True)))
+    return Standing(rungs, dict(sorted((due | aside).items(), key=itemgetter(1), reverse=True)))
 
 
 def _past(setting: Setting, rung: int, following: int) -> bool:

@@ -60,8 +60,9 @@ class Ladder:
         return standing(self.rule, self.trials.values())
 
     def enrol(self, rule: Halving, runs: Sequence[Run], states: Sequence[State]) -> None:
-        """Add runs, and take a rule that may be new. Raises ConfigError if there are too many runs."""
-        check_count(len({*self.trials, *(run.id for run in runs)}))
+        """Let only these runs compete, by a rule that may be new. Raises ConfigError if there are too many."""
+        named = {run.id for run in runs}
+        check_count(len(self.trials.keys() | named))
         if replace(rule, metric=self.rule.metric) != self.rule:  # other rungs: all scores are read anew
             for old in self.trials.values():
                 self.trials[old.id] = Trial(old.id, old.setting, old.epochs, old.needs, until=min(old.until, 1))
@@ -72,6 +73,8 @@ class Ladder:
                 self.trials[run.id] = Trial(run.id, setting, run.config.epochs, until=int(run.id in live))
             needs = self.trials[run.id].needs = needs_of(run.resources)
             self.parallel[needs] = run.resources.parallel
+        for trial in self.trials.values():
+            trial.aside = trial.id not in named
 
     def observe(self, trial: Trial) -> None:
         """Bring a trial up to date with its folder. Its job lets go of it if it is at its rung, done or out."""
@@ -82,6 +85,7 @@ class Ladder:
         if done or trial.out or paused >= trial.until:
             scores, answer = _scores(run_dir / RECORD)
             trial.until, trial.epoch = 0, int(status.get("epoch", 0)) if done or paused else max(scores, default=0)
+            trial.unread = bool(trial.epoch) and not scores
             rungs = self.rule.rungs(trial.epoch if done else min(trial.epoch + 1, trial.epochs))
             trial.scores = [scores.get(rung) for rung in rungs]
             if done:
@@ -95,7 +99,7 @@ class Ladder:
             if (trial := self.trials.get(state.id)) is None:
                 continue
             moved = (trial.epoch, trial.done) != (state.epoch, state.kind == "done")
-            if moved or trial.out or state.cancelled or state.error or None in trial.scores:
+            if moved or trial.out or state.cancelled or state.error or trial.unread:
                 self.observe(trial)
 
     def outlook(self, states: Sequence[State]) -> Standing:
@@ -131,7 +135,10 @@ class Ladder:
         """
         self.catch_up(states)
         for run in self.trials.keys() & wanted:
-            self.trials[run].out = False
+            trial = self.trials[run]
+            trial.out = False
+            if trial.aside and not trial.scores:
+                trial.until = self.rule.from_epochs
         idle = {state.id for state in states if promote and state.kind != "running"}
         free = {*wanted, *(run for run, trial in self.trials.items() if run in idle and not trial.until)}
         chosen = {run: rung for run, rung in self.standing().due.items() if run in free}

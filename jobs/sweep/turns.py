@@ -10,7 +10,7 @@ import sys
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from importlib import import_module
 from pathlib import Path
 from typing import Final
@@ -48,25 +48,34 @@ class Turns:
     resources: Resources | None
     mine: Callable[[Path], bool] = lambda _: True
     env: Mapping[str, str] | None = None
+    _submitting: "subprocess.Popen[bytes] | None" = field(default=None, init=False)
 
-    def __iter__(self) -> Iterator[Turn]:
+    def __call__(self, stopping: Callable[[], bool] = lambda: False) -> Iterator[Turn]:
+        """Yield the turns. Raises RunError if the sweep's lock does not come in time, or before the job is to stop."""
         folder, own = SweepFolder(self.run_dirs[0].parent), deque(self.run_dirs)
         last: Turn | None = None
-        while last := self._next(folder, own, last):
+        while last := self._next(folder, own, last, stopping):
             yield last
             if last[1] and paused_at(read_status(last[0])):  # the rule may have changed meanwhile
                 own.appendleft(last[0])
+        if self._submitting:  # it would end with the job
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._submitting.wait(PATIENCE_S)
 
-    def _next(self, folder: SweepFolder, own: deque[Path], last: Turn | None) -> Turn | None:
+    def _next(
+        self, folder: SweepFolder, own: deque[Path], last: Turn | None, stopping: Callable[[], bool]
+    ) -> Turn | None:
         """Note what the last turn has come to, and return the next; None if the job has nothing more to do."""
         halving = folder.halving.exists() or (last is not None and last[1])
         if halving and last:
             import_module("h5py")  # for its record: on a network file system this takes too long to do under the lock
-        with folder.locked(PATIENCE_S) if halving and self.resources else contextlib.nullcontext():
+        with folder.locked(PATIENCE_S, stopping) if halving and self.resources else contextlib.nullcontext():
             if not halving or (ladder := Ladder.read(folder)) is None:
                 return (own.popleft(), 0) if own else None
-            if last and last[0].name in ladder.trials:
-                ladder.observe(ladder.trials[last[0].name])
+            made = last[0].name if last else ""
+            for trial in ladder.trials.values():
+                if trial.unread or trial.id == made:
+                    ladder.observe(trial)
             while own and not self._waits(ladder, own[0]):
                 own.popleft()
             turn, due = self._take(ladder, own)
@@ -105,7 +114,9 @@ class Turns:
         """Have jobs submitted for promoted runs. If that fails, they wait for a job that is free, or for `retry`."""
         line = [sys.executable, "-m", "structlearn.jobs.commands.promote", str(folder.path), self.cluster]
         try:
-            subprocess.run(line, env=self.env, stdin=subprocess.DEVNULL, timeout=PATIENCE_S, check=False)
+            if self._submitting:
+                self._submitting.wait(PATIENCE_S)
+            self._submitting = subprocess.Popen(line, env=self.env, stdin=subprocess.DEVNULL)
         except (OSError, subprocess.TimeoutExpired) as error:
             say(f"structlearn: no jobs were made for promoted runs: {error}", sys.stderr)
 

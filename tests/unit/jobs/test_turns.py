@@ -12,15 +12,17 @@ import pytest
 
 from structlearn.hpc.config import yamls
 from structlearn.hpc.config.folder import read_status
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.errors import STOPPED, ConfigError
 from structlearn.jobs.clusters.cluster import CLUSTERS, states_of
 from structlearn.jobs.commands.promote import promote
 from structlearn.jobs.commands.retry import cancel, retry
 from structlearn.jobs.commands.status import status
 from structlearn.jobs.commands.submit import submit
+from structlearn.jobs.ranks.controller import Controller
 from structlearn.jobs.sweep.attempts import USAGE, Attempt, history, left_out, note
 from structlearn.jobs.sweep.folder import SweepFolder
 from structlearn.jobs.sweep.ladder import Ladder
+from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.states import counts, newest_jobs
 from structlearn.jobs.sweep.turns import Turns
 
@@ -61,7 +63,7 @@ class Lab:
         def mine(run_dir):
             return newest_jobs(self.folder.submissions())[run_dir.name][1] == name
 
-        for run_dir, rung in Turns(run_dirs, "local", name, resources, mine):
+        for run_dir, rung in Turns(run_dirs, "local", name, resources, mine)():
             assert self.folder.runs()[run_dir.name].resources == resources
             if mine(run_dir):
                 assert self.busy.get(run_dir) not in self.jobs, "two jobs train one run"
@@ -165,8 +167,49 @@ def test_a_promoted_run_gets_a_job_with_its_own_resources(lab) -> None:
 def test_runs_that_are_added_compete_with_the_paused_ones(lab) -> None:
     lab.send(rates=RATES[:3])
     assert lab.finish() == [9, 1, 1]
-    lab.send(rates=RATES[3:])
+    lab.send()
     assert lab.finish() == HALVED
+
+
+@pytest.mark.parametrize("cancelled", [True, False])
+def test_runs_that_the_file_no_longer_has_neither_compete_nor_go_on(lab, capsys, cancelled) -> None:
+    lab.send(rates=RATES[:3])
+    for _ in range(6):
+        lab.step()
+    if cancelled:
+        cancel(lab.folder.path, [])
+    lab.send(rates=RATES[3:6])
+    assert "3 earlier run(s)" in capsys.readouterr().err
+    assert lab.finish() == [1, 1, 0 if cancelled else 1, 9, 1, 1]
+    retry(lab.folder.path, None, failed=False)
+    assert lab.finish() == [1, 1, 1, 9, 1, 1]
+    lab.send(rates=RATES[:6])
+    assert lab.finish() == [9, 3, 1, 9, 1, 1]
+
+
+def test_a_record_that_cannot_be_read_for_a_moment_is_read_again(lab, tmp_path) -> None:
+    lab.send()
+    lab.step()
+    lab.step()
+    away = (record := lab.folder.run_dir(lab.run(0)) / "record.h5").rename(tmp_path / "away")
+    lab.step()
+    away.rename(record)
+    assert lab.finish() == HALVED
+
+
+def test_nothing_waits_for_a_run_without_a_job_once_it_is_cancelled(lab) -> None:
+    lab.send(rates=RATES[:3])
+    lab.cancel(["job0"])
+    cancel(lab.folder.path, [lab.run(0)])
+    assert lab.finish() == [0, 9, 1]
+
+
+def test_a_job_whose_time_is_over_does_not_wait_for_the_lock(lab) -> None:
+    lab.send(rates=RATES[:1])
+    run_dirs = [lab.folder.run_dir(lab.run(0))]
+    turns = Turns(run_dirs, "local", "job0", Resources())
+    with lab.folder.locked():
+        assert Controller(run_dirs, lambda _: ["false"], "job0", seconds=0, turns=turns)() == STOPPED
 
 
 @pytest.mark.parametrize(
@@ -314,6 +357,7 @@ def test_a_damaged_file_and_a_removed_run_are_made_anew(lab) -> None:
         ("--data.validation 0", "hold some samples out"),
         ("--evaluation.every_epochs 2", "a multiple of 2"),
         ("--data.name tabular --data.root t.csv --data.task regression", "give valid_loss"),
+        ("--data.name tabular --data.root t.csv --sweep.zip {'data.target':[x,y]}", "data.target varies"),
         ("--sweep.seeds 3000", "27,000 runs, and 20,000 are allowed"),
     ],
 )
