@@ -1,0 +1,26 @@
+"""Tables and figures of experiments are those that their committed results give."""
+
+import subprocess
+import sys
+from importlib.metadata import version
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[3]
+PINNED = (ROOT / "constraints.txt").read_text().split()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name", ["alrao_screening", "gossip_clock", "halving", "pruning_convolutions", "search_or_shrink"]
+)
+def test_they_are_made_again_byte_for_byte(name, cold, tmp_path):
+    """Pictures only with the pinned libraries; no pdf, whose many decimals may show how a CPU rounds logarithms."""
+    folder = ROOT / "experiments" / name
+    subprocess.run([sys.executable, folder / "figure.py", "--out", tmp_path], env=cold, check=True)
+    made = sorted(tmp_path.iterdir())
+    assert {path.suffix for path in made} == {".csv", ".md", ".tex", ".png", ".pdf"}
+    pinned = all(f"{library}=={version(library)}" in PINNED for library in ("matplotlib", "numpy", "pillow"))
+    compared = [path for path in made if path.suffix != ".pdf" and (pinned or path.suffix != ".png")]
+    assert [path.name for path in compared if path.read_bytes() != (folder / "results" / path.name).read_bytes()] == []
