@@ -123,6 +123,8 @@ class Gossip(OwnPace):
 
     def _push(self, post: Post, step: int, to: int) -> None:
         part = self.counters.sent % self._config.slices
+        if self._config.progress == "inline" and not post.free():
+            post.pump()  # the last message may have been taken during this step
         if not post.free() or self.masses[part] < mass.LEAST:
             self.counters.skipped += 1
             return

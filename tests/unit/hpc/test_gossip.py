@@ -383,6 +383,28 @@ def test_pushes_that_are_skipped_do_not_halve_the_mass(progress):
     together(world, body)
 
 
+def test_a_message_that_was_taken_during_a_step_does_not_hold_up_the_next_push():
+    world = World(2, eager=0.0)
+    world.held.add((0, 1))
+
+    def body(comm):
+        run = Run(comm, rho=1.0 if comm.rank == 0 else NEVER, progress="inline")
+        run.exchange.resume(0, 0)
+        run.step()
+        comm.barrier("the message is under way, and expected")
+        world.held.clear()
+        run.step()
+        counted = run.exchange.counters.sent, run.exchange.counters.skipped
+        while run.step(requested=True) is None:
+            pass
+        run.exchange.quiesce()
+        run.check()
+        run.exchange.close()
+        return counted
+
+    assert together(world, body) == [(2, 0), (0, 0)]
+
+
 def test_a_rank_with_too_little_mass_keeps_it():
     def body(comm):
         run = Run(comm, steps=20, rho=1.0 if comm.rank == 0 else NEVER)
