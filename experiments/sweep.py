@@ -3,7 +3,8 @@
     python experiments/sweep.py experiments/NAME/FILE.yaml ...
 
 Each file gives ``results/FILE.csv`` beside it, with a row for each run. What is done is not made again. If this script
-is interrupted, its runs stop at a checkpoint, and go on the next time.
+is interrupted, its runs stop at a checkpoint, and go on the next time. Runs of several ranks also give
+``results/FILE-exchange.csv``, with the messages of each rank.
 """
 
 import argparse
@@ -58,6 +59,8 @@ def main() -> None:
         # What all runs share stands in the file, and paths are those of one machine.
         shared = [key for key in runs if str(key).startswith("config.") and runs[key].map(repr).nunique() == 1]
         frames = {file.stem: runs.drop(columns=[*shared, "config.run_dir", "error"], errors="ignore")}
+        if (runs["world_size"] > 1).any():
+            frames[f"{file.stem}-exchange"] = records.exchange
         keep(frames | ({f"{file.stem}-epochs": records.epochs} if given.epochs else {}), file.parent / "results")
 
 
