@@ -11,7 +11,7 @@ from structlearn.analysis.compare import paired
 from structlearn.analysis.compare.effects import SPARE, continuous
 from structlearn.analysis.compare.fronts import front_figure, front_table
 from structlearn.analysis.compare.rungs import rung_table, side_by_side
-from structlearn.analysis.compare.search import effect_figure, search
+from structlearn.analysis.compare.search import Search, effect_figure, search
 from structlearn.analysis.compare.tasks import Task, tasks
 from structlearn.analysis.draw import words
 from structlearn.analysis.figures import folds, learning_curves, measured, time_profile
@@ -65,6 +65,11 @@ class Study:
         """The runs of each data set."""
         return tasks(self.records.runs, self.names)
 
+    @cached_property
+    def searches(self) -> dict[str, Search]:
+        """The settings and scores of each task, by its name."""
+        return {task.name: search(task, self.records.epochs, self.names) for task in self.tasks}
+
     @property
     def width(self) -> float:
         """The width of figures in inches."""
@@ -88,7 +93,7 @@ def sections(study: Study) -> dict[str, Section]:
         made = [section for task in study.tasks for section in make(study, task)]
         if kind in options.figure and not any(section.draw for section in made):
             raise OptionError(f"--figure {kind}: nothing to draw; it needs {needs}")
-        if kind == "differences" and options.baseline and not made:
+        if kind == "differences" and options.baseline and all(section.numbers is None for section in made):
             raise OptionError("--baseline: no other setting has finished with the same seed and data; choose another")
         for place, section in enumerate(made, 1):
             wanted = kind in (options.figure or FIGURES) and place <= _ALIKE
@@ -113,6 +118,8 @@ def _differences(study: Study, task: Task) -> Iterator[Section]:
     runs, asked = study.records.runs, study.options.baseline
     candidates = task.ranked.index[task.ranked.index.isin(runs["group"][matching(runs, asked, "--baseline")])]
     if not len(candidates):
+        if asked:
+            yield Section(f"{task.name}: differences", f"No finished setting has {' and '.join(asked)}.")
         return
     baseline = candidates[0]
     table = paired.differences(task.runs, baseline, task.tested)
@@ -132,14 +139,14 @@ def _differences(study: Study, task: Task) -> Iterator[Section]:
 
 
 def _effects(study: Study, task: Task) -> Iterator[Section]:
-    found, title = search(task, study.records.epochs, study.names), f"{task.name}: which key matters"
+    found, title = study.searches[task.name], f"{task.name}: which key matters"
     count, many = len(found.scores), [name for name in found.settings if continuous(found.settings[name].tolist())]
-    if found.settings.shape[1] < 2 and not many:
-        return
     table = found.effects
+    expected = len(many) > 1 or "effects" in study.options.figure  # two drawn numbers: a random search
+    if not expected and not (table["verdict"] == "matters").any():
+        return
     if table["share"].isna().all():
-        if len(many) > 1:  # a random search, of which the reader expects an answer
-            yield Section(title, f"{count} settings are too few, or too alike, to tell. It takes {_ENOUGH}.")
+        yield Section(title, f"{count} settings are too few, or too alike, to tell. It takes {_ENOUGH}.")
         return
     basis = f"{count} settings, ranked by {words(found.measure)}" + (f" at epoch {found.epoch}" if found.epoch else "")
     caption = (
@@ -163,9 +170,8 @@ def _front(study: Study, task: Task, cost: str, what: str, axis: str, note: str 
         f" {words(task.chosen_by)}; {formats.spread(table['seeds'])}.{note}"
     )
     shown = table[table["front"]].drop(columns="front").sort_values(cost, kind="stable")
-    yield Section(
-        title, caption, partial(front_figure, task, cost, study.names, title, axis, study.width), table, shown
-    )
+    draw = partial(front_figure, task, cost, _colouring(study, task), title, axis, study.width)
+    yield Section(title, caption, draw, table, shown)
 
 
 def _times(study: Study, task: Task, cost: str) -> Iterator[Section]:
@@ -190,17 +196,27 @@ def _curves(study: Study, task: Task) -> Iterator[Section]:
     if not panels:
         return
     title, ranked = f"{task.name}: learning curves", list(task.ranked.index)
+    names = _colouring(study, task)
     draw = partial(
         learning_curves,
         epochs,
         task.runs,
-        names=study.names,
+        names=names,
         panels=panels,
         ranked=ranked,
         title=title,
         width=study.width,
     )
     yield Section(title, curves_caption(task.runs), draw)
+
+
+def _colouring(study: Study, task: Task) -> Names:
+    """Return the names with their keys in the order in which they may give colours: methods, then what matters most."""
+    names, shares = study.names, study.searches[task.name].effects.set_index("key")["share"].dropna()
+    if set(study.options.order) - {"best"}:
+        return names
+    keys = sorted(names.keys, key=lambda key: (not key.endswith(".name"), -shares.get(names.key(key), 0)))
+    return replace(names, keys=keys)
 
 
 def curves_caption(runs: pd.DataFrame) -> str:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import math
 import operator
 import re
+from collections import Counter
 from dataclasses import replace
 from fnmatch import fnmatchcase
+from itertools import compress
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
@@ -113,7 +115,7 @@ def arranged(records: Records, options: Options) -> tuple[Records, Names]:
 
 
 def _groups(runs: pd.DataFrame, names: Names) -> list[str]:
-    """Return the name of each run's setting."""
+    """Return the name of each run's setting. It says so if the setting's mean is that of its luckier seeds."""
     if not names.keys:
         subject = [names.value(name, runs[name].iloc[0]) for name in groups.SUBJECT if name in runs]
         return [" on ".join(subject) or "all runs"] * len(runs)
@@ -125,6 +127,9 @@ def _groups(runs: pd.DataFrame, names: Names) -> list[str]:
         first = [name for name, value in row.items() if not groups.missing(value)][:_PARTS]
         rows[identity] = {name: value for name, value in row.items() if name in first or name in needed}
     texts = dict(zip(rows, names.settings(list(rows.values())), strict=True))
+    sizes = Counter(identities)
+    for identity, count in Counter(compress(identities, groups.dropped(runs))).items():
+        texts[identity] += f", {count} of {sizes[identity]} failed" * (count < sizes[identity])
     return [texts[identity] for identity in identities]
 
 
@@ -151,11 +156,14 @@ def _sorted(runs: pd.DataFrame, name: str, first: str | None = None) -> dict[str
 
 
 def _column(runs: pd.DataFrame, key: str, flag: str) -> str:
-    """Return the column of `runs` that a key names; a section stands for its name."""
+    """Return the column of `runs` that a key names. A section stands for its name, `lr` for `optimizer.lr`."""
     ranks = ["world_size"] if key in ("ranks", "world", "resources.ranks") else []
     for name in (f"config.{key}.name", f"config.{key}", key, *ranks):
         if name in runs:
             return name
+    endings = [name for name in groups.differing(runs) if name.endswith(f".{key}")]
+    if len(endings) == 1:
+        return endings[0]
     everything = [title(str(name)) for name in runs.columns]
     raise unknown(f"{flag}: no such key", key, [title(name) for name in groups.varied(runs)] or everything, everything)
 

@@ -175,7 +175,7 @@ def test_runs_that_are_added_compete_with_the_paused_ones(lab) -> None:
         (None, [9] * 9),
         ({"from_epochs": 3}, [9, 9, 9, 3, 3, 3, 3, 3, 3]),
         ({"factor": 2}, [9, 4, 3, 2, 1, 1, 1, 1, 1]),
-        ({"metric": "valid_loss"}, [9, 3, 9, 1, 1, 1, 3, 3, 9]),
+        ({"metric": "valid_loss"}, [9, 3, 9, 1, 1, 1, 3, 9, 9]),  # the best of three at epoch 3, then two of six
     ],
 )
 def test_another_rule_goes_on_from_what_is_trained(lab, halving, epochs) -> None:
@@ -228,6 +228,16 @@ def test_a_cancelled_sweep_promotes_nothing_until_it_is_retried(lab, monkeypatch
     assert "stopped" in lab.counts() or "new" in lab.counts()
     retry(lab.folder.path, None, failed=False)
     assert lab.finish() == HALVED
+
+
+def test_the_best_of_a_cancelled_sweep_stays_the_best(lab, capsys) -> None:
+    lab.send(rates=RATES[:3])
+    for _ in range(9):
+        lab.step()
+    cancel(lab.folder.path, [])
+    assert lab.counts() == {"stopped": 1, "paused": 2}
+    status(lab.folder.path, everything=False, as_json=False)
+    assert "best so far: 90.00 %" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("steps", [3, 9], ids=["paused", "promoted"])
