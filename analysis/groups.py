@@ -57,6 +57,8 @@ def keys(runs: pd.DataFrame) -> list[str]:
         more = len(set(identities(runs, [*chosen, name])))
         if more > parts:
             chosen, parts = [*chosen, name], more
+        if parts == len(runs):
+            break
     return chosen
 
 
@@ -168,7 +170,7 @@ def ordered(values: Iterable[Any]) -> list[Any]:
 
 def identities(runs: pd.DataFrame, names: Sequence[str]) -> list[tuple[str, ...]]:
     """Return a tuple for each run that is the same only for runs with the same values in these columns."""
-    return list(zip(*(map(_token, runs[name]) for name in names), strict=True))
+    return list(zip(*(map(_token, runs[name].tolist()) for name in names), strict=True))
 
 
 def missing(value: Any) -> bool:
@@ -198,7 +200,8 @@ def _token(value: Any) -> str:
     """Return a text that is the same only for the same value: 1 and True differ, NaN equals NaN."""
     if missing(value):
         return ""
-    return json.dumps(value, default=str) if not hasattr(value, "item") else json.dumps(value.item())
+    value = value.item() if hasattr(value, "item") else value
+    return repr(value) if type(value) in {int, float, str, bool} else json.dumps(value, default=str)
 
 
 def _unique(frame: pd.DataFrame) -> list[str]:

@@ -9,11 +9,12 @@ from structlearn import __version__
 from structlearn.hpc.config.launcher import promise
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.output import lead_nowhere, say
-from structlearn.jobs.cli import datasets, results, runs, sweeps
+from structlearn.jobs.cli import results, runs, sweeps
+from structlearn.jobs.cli.datasets import data, data_info, data_pack, data_sets, data_verify
 from structlearn.jobs.cli.shared import Cluster, Progress
 from structlearn.jobs.commands.group import Group
 
-__all__ = ["Cluster", "Progress", "app", "main"]
+__all__ = ["Cluster", "Progress", "app", "data", "data_info", "data_pack", "data_sets", "data_verify", "main"]
 
 # The base class of Typer's errors for a wrong command line. It is click's class, or that of the copy of click that
 # newer versions of Typer include; no public name works for both.
@@ -31,22 +32,22 @@ app = Group(
 
 _OVERRIDES = {"allow_extra_args": True, "ignore_unknown_options": True}
 
-app.command(context_settings=_OVERRIDES)(runs.train)
-app.command(context_settings=_OVERRIDES)(sweeps.submit)
-app.command()(sweeps.status)
-app.command()(sweeps.retry)
-app.command()(sweeps.cancel)
-app.command()(sweeps.logs)
-app.command()(sweeps.collect)
-app.command()(sweeps.clean)
-app.command()(results.report)
-app.command()(runs.export)
-app.command(context_settings=_OVERRIDES)(runs.evaluate)
-app.command()(runs.predict)
-app.command()(runs.models)
-app.command(context_settings=_OVERRIDES)(sweeps.doctor)
-app.command()(results.forecast)
-app.add_typer(datasets.data, name="data")
+train = app.command(context_settings=_OVERRIDES)(runs.train)
+submit = app.command(context_settings=_OVERRIDES)(sweeps.submit)
+status = app.command()(sweeps.status)
+retry = app.command()(sweeps.retry)
+cancel = app.command()(sweeps.cancel)
+logs = app.command()(sweeps.logs)
+collect = app.command()(sweeps.collect)
+clean = app.command()(sweeps.clean)
+report = app.command()(results.report)
+export = app.command()(runs.export)
+evaluate = app.command(context_settings=_OVERRIDES)(runs.evaluate)
+predict = app.command()(runs.predict)
+models = app.command()(runs.models)
+doctor = app.command(context_settings=_OVERRIDES)(sweeps.doctor)
+forecast = app.command()(results.forecast)
+app.add_typer(data, name="data")
 
 
 def _tell_version(wanted: bool) -> None:

@@ -75,6 +75,13 @@ SWEEPS: Final = [
         "sweep: {seeds: 1000000000}",
         "sweep: it has 1,000,000,000 combinations, and 100,000 are allowed",
     ),
+    sweep(
+        "exponents as the bounds of a rate",
+        "sweep: {random: {optimizer.lr: {log_uniform: [-4, 0]}}, runs: 9}",
+        "not their logarithms",
+    ),
+    sweep("more draws than settings", "sweep: {random: {epochs: {choice: [1, 2]}}, runs: 9}", "only 2 different"),
+    sweep("a rung after the last epoch", "sweep: {seeds: 3, halving: {from_epochs: 999}}", "none would pause"),
     sweep("a folder that varies", "sweep: {grid: {run_dir: [a, b]}}", "run_dir cannot vary"),
     sweep(
         "an exclusion by a key that does not vary",
