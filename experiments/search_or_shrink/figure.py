@@ -1,6 +1,7 @@
 """Tables and figure of three random searches of equal training time: static networks, ShrinkNets and ScaLP."""
 
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -12,24 +13,28 @@ from structlearn.analysis.style import look, style
 
 SIDES = {"static": "static", "shrinknets": "ShrinkNets", "scalp": "ScaLP"}
 COSTS = {"parameters": "parameters", "inference_batch_ms": "inference time of 256 images, ms"}
-LIMITS = {
-    "10k parameters": ("parameters", 10_000),
-    "20k parameters": ("parameters", 20_000),
-    "50k parameters": ("parameters", 50_000),
-    "0.3 ms for 256 images": ("inference_batch_ms", 0.3),
-    "0.6 ms for 256 images": ("inference_batch_ms", 0.6),
-    "no limit": ("parameters", np.inf),
-}
 PARTS = 3
-LOW, HIGH = 80, 86.3  # the accuracies that the figure shows
 
 
-def read(results: Path) -> dict[str, pd.DataFrame]:
+class Case(NamedTuple):
+    """A data set, the limits on time in its table, and the accuracies that its figure shows."""
+
+    data: str
+    times: tuple[float, ...]
+    low: float
+    high: float
+
+
+CASES = {"": Case("Fashion-MNIST", (0.3, 0.6), 80, 86.3), "vgg-": Case("CIFAR-10", (25, 40), 25, 60)}
+"""By how the names of their files begin."""
+
+
+def read(results: Path, prefix: str) -> dict[str, pd.DataFrame]:
     """Return each side's runs that fit into the training time of the quickest side, in `PARTS` parts of equal time.
 
     Runs are taken in the order of their hashes, which does not depend on their results.
     """
-    sides = {title: pd.read_csv(results / f"{name}.csv").sort_values("run_id") for name, title in SIDES.items()}
+    sides = {title: pd.read_csv(results / f"{prefix}{name}.csv").sort_values("run_id") for name, title in SIDES.items()}
     spent = {title: runs.seconds.cumsum() for title, runs in sides.items()}
     budget = min(seconds.max() for seconds in spent.values())
     return {
@@ -50,9 +55,14 @@ def found(runs: pd.DataFrame, cost: str, limit: float) -> str:
     return f"{best(runs, cost, limit):.1f} ({parts})".replace("nan", "–")
 
 
-def table(sides: dict[str, pd.DataFrame]) -> pd.DataFrame:
-    columns = {title: [found(runs, *limit) for limit in LIMITS.values()] for title, runs in sides.items()}
-    return pd.DataFrame({"at most": list(LIMITS), **columns})
+def table(sides: dict[str, pd.DataFrame], case: Case) -> pd.DataFrame:
+    limits = {
+        **{f"{size}k parameters": ("parameters", 1000 * size) for size in (10, 20, 50)},
+        **{f"{time} ms for 256 images": ("inference_batch_ms", time) for time in case.times},
+        "no limit": ("parameters", np.inf),
+    }
+    columns = {title: [found(runs, *limit) for limit in limits.values()] for title, runs in sides.items()}
+    return pd.DataFrame({"at most": list(limits), **columns})
 
 
 def summary(title: str, runs: pd.DataFrame) -> dict[str, str | int]:
@@ -69,7 +79,7 @@ def summary(title: str, runs: pd.DataFrame) -> dict[str, str | int]:
     }
 
 
-def figure(sides: dict[str, pd.DataFrame]) -> Figure:
+def figure(sides: dict[str, pd.DataFrame], case: Case) -> Figure:
     with style():
         made = Figure(figsize=(3.5, 5.0), layout="constrained")
         for axes, (cost, label) in zip(made.subplots(2, sharey=True), COSTS.items(), strict=True):
@@ -83,21 +93,23 @@ def figure(sides: dict[str, pd.DataFrame]) -> Figure:
             f"{title} at {accuracy:.0f} %"
             for title, runs in sides.items()
             for accuracy in 100 * runs.test_accuracy
-            if accuracy < LOW
+            if accuracy < case.low
         ]
         if hidden:
             made.axes[1].annotate("below: " + ", ".join(hidden), (1, 0.03), xycoords="axes fraction", ha="right")
-        made.axes[0].set_ylim(LOW, HIGH)
-        made.axes[0].set_title("Three searches of equal training time, Fashion-MNIST")
+        made.axes[0].set_ylim(case.low, case.high)
+        made.axes[0].set_title(f"Three searches of equal training time, {case.data}")
         made.axes[0].legend(loc="lower right", title="fronts by validation")
     return made
 
 
 def main() -> None:
     results, out = folders(__doc__, Path(__file__).parent)
-    sides = read(results)
-    searches = pd.DataFrame([summary(title, runs) for title, runs in sides.items()])
-    publish({"table": table(sides), "table-searches": searches}, {"figure": figure(sides)}, out)
+    for prefix, case in CASES.items():
+        sides = read(results, prefix)
+        searches = pd.DataFrame([summary(title, runs) for title, runs in sides.items()])
+        tables = {f"{prefix}table": table(sides, case), f"{prefix}table-searches": searches}
+        publish(tables, {f"{prefix}figure": figure(sides, case)}, out)
 
 
 if __name__ == "__main__":

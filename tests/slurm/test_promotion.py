@@ -11,11 +11,11 @@ pytestmark = [pytest.mark.slurm, pytest.mark.slow, pytest.mark.timeout(1300)]  #
 faults = runpy.run_path(str(Path(__file__).parent / "faults.py"))
 
 SWEEP = {
-    "epochs": 15,
+    "epochs": 30,
     "data": {"name": "digits"},
     "model": {"name": "unhurried:build"},
     "schedule": {"name": "cosine"},
-    "sweep": {"grid": {"optimizer.lr": [0.05, 1e-6]}, "halving": {"factor": 15}},
+    "sweep": {"grid": {"optimizer.lr": [0.05, 1e-6]}, "halving": {"factor": 30}},
     "resources": {"ranks": 2, "nodes": 2, "timeout_min": 10, "signal_s": 20, "partition": "low", "parallel": 1},
 }
 
@@ -27,7 +27,7 @@ def test_a_promoted_run_is_preempted_and_ends_with_the_same_bits(slurm, tmp_path
     slurm.wait(lambda: sweep.step(best) >= 40, "the run is not promoted", 600)
     faults["preempted"](sweep, [best])
     slurm.wait(lambda: sweep.done(best) and not sweep.ask("squeue", "-h"), "the run is not done", 600)
-    assert [(each["kind"], each["epoch"]) for each in sweep.states()] == [("done", 15), ("paused", 1)]
+    assert [(each["kind"], each["epoch"]) for each in sweep.states()] == [("done", 30), ("paused", 1)]
     first, *later = history(sweep.folder / best)
     (other,) = history(sweep.folder / poor)
     assert (first.how, other.how) == ("paused", "paused")
