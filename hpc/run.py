@@ -153,7 +153,8 @@ def assemble(config: Config, comm: Communicator, stop: Stop, tell: Callable[[str
     here = device.choose(config.compute, comm)
     pointers.choose(config, comm, here)
     begun = trained(Path(config.run_dir))
-    dataset = data.load(_staged(config.data, comm, tell), config.seed, look=comm.rank == 0, begun=begun)
+    staged = _staged(config.data, comm, tell)
+    dataset = data.load(staged, config.seed, look=comm.rank == 0, begun=begun, comm=comm, report=tell)
     fingerprint = dataset.fingerprint()
     dataset = data.scored(dataset, config.data, config.evaluation.samples, config.seed)
     for note in dataset.notes:

@@ -12,7 +12,7 @@ from structlearn.hpc import data
 from structlearn.hpc.config.data import DataConfig
 from structlearn.hpc.config.devices import cpu_cores
 from structlearn.hpc.data.batches import Batch
-from structlearn.hpc.data.dataset import DataSet, Samples
+from structlearn.hpc.data.dataset import DataSet, Samples, same_samples
 from structlearn.hpc.data.scaling import Scaler
 from structlearn.hpc.methods.answer import read
 from structlearn.hpc.methods.objective import Objective
@@ -65,7 +65,7 @@ class Trained:
     def data(self, config: DataConfig) -> DataSet | None:
         """Return the samples of the run, split as they were; None if a configuration names others."""
         found = data.load(config, self.config.seed, look=False, begun=True)
-        return found if found.fingerprint() == self.fingerprint else None
+        return found if same_samples(found.fingerprint(), self.fingerprint) else None
 
     def batches(self, samples: Samples, config: DataConfig, scaler: Scaler | None = None) -> Iterator[Batch]:
         """Yield samples in order as the network takes them, normalised as in training.

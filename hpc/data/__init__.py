@@ -3,7 +3,7 @@
 ``load`` makes a ``DataSet`` of what the configuration names; a ``Feed`` hands out its batches on a device.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.data import CustomData, DataConfig, Digits, ImageFiles, Images, Tabular, TextFiles
 from structlearn.hpc.config.files import locate
 from structlearn.hpc.config.images import ImageFolders
@@ -32,7 +33,15 @@ MEASURED: Final = 1000
 """Samples of a user's object from which their mean and standard deviation are taken."""
 
 
-def load(config: DataConfig, seed: int, *, look: bool = True, begun: bool = False) -> DataSet:
+def load(
+    config: DataConfig,
+    seed: int,
+    *,
+    look: bool = True,
+    begun: bool = False,
+    comm: Communicator | None = None,
+    report: Callable[[str], None] = lambda _: None,
+) -> DataSet:
     """Read the data set a configuration names, verify it, and split it from the seed.
 
     The test set is the published one, else a share of all samples. Validation samples are held out next, then
@@ -43,13 +52,16 @@ def load(config: DataConfig, seed: int, *, look: bool = True, begun: bool = Fals
         seed: the master seed; the same seed gives the same split on every rank and machine.
         look: look through a folder of images for damaged files. One rank does that for all.
         begun: the run has trained on these data already, so that the classes of a table are not asked about.
+        comm: ranks that all call this, and share the hashing of image files.
+        report: called with the progress of that.
 
     Raises:
         ConfigError: files are missing, or the data have fewer samples than are asked for.
         RunError: a file is damaged, or of another form than expected.
     """
-    source = read(config, seed, look=look, begun=begun)
+    source = read(config, seed, look=look, begun=begun, comm=comm, report=report)
     scaler: Scaler | None = None
+    content = ""
     train, valid, test = _split(source, config, source.task, seed)
     details, notes = source.details, source.notes
     if source.finish is not None:
@@ -60,6 +72,7 @@ def load(config: DataConfig, seed: int, *, look: bool = True, begun: bool = Fals
         shape: tuple[int, ...] = (3, config.size, config.size)
         mean, std = images.statistics(train, config)
         kind: InputType = "float32"
+        content = images.content_checksum(train, valid, test)
     else:
         standardise = source.task == "regression" and _standardised(config)
         inputs, targets = _measured(train, config, targets=standardise)
@@ -78,12 +91,19 @@ def load(config: DataConfig, seed: int, *, look: bool = True, begun: bool = Fals
         notes += ("data: there is nothing to validate or test with, so that the run has no score",)
     return DataSet(
         config.name, source.task, train, valid, test, shape, outputs, mean, std, source.labels, kind, notes,
-        details, scaler,
+        details, scaler, content,
     )  # fmt: skip
 
 
 def read(
-    config: DataConfig, seed: int, *, look: bool = True, about: Mapping[str, Any] | None = None, begun: bool = False
+    config: DataConfig,
+    seed: int,
+    *,
+    look: bool = True,
+    about: Mapping[str, Any] | None = None,
+    begun: bool = False,
+    comm: Communicator | None = None,
+    report: Callable[[str], None] = lambda _: None,
 ) -> Source:
     """Read the samples that a configuration names, before any split. Other arguments and errors are as for `load`.
 
@@ -95,6 +115,8 @@ def read(
         look: look through a folder of images for damaged files.
         about: facts about the data that a network was trained on: the inputs of a table are then as it takes them.
         begun: the run has trained on these data already, so that the classes of a table are not asked about.
+        comm: ranks that all call this, and share the hashing of image files.
+        report: called with the progress of that.
     """
     files = locate(config)
     match config:
@@ -105,7 +127,7 @@ def read(
         case ImageFolders():
             from structlearn.hpc.data import images
 
-            return images.read(config, seed, look=look)
+            return images.read(config, seed, look=look, comm=comm, report=report)
         case TextFiles():
             from structlearn.hpc.data import text
 

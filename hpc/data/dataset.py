@@ -116,6 +116,7 @@ class DataSet:
         details: what else a user of the trained network has to know to prepare inputs.
         scaler: standardises the targets of a regression in batches; here they are in their own units. None: they stay
             as they are.
+        content: checksum of the files of samples whose own fingerprint covers their names only; else empty.
     """
 
     name: str
@@ -132,6 +133,7 @@ class DataSet:
     notes: tuple[str, ...] = ()
     details: Mapping[str, Any] = field(default_factory=dict)
     scaler: Scaler | None = None
+    content: str = ""
 
     def parts(self) -> dict[PartName, Samples]:
         """Return the samples of each part."""
@@ -178,7 +180,7 @@ class DataSet:
         return found
 
     def fingerprint(self) -> str:
-        """Return eight hexadecimal digits that change with any sample, with their order, and with the split."""
+        """Return a checksum that changes with any sample, with their order, and with the split."""
         digest = 0
         for part in self.parts().values():
             if not isinstance(part, Part):
@@ -187,4 +189,9 @@ class DataSet:
             for values in (part.inputs, part.targets):
                 digest = zlib.crc32(str((values.dtype, tuple(values.shape))).encode(), digest)
                 digest = zlib.crc32(values.contiguous().view(-1).view(torch.uint8).numpy().data, digest)
-        return f"{digest:08x}"
+        return f"{digest:08x}-{self.content}" if self.content else f"{digest:08x}"
+
+
+def same_samples(first: str, second: str) -> bool:
+    """Return whether two fingerprints agree. Those of earlier versions lack the content of image files."""
+    return all(ours == theirs for ours, theirs in zip(first.split("-"), second.split("-"), strict=False))

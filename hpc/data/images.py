@@ -1,8 +1,9 @@
 """Images in files as samples: read, decoded, cropped and changed by threads when a batch needs them."""
 
 import zlib
+from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -12,6 +13,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.devices import cpu_cores
 from structlearn.hpc.config.images import ImageFolders, ImageNet
 from structlearn.hpc.data import scaling
@@ -21,6 +23,7 @@ from structlearn.hpc.data.mixing import DRAWS as MIXED
 from structlearn.hpc.data.mixing import Mixing
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.images.colour import Scale, jitter
+from structlearn.hpc.images.content import Keys, checksum, content_keys
 from structlearn.hpc.images.crop import CROP, centre_box, random_box
 from structlearn.hpc.images.decode import ImageError, Pixels, decode_box
 from structlearn.hpc.images.examine import plainly_damaged
@@ -51,9 +54,18 @@ class ImageItems:
         places: which of them.
         config: the section ``data``.
         seed: the master seed, from which all changes follow.
+        keys: returns the content keys of all images of the source; None: they are computed when first needed.
     """
 
-    def __init__(self, source: ImageSource, places: npt.NDArray[np.int64], config: ImageFolders, seed: int) -> None:
+    def __init__(
+        self,
+        source: ImageSource,
+        places: npt.NDArray[np.int64],
+        config: ImageFolders,
+        seed: int,
+        keys: Callable[[], Keys] | None = None,
+    ) -> None:
+        self._keys = keys or cache(partial(content_keys, source))
         self.source, self.places, self.config, self._seed = source, places, config, seed
         self.strata = source.listing.labels[places].astype(np.int64)
         self._mixing = Mixing(config.augment, len(source.listing.classes))
@@ -65,11 +77,15 @@ class ImageItems:
 
     def at(self, index: Tensor) -> Self:
         """Return the images with these indices."""
-        return type(self)(self.source, self.places[index.numpy()], self.config, self._seed)
+        return type(self)(self.source, self.places[index.numpy()], self.config, self._seed, self._keys)
 
     def fingerprint(self) -> str:
         """Return a text that changes with the names, the labels and the choice of images."""
         return f"{self.source.listing.fingerprint()} {zlib.crc32(self.places.astype('<i8').tobytes()):08x}"
+
+    def sample_keys(self) -> npt.NDArray[np.uint64]:
+        """Return a key for each image, (N,), which depends on its file's content alone."""
+        return self._keys()[self.places]
 
     def some(self, most: int) -> Tensor:
         """Read some images, evenly spread, as they are in evaluation: uint8 (n, 3, size, size)."""
@@ -189,17 +205,31 @@ def statistics(images: Part | Items, config: ImageFolders) -> tuple[Tensor, Tens
     return scaling.statistics(images.some(MEASURED))
 
 
+def content_checksum(*parts: Part | Items) -> str:
+    """Return a text that changes with the content of any image of these parts."""
+    return checksum(np.concatenate([part.sample_keys() for part in parts if isinstance(part, ImageItems)]))
+
+
 def _by_channel(values: Tensor) -> Tensor:
     return values.float().view(3, 1, 1)
 
 
-def read(config: ImageFolders, seed: int, *, look: bool = True) -> Source:
+def read(
+    config: ImageFolders,
+    seed: int,
+    *,
+    look: bool = True,
+    comm: Communicator | None = None,
+    report: Callable[[str], None] = lambda _: None,
+) -> Source:
     """List the images of a folder or a packed file; they are read later.
 
     Args:
         config: the section ``data``.
         seed: the master seed.
         look: look through a folder for files that are plainly damaged.
+        comm: ranks that all call this, and share the hashing of the files; None: they are hashed when that is needed.
+        report: called with the progress of the hashing.
 
     Raises:
         ConfigError: there are no images, or they are laid out differently.
@@ -208,8 +238,13 @@ def read(config: ImageFolders, seed: int, *, look: bool = True) -> Source:
     source = open_images(Path(config.root), imagenet=isinstance(config, ImageNet))
     if look and isinstance(source, Folder) and len(source.listing) <= LOOKED_AT:
         _look_through(source, config)
+    if comm is None:
+        keys = cache(partial(content_keys, source, report=report))
+    else:
+        keys = cache(partial(content_keys, source, rank=comm.rank, gather=comm.gather, report=report))
+        keys()  # now, while all ranks are here
     items = {
-        part: ImageItems(source, np.arange(places.start, places.stop), config, seed)
+        part: ImageItems(source, np.arange(places.start, places.stop), config, seed, keys)
         for part, places in source.listing.parts.items()
     }
     found = source.listing

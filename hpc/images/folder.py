@@ -52,14 +52,18 @@ class Folder:
     def read(self, place: int) -> bytes:
         """Return the content of an image's file."""
         try:
-            with open(self._base + self.listing.names[place], "rb", buffering=0) as file:  # noqa: PTH123 - as above
+            with open(self.path_of(place), "rb", buffering=0) as file:  # noqa: PTH123 - as above
                 return file.read()
         except OSError as error:
             raise RunError(f"{self.where(place)}: cannot be read ({error.strerror or error})") from error
 
     def where(self, place: int) -> str:
         """Return the path of an image."""
-        return os.fsdecode(self._base + self.listing.names[place])
+        return os.fsdecode(self.path_of(place))
+
+    def path_of(self, place: int) -> bytes:
+        """Return the path of an image as the file system has it."""
+        return self._base + self.listing.names[place]
 
 
 @dataclass

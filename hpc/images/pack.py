@@ -26,6 +26,7 @@ import simplejpeg
 
 from structlearn.hpc.config.folder import lock, sync_folder
 from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.images.content import checksum, content_key, content_keys
 from structlearn.hpc.images.decode import ImageError, decode, kind_of
 from structlearn.hpc.images.examine import fetch
 from structlearn.hpc.images.folder import Folder
@@ -44,8 +45,9 @@ COMMIT_S: Final = 1.0
 """Seconds of work that are done again after a kill."""
 SPAN: Final = 1000
 """Files whose state is asked for in one piece of work."""
-ENTRY: Final = np.dtype([("size", "<u8"), ("crc32", "<u4"), ("stamp", "<u4")])
-"""What the journal has of an image: its bytes (0: it cannot be read), their checksum, and the state of its file."""
+ENTRY: Final = np.dtype([("size", "<u8"), ("crc32", "<u4"), ("stamp", "<u4"), ("key", "<u8"), ("source_key", "<u8")])
+"""What the journal has of an image: its bytes (0: it cannot be read), their checksum, the state of its file, and the
+content keys of these bytes and of the file."""
 
 
 @dataclass(frozen=True)
@@ -113,6 +115,8 @@ class _Ready:
 
     data: bytes
     stamp: int
+    key: int
+    source_key: int
     reason: str = ""
 
 
@@ -142,7 +146,7 @@ def pack(
     if out.is_dir():
         raise ConfigError(f"{out}: is a folder; give the name of a file, such as {out / 'images.h5'}")
     if out.exists():
-        return _found(out, mark)
+        return _found(out, mark, source, change, tell)
     out.parent.mkdir(parents=True, exist_ok=True)
     with _opened(out, mark, tell) as unfinished:
         done = unfinished.resume(lambda place: _stamp(source, place), len(listing))
@@ -169,11 +173,14 @@ def pack(
 
 
 def _ready(source: ImageSource, change: Change, place: int) -> _Ready:
-    stamp = _stamp(source, place)
+    stamp, source_key = _stamp(source, place), 0
     try:
-        return _Ready(change.apply(fetch(source, place)), stamp)
+        original = fetch(source, place)
+        source_key = content_key(original)
+        data = change.apply(original)
     except ImageError as error:
-        return _Ready(b"", stamp, str(error))
+        return _Ready(b"", stamp, 0, source_key, str(error))
+    return _Ready(data, stamp, source_key if data is original else content_key(data), source_key)
 
 
 def _stamp(source: ImageSource, place: int) -> int:
@@ -182,7 +189,7 @@ def _stamp(source: ImageSource, place: int) -> int:
         status = os.stat(source.where(place) if isinstance(source, Folder) else source.path)  # type: ignore[attr-defined]  # noqa: PTH116
     except OSError:
         return 0
-    return zlib.crc32(f"{status.st_size} {status.st_mtime_ns} {status.st_mode}".encode())
+    return zlib.crc32(f"{status.st_size} {status.st_mtime_ns} {status.st_ctime_ns} {status.st_ino}".encode())
 
 
 def _changes(listing: Listing, change: Change) -> str:
@@ -190,13 +197,29 @@ def _changes(listing: Listing, change: Change) -> str:
     return ";".join(filter(None, (listing.changed, str(change))))
 
 
-def _found(out: Path, mark: dict[str, Any]) -> Packing:
+def _found(
+    out: Path, mark: dict[str, Any], source: ImageSource, change: Change, tell: Callable[[str], None]
+) -> Packing:
     packed = Packed(out)
     if (packed.packed_from, packed.listing.changed) != (mark["source"], mark["changed"]):
         raise ConfigError(
             f"{out}: holds other images, or was packed with other options; choose another name, or remove it"
         )
+    if not _same_content(packed, source, change, tell):
+        raise ConfigError(
+            f"{out}: holds other images under the same names: the files have changed since it was packed; choose "
+            f"another name, or remove it"
+        )
     return Packing(out, len(packed.listing), out.stat().st_size, found=True)
+
+
+def _same_content(packed: Packed, source: ImageSource, change: Change, tell: Callable[[str], None]) -> bool:
+    """Return whether a packed file was made from these images. For one without keys they are prepared again."""
+    if packed.source_content is not None:
+        return packed.source_content == checksum(content_keys(source, report=tell))
+    prepared = (ready for _, ready in each(partial(_ready, source, change), range(len(source.listing))) if ready.data)
+    found = [(len(ready.data), zlib.crc32(ready.data)) for ready in prepared]
+    return found == list(zip(packed.sizes.tolist(), packed.crc32.tolist(), strict=True))
 
 
 @contextmanager
@@ -244,12 +267,12 @@ class _Unfinished:
     tell: Callable[[str], None]
     entries: npt.NDArray[Any] = field(default_factory=lambda: np.empty(0, ENTRY))
     end: int = BEGIN
-    _new: list[tuple[int, int, int]] = field(default_factory=list)
+    _new: list[tuple[int, ...]] = field(default_factory=list)
     _next: float = 0.0
 
     def resume(self, stamp: Callable[[int], int], count: int) -> int:
         """Find what was written before, and return the number of images that need not be written again."""
-        self._head = json.dumps(self.mark).encode() + b"\n"
+        self._head = json.dumps(self.mark | {"entry": ENTRY.names}).encode() + b"\n"
         size = os.fstat(self.entries_file).st_size
         content = os.pread(self.entries_file, size, 0)
         while len(content) < size and (more := os.pread(self.entries_file, size - len(content), len(content))):
@@ -282,7 +305,7 @@ class _Unfinished:
     def add(self, ready: _Ready) -> None:
         """Write an image."""
         _write(self.images, ready.data, self.end)
-        self._new.append((len(ready.data), zlib.crc32(ready.data), ready.stamp))
+        self._new.append((len(ready.data), zlib.crc32(ready.data), ready.stamp, ready.key, ready.source_key))
         self.end += len(ready.data)
         if time.monotonic() >= self._next:
             self.commit()
@@ -339,9 +362,9 @@ def _tables(
         space = h5py.h5s.create_simple((size,))
         images = h5py.h5d.create(file.id, b"bytes", h5py.h5t.STD_U8LE, space, layout)
         assert images.get_offset() == BEGIN, f"HDF5 puts the images at {images.get_offset()}"
-        file.attrs.update(mark)
+        file.attrs.update(mark, source_content=checksum(entries["source_key"]))
         file["offsets"] = np.concatenate([[0], np.cumsum(entries["size"][good])]).astype("<u8")
-        file["crc32"] = entries["crc32"][good]
+        file["crc32"], file["keys"] = entries["crc32"][good], entries["key"][good]
         file["labels"] = listing.labels[good].astype("<i4")
         file["names"], file["name_offsets"] = names.content, names.offsets.astype("<u8")
         file.create_dataset("classes", data=[os.fsencode(name) for name in listing.classes], dtype=h5py.string_dtype())

@@ -1,10 +1,12 @@
 """Images in one file, as ``structlearn data pack`` writes them. Any HDF5 reader opens it.
 
 attributes      format "structlearn images", version 1, changed (what packing has changed: "size=256,quality=90"; empty:
-                nothing), source (fingerprint of the listing that was packed)
+                nothing), source (fingerprint of the listing that was packed), source_content (checksum of its keys)
 /bytes          uint8, contiguous: the encoded images one after the other
 /offsets        uint64 (N + 1): image i is bytes[offsets[i]:offsets[i + 1]]
 /crc32          uint32 (N): checksum of each image
+/keys           uint64 (N): the first eight bytes of its SHA-256, little-endian. Files of earlier versions lack these,
+                and source_content
 /labels         int32 (N): its class, a place in /classes
 /classes        texts
 /names          uint8: the images' paths one after the other; /name_offsets, uint64 (N + 1), as above
@@ -47,7 +49,9 @@ class Packed:
         listing: the images.
         sizes: (N,) bytes of each.
         crc32: (N,) checksum of each.
+        keys: (N,) content key of each; None in a file of an earlier version.
         packed_from: fingerprint of the listing that was packed; images that could not be read were left out.
+        source_content: checksum of the content keys of that listing; None in a file of an earlier version.
 
     Raises:
         ConfigError: there is no such file, or it is not one that ``data pack`` has written, or is damaged.
@@ -80,12 +84,14 @@ class Packed:
         begin = file["bytes"].id.get_offset()
         offsets, labels = file["offsets"][:].astype(np.int64), file["labels"][:].astype(np.int32)
         self.crc32: npt.NDArray[np.uint32] = file["crc32"][:]
+        self.keys: npt.NDArray[np.uint64] | None = file["keys"][:] if "keys" in file else None
         names = Names(file["names"][:], file["name_offsets"][:].astype(np.int64))
         classes = tuple(os.fsdecode(name) for name in file["classes"][:])
         bounds = {part: tuple(map(int, file["parts"].attrs[part])) for part in PARTS if part in file["parts"].attrs}
         wrong = (
             begin is None
             or {len(self.crc32), len(names), len(offsets) - 1} != {len(labels)}
+            or (self.keys is not None and len(self.keys) != len(labels))
             or not len(labels)
             or not 0 <= labels.min() <= labels.max() < len(classes)
             or (np.diff(offsets) < 0).any()
@@ -99,6 +105,7 @@ class Packed:
         self._offsets = offsets + begin
         self.sizes: npt.NDArray[np.int64] = np.diff(offsets)
         self.packed_from = str(file.attrs["source"])
+        self.source_content: str | None = file.attrs.get("source_content")
         parts = {part: range(*each) for part, each in bounds.items()}
         self.listing = Listing(classes, labels, parts, names, str(file.attrs["changed"]))
 
@@ -128,6 +135,8 @@ class Packed:
         digest = hashlib.sha256(self.listing.fingerprint().encode())
         for values in (self.sizes.astype("<i8"), self.crc32.astype("<u4")):
             digest.update(np.ascontiguousarray(values).data)
+        if self.keys is not None:
+            digest.update(self.keys.astype("<u8").data)
         return digest.hexdigest()
 
 

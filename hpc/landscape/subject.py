@@ -19,7 +19,7 @@ from structlearn.hpc.comm.alone import Alone
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.devices import cpu_cores
 from structlearn.hpc.data.batches import Batch
-from structlearn.hpc.data.dataset import PartName
+from structlearn.hpc.data.dataset import PartName, same_samples
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.landscape.request import Request
 from structlearn.hpc.landscape.result import Point, Result
@@ -141,7 +141,7 @@ class Subject:
                     f"--with: {name} does not fit {self._names[0]}: {key} is {theirs[key]!s:.60} there and "
                     f"{value!s:.60} here; take runs of one network on the same data"
                 )
-        if other.fingerprint != self._first.fingerprint and self._comm.rank == 0:
+        if not same_samples(other.fingerprint, self._first.fingerprint) and self._comm.rank == 0:
             say(
                 f"structlearn: {name} has other samples or another split (each seed has its own); all points are "
                 f"measured on those of {self._names[0]}, scaled as there",

@@ -8,6 +8,7 @@ from structlearn.hpc.comm.alone import Alone
 from structlearn.hpc.config.changes import Change, changes, objection
 from structlearn.hpc.config.folder import earlier
 from structlearn.hpc.config.root import Config
+from structlearn.hpc.data.dataset import same_samples
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.exchange import Agenda, Exchange
@@ -31,7 +32,7 @@ def restore(engine: Engine, loaded: Loaded) -> list[Change]:
         ConfigError: the samples or the network have changed since, or the run cannot go on with the changes.
     """
     state, parts, shared = engine.state, engine.parts, loaded.shared
-    if shared["samples"] != parts.fingerprint:
+    if not same_samples(shared["samples"], parts.fingerprint):
         raise ConfigError(
             f"data: the samples are not those that this run was trained on until step {loaded.step} (their "
             f"checksum differs); restore them, or start in a new run_dir"
