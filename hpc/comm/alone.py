@@ -68,7 +68,7 @@ class Alone:
     def barrier(self, what: str) -> None:
         """Do nothing: there is no other rank."""
 
-    def channel(self) -> Channel:
+    def channel(self, *, threaded: bool = True) -> Channel:
         """Raise NotImplementedError: there is no other rank."""
         raise NotImplementedError("one process has no channel")
 

@@ -135,8 +135,8 @@ class Communicator(Protocol):
         """Wait until every rank has called this."""
         ...
 
-    def channel(self) -> Channel:
-        """Open a channel, whose messages are kept apart from all others."""
+    def channel(self, *, threaded: bool = True) -> Channel:
+        """Open a channel, whose messages are kept apart from all others. `threaded`: a second thread will use it."""
         ...
 
     def within(self, seconds: float) -> AbstractContextManager[None]:

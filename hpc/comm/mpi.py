@@ -141,9 +141,9 @@ class Mpi:
         """A barrier with a deadline."""
         self._wait(self._comm.Ibarrier(), what)
 
-    def channel(self) -> Channel:
+    def channel(self, *, threaded: bool = True) -> Channel:
         """Open a channel on a copy of the communicator, to keep its messages apart from the ranks' collectives."""
-        if self._mpi.Query_thread() < self._mpi.THREAD_SERIALIZED:
+        if threaded and self._mpi.Query_thread() < self._mpi.THREAD_SERIALIZED:
             raise ConfigError(
                 "exchange.progress: thread needs an MPI library that lets any thread call it "
                 "(MPI_THREAD_SERIALIZED); use exchange.progress: inline"

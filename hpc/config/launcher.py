@@ -1,4 +1,7 @@
-"""The number of ranks that a launcher (mpiexec, srun) promised to this process, and whether MPI finds as many."""
+"""The number of ranks that a launcher (mpiexec, srun) promised to this process, and whether MPI finds as many.
+
+Launchers of torch.distributed (torchrun, accelerate, deepspeed) start no MPI ranks, and are refused.
+"""
 
 import os
 from collections.abc import Mapping
@@ -36,13 +39,49 @@ _VARIABLES = (
     ("SLURM_NTASKS", "SLURM_PROCID"),
 )
 
+_TORCHRUN, _DEEPSPEED = "TORCHELASTIC_RUN_ID", "CROSS_RANK"
+TORCH_VARIABLES: Final = ("WORLD_SIZE", "RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE", _TORCHRUN, _DEEPSPEED)
+"""Variables by which launchers of torch.distributed describe their processes."""
+
 
 def promise(environ: Mapping[str, str] = os.environ) -> Promise | None:
     """Return what the launcher promised, or None if the process was started alone.
 
     A wrong pairing of launcher and MPI library (srun without ``--mpi=pmi2``, one library's mpiexec with the other's
     wheel) would otherwise silently give N runs of one rank each, all writing the same checkpoint.
+
+    Raises:
+        ConfigError: a variable is invalid, or a launcher of torch.distributed has started several processes.
     """
+    made = _mpi_promise(environ)
+    if launcher := _torch_launcher(environ, made):
+        size = environ["WORLD_SIZE"]
+        raise ConfigError(
+            f"this is one of {size} processes started by {launcher} (WORLD_SIZE={size}), but structlearn's ranks "
+            f"communicate through MPI, so each process would work alone. Start it without that launcher, with --ranks "
+            f"{size} (in Python: ranks={size}), or under mpiexec or srun. If it should work alone, unset WORLD_SIZE"
+        )
+    return made
+
+
+def _torch_launcher(environ: Mapping[str, str], mpi: Promise | None) -> str:
+    """Return the name of the torch.distributed launcher that started this process and others; else an empty string."""
+    size = environ.get("WORLD_SIZE", "")
+    if not size.isdecimal() or int(size) < 2 or not ("RANK" in environ or "LOCAL_RANK" in environ):
+        return ""
+    if _TORCHRUN not in environ and _DEEPSPEED not in environ:
+        # Job scripts often export these variables for other programs. Under mpiexec or srun they mean nothing.
+        under_mpi = mpi is not None and (mpi.certain or mpi.ranks > 1 or "SLURM_STEP_ID" in environ)
+        return "" if under_mpi else "torchrun or a similar launcher"
+    # The only child of each MPI task can take its place, unless it needs a descriptor that it has not inherited.
+    only_child = environ.get("LOCAL_WORLD_SIZE") == "1" and "PMI_FD" not in environ
+    if only_child and mpi is not None and mpi.binding and mpi.ranks == int(size):
+        return ""
+    name = "torchrun" if _TORCHRUN in environ else "deepspeed"
+    return f"accelerate launch, through {name}" if "ACCELERATE_MIXED_PRECISION" in environ else name
+
+
+def _mpi_promise(environ: Mapping[str, str]) -> Promise | None:
     for size_name, rank_name in _VARIABLES:
         if size_name not in environ:
             continue

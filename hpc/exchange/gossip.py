@@ -82,7 +82,7 @@ class Gossip(OwnPace):
         self._draws = peers.Draws(seed, comm.rank)
         self._peers = peers.build(config, comm.rank, comm.size) if comm.size > 1 else None
         self._matrix = peers.digest(config, comm.size) if comm.size > 1 else 0
-        self._channel = comm.channel() if comm.size > 1 else None
+        self._channel = comm.channel(threaded=config.progress == "thread") if comm.size > 1 else None
         self._traffic: Post | None = None
         self.events: list[tuple[Kind, int, int, int, int]] | None = None
         """If a list is set here, it gets this rank's events, in the form that ``replay`` reads."""

@@ -65,7 +65,7 @@ class WithMaster(OwnPace):
         self._tau, self._progress, self._deadline_s = config.tau, config.progress, deadline_s
         self._step = 0
         self._traffic: Star | None = None
-        self._channel = comm.channel() if comm.size > 1 else None
+        self._channel = comm.channel(threaded=config.progress == "thread") if comm.size > 1 else None
         self._look()
         self._dtype = precision(self._weights + self._statistics)
         self._payload: Literal["float32", "float64"] = "float64" if self._dtype == torch.float64 else "float32"

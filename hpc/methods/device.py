@@ -11,13 +11,14 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.devices import cpu_cores, cuda_devices, usable_cores
 from structlearn.hpc.config.training import Compute
 from structlearn.hpc.errors import RunError
+from structlearn.hpc.methods.gpu_check import check_gpu
 
 
 def choose(config: Compute, comm: Communicator) -> torch.device:
     """Choose this rank's device: the CUDA device for its local rank, or the CPU. Collective.
 
     Raises:
-        RunError: there is no CUDA device, or two ranks would use the same one.
+        RunError: there is no CUDA device, two ranks would use the same one, or it cannot run a kernel.
     """
     cuda = torch.cuda.is_available() and config.device != "cpu"
     if config.device == "cuda" and not cuda:
@@ -48,6 +49,8 @@ def choose(config: Compute, comm: Communicator) -> torch.device:
             f"ranks {same} would all use the CUDA device {identity}; give each rank one (for example "
             f"srun --gpus-per-task=1), start fewer ranks, or set compute.share_devices: true"
         )
+    if cuda and (failure := check_gpu(device.index)):
+        raise RunError(f"compute.device: {failure.problem}; {failure.remedy}, or set compute.device: cpu")
     return device
 
 

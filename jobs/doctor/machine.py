@@ -6,7 +6,7 @@ import platform
 import re
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from importlib import metadata
 from importlib.util import find_spec
@@ -88,7 +88,7 @@ def _training() -> Iterator[Finding]:
 
 
 def _torch() -> Iterator[Finding]:
-    """Check the CPU cores, torch, and the devices that torch sees against those that the driver lists."""
+    """Check the CPU cores, torch, and that each GPU that the driver lists runs a kernel."""
     cores, quota = cpu_cores(), _cpu_quota()
     threads = os.environ.get("OMP_NUM_THREADS")
     says = f"{cores} core(s) for this process, {os.cpu_count()} in the machine, OMP_NUM_THREADS {threads or 'not set'}"
@@ -108,7 +108,9 @@ def _torch() -> Iterator[Finding]:
     yield Finding("torch", "ok", f"torch {found['version']}, {built}")
     listed = ", ".join(f"{name} ({memory / 2**30:.0f} GiB)" for name, memory in found["devices"])
     present = cuda_devices()
-    if not listed and present:
+    if failures := found.get("failures"):
+        yield from gpu_findings("devices", failures)
+    elif not listed and present:
         advice = "install a torch that is built for this driver: https://pytorch.org/get-started"
         yield Finding("devices", "warn", f"the driver shows {present} CUDA device(s), torch none", advice)
     elif present != len(found["devices"]):
@@ -116,6 +118,14 @@ def _torch() -> Iterator[Finding]:
         yield Finding("devices", "warn", f"torch has {listed}, but the driver shows {present} device(s)", advice)
     else:
         yield Finding("devices", "ok", listed or "no CUDA device; ranks compute on the CPU")
+
+
+def gpu_findings(what: str, failures: Sequence[Mapping[str, Any]], where: str = "") -> list[Finding]:
+    """Return a finding for each GPU on which the test kernel failed. An occupied GPU is only a warning."""
+    return [
+        Finding(what, "warn" if each["busy"] else "fail", f"{where}{each['problem']}", each["remedy"])
+        for each in failures
+    ]
 
 
 def _compiler() -> Iterator[Finding]:
@@ -149,10 +159,14 @@ def _mpi() -> Iterator[Finding]:
     found = json.loads(said.out)
     says = f"{found['library']}, MPI {'.'.join(map(str, found['standard']))}, {found['level']}"
     says += f"; says that it takes {'memory of CUDA devices' if found['cuda'] else 'host memory only'}"
-    if found["level"] == "MPI_THREAD_MULTIPLE":
+    if found["level"] in {"MPI_THREAD_SERIALIZED", "MPI_THREAD_MULTIPLE"}:
         yield Finding("mpi", "ok", says)
     else:
-        yield Finding("mpi", "warn", says, "asynchronous exchange needs an MPI built for MPI_THREAD_MULTIPLE")
+        advice = (
+            "asynchronous exchanges need exchange.progress: inline, and on GPUs use persyn instead of sync; or install "
+            "an MPI built for MPI_THREAD_MULTIPLE"
+        )
+        yield Finding("mpi", "warn", says, advice)
     try:
         mpiexec = find_mpiexec()
         line = command(mpiexec, 2, probe.python(probe.RANK, PYTHON_LIMIT_S))
@@ -227,7 +241,7 @@ def _environment() -> Iterator[Finding]:
         made = promise()
     except ConfigError as error:
         made = None
-        wrong.append((str(error), "unset it"))
+        wrong.append((str(error), "unset the variable that it names"))
     if made and made.ranks > 1 and made.variable == "SLURM_NTASKS":
         advice = "start with srun --mpi=pmi2 (MPICH) or --mpi=pmix (Open MPI), or with --ranks N"
         wrong.append((f"SLURM_NTASKS={made.ranks}: this shell is inside a SLURM job of {made.ranks} tasks", advice))

@@ -8,14 +8,14 @@ from typing import Any, Final
 
 from structlearn.jobs.clusters.cluster import suited
 from structlearn.jobs.doctor import locks, network
-from structlearn.jobs.doctor.machine import Finding
+from structlearn.jobs.doctor.machine import Finding, gpu_findings
 from structlearn.jobs.sweep.output import last_line
 from structlearn.jobs.sweep.resources import Resources
 
 RANKS: Final = 2
 _FABRIC: Final = (
-    "let them go over plain TCP, and see: resources.setup: ['export FI_PROVIDER=tcp'] (MPICH) or "
-    "['export OMPI_MCA_pml=ob1 OMPI_MCA_btl=tcp,self'] (Open MPI)"
+    "let them go over plain TCP, and see: resources.setup: ['export MPIR_CVAR_CH4_NETMOD=ofi FI_PROVIDER=tcp'] "
+    "(MPICH) or ['export OMPI_MCA_pml=ob1 OMPI_MCA_btl=tcp,self'] (Open MPI)"
 )
 _SLURM: Final[Mapping[str, str]] = {
     r"invalid account|InvalidAccount|AssocNotAllowed|account/partition": "set resources.account (and "
@@ -141,14 +141,28 @@ def _devices(up: Sequence[Mapping[str, Any]], resources: Resources) -> list[Find
         remedy = "is torch built for these GPUs (see structlearn doctor on a node)? are they asked for in another way, "
         remedy += "through resources.sbatch: {gres: 'gpu:2'} or {gpus-per-node: 2}?"
         return [Finding("gpus", "fail", says, remedy)]
+    failed = [
+        finding
+        for task in up
+        for finding in gpu_findings("gpus", task.get("failures", []), f"rank {task['rank']} on {task['node']}: ")
+    ]
+    if any("failures" not in task for task in up):
+        failed.append(Finding("gpus", "fail", f"{says}: a test kernel has crashed or hung", _LOOK))
+    if any(finding.status == "fail" for finding in failed):
+        return failed
+    return [*failed, _binding(up, wanted, says)]
+
+
+def _binding(up: Sequence[Mapping[str, Any]], wanted: int, says: str) -> Finding:
+    """Check that each rank sees only the devices that it has asked for."""
     if wanted and any(len(task["devices"]) > wanted for task in up):
         remedy = "the nodes do not hide other jobs' devices: ask the staff about ConstrainDevices"
-        return [Finding("gpus", "warn", f"{says}: more than the {wanted} that each has asked for", remedy)]
+        return Finding("gpus", "warn", f"{says}: more than the {wanted} that each has asked for", remedy)
     seen = [(task["node"], device) for task in up for _, device in task["devices"] if device]
     if wanted and len(set(seen)) < len(seen):
         remedy = "srun does not bind them here: ask the staff about gres.conf and cgroups"
-        return [Finding("gpus", "fail", f"{says}: the ranks share a device", remedy)]
-    return [Finding("gpus", "ok", says)]
+        return Finding("gpus", "fail", f"{says}: the ranks share a device", remedy)
+    return Finding("gpus", "ok", says)
 
 
 def _sees(task: Mapping[str, Any]) -> str:

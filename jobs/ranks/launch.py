@@ -14,7 +14,7 @@ from types import FrameType
 from typing import IO, Final, NamedTuple, TextIO
 
 from structlearn.hpc.config.devices import cpu_cores
-from structlearn.hpc.config.launcher import OUR_LAUNCHER
+from structlearn.hpc.config.launcher import OUR_LAUNCHER, TORCH_VARIABLES
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.signals import SIGNALS, StopRequest, end_with_parent
 
@@ -77,7 +77,11 @@ def command(mpiexec: Path, ranks: int, program: Sequence[str], *, tolerant: bool
 
 def outside(environ: Mapping[str, str]) -> dict[str, str]:
     """Return an environment without the variables in which a surrounding launcher or SLURM step describes its ranks."""
-    return {key: value for key, value in environ.items() if key.startswith(_SETTINGS) or not key.startswith(_STEP)}
+    return {
+        key: value
+        for key, value in environ.items()
+        if key.startswith(_SETTINGS) or not (key.startswith(_STEP) or key in TORCH_VARIABLES)
+    }
 
 
 def environment(ranks: int) -> dict[str, str]:

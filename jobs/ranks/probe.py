@@ -18,9 +18,11 @@ _PRELUDE: Final = "import json, os, signal, sys; signal.alarm({limit}); "
 
 TORCH: Final = """
 import torch
+from structlearn.hpc.methods.gpu_check import check_all_gpus
 devices = [torch.cuda.get_device_properties(i) for i in range(torch.cuda.device_count())]
 print(json.dumps({"version": torch.__version__, "built_for": torch.version.cuda or torch.version.hip,
-                  "devices": [[device.name, device.total_memory] for device in devices]}))
+                  "devices": [[device.name, device.total_memory] for device in devices],
+                  "failures": [failure._asdict() for failure in check_all_gpus()]}))
 """
 
 COMPILER: Final = """
@@ -63,9 +65,11 @@ say(sum=float(values[-1]))
 try:
     import torch
     from structlearn.hpc.config.gpus import chooser
+    from structlearn.hpc.methods.gpu_check import check_all_gpus
     devices = [torch.cuda.get_device_properties(i) for i in range(torch.cuda.device_count())]
     say(torch=torch.__version__, chooser=chooser(), cuda=os.environ.get(chooser()),
         devices=[[device.name, str(getattr(device, "uuid", ""))] for device in devices])
+    say(failures=[failure._asdict() for failure in check_all_gpus()])
 except Exception as error:
     say(problem=f"{type(error).__name__}: {error}")
 from pathlib import Path

@@ -218,7 +218,7 @@ class Rank(Alone):
     def barrier(self, what: str) -> None:
         self._share(None, what)
 
-    def channel(self) -> Any:
+    def channel(self, *, threaded: bool = True) -> Any:
         with self.world.lock:
             if self.channels == len(self.world.networks):
                 self.world.networks.append(Network(self.world))

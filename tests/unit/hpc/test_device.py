@@ -10,7 +10,7 @@ from torch import nn
 from structlearn.hpc.comm.alone import Alone
 from structlearn.hpc.config.training import Compute
 from structlearn.hpc.errors import RunError
-from structlearn.hpc.methods import device
+from structlearn.hpc.methods import device, gpu_check
 
 
 class Rank(Alone):
@@ -37,6 +37,7 @@ def cuda(monkeypatch):
             torch.cuda, "get_device_properties", lambda place: SimpleNamespace(uuid=identities[place.index])
         )
         monkeypatch.setattr(torch.cuda, "set_device", used.append)
+        monkeypatch.setattr(gpu_check, "_run_kernels", lambda _, run=gpu_check._run_kernels: run(torch.device("cpu")))
         return used
 
     return install

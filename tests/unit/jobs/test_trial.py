@@ -27,6 +27,7 @@ from structlearn.jobs.sweep.resources import Resources
 
 TWO = Resources(ranks=2, nodes=2)
 GPUS = replace(TWO, gpus_per_rank=1)
+TCP = "export MPIR_CVAR_CH4_NETMOD=ofi FI_PROVIDER=tcp"
 
 
 def ok(out: str) -> Answer:
@@ -37,7 +38,7 @@ def rank(number: int, **changes: Any) -> str:
     """What a rank that works prints."""
     words = {
         "task": str(number), "rank": number, "size": 2, "node": f"n{number + 1}", "library": "MPICH Version: 5.0.2",
-        "cores": 4, "sum": 2.0, "torch": "2.9", "cuda": None, "devices": [],
+        "cores": 4, "sum": 2.0, "torch": "2.9", "cuda": None, "devices": [], "failures": [],
     }  # fmt: skip
     return json.dumps({key: value for key, value in (words | changes).items() if value != "-"}) + "\n"
 
@@ -61,7 +62,7 @@ def device(number: int, identity: str, visible: str = "0") -> str:
             TWO, "ranks", "fail", "pmi2, and each finds itself alone", "set resources.mpi: pmix",
         ),
         (rank(0) + "srun: error: n2: task 1: Killed", TWO, "ranks", "fail", "srun: error: n2: task 1: Killed", "see"),
-        (rank(0, sum="-") + rank(1, sum="-", torch="-"), TWO, "ranks", "fail", "no message comes", "FI_PROVIDER"),
+        (rank(0, sum="-") + rank(1, sum="-", torch="-"), TWO, "ranks", "fail", "no message comes", TCP),
         (rank(0) + rank(1, torch="-", problem="OSError: libx"), TWO, "torch", "fail", "OSError: libx", "see"),
         (
             "python: can't open: [Errno 2] No such file or directory\nsrun: error: n1: task 0: Exited",
@@ -351,7 +352,11 @@ class COMM_WORLD:
 """
 TORCH = """
 import os
+import numpy
 __version__ = "9.9"
+class device:
+    def __init__(self, kind, index): pass
+def ones(*shape, device): return numpy.ones(shape)
 class cuda:
     device_count = staticmethod(lambda: len(os.environ["CUDA_VISIBLE_DEVICES"].split(",")))
     class get_device_properties:
