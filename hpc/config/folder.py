@@ -17,7 +17,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Any, BinaryIO, Final, Literal
 
 from structlearn.hpc.config import yamls
 from structlearn.hpc.config.changes import changes, may_change, objection, told
@@ -40,7 +40,14 @@ LOCK: Final = ".lock"
 
 
 def write_atomically(path: Path, content: str | bytes, *, durable: bool = True) -> None:
-    """Replace a file in one step: a reader sees the old content or the new, never half of one.
+    """Replace the content of a file in one step, as :func:`open_atomically` does."""
+    with open_atomically(path, durable=durable) as file:
+        file.write(content.encode() if isinstance(content, str) else content)
+
+
+@contextmanager
+def open_atomically(path: Path, *, durable: bool = True) -> Iterator[BinaryIO]:
+    """Open a file that replaces `path` in one step: a reader sees the old content or the new, never half of one.
 
     ``durable`` also waits until the content is on the disk; a heartbeat does not need that.
     """
@@ -48,7 +55,7 @@ def write_atomically(path: Path, content: str | bytes, *, durable: bool = True) 
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}.tmp")
     try:
         with temporary.open("wb") as file:
-            file.write(content.encode() if isinstance(content, str) else content)
+            yield file
             if durable:
                 file.flush()
                 os.fsync(file.fileno())
