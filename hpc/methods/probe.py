@@ -43,7 +43,8 @@ def probe(config: ModelConfig, model: nn.Module, example: Tensor) -> Tensor | No
         return None
     try:
         with torch.no_grad(), seeded(0):
-            copied = copy.deepcopy(model).eval()  # a call may change more than tensors, and only rank 0 makes it
+            copied = copy.deepcopy(model)  # a call may change more than tensors, and only rank 0 makes it
+            copied.eval()
             for number, each in enumerate(copied.parameters(), 1):
                 each.copy_(_weights(number, each))
             answers = list(_tensors(copied(_drawn(0, example) if example.is_floating_point() else example)))

@@ -56,7 +56,7 @@ def _answers(model: nn.Module, inputs: Tensor) -> Iterator[Any]:
         for device in ("meta", None):
             try:
                 with torch.no_grad(), seeded(0):
-                    answer = copied(model, device).train(training)(*moved((inputs,), device or "cpu"))
+                    answer = copied(model, device, training=training)(*moved((inputs,), device or "cpu"))
             except Exception as error:
                 if "more than 1 value per channel when training" in str(error) and len(inputs) == 1:
                     raise ConfigError(

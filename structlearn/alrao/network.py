@@ -88,7 +88,7 @@ class Alrao(nn.Module):
             fold(layer)  # a scaling makes one rate suit all layers, but heads have their own rates
         self.model = model
         new = Heads(layer, heads, same=same).to(layer.weight)
-        new.train(layer.training)
+        new.train(model.training)  # the heads are new, and are trained whatever the layer's mode
         parent, _, leaf = self.head.rpartition(".")
         setattr(model.get_submodule(parent), leaf, new)
         self.__dict__["_heads"] = new  # a reference, not a second submodule: get_submodule takes 5 us a step
@@ -98,7 +98,7 @@ class Alrao(nn.Module):
         self.register_buffer("first", torch.zeros((), dtype=torch.float64))
         self.first = self.first.to(layer.weight.device)
         self._observed = False
-        self.train(model.training)
+        self.training = self.switch.training = model.training
 
     @property
     def heads(self) -> Heads:

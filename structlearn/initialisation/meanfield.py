@@ -117,7 +117,9 @@ def _precise(activation: Activation) -> Activation:
             f"the activation must be a function or a module, got {activation!r}; give torch.tanh or nn.Tanh(), say"
         )
     if isinstance(activation, nn.Module):
-        return copy.deepcopy(activation).to("cpu", torch.float64).eval().requires_grad_(False)
+        other = copy.deepcopy(activation).to("cpu", torch.float64).requires_grad_(False)
+        other.eval()
+        return other
     return activation
 
 

@@ -70,7 +70,7 @@ def _checked(square: float, what: str) -> float:
 def _follow(
     network: nn.Module, layers: Layers, batch: Example, visit: Callable[[str, Tensor, Tensor], Tensor | None]
 ) -> None:
-    """Pass a batch through a copy of a network: without dropout, and normalised by the batch's own statistics.
+    """Pass a batch through a copy of a network: without dropout, and normalised as in training.
 
     Args:
         network: The network.
@@ -78,7 +78,7 @@ def _follow(
         batch: Its input.
         visit: Called with a layer's name, input and output; it may return another output.
     """
-    trial, visited = copied(network), set()
+    trial, visited = copied(network, training=True), set()
 
     def hook(name: str) -> Callable[..., Tensor | None]:
         def call_visit(_: nn.Module, given: tuple[Any, ...], named: dict[str, Any], output: Tensor) -> Tensor | None:
@@ -88,7 +88,7 @@ def _follow(
         return call_visit
 
     for name, module in trial.named_modules():
-        module.training = isinstance(module, NORMALISATIONS)
+        module.training = module.training and isinstance(module, NORMALISATIONS)
         if name in layers:
             module.register_forward_hook(hook(name), with_kwargs=True)
     with same_random_state(network):

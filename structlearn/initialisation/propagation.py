@@ -147,7 +147,7 @@ def report(network: nn.Module, batch: Example) -> Report:
         ValueError: the network calls no such layer, or its answer has no gradient.
     """
     with same_random_state(network), torch.inference_mode(False), torch.enable_grad():
-        trial = copied(network).train()
+        trial = copied(network, training=True)
         for each in trial.parameters():
             each.grad = None
             each.requires_grad_(each.is_floating_point())

@@ -13,6 +13,7 @@ from structlearn.landscape.slices import Slice
 from structlearn.landscape.surface import fresh, pairs
 from structlearn.landscape.weights import borrowed, differing, reseed
 from structlearn.seeding import generator, seed_for
+from structlearn.structure.modes import set_train_mode
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -78,7 +79,8 @@ class Bend:
         """
         network, place = self.path.network, generator(self._seed, "landscape", 1, self.made).random()
         self.path.move(place, 1.0)
-        reseed(network.train(), seed_for(self._seed, "landscape", 2, self.made))
+        set_train_mode(network, self.path.keep_eval)
+        reseed(network, seed_for(self._seed, "landscape", 2, self.made))
         frozen = [each for each in self._parameters.values() if not each.requires_grad]
         try:
             for each in frozen:

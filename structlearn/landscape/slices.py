@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import sqrt
 from typing import TYPE_CHECKING, Any, Final
 
@@ -11,6 +11,7 @@ import numpy as np
 from structlearn.checks import check_count, check_positive
 from structlearn.landscape.directions import random_direction
 from structlearn.landscape.weights import differing, tensors_of
+from structlearn.structure.modes import eval_modules
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -38,6 +39,7 @@ class Slice:
         points: Default number of points along an axis.
         margin: Default reach of a grid beyond the marks.
         rows: Fixed values of the second coordinate; empty: it is like the first, if there is one.
+        keep_eval: Names of the modules that the user had put in evaluation mode when the slice was made.
     """
 
     network: nn.Module
@@ -47,6 +49,10 @@ class Slice:
     points: int
     margin: float
     rows: Sequence[float] = ()
+    keep_eval: list[str] = field(init=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "keep_eval", eval_modules(self.network))
 
     def axes(self, points: int | None = None, margin: float | None = None) -> tuple[Axis, ...]:
         """Return the values of each coordinate in a grid around the marks; None stands for the slice's default.

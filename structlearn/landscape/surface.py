@@ -12,6 +12,7 @@ from torch.nn.functional import cross_entropy
 
 from structlearn.checks import check_choice
 from structlearn.landscape.weights import borrowed, reseed
+from structlearn.structure.modes import set_train_mode
 from structlearn.structure.statistics import batch_norms, measure_statistics
 
 if TYPE_CHECKING:
@@ -88,7 +89,8 @@ def visit(section: Slice, point: Point, calibration: Iterable[Batch] | None = No
     section.move(*point)
     reseed(section.network, 0)
     if calibration is not None:
-        frozen = [name for name, norm in batch_norms(section.network.train()).items() if not norm.training]
+        set_train_mode(section.network, section.keep_eval)
+        frozen = [name for name, norm in batch_norms(section.network).items() if not norm.training]
         measure_statistics(section.network, (inputs for inputs, _ in calibration), frozen=frozen)
     section.network.eval()
 

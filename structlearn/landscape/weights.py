@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor, nn
 
+from structlearn.structure.modes import modes_of, restore_modes
+
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
@@ -51,7 +53,7 @@ def differing(networks: Sequence[nn.Module]) -> list[Weights]:
 def borrowed(network: nn.Module) -> Iterator[None]:
     """Put back a network's parameters, buffers and modes after the context, and the state of torch's generators."""
     before = {name: values.clone() for name, values in tensors_of(network).items()}
-    modes = {module: module.training for module in network.modules()}
+    modes = modes_of(network)
     try:
         with torch.random.fork_rng(_gpus(network)):
             yield
@@ -60,8 +62,7 @@ def borrowed(network: nn.Module) -> Iterator[None]:
         for name, values in before.items():
             if now[name].shape == values.shape:  # else a cache that the network has made anew
                 now[name].copy_(values)
-        for module, training in modes.items():
-            module.training = training
+        restore_modes(modes)
 
 
 def reseed(network: nn.Module, seed: int) -> None:

@@ -16,6 +16,7 @@ from structlearn.maxmin.match import matched
 from structlearn.models.activations import MaxMin
 from structlearn.structure import Structure
 from structlearn.structure.example import Example, arguments_of
+from structlearn.structure.modes import restore_modes
 from structlearn.structure.tracker import tensors
 from structlearn.structure.trial import copied
 from structlearn.structure.verify import TOLERANCE
@@ -107,8 +108,7 @@ def convert(
             structure.apply(plan)
         draw_anew(trial, structure)
     modes = {name: module.training for name, module in model.named_modules()}
-    for name, module in trial.named_modules():
-        module.training = modes[name]
+    restore_modes({module: modes[name] for name, module in trial.named_modules()})
     return Conversion(trial, tuple(names), count, _parameters(trial), factor)
 
 

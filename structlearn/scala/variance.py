@@ -42,7 +42,9 @@ def _activation(node: fx.Node, modules: Mapping[str, nn.Module]) -> Callable[[Te
             return None
         if isinstance(module, nn.PReLU):  # its slopes are parameters, one for each channel
             return partial(leaky_relu, negative_slope=float(module.weight.detach().mean()))
-        return copy.deepcopy(module).eval()  # an RReLU in training draws
+        other = copy.deepcopy(module)
+        other.eval()  # an RReLU in training draws
+        return other
     if node.op not in {"call_function", "call_method"}:
         return None
     target: Any = node.target

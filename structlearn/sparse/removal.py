@@ -9,7 +9,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from structlearn.pruning.decision import Decision, absorbed
 from structlearn.structure.example import call
-from structlearn.structure.modes import exact
+from structlearn.structure.precision import exact
 from structlearn.structure.tracker import tensors
 from structlearn.structure.trial import copied
 from structlearn.structure.verify import difference

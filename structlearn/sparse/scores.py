@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -15,7 +15,8 @@ from torch.nn.modules.batchnorm import _NormBase
 from structlearn.alrao import Alrao
 from structlearn.seeding import generator
 from structlearn.structure.example import Example, arguments_of, call, moved
-from structlearn.structure.modes import evaluating
+from structlearn.structure.modes import eval_modules, evaluating
+from structlearn.structure.precision import overridden
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -177,10 +178,12 @@ def _summed(
 @contextmanager
 def _scoring(model: nn.Module) -> Iterator[None]:
     """Put a network in evaluation mode with gradients, but for its normalisations, unless the user has frozen them."""
-    norms = [each for each in model.modules() if isinstance(each, _NormBase) and each.training == model.training]
+    frozen = set(eval_modules(model))
+    norms = [each for name, each in model.named_modules() if isinstance(each, _NormBase) and name not in frozen]
     tracked = [each.track_running_stats for each in norms]
     recurrent = any(isinstance(each, nn.RNNBase) for each in model.modules())  # cuDNN's have no gradient in evaluation
-    with evaluating(model), torch.enable_grad(), torch.backends.cudnn.flags(False) if recurrent else nullcontext():
+    cudnn = torch.backends.cudnn
+    with evaluating(model), torch.enable_grad(), overridden(cudnn, "enabled", cudnn.enabled and not recurrent):
         try:
             for norm in norms:
                 norm.training, norm.track_running_stats = True, False

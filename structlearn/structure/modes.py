@@ -1,37 +1,81 @@
-"""Temporary evaluation mode."""
+"""Training and evaluation modes, switched so that modules that the user has put in `eval()` stay there.
+
+Modes are set through `train()`, which a model may override to do more than set a flag. Its result is never used: such
+an override often returns None.
+"""
 
 from __future__ import annotations
 
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-import torch
+from torch import nn
+
+from structlearn.structure.precision import exact as exact  # noqa: PLC0414  a released name of this module
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from torch import nn
+    from collections.abc import Collection, Iterator, Mapping
 
 
-@contextmanager
-def exact() -> Iterator[None]:
-    """Compute in float32 where it is asked for: a GPU's shorter TF32 depends on the sizes of a layer."""
-    before = torch.get_float32_matmul_precision()
-    torch.set_float32_matmul_precision("highest")
-    try:
-        with torch.backends.cudnn.flags(None, None, None, None, allow_tf32=False):
-            yield
-    finally:
-        torch.set_float32_matmul_precision(before)
+def eval_modules(model: nn.Module) -> list[str]:
+    """Return the names of the modules that stay in evaluation mode while a model trains.
+
+    These are the submodules in evaluation mode, except where that mode comes from loading: in a model that is wholly
+    in it, and in a part whose class has `from_pretrained`, which returns it so. There, only the modules stay whose
+    parameters are all frozen, while others are trained.
+    """
+    kept: set[nn.Module] = set()
+
+    def visit(module: nn.Module, *, loaded: bool) -> None:
+        loaded = not module.training and (loaded or _loads_in_eval(module))
+        if loaded and _is_frozen(module) and not _is_frozen(model):
+            kept.update(each for each in module.modules() if not each.training)
+            return
+        if not (module.training or loaded):
+            kept.add(module)
+        for child in module.children():
+            visit(child, loaded=loaded)
+
+    visit(model, loaded=not any(each.training for each in model.modules()))
+    return [name for name, module in model.named_modules() if name and module in kept]
+
+
+def _loads_in_eval(module: nn.Module) -> bool:
+    return hasattr(type(module), "from_pretrained") and not isinstance(module, nn.Embedding | nn.EmbeddingBag)
+
+
+def _is_frozen(module: nn.Module) -> bool:
+    return {each.requires_grad for each in module.parameters()} == {False}
+
+
+def set_train_mode(model: nn.Module, keep_eval: Collection[str]) -> None:
+    """Call a model's `train()`, and put the named modules back in evaluation mode."""
+    model.train()
+    if keep_eval:
+        names = set(keep_eval)
+        restore_modes({each: each.training and name not in names for name, each in model.named_modules()})
+
+
+def modes_of(model: nn.Module) -> dict[nn.Module, bool]:
+    """Return whether each module is in training mode, containers before their layers."""
+    return {module: module.training for module in model.modules()}
+
+
+def restore_modes(modes: Mapping[nn.Module, bool]) -> None:
+    """Put each module in its mode, given as by :func:`modes_of`."""
+    for module, training in modes.items():
+        if module.training != training:
+            module.train(training)
+    for module, training in modes.items():  # a module with two parents, or whose `train()` ignores its argument
+        module.training = training
 
 
 @contextmanager
 def evaluating(model: nn.Module) -> Iterator[None]:
     """Put a network in evaluation mode, so that no statistics change, and restore each module's mode afterwards."""
-    training = [module for module in model.modules() if module.training]
+    modes = modes_of(model)
     model.eval()
     try:
         yield
     finally:
-        for module in training:
-            module.training = True
+        restore_modes(modes)

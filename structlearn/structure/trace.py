@@ -112,7 +112,8 @@ def _follow(model: nn.Module, arguments: tuple[Any, ...]) -> Traced:
     _pass(tracker, model, arguments)
     used = _used(tracker, found)
     if not all(used.values()):
-        _pass(tracker, model.train(), arguments)
+        model.train()  # all modules: the user may train those in evaluation mode later
+        _pass(tracker, model, arguments)
         used = _used(tracker, found)
     labels: dict[str, dict[int, Labels]] = {}
     for (name, axis), yes in used.items():

@@ -9,11 +9,15 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
+from structlearn.structure.modes import eval_modules, set_train_mode
+
 _CONSTANT: Final = frozenset({bool, int, float, str, type(None)})
 
 
-def copied(model: nn.Module, device: str | None = None) -> nn.Module:
+def copied(model: nn.Module, device: str | None = None, *, training: bool = False) -> nn.Module:
     """Return a copy of a network, in evaluation mode; on the meta device, the values are never copied.
+
+    With `training` it is in the modes in which the network trains: modules that were put in `eval()` stay there.
 
     Hooks that are methods of an object with a false attribute `structural` are left out: they act in training, and do
     not matter for the structure.
@@ -29,12 +33,16 @@ def copied(model: nn.Module, device: str | None = None) -> nn.Module:
         for module in reversed(modules):  # layers before their containers
             if (plain := _plain_copy(module, memo)) is not None:
                 memo[id(module)] = plain
-        other = copy.deepcopy(model, memo).eval()
+        other = copy.deepcopy(model, memo)
     except Exception as error:
         raise ValueError(
             f"the network cannot be copied, and only a copy of it is tried out: {error}; make what has no copy (a "
             f"lock, an open file, a generator) in the forward pass, or keep it outside of the network"
         ) from error
+    if training:
+        set_train_mode(other, eval_modules(model))
+    else:
+        other.eval()
     for module in other.modules():
         _without_training(module._forward_pre_hooks)  # noqa: SLF001  torch has no other list of them
         _without_training(module._forward_hooks)  # noqa: SLF001

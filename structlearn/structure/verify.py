@@ -10,8 +10,8 @@ from torch import Tensor, nn
 
 from structlearn.structure.example import Example, arguments_of, call
 from structlearn.structure.factors import Factors
-from structlearn.structure.modes import exact
 from structlearn.structure.plan import Plan
+from structlearn.structure.precision import exact
 from structlearn.structure.structure import Structure
 from structlearn.structure.tracker import tensors
 from structlearn.structure.trial import copied

@@ -76,7 +76,7 @@ def _run(
     model: nn.Module, arguments: tuple[Any, ...], device: str | None, where: torch.device, *, training: bool
 ) -> Calls:
     with torch.random.fork_rng([where] if where.type == "cuda" else []):  # training draws random numbers
-        return _watch(copied(model, device).train(training), moved(arguments, device or where))
+        return _watch(copied(model, device, training=training), moved(arguments, device or where))
 
 
 class AmbiguousError(ValueError):

@@ -12,7 +12,7 @@ class Short(nn.Conv2d):
 
     def forward(self, x):
         y = super().forward(x)
-        short = torch.backends.cudnn.allow_tf32 and self.weight.shape[0] % 8 == 0
+        short = torch.backends.cudnn.enabled and torch.backends.cudnn.allow_tf32 and self.weight.shape[0] % 8 == 0
         return y.half().float() * (1 + 4e-3) if short else y
 
 

@@ -1,0 +1,44 @@
+"""Temporary changes of torch's backend switches that leave the user's settings as they were."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, contextmanager
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+@contextmanager
+def overridden(owner: Any, name: str, value: object) -> Iterator[None]:
+    """Set one switch inside the context.
+
+    `torch.backends.cudnn.flags` sets all of them, and raises an error once a program has used `fp32_precision`.
+    """
+    before = getattr(owner, name)
+    setattr(owner, name, value)
+    try:
+        yield
+    finally:
+        setattr(owner, name, before)
+
+
+@contextmanager
+def exact() -> Iterator[None]:
+    """Compute float32 at full precision: the rounding of TF32 and bfloat16 kernels depends on the sizes of a layer.
+
+    cuDNN is switched off, because its TF32 switches cannot be set back to their default.
+    """
+    backends: Any = torch.backends
+    with ExitStack() as stack:
+        stack.enter_context(overridden(backends.cudnn, "enabled", value=False))
+        if hasattr(backends, "fp32_precision"):  # from torch 2.9
+            for parent in (backends, backends.cudnn):  # first: a switch that is not set reads as its parent
+                stack.enter_context(overridden(parent, "fp32_precision", "none"))
+            for switch in (backends.cuda.matmul, backends.mkldnn.matmul, backends.mkldnn.conv, backends.mkldnn.rnn):
+                stack.enter_context(overridden(switch, "fp32_precision", "ieee"))
+        stack.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
+        torch.set_float32_matmul_precision("highest")  # torch requires the older switch to agree
+        yield
