@@ -20,6 +20,7 @@ from structlearn.hpc.reporting.clock import Clock
 from structlearn.hpc.reporting.progress import Shown
 from structlearn.hpc.reporting.reporter import Reporter
 from structlearn.hpc.runstate import RunState
+from structlearn.structure.modes import eval_modules, set_train_mode
 
 
 class Engine:
@@ -31,6 +32,8 @@ class Engine:
         self.reporter = Reporter(parts, self.state)
         self._clock = Clock(parts.device)
         self._base_lrs = [group["lr"] for group in parts.optimizer.param_groups]
+        self._keep_eval = eval_modules(parts.model)
+        set_train_mode(parts.model, self._keep_eval)
         self._forward: Model = self._compiled()
 
     def _compiled(self) -> Model:
@@ -68,7 +71,7 @@ class Engine:
         state = self.state
         if not state.place.ended_by:  # a run that is done stays done
             self.reporter.beat("starting")
-        self.parts.model.train()
+        set_train_mode(self.parts.model, self._keep_eval)
         while not state.place.ended_by:
             at_rung = self.parts.at_rung(state.place.epoch)
             if at_rung or self._train_epoch() is Pause.STOP:
@@ -205,7 +208,7 @@ class Engine:
             state.choose(parts, valid, best=best)
         if place.ended_by and not parts.exchange.replicated and parts.comm.size > 1:
             self._evaluate_each_rank()
-        parts.model.train()
+        set_train_mode(parts.model, self._keep_eval)
         self._clock.enter("")
         place.seconds = self.reporter.seconds()
         state.record["epochs"].append(

@@ -39,6 +39,7 @@ from structlearn.hpc.files.recordfile import RecordFile
 from structlearn.hpc.files.versions import versions
 from structlearn.hpc.methods import alrao, assembly, cutting, device, optimizer, pointers, weights
 from structlearn.hpc.methods.criterion import criterion
+from structlearn.hpc.methods.modes import describe_modes
 from structlearn.hpc.methods.noise import NoiseWatch
 from structlearn.hpc.methods.objective import Objective
 from structlearn.hpc.methods.probe import probe
@@ -181,6 +182,8 @@ def assemble(config: Config, comm: Communicator, stop: Stop, tell: Callable[[str
 
     def begin(network: nn.Module) -> None:
         check_network(config, network, example, dataset.task, dataset.outputs)
+        for line in describe_modes(network):
+            tell(line)
         probes.append(probe(config.model, network, example) if comm.rank == 0 else None)
         load(network)
         start(config, network, dataset, feed, comm)

@@ -31,6 +31,7 @@ class Trained:
         about: facts about the data that it was trained on.
         scaler: standardises the targets of a regression as in training. The network's answers are standardised, too.
         fingerprint: checksum of the samples that it was trained on.
+        keep_eval: names of the modules that were in evaluation mode throughout training.
 
     Raises:
         RunError: the run has not ended, or its checkpoints are damaged.
@@ -44,7 +45,7 @@ class Trained:
         self.config, self.about, self.scaler = ended.config, ended.data, ended.scaler
         self.device = device or torch.device("cuda" if torch.cuda.is_available() else "cpu")
         self.model = ended.model.to(self.device)
-        self.fingerprint = ended.fingerprint
+        self.fingerprint, self.keep_eval = ended.fingerprint, ended.keep_eval
 
     def objective(self, criterion: Callable[..., torch.Tensor] | None = None) -> Objective:
         """Return what calls and scores the network, as the run does.

@@ -8,13 +8,14 @@ import torch
 
 from structlearn.hpc.files.tree import flatten
 
-# numpy has no bfloat16 and HDF5 no bool: their bits are stored, exactly, as integers of the same size.
-AS_INTEGER: Final = {torch.bfloat16: torch.int16, torch.bool: torch.uint8}
+_BYTE_FLOATS: Final = [getattr(torch, name) for name in dir(torch) if name.startswith(("float8_", "float4_"))]
+# numpy has no bfloat16 or float8, and HDF5 no bool: their bits are stored, exactly, as integers of the same size.
+AS_INTEGER: Final = {torch.bfloat16: torch.int16} | dict.fromkeys([torch.bool, *_BYTE_FLOATS], torch.uint8)
 NAMES: Final = {
     kind: str(kind).removeprefix("torch.")
     for kind in (
-        torch.float64, torch.float32, torch.float16, torch.bfloat16,
-        torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8, torch.bool,
+        torch.float64, torch.float32, torch.float16, *AS_INTEGER,
+        torch.int64, torch.int32, torch.int16, torch.int8, torch.uint64, torch.uint32, torch.uint16, torch.uint8,
     )
 }  # fmt: skip
 
@@ -25,6 +26,15 @@ class Snapshot(NamedTuple):
     skeleton: Any
     arrays: dict[str, npt.NDArray[Any]]
     dtypes: dict[str, str]
+
+
+def storable(state: Any) -> tuple[Any, dict[str, torch.Tensor]]:
+    """Return the skeleton and the tensors of a state. Raises TypeError if a checkpoint cannot hold it."""
+    skeleton, tensors = flatten(state)
+    for name, tensor in tensors.items():
+        if tensor.dtype not in NAMES:
+            raise TypeError(f"state {name}: a tensor of {tensor.dtype} cannot be written to a checkpoint")
+    return skeleton, tensors
 
 
 def snapshot(state: Any, spare: dict[str, npt.NDArray[Any]] | None = None) -> Snapshot:
@@ -38,12 +48,10 @@ def snapshot(state: Any, spare: dict[str, npt.NDArray[Any]] | None = None) -> Sn
     Raises:
         TypeError: the state holds something other than plain values and tensors.
     """
-    skeleton, tensors = flatten(state)
+    skeleton, tensors = storable(state)
     arrays, dtypes = {}, {}
     for name, tensor in tensors.items():
         kind = tensor.dtype
-        if kind not in NAMES:
-            raise TypeError(f"state {name}: a tensor of {kind} cannot be written to a checkpoint")
         array = (tensor.view(AS_INTEGER[kind]) if kind in AS_INTEGER else tensor).numpy(force=True)
         kept = spare.pop(name, None) if spare else None
         if spare is None or not tensor.is_cpu:  # values from a device are a copy already

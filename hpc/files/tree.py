@@ -1,7 +1,7 @@
 """Conversion of a nested state (from ``state_dict``) to a JSON skeleton and named tensors, and back.
 
 Only plain values are restored: dicts, lists, tuples, numbers, text, None and tensors. Nothing is ever unpickled,
-so a checkpoint from a stranger cannot run code.
+so a checkpoint from a stranger cannot run code. Complex and sparse tensors are stored as their real, dense parts.
 """
 
 from functools import lru_cache
@@ -10,6 +10,14 @@ from typing import Any, Final
 import torch
 
 _PLAIN: Final = frozenset({type(None), bool, int, float, str})
+_LAYOUTS: Final = {
+    "sparse_coo": ("_indices", "_values"),
+    "sparse_csr": ("crow_indices", "col_indices", "values"),
+    "sparse_bsr": ("crow_indices", "col_indices", "values"),
+    "sparse_csc": ("ccol_indices", "row_indices", "values"),
+    "sparse_bsc": ("ccol_indices", "row_indices", "values"),
+}
+"""Methods that return the parts of a sparse tensor, by its layout."""
 
 
 def flatten(state: Any) -> tuple[Any, dict[str, torch.Tensor]]:
@@ -19,27 +27,41 @@ def flatten(state: Any) -> tuple[Any, dict[str, torch.Tensor]]:
         TypeError: the state holds something that a checkpoint cannot hold; names its path.
     """
     tensors: dict[str, torch.Tensor] = {}
+    return _skeleton(state, (), tensors), tensors
 
-    def walk(value: Any, path: tuple[str, ...]) -> Any:
-        if type(value) in _PLAIN:
-            return {"value": value}
-        if isinstance(value, torch.Tensor):
-            name = "/".join(path) or "value"
-            tensors[name] = value.detach() if value.requires_grad else value
-            return {"tensor": name}
-        if isinstance(value, dict):
-            for key in value:
-                if type(key) not in {str, int}:
-                    raise TypeError(f"state {'/'.join(path)}: a key is {key!r}, but keys are text or integers")
-            return {"dict": [[key, walk(inner, (*path, _word(key)))] for key, inner in value.items()]}
-        if isinstance(value, list | tuple):
-            kind = "list" if isinstance(value, list) else "tuple"
-            if _PLAIN.issuperset(map(type, value)):
-                return {kind: [{"value": inner} for inner in value]}
-            return {kind: [walk(inner, (*path, str(place))) for place, inner in enumerate(value)]}
-        raise TypeError(f"state {'/'.join(path)}: {type(value).__name__} cannot be written to a checkpoint")
 
-    return walk(state, ()), tensors
+def _skeleton(value: Any, path: tuple[str, ...], tensors: dict[str, torch.Tensor]) -> Any:
+    """Return the skeleton of a value, and add its tensors to `tensors`."""
+    if type(value) in _PLAIN:
+        return {"value": value}
+    if isinstance(value, torch.Tensor):
+        return _tensor_skeleton(value.detach() if value.requires_grad else value, path, tensors)
+    if isinstance(value, dict):
+        for key in value:
+            if type(key) not in {str, int}:
+                raise TypeError(f"state {'/'.join(path)}: a key is {key!r}, but keys are text or integers")
+        return {"dict": [[key, _skeleton(inner, (*path, _word(key)), tensors)] for key, inner in value.items()]}
+    if isinstance(value, list | tuple):
+        kind = "list" if isinstance(value, list) else "tuple"
+        if _PLAIN.issuperset(map(type, value)):
+            return {kind: [{"value": inner} for inner in value]}
+        return {kind: [_skeleton(inner, (*path, str(place)), tensors) for place, inner in enumerate(value)]}
+    raise TypeError(f"state {'/'.join(path)}: {type(value).__name__} cannot be written to a checkpoint")
+
+
+def _tensor_skeleton(tensor: torch.Tensor, path: tuple[str, ...], tensors: dict[str, torch.Tensor]) -> Any:
+    if tensor.layout != torch.strided:
+        layout = str(tensor.layout).removeprefix("torch.")
+        if layout not in _LAYOUTS:
+            raise TypeError(f"state {'/'.join(path)}: a {layout} tensor cannot be written to a checkpoint")
+        parts = [getattr(tensor, part)() for part in _LAYOUTS[layout]]
+        coalesced = tensor.is_sparse and tensor.is_coalesced()
+        return {"sparse": _skeleton([layout, list(tensor.shape), coalesced, parts], path, tensors)}
+    if tensor.is_complex():
+        return {"complex": _tensor_skeleton(torch.view_as_real(tensor.resolve_conj()), path, tensors)}
+    name = "/".join(path) or "value"
+    tensors[name] = tensor.resolve_neg() if tensor.is_neg() else tensor
+    return {"tensor": name}
 
 
 def unflatten(skeleton: Any, tensors: dict[str, torch.Tensor]) -> Any:
@@ -52,15 +74,28 @@ def unflatten(skeleton: Any, tensors: dict[str, torch.Tensor]) -> Any:
             if content not in tensors:
                 raise ValueError(f"tensor {content} is missing")
             return tensors[content]
+        case "complex":
+            return torch.view_as_complex(unflatten(content, tensors))
+        case "sparse":
+            return _sparse(*unflatten(content, tensors))
         case "dict":
             return {key: unflatten(inner, tensors) for key, inner in content}
-        case "list":
-            return [unflatten(inner, tensors) for inner in content]
-        case "tuple":
-            return tuple(unflatten(inner, tensors) for inner in content)
+        case "list" | "tuple":
+            return (list if kind == "list" else tuple)(unflatten(inner, tensors) for inner in content)
         case "value":
             return content
     raise ValueError(f"not a skeleton: unknown kind {kind!r}")
+
+
+def _sparse(layout: str, shape: list[int], coalesced: bool, parts: list[Any]) -> torch.Tensor:
+    """Return a sparse tensor. Its indices are checked: torch would read outside of its memory for wrong ones."""
+    if layout not in _LAYOUTS:
+        raise ValueError(f"not a skeleton: unknown layout {layout!r}")
+    if layout == "sparse_coo":
+        return torch.sparse_coo_tensor(parts[0], parts[1], shape, check_invariants=True, is_coalesced=coalesced)
+    return torch.sparse_compressed_tensor(
+        parts[0], parts[1], parts[2], shape, layout=getattr(torch, layout), check_invariants=True
+    )
 
 
 @lru_cache(maxsize=4096)

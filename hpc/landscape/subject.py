@@ -21,6 +21,7 @@ from structlearn.hpc.config.devices import cpu_cores
 from structlearn.hpc.data.batches import Batch
 from structlearn.hpc.data.dataset import PartName, same_samples
 from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.files.snapshot import snapshot
 from structlearn.hpc.landscape.request import Request
 from structlearn.hpc.landscape.result import Point, Result
 from structlearn.hpc.methods.criterion import criterion
@@ -83,6 +84,7 @@ class Subject:
                 self.slice = landscape.random_plane(networks[0], options["seed"])
         except ValueError as error:
             raise ConfigError(f"{', '.join(request.runs)}: {error}") from None
+        self.slice.keep_eval[:] = self._first.keep_eval  # the loaded networks are wholly in evaluation mode
         if (dataset := self._first.data(self._first.config.data)) is None:
             raise RunError(
                 f"{request.runs[0]}: the samples of {self._first.config.data.name} are not those that the run was "
@@ -122,7 +124,8 @@ class Subject:
 
     def _plain(self, run: Trained) -> nn.Module:
         """Return a run's network in plain layers; that of a regression answers on the first run's scale."""
-        network = plain(run.model).eval()
+        network = plain(run.model)
+        network.eval()
         ours, theirs = self._first.scaler, run.scaler
         if ours is not None and theirs is not None and ours.about() != theirs.about():
             fold(network.cpu(), theirs.std / ours.std, (theirs.mean - ours.mean) / ours.std)
@@ -195,5 +198,6 @@ def _digest(network: nn.Module) -> str:
     """Return a checksum of a network's state. Take it before folding, which rounds differently on each device."""
     digest = hashlib.blake2b(digest_size=8)
     for values in network.state_dict().values():
-        digest.update(values.cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
+        for array in snapshot(values).arrays.values():
+            digest.update(array.data)
     return digest.hexdigest()

@@ -20,6 +20,7 @@ from structlearn.hpc.methods.assembly import chosen, prepared
 from structlearn.hpc.methods.probe import differs, probe
 from structlearn.rescale import rescale
 from structlearn.structure import Plan, Structure
+from structlearn.structure.modes import eval_modules, evaluating
 from structlearn.training import plain as plain_of
 
 
@@ -39,6 +40,8 @@ class Ended(NamedTuple):
     """Checksum of the samples that it was trained on."""
     scaler: Scaler | None
     """Standardised the targets of a regression in training; None: they stayed as they are."""
+    keep_eval: list[str]
+    """Names of the modules that were in evaluation mode throughout training."""
 
 
 def _refuse(text: str) -> None:
@@ -87,14 +90,16 @@ def read(run_dir: Path, edited: Callable[[str], None] = _refuse, *, plain: bool 
                 f"weights: its code has changed"
             )
 
-    model = built(config, shared, look).eval()
+    model = built(config, shared, look)
+    keep_eval = eval_modules(model.model if isinstance(model, Alrao) else model)
+    model.eval()
     model = _folded(model) if plain else model
     scaler = None
     if standard := data.pop("targets", None):
         scaler = Scaler(*(torch.tensor(standard[key], dtype=torch.float64) for key in ("mean", "std")))
         if plain:
             rescale(model, scaler.std, scaler.mean)
-    return Ended(config, model, _example(data), data, passed_over, shared["samples"], scaler)
+    return Ended(config, model, _example(data), data, passed_over, shared["samples"], scaler, keep_eval)
 
 
 def _folded(model: nn.Module) -> nn.Module:
@@ -126,7 +131,8 @@ def built(config: Config, shared: Mapping[str, Any], look: Callable[[nn.Module],
         Structure(model, _example(data)).apply(plan)
     if isinstance(model, Alrao) and len(shared["answer"]["switch.alive"]) < model.switch.count:
         model.keep(0)  # whichever: the answer has its values
-    model.load_state_dict(shared["answer"])
+    with evaluating(model):  # the mode in which the state was saved: `eval()` may merge adapters into weights
+        model.load_state_dict(shared["answer"])
     training.regularizers.remove()
     return model
 

@@ -15,6 +15,7 @@ from structlearn.hpc.config.sparsity import MaskFile
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods import network
 from structlearn.hpc.methods.average import RunSwa
+from structlearn.hpc.methods.modes import leave_loaded_mode
 from structlearn.hpc.methods.network import Sizes
 from structlearn.hpc.methods.sparsity import FromFile
 from structlearn.hpc.own import call
@@ -106,6 +107,7 @@ def prepared(
         if isinstance(layer, Recurrent):
             layer.carries = isinstance(config.data, TextFiles) and config.data.carry
     load(model)
+    leave_loaded_mode(model)
     if network.weights_of(config.model) is None:
         trained = None if isinstance(config.model, Custom) else False  # a function of the user's may load weights
     else:

@@ -1,5 +1,7 @@
 """Construction of the configured optimiser: from torch.optim in its fastest form, or Alrao's."""
 
+from typing import Any
+
 import torch
 from torch import nn
 from torch.optim import Optimizer
@@ -14,7 +16,7 @@ def build(config: OptimizerConfig, model: nn.Module, seed: int = 0, rank: int = 
     """Build the configured optimiser, for all trainable parameters of a network.
 
     ``fused`` updates all parameters in one kernel, on the CPU too. If there is no fused form (RMSprop; Adagrad on a
-    CUDA device; a rate for every unit), ``foreach`` needs a few kernels.
+    CUDA device; complex parameters; a rate for every unit), ``foreach`` needs a few kernels.
 
     Args:
         config: the section ``optimizer``.
@@ -27,17 +29,18 @@ def build(config: OptimizerConfig, model: nn.Module, seed: int = 0, rank: int = 
         raise RunError("model: it has no parameter that can be trained; give one that has")
     decay, device = config.weight_decay, trained[0].device
     groups = grouped(trained, spared(model, config.decay))
+    kernel: dict[str, Any] = {"foreach": True} if any(each.is_complex() for each in trained) else {"fused": True}
     match config:
         case Sgd():
             return torch.optim.SGD(
                 groups, lr=config.lr, momentum=config.momentum, nesterov=config.nesterov, weight_decay=decay,
-                fused=True,
+                **kernel,
             )  # fmt: skip
         case Adam():
             kind = torch.optim.AdamW if config.decoupled else torch.optim.Adam
-            return kind(groups, lr=config.lr, betas=config.betas, eps=config.eps, weight_decay=decay, fused=True)
+            return kind(groups, lr=config.lr, betas=config.betas, eps=config.eps, weight_decay=decay, **kernel)
         case Adagrad():
-            fused = {"fused": True} if device.type == "cpu" else {"foreach": True}
+            fused = kernel if device.type == "cpu" else {"foreach": True}
             return torch.optim.Adagrad(groups, lr=config.lr, eps=config.eps, weight_decay=decay, **fused)
         case RmsProp():
             return torch.optim.RMSprop(

@@ -8,25 +8,31 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from structlearn.hpc.files.snapshot import snapshot
+from structlearn.hpc.files.tree import flatten, unflatten
+
 
 def split(model: nn.Module) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
-    """Return a model's state as (parameters, buffers)."""
+    """Return a model's state as (parameters, buffers and extra state)."""
     names = {name for name, _ in model.named_parameters(remove_duplicate=False)}
     state = model.state_dict()
     parameters = {name: value for name, value in state.items() if name in names}
     return parameters, {name: value for name, value in state.items() if name not in names}
 
 
-def on_host(state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """Copy a state to host memory."""
-    return {name: value.to("cpu", copy=True) for name, value in state.items()}
+def on_host(state: dict[str, Any]) -> dict[str, Any]:
+    """Copy a state to host memory, with the nested values of `get_extra_state`."""
+    skeleton, tensors = flatten(state)
+    copies: dict[str, Any] = unflatten(skeleton, {name: each.to("cpu", copy=True) for name, each in tensors.items()})
+    return copies
 
 
-def checksum(tensors: Iterable[torch.Tensor]) -> int:
-    """Return a checksum of all numbers in tensors."""
+def checksum(values: Iterable[Any]) -> int:
+    """Return a checksum of the tensors among the values of a state, whatever their type and layout."""
     found = 0
-    for each in tensors:
-        found = zlib.crc32(each.cpu().contiguous().view(-1).view(torch.uint8).numpy().data, found)
+    for value in values:
+        for array in snapshot(value).arrays.values():
+            found = zlib.crc32(array.data, found)
     return found
 
 

@@ -10,6 +10,7 @@ from structlearn.hpc.config.model import Custom
 from structlearn.hpc.config.root import Config
 from structlearn.hpc.data.chance import seeded
 from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.files.snapshot import storable
 from structlearn.methods.method import Task
 from structlearn.structure.example import moved
 from structlearn.structure.trial import copied
@@ -38,6 +39,7 @@ def check_network(config: Config, model: nn.Module, example: Tensor, task: Task,
     Raises:
         ConfigError: the network cannot be trained so.
     """
+    _check_state(config, model)
     own, size = isinstance(config.model, Custom), min(config.data.batch_size, len(example))
     if not own and size > 1:
         return
@@ -48,6 +50,18 @@ def check_network(config: Config, model: nn.Module, example: Tensor, task: Task,
                 f"model.name: {config.model.name} answers with {wrong}, but one tensor of the shape ({shape}) is "
                 f"needed; return that alone from its forward"
             )
+
+
+def _check_state(config: Config, model: nn.Module) -> None:
+    """Raise ConfigError if the first checkpoint would fail on a network's state."""
+    try:
+        storable({name: value for name, value in model.state_dict().items() if not nn.parameter.is_lazy(value)})
+    except TypeError as error:
+        raise ConfigError(
+            f"model.name: {config.model.name}: {error}; a state_dict may hold dense and sparse tensors that are not "
+            f"quantized, numbers, text, None, and lists, tuples and dicts of these: convert the value, or leave it out "
+            f"(a buffer: persistent=False)"
+        ) from error
 
 
 def _answers(model: nn.Module, inputs: Tensor) -> Iterator[Any]:

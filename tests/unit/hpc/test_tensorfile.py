@@ -145,10 +145,42 @@ def test_an_existing_file_is_not_overwritten(path):
     assert path.read_text() == "precious"
 
 
-@pytest.mark.parametrize("dtype", [torch.complex64, torch.float8_e4m3fn, torch.uint16], ids=str)
-def test_a_type_that_cannot_be_held_is_named_with_its_path(path, dtype):
-    with pytest.raises(TypeError, match=f"state model/w: a tensor of {dtype}"):
-        write(path, {"model": {"w": torch.zeros(2, dtype=dtype)}})
+def test_a_type_that_cannot_be_held_is_named_with_its_path(path):
+    with pytest.raises(TypeError, match=f"state model/w: a tensor of {torch.bits8}"):
+        write(path, {"model": {"w": torch.empty(2, dtype=torch.bits8)}})
+
+
+UNCOMMON = [
+    torch.complex32, torch.complex64, torch.complex128, torch.float8_e4m3fn, torch.float8_e5m2,
+    torch.uint16, torch.uint32, torch.uint64,
+]  # fmt: skip
+
+
+@pytest.mark.filterwarnings("ignore:ComplexHalf")
+@pytest.mark.parametrize("dtype", UNCOMMON, ids=str)
+def test_uncommon_types_come_back_bit_for_bit(path, dtype):
+    whole = random_bits(dtype, 3, 4)
+    state = {"whole": whole, "transposed": whole.T, "scalar": whole[1, 2], "empty": whole[:, :0]}
+    found = there_and_back(path, state)
+    assert (found["empty"].dtype, found.pop("empty").shape) == (dtype, (3, 0))
+    for name, tensor in found.items():
+        assert_same(tensor, state[name])
+
+
+def test_lazy_conjugates_and_negations_come_back_with_their_values(path):
+    numbers = torch.tensor([1 + 2j, 3 - 4j])
+    conjugate, negated = there_and_back(path, [numbers.conj(), numbers.conj().imag])
+    assert conjugate.tolist() == [1 - 2j, 3 + 4j]
+    assert negated.tolist() == [-2, 4]
+
+
+@pytest.mark.filterwarnings("ignore:Sparse")
+@pytest.mark.parametrize("layout", ["coo", "csr", "csc", "bsr", "bsc"])
+def test_a_sparse_tensor_comes_back_in_its_layout(path, layout):
+    dense, kind = torch.arange(16.0).view(4, 4).triu(), getattr(torch, f"sparse_{layout}")
+    found = there_and_back(path, dense.to_sparse(layout=kind, blocksize=(2, 2) if layout[0] == "b" else None))
+    assert found.layout == kind
+    assert torch.equal(found.to_dense(), dense)
 
 
 # --- what is not whole is refused --------------------------------------------------------------------------

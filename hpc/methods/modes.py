@@ -1,0 +1,35 @@
+"""The modes in which a run trains the modules of a model, and the line that reports them."""
+
+from collections.abc import Collection
+from typing import Final
+
+from torch import nn
+
+from structlearn.structure.modes import eval_modules, restore_modes
+
+_MOST_LISTED: Final = 5
+
+
+def leave_loaded_mode(model: nn.Module) -> None:
+    """Put all modules of a new model in training mode, except those that the user has put in `eval()`."""
+    kept = set(eval_modules(model))
+    restore_modes({module: name not in kept for name, module in model.named_modules()})
+
+
+def describe_modes(model: nn.Module) -> list[str]:
+    """Return a line on the modules of a new model that are in evaluation mode; none if there are none."""
+    kept = dict.fromkeys(eval_modules(model))
+    switched = dict.fromkeys(name for name, each in model.named_modules() if not each.training and name not in kept)
+    parts = []
+    if kept:
+        parts.append(f"in evaluation mode throughout training (no dropout, frozen statistics): {_outermost(kept)}")
+    if switched:
+        parts.append(f"switched to training mode: {_outermost(switched)}")
+    return [f"model: {'; '.join(parts)}"] if parts else []
+
+
+def _outermost(names: Collection[str]) -> str:
+    """Return a short list of the modules whose containers are not among the names."""
+    listed = [name or "the model" for name in names if not name or name.rpartition(".")[0] not in names]
+    more = f" and {len(listed) - _MOST_LISTED} more" if len(listed) > _MOST_LISTED else ""
+    return ", ".join(listed[:_MOST_LISTED]) + more
