@@ -3,6 +3,8 @@
 config.yaml     the resolved configuration, frozen when the run first starts
 status.json     state, epoch, step, heartbeat; replaced atomically
 record.h5       what the run measured
+samples.npz     which samples it trains on and holds out, for runs that start from its weights
+inherited.npz   the same, with scaling, columns and classes, of the weights that it started from
 checkpoints/    what the run resumes from, and the configurations that it had before (RUN_ID.yaml)
 masks/          the weights that a sparse run keeps, a file for each level
 landscapes/     results of structlearn landscape, a folder each
@@ -34,6 +36,8 @@ RECORD: Final = "record.h5"
 CHECKPOINTS: Final = "checkpoints"
 MANIFEST: Final = "manifest.json"
 """File that is written last: a checkpoint that has it is complete."""
+SAMPLES: Final = "samples.npz"
+INHERITED: Final = "inherited.npz"
 MASKS: Final = "masks"
 LOGS: Final = "logs"
 LOCK: Final = ".lock"

@@ -8,7 +8,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -16,13 +15,14 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.data import CustomData, DataConfig, Digits, ImageFiles, Images, Tabular, TextFiles
 from structlearn.hpc.config.files import locate
 from structlearn.hpc.config.images import ImageFolders
-from structlearn.hpc.config.sizes import check_padding, divide
+from structlearn.hpc.config.sizes import check_padding
 from structlearn.hpc.data.batches import Batches
-from structlearn.hpc.data.dataset import DataSet, InputType, Part, Samples, Source, Task
+from structlearn.hpc.data.dataset import DataSet, InputType, Part, Samples, Source
 from structlearn.hpc.data.feed import Feed
+from structlearn.hpc.data.inherited import Inherited
 from structlearn.hpc.data.objects import Objects
+from structlearn.hpc.data.partition import partition, subset
 from structlearn.hpc.data.scaling import Scaler, learnt, statistics
-from structlearn.hpc.data.splits import hold_out
 from structlearn.hpc.data.stream import Stream
 from structlearn.hpc.errors import ConfigError
 from structlearn.seeding import generator
@@ -41,6 +41,7 @@ def load(
     begun: bool = False,
     comm: Communicator | None = None,
     report: Callable[[str], None] = lambda _: None,
+    inherited: Inherited | None = None,
 ) -> DataSet:
     """Read the data set a configuration names, verify it, and split it from the seed.
 
@@ -54,15 +55,17 @@ def load(
         begun: the run has trained on these data already, so that the classes of a table are not asked about.
         comm: ranks that all call this, and share the hashing of image files.
         report: called with the progress of that.
+        inherited: the data of the weights that the run starts from, whose split, columns and scaling are kept.
 
     Raises:
         ConfigError: files are missing, or the data have fewer samples than are asked for.
         RunError: a file is damaged, or of another form than expected.
     """
-    source = read(config, seed, look=look, begun=begun, comm=comm, report=report)
+    data_seed, earlier = (inherited.data_seed(config, seed), inherited.about) if inherited else (seed, None)
+    source = read(config, data_seed, look=look, begun=begun, comm=comm, report=report, earlier=earlier)
     scaler: Scaler | None = None
     content = ""
-    train, valid, test = _split(source, config, source.task, seed)
+    (train, valid, test), split, split_notes = partition(source, config, seed, inherited)
     details, notes = source.details, source.notes
     if source.finish is not None:
         (train, valid, test), details, notes = source.finish([p for p in (train, valid, test) if isinstance(p, Part)])
@@ -82,6 +85,10 @@ def load(
             check_padding(config, *shape[1:])
         mean, std = _statistics(inputs, config)
         kind = "int64" if inputs.dtype == torch.int64 else "float32"
+    notes += split_notes
+    if inherited is not None:
+        mean, std, scaling_notes = inherited.input_scaling(config, mean, std, details.get("columns", []))
+        scaler, notes = inherited.target_scaling(scaler, source.labels), notes + scaling_notes
     if scaler is None:  # float64 is for the difference from the mean
         train, valid, test = (
             Part(each.inputs, learnt(each.targets)) if isinstance(each, Part) else each for each in (train, valid, test)
@@ -91,7 +98,7 @@ def load(
         notes += ("data: there is nothing to validate or test with, so that the run has no score",)
     return DataSet(
         config.name, source.task, train, valid, test, shape, outputs, mean, std, source.labels, kind, notes,
-        details, scaler, content,
+        details, scaler, content, split,
     )  # fmt: skip
 
 
@@ -104,6 +111,7 @@ def read(
     begun: bool = False,
     comm: Communicator | None = None,
     report: Callable[[str], None] = lambda _: None,
+    earlier: Mapping[str, Any] | None = None,
 ) -> Source:
     """Read the samples that a configuration names, before any split. Other arguments and errors are as for `load`.
 
@@ -117,6 +125,7 @@ def read(
         begun: the run has trained on these data already, so that the classes of a table are not asked about.
         comm: ranks that all call this, and share the hashing of image files.
         report: called with the progress of that.
+        earlier: like ``about``, for the weights that a run starts from: a table with other columns is read as it is.
     """
     files = locate(config)
     match config:
@@ -135,7 +144,7 @@ def read(
         case Tabular():
             from structlearn.hpc.data import tabular
 
-            return tabular.read(config, files, about, begun=begun)
+            return tabular.read(config, files, about, begun=begun, earlier=earlier)
         case CustomData():
             from structlearn.hpc.data import own
 
@@ -169,7 +178,7 @@ def scored(dataset: DataSet, config: DataConfig, most: int | None, seed: int) ->
         if most is None or len(part) <= most:
             return part
         notes.append(f"scores are of {most:,} of the {len(part):,} {name} samples (evaluation.samples)")
-        return _subset(part, most, config, dataset.task, generator(seed, "subset", key))
+        return subset(part, most, config, dataset.task, generator(seed, "subset", key))
 
     valid, test = fewer(dataset.valid, "validation", 1), fewer(dataset.test, "test", 2)
     return replace(dataset, valid=valid, test=test, notes=tuple(notes))
@@ -223,39 +232,6 @@ def open_feed(
         dataset, config.batch_size, device, seed=seed, rank=rank, world_size=world_size, channels_last=channels_last,
         threads=(isinstance(config, ImageFolders | CustomData) and config.threads) or cores, ahead=config.prefetch,
     )  # fmt: skip
-
-
-def _split(source: Source, config: DataConfig, task: Task, seed: int) -> tuple[Samples, Samples, Samples]:
-    """Return the training, validation and test samples, which are disjoint."""
-    train, valid, test = source.train, source.valid, source.test
-    published = (None if part is None else len(part) for part in (valid, test))
-    training, validating, testing = divide(config, len(train), *published)
-    if test is None:
-        train, test = _held(train, testing, task, generator(seed, "split", 0))
-    if config.validation == 0:
-        valid = train.at(torch.empty(0, dtype=torch.int64))
-    elif valid is None:
-        train, valid = _held(train, validating, task, generator(seed, "split", 1))
-    if config.train_size is not None:
-        train = _subset(train, training, config, task, generator(seed, "subset"))
-    return train, valid, test
-
-
-def _subset(part: Samples, count: int, config: DataConfig, task: Task, chance: np.random.Generator) -> Samples:
-    """Return some of the samples; of a text whose state is carried, one piece."""
-    if isinstance(config, TextFiles) and config.carry:
-        first = int(chance.integers(len(part) - count + 1))
-        return part.at(torch.arange(first, first + count))
-    return _held(part, len(part) - count, task, chance)[0]
-
-
-def _held(part: Samples, count: int, task: Task, chance: np.random.Generator) -> tuple[Samples, Samples]:
-    """Return the samples that are kept and those that are held out; by class where there are classes."""
-    classes = part.targets.numpy() if isinstance(part, Part) else part.strata
-    if task != "classification" or classes is None:
-        classes = np.zeros(len(part), np.int64)
-    kept, held = hold_out(classes, count, chance)
-    return part.at(torch.from_numpy(kept)), part.at(torch.from_numpy(held))
 
 
 def _standardised(config: DataConfig) -> bool:

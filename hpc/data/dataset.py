@@ -11,6 +11,7 @@ from torch import Tensor
 from structlearn.hpc.data import constant
 from structlearn.hpc.data.items import Items
 from structlearn.hpc.data.scaling import Scaler
+from structlearn.hpc.data.splits import Split
 
 Task = Literal["classification", "regression", "sequence"]
 PartName = Literal["train", "valid", "test"]
@@ -117,6 +118,7 @@ class DataSet:
         scaler: standardises the targets of a regression in batches; here they are in their own units. None: they stay
             as they are.
         content: checksum of the files of samples whose own fingerprint covers their names only; else empty.
+        split: where the parts come from; None if they were not split from a source.
     """
 
     name: str
@@ -134,6 +136,7 @@ class DataSet:
     details: Mapping[str, Any] = field(default_factory=dict)
     scaler: Scaler | None = None
     content: str = ""
+    split: Split | None = None
 
     def parts(self) -> dict[PartName, Samples]:
         """Return the samples of each part."""
@@ -159,6 +162,7 @@ class DataSet:
             "labels": list(self.labels),
             "constant": self.constant(),
             **self.details,
+            **({"split": self.split.about()} if self.split else {}),
             **({"targets": self.scaler.about()} if self.scaler else {}),
         }
 

@@ -1,9 +1,30 @@
 """Splits and subsets, drawn from the seed: stratified, so that classes have the same shares in every part."""
 
+from typing import NamedTuple
+
 import numpy as np
 import numpy.typing as npt
 
 Indices = npt.NDArray[np.int64]
+
+
+class Split(NamedTuple):
+    """How a source was divided into training, validation and test samples."""
+
+    indices: tuple[Indices, Indices, Indices]
+    """The samples of each part, numbered through the published training, validation and test samples."""
+    samples: int
+    """Number of samples of the source."""
+    seed: int
+    """Seed from which the split was drawn."""
+    data_seed: int
+    """Seed with which the source was read."""
+    inherited: bool
+    """Whether the run started from the weights of another, whose data it follows."""
+
+    def about(self) -> dict[str, int | bool]:
+        """Return all but the indices as plain values."""
+        return {key: value for key, value in self._asdict().items() if key != "indices"}
 
 
 def hold_out(strata: Indices, count: int, generator: np.random.Generator) -> tuple[Indices, Indices]:

@@ -30,7 +30,12 @@ MOST_BYTES: Final = 8 << 30
 
 
 def read(
-    config: Tabular, files: Mapping[str, Path], about: Mapping[str, Any] | None = None, *, begun: bool = False
+    config: Tabular,
+    files: Mapping[str, Path],
+    about: Mapping[str, Any] | None = None,
+    *,
+    begun: bool = False,
+    earlier: Mapping[str, Any] | None = None,
 ) -> Source:
     """Read one table, or one each for training, test and, if there is one, validation.
 
@@ -44,6 +49,8 @@ def read(
         files: as ``structlearn.hpc.config.files.locate`` returns them.
         about: facts about the data that a network was trained on, if the inputs are to be as it takes them.
         begun: whether the run has trained on these data already, so that its classes are not asked about.
+        earlier: facts about the data of the weights that a run starts from. If the table has the same input columns,
+            they get the same order, categories and fill values.
 
     Raises:
         ConfigError: there is no such target column, or a file can be read in two ways.
@@ -51,8 +58,10 @@ def read(
     """
     known = Layout.of(about or {})
     reading = Reading.of(config)._replace(plain=about is not None and known is None)
+    layout = Layout.of(earlier or {})
+    inherited = _tables_like(config, files, layout, reading) if layout else None
     try:
-        tables = _tables(config, files, known, reading)
+        tables = inherited or _tables(config, files, known, reading)
     except UnlabelledError:
         if not begun or config.missing is not None:
             raise
@@ -76,7 +85,13 @@ def read(
     notes = list(main.notes)
     for table in list(tables.values())[1:]:
         notes += [f"{table.path.name}: {note}" for note in table.notes if note not in main.notes]
-    finish = partial(_finish, main.path if first == "all" else main.path.parent, main.layout, labels, notes)
+    if inherited:  # encoded before the split, so that rows are recognized as those that the weights have met
+        made = {part: encoded(table.inputs, table.columns, table.columns) for part, table in tables.items()}
+        parts = {part: Part(torch.from_numpy(rows), parts[part].targets) for part, (rows, _) in made.items()}
+        if unknown := sum((Counter(each) for _, each in made.values()), Counter[str]()):
+            notes.append(f"model.weights has no inputs for some categories in {_where(unknown)}")
+    path = main.path if first == "all" else main.path.parent
+    finish = partial(_finish, path, main.layout, labels, notes, learn=not inherited)
     return Source(parts[first], parts.get("valid"), parts.get("test"), labels, config.task, finish=finish)
 
 
@@ -104,6 +119,27 @@ def _tables(config: Tabular, files: Mapping[str, Path], known: Layout | None, re
     return tables
 
 
+def _tables_like(
+    config: Tabular, files: Mapping[str, Path], earlier: Layout, reading: Reading
+) -> dict[str, Table] | None:
+    """Return the tables read by the columns of an earlier run; None if the configuration means other inputs."""
+    try:
+        tables = _tables(config, files, earlier, reading)
+    except (ConfigError, RunError):  # a column is missing, or holds something else
+        return None
+    layout = next(iter(tables.values())).layout
+    inputs = {folded(column.name) for column in earlier.columns}
+    numbers = {folded(column.name) for column in earlier.columns if column.kind != "category"}
+    no_inputs = set(map(folded, (*layout.targets, *reading.ignore)))
+    if inputs & no_inputs or numbers & set(map(folded, reading.categorical)):
+        return None
+    others = set(map(folded, layout.names)) - inputs - no_inputs - set(map(folded, earlier.names))
+    if others:  # new columns, which may be inputs
+        own = next(iter(_tables(config, files, None, reading).values())).columns
+        return tables if len(own) <= len(earlier.columns) else None
+    return tables
+
+
 def _same_form(one: Table, other: Table) -> None:
     if (one.inputs.shape[1:], one.inputs.dtype) != (other.inputs.shape[1:], other.inputs.dtype):
         here, there = (f"{each.inputs.dtype} {each.inputs.shape[1:]}" for each in (one, other))
@@ -115,10 +151,12 @@ def _same_form(one: Table, other: Table) -> None:
         )
 
 
-def _finish(path: Path, layout: Layout, labels: Sequence[str], notes: Sequence[str], parts: Sequence[Part]) -> Finished:
-    """Return the parts with the inputs of a network, as the first of them, the training samples, tells to make them."""
-    details: dict[str, Any] = {}
-    if layout.columns:
+def _finish(
+    path: Path, layout: Layout, labels: Sequence[str], notes: Sequence[str], parts: Sequence[Part], *, learn: bool
+) -> Finished:
+    """Return the parts with the inputs of a network; with ``learn``, the training samples decide their encoding."""
+    details: dict[str, Any] = {} if learn else layout.about()
+    if learn and layout.columns:
         columns = learnt(layout.columns, parts[0].inputs.numpy())
         widest = max(columns, key=lambda column: len(column.values))
         if (size := 4 * len(widest.values) * sum(map(len, parts))) > MOST_BYTES:
@@ -148,8 +186,11 @@ def _told(columns: Sequence[Column], unknown: Mapping[str, int]) -> list[str]:
 
 
 def _unseen(unknown: Mapping[str, int]) -> str:
-    where = [f"{name} ({counted(rows, 'row')})" for name, rows in unknown.items()]
-    return f"values that no training sample has in {_some(where)}"
+    return f"values that no training sample has in {_where(unknown)}"
+
+
+def _where(unknown: Mapping[str, int]) -> str:
+    return _some([f"{name} ({counted(rows, 'row')})" for name, rows in unknown.items()])
 
 
 def _summary(layout: Layout, labels: Sequence[str], parts: Sequence[Part]) -> str:

@@ -1,0 +1,105 @@
+"""What trained weights bring from the data of their run: split, input scaling, columns and class names."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, fields
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from structlearn.hpc.config.data import CustomData, DataConfig
+from structlearn.hpc.data.sample_keys import SampleHistory
+from structlearn.hpc.data.scaling import Scaler
+
+MAX_SCALE_RATIO: Final = 20.0
+"""Unnamed inputs that are typically this many times larger or smaller than the earlier ones are other quantities."""
+
+
+@dataclass(frozen=True, eq=False)
+class Inherited:
+    """Facts about the data that the weights of ``model.weights`` were trained on.
+
+    Attributes:
+        source: the run's folder or the exported file, for messages.
+        about: the result of ``DataSet.about`` in that run, with the key ``split``.
+        history: the samples that the weights have met; None if they are not known.
+        scaler: the standardization of the model's outputs, if it could not be folded into the last layer.
+    """
+
+    source: str
+    about: Mapping[str, Any]
+    history: SampleHistory | None = None
+    scaler: Scaler | None = None
+
+    def data_seed(self, config: DataConfig, seed: int) -> int:
+        """Return the seed for reading the data. A custom function may draw samples, or its own split, from it."""
+        same_function = isinstance(config, CustomData) and config.name == self.about["name"]
+        return int(self.about.get("split", {}).get("data_seed", seed)) if same_function else seed
+
+    def input_scaling(
+        self, config: DataConfig, mean: Tensor, std: Tensor, columns: list[str]
+    ) -> tuple[Tensor, Tensor, tuple[str, ...]]:
+        """Return the mean and standard deviation that scale the new run's inputs, and notes for the user.
+
+        Args:
+            config: the section ``data`` of the new run.
+            mean: what that section alone would subtract.
+            std: what it would divide by.
+            columns: names of the inputs, if the data are a table.
+        """
+        if not self.about.get("input_type", "float32").startswith("float"):  # tokens
+            return mean, std, ()
+        old_mean, old_std = torch.tensor(self.about["mean"]).float(), torch.tensor(self.about["std"]).float()
+        if _same(mean, old_mean) and _same(std, old_std):
+            return mean, std, ()
+        if _is_unscaled(mean, std) and _is_unscaled(old_mean, old_std):  # bytes in one run, 0 to 1 in the other
+            return mean, std, ()
+        if obstacle := self._obstacle(config, mean, std, old_mean, old_std, columns):
+            return mean, std, (f"model.weights: inputs are not scaled as in {self.source}: {obstacle}",)
+        old_columns = self.about.get("columns", [])
+        if _named(columns) and _named(old_columns) and columns != old_columns:
+            same = torch.tensor([new == old for new, old in zip(columns, old_columns, strict=True)])
+            first = int((~same).nonzero()[0])
+            note = (
+                f"model.weights: {int((~same).sum())} of the columns are not those of {self.source} and are matched by "
+                f"position ({columns[first]!r} for {old_columns[first]!r}); these inputs are scaled by their own "
+                f"statistics. If they hold the same quantities, give them the same names"
+            )
+            return torch.where(same, old_mean, mean), torch.where(same, old_std, std), (note,)
+        return old_mean, old_std, (f"model.weights: inputs are scaled as in {self.source}",)
+
+    def target_scaling(self, scaler: Scaler | None, labels: Sequence[str]) -> Scaler | None:
+        """Return the standardization of the new run's targets: its own, unless the weights cannot be adapted to it."""
+        if scaler is None or self.scaler is None or list(labels) != self.about["labels"]:
+            return scaler
+        return self.scaler if self.scaler.mean.shape == scaler.mean.shape else scaler
+
+    def _obstacle(
+        self, config: DataConfig, mean: Tensor, std: Tensor, old_mean: Tensor, old_std: Tensor, columns: list[str]
+    ) -> str:
+        """Return why the earlier scaling cannot be used; empty if it can."""
+        normalize = getattr(config, "normalize", "channel")
+        default = next((each.default for each in fields(config) if each.name == "normalize"), "channel")
+        if normalize not in ("channel", default):
+            return "data.normalize asks for another scaling; leave it out to keep that of the weights"
+        if mean.dim() and old_mean.dim() and mean.shape != old_mean.shape:
+            return f"its samples have the shape {tuple(self.about['input_shape'])}"
+        if normalize == "channel" and not (_named(columns) and _named(self.about.get("columns", []))):
+            spread, offset = float((std / old_std).median()), float(((mean - old_mean) / old_std).abs().median())
+            if _is_unscaled(old_mean, old_std):
+                return "" if max(spread, offset) < MAX_SCALE_RATIO else "it did not scale them, and these are large"
+            if max(spread, 1 / spread, offset) > MAX_SCALE_RATIO:
+                return "their values are of another magnitude"
+        return ""
+
+
+def _same(new: Tensor, old: Tensor) -> bool:
+    return (new.shape == old.shape or not new.dim() or not old.dim()) and bool((new == old).all())
+
+
+def _is_unscaled(mean: Tensor, std: Tensor) -> bool:
+    return not mean.dim() and float(mean) == 0 and float(std) in {1, 255}
+
+
+def _named(columns: list[str]) -> bool:
+    return not all(map(str.isdecimal, columns))

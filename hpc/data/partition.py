@@ -1,0 +1,183 @@
+"""The division of a source into training, validation and test samples."""
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+import torch
+
+from structlearn.hpc.config.data import DataConfig, TextFiles
+from structlearn.hpc.config.sizes import divide
+from structlearn.hpc.data.dataset import Part, Samples, Source, Task
+from structlearn.hpc.data.inherited import Inherited
+from structlearn.hpc.data.sample_keys import Role, Roles, sample_keys
+from structlearn.hpc.data.splits import Indices, Split, hold_out
+from structlearn.seeding import generator
+
+
+class Partition(NamedTuple):
+    """Disjoint training, validation and test samples."""
+
+    parts: tuple[Samples, ...]
+    split: Split
+    notes: tuple[str, ...]
+
+
+def partition(source: Source, config: DataConfig, seed: int, inherited: Inherited | None = None) -> Partition:
+    """Split a source. With inherited weights, samples that these were trained on are neither validated nor tested on.
+
+    Args:
+        source: the samples as they are published.
+        config: the section ``data``.
+        seed: the master seed.
+        inherited: the data of the weights that the run starts from.
+
+    Raises:
+        ConfigError: the data have fewer samples than are asked for.
+    """
+    splitter = _Splitter(source, config)
+    indices, split_seed, notes = splitter.by_seed(seed), seed, list[str]()
+    if inherited is not None:
+        drawn = indices
+        indices, split_seed, notes = _inherit_split(splitter, inherited, seed)
+        if not all(map(np.array_equal, drawn, indices)):
+            train, valid, test = map(len, indices)
+            notes.insert(
+                0,
+                f"model.weights: the split follows that of {inherited.source}, whatever the seed: {train:,} training, "
+                f"{valid:,} validation and {test:,} test samples",
+            )
+    data_seed = inherited.data_seed(config, seed) if inherited else seed
+    split = Split(indices, splitter.samples, split_seed, data_seed, inherited is not None)
+    return Partition(tuple(map(splitter.select, indices)), split, tuple(notes))
+
+
+def subset(part: Samples, count: int, config: DataConfig, task: Task, rng: np.random.Generator) -> Samples:
+    """Return some of the samples, stratified by class; of a text whose state is carried, one piece."""
+    return part.at(torch.from_numpy(_subset_indices(_strata(part, task), count, config, rng)))
+
+
+def _subset_indices(strata: Indices, count: int, config: DataConfig, rng: np.random.Generator) -> Indices:
+    if _is_continuous(config):
+        first = int(rng.integers(len(strata) - count + 1))
+        return np.arange(first, first + count)
+    return hold_out(strata, len(strata) - count, rng)[0]
+
+
+def _is_continuous(config: DataConfig) -> bool:
+    return isinstance(config, TextFiles) and config.carry
+
+
+def _strata(part: Samples, task: Task) -> Indices:
+    """Return the class of each sample; zeros where there are none."""
+    classes = part.targets.numpy() if isinstance(part, Part) else part.strata
+    return classes if task == "classification" and classes is not None else np.zeros(len(part), np.int64)
+
+
+class _Splitter:
+    """Draws splits of a source, as indices into its published training, validation and test samples in a row."""
+
+    def __init__(self, source: Source, config: DataConfig) -> None:
+        self.config = config
+        published = (source.train, source.valid, source.test)
+        sizes = [None if part is None else len(part) for part in published]
+        _, self.valid_size, self.test_size = divide(config, len(source.train), *sizes[1:])
+        ends = np.cumsum([size or 0 for size in sizes])
+        self.samples = int(ends[-1])
+        self.published = [(part, end - len(part)) for part, end in zip(published, ends, strict=True) if part]
+        self.pool = np.arange(ends[0])
+        self.valid = None if source.valid is None or config.validation == 0 else np.arange(ends[0], ends[1])
+        self.test = None if source.test is None else np.arange(ends[1], ends[2])
+        self._strata = _strata(source.train, source.task)
+
+    def select(self, index: Indices) -> Samples:
+        """Return samples by indices that are all in one published part."""
+        part, start = next(each for each in reversed(self.published) if each[1] <= (index[0] if len(index) else 0))
+        return part if len(index) == len(part) else part.at(torch.from_numpy(index - start))
+
+    def by_seed(self, seed: int) -> tuple[Indices, Indices, Indices]:
+        """Hold out the test samples, then the validation samples, and draw ``train_size`` from the rest."""
+        train, valid, test = self.pool, self.valid, self.test
+        if test is None:
+            train, test = self._hold_out(train, self.test_size, seed, 0)
+        if valid is None:
+            train, valid = self._hold_out(train, self.valid_size, seed, 1)
+        return self._training_subset(train, seed), valid, test
+
+    def by_roles(self, roles: Roles, seed: int) -> tuple[Indices, Indices, Indices]:
+        """Hold out what was held out before, and fill up with samples that the weights have never met.
+
+        A part is smaller than asked for if there are too few of these. Only if there are none does it get others.
+        """
+        wanted = {Role.TEST: self.test_size * (self.test is None), Role.VALID: self.valid_size * (self.valid is None)}
+        roles, held = roles[self.pool], dict[Role, Indices]()
+        for role, count in wanted.items():
+            before = np.flatnonzero(roles == role)
+            held[role] = self._hold_out(before, min(count, len(before)), seed, 2)[1]
+        unseen = np.flatnonzero((roles == Role.UNUSED) | (roles == Role.TEST))
+        unseen = np.setdiff1d(unseen, held[Role.TEST])
+        lacking = {role: count - len(held[role]) for role, count in wanted.items()}
+        spare = math.ceil(len(unseen) * max(0.5, sum(wanted.values()) / len(self.pool)))  # the others are trained on
+        for role, count in lacking.items():
+            share = count * spare // max(sum(lacking.values()), spare, 1)
+            unseen, more = self._hold_out(unseen, share, seed, 3)
+            held[role] = np.union1d(held[role], more)
+        train = np.setdiff1d(self.pool, np.concatenate(list(held.values())))
+        for role, count in wanted.items():
+            if count and not len(held[role]):
+                train, held[role] = self._hold_out(train, count, seed, 4)
+        valid = held[Role.VALID] if self.valid is None else self.valid
+        return self._training_subset(train, seed), valid, held[Role.TEST] if self.test is None else self.test
+
+    def _hold_out(self, index: Indices, count: int, seed: int, stream: int) -> tuple[Indices, Indices]:
+        if not count:
+            return index, index[:0]
+        kept, held = hold_out(self._strata[index], count, generator(seed, "split", stream))
+        return index[kept], index[held]
+
+    def _training_subset(self, train: Indices, seed: int) -> Indices:
+        if (count := self.config.train_size) is None:
+            return train
+        return train[_subset_indices(self._strata[train], count, self.config, generator(seed, "subset"))]
+
+
+def _inherit_split(
+    splitter: _Splitter, inherited: Inherited, seed: int
+) -> tuple[tuple[Indices, Indices, Indices], int, list[str]]:
+    """Return the split of a run that starts from trained weights, the seed it was drawn from, and warnings."""
+    earlier, history = inherited.about.get("split", {}), inherited.history
+    roles = np.zeros(splitter.samples, np.uint8)
+    if history is not None:
+        roles = history.roles_of(np.concatenate([sample_keys(part) for part, _ in splitter.published]))
+    # As many samples as before are probably the same ones, even if their values are not: rescaled, or rounded.
+    if roles.any() or earlier.get("samples") == splitter.samples:
+        seed = earlier.get("seed", seed)
+    if history is None:
+        warning = (
+            f"model.weights: it is not known which samples {inherited.source} was trained on. If some of them are "
+            f"among the validation or test samples of this split, the scores are too good"
+        )
+        return splitter.by_seed(seed), seed, [warning]
+    train, *held = splitter.by_roles(roles, seed) if roles[splitter.pool].any() else splitter.by_seed(seed)
+    removable = history.identifies_samples and not _is_continuous(splitter.config)
+    (valid, test), warnings = _without_trained(held, roles, inherited.source, removable=removable)
+    return (train, valid, test), seed, warnings
+
+
+def _without_trained(
+    parts: Sequence[Indices], roles: Roles, source: str, *, removable: bool
+) -> tuple[list[Indices], list[str]]:
+    """Return the validation and test samples without those that were trained on, if any remain; and warnings."""
+    cleaned, warnings = [], []
+    for name, index in zip(("validation", "test"), parts, strict=True):
+        trained = roles[index] == Role.TRAIN
+        remove = removable and not trained.all()
+        cleaned.append(index[~trained] if remove else index)
+        if trained.any():
+            result = "they are left out" if remove else f"the {name} scores may be too good. Give other {name} samples"
+            warnings.append(
+                f"model.weights: {source} was trained on the inputs of {int(trained.sum()):,} of the {len(index):,} "
+                f"{name} samples; {result}"
+            )
+    return cleaned, warnings

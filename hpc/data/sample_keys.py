@@ -1,0 +1,148 @@
+"""64-bit keys that recognize a sample in another run, and the role that each sample had in training a model."""
+
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import Any, Final
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from structlearn.hpc.data.chance import seeded
+from structlearn.hpc.data.dataset import DataSet, Part, Samples
+from structlearn.hpc.data.objects import Objects
+
+Keys = npt.NDArray[np.uint64]
+Roles = npt.NDArray[np.uint8]
+
+MAX_HASHED_SAMPLES: Final = 20_000
+MAX_HASHED_VALUES: Final = 1 << 26
+"""Limits on a map-style dataset that is read once to hash its inputs. Larger ones are recognized by index."""
+_BLOCK: Final = 1 << 17  # values that fit into a CPU's cache
+
+
+class Role(IntEnum):
+    """What a model's training used a sample for."""
+
+    UNUSED = 0
+    TRAIN = 1
+    VALID = 2
+    TEST = 3
+
+
+@dataclass(frozen=True, eq=False)
+class SampleHistory:
+    """The samples that a model's weights have met.
+
+    Attributes:
+        keys: a key for each sample of the last run, in the order of its files (0 where unused); then the keys of the
+            other samples that earlier runs trained these weights on.
+        roles: the :class:`Role` of each.
+        count: number of samples of the last run.
+    """
+
+    keys: Keys
+    roles: Roles
+    count: int
+
+    @classmethod
+    def of(cls, dataset: DataSet, earlier: "SampleHistory | None" = None) -> "SampleHistory":
+        """Return the history of weights that start with the history ``earlier`` and are trained on a data set."""
+        split = dataset.split
+        assert split is not None
+        keys, roles = np.zeros(split.samples, np.uint64), np.zeros(split.samples, np.uint8)
+        for role, part, index in zip(list(Role)[1:], dataset.parts().values(), split.indices, strict=True):
+            keys[index], roles[index] = sample_keys(part), role
+        if earlier is None:
+            return cls(keys, roles, split.samples)
+        roles[(roles != Role.UNUSED) & (earlier.roles_of(keys) == Role.TRAIN)] = Role.TRAIN
+        others = np.setdiff1d(earlier.keys[earlier.roles == Role.TRAIN], keys[roles == Role.TRAIN])
+        trained = np.full(len(others), Role.TRAIN, np.uint8)
+        return cls(np.concatenate([keys, others]), np.concatenate([roles, trained]), split.samples)
+
+    def roles_of(self, keys: Keys) -> Roles:
+        """Return the role that each of these samples had.
+
+        Equal inputs are matched in order: the k-th sample with a key is the k-th that had it. Otherwise, in a table of
+        a few categories, every row would count as trained on.
+        """
+        used = np.flatnonzero(self.roles[: self.count])
+        if len(keys) == self.count and np.array_equal(keys[used], self.keys[used]):
+            roles = np.isin(keys, self.keys[self.count :]).astype(np.uint8) * np.uint8(Role.TRAIN)
+            roles[used] = self.roles[used]
+            return roles
+        known = np.flatnonzero(self.roles)
+        known = known[np.argsort(self.keys[known], kind="stable")]
+        order = np.argsort(keys, kind="stable")
+        theirs, ours = self.keys[known], keys[order]
+        first = np.searchsorted(theirs, ours)
+        copies = np.searchsorted(theirs, ours, side="right") - first
+        occurrence = np.arange(len(ours)) - np.searchsorted(ours, ours)
+        found = copies > 0
+        roles = np.zeros(len(keys), np.uint8)
+        roles[order[found]] = self.roles[known[first[found] + occurrence[found] % copies[found]]]
+        return roles
+
+    @property
+    def identifies_samples(self) -> bool:
+        """Whether nearly all inputs are distinct, so that an equal input means the same sample."""
+        used = self.keys[self.roles != Role.UNUSED]
+        return len(np.unique(used)) >= 0.9 * len(used)
+
+
+def sample_keys(samples: Samples) -> Keys:
+    """Return a key for each sample. It depends on the input alone: a relabelled sample is the same sample."""
+    if not len(samples):
+        return np.empty(0, np.uint64)
+    if isinstance(samples, Part):
+        return hash_rows(samples.inputs)
+    if isinstance(samples, Objects):
+        return _dataset_keys(samples)
+    from structlearn.hpc.data.images import ImageItems
+
+    assert isinstance(samples, ImageItems)
+    return samples.sample_keys()
+
+
+def hash_rows(inputs: Tensor) -> Keys:
+    """Return a multilinear hash of each sample's values, whatever their dtype and shape."""
+    rows = inputs.reshape(len(inputs), -1)
+    factors = _mix(np.arange(rows.shape[1], dtype=np.uint64)) | np.uint64(1)
+    keys = np.empty(len(rows), np.uint64)
+    step = max(1, _BLOCK // rows.shape[1])
+    for start in range(0, len(rows), step):
+        words = (rows[start : start + step].float() + 0.0).numpy().view(np.uint32)  # -0.0 becomes 0.0
+        words ^= words >> 16  # small integers differ only in their high bits
+        keys[start : start + step] = np.einsum("ij,j->i", words, factors)
+    return keys
+
+
+def _dataset_keys(samples: Objects) -> Keys:
+    """Return the keys of samples of a map-style dataset: of their inputs, or if it is large, of their indices."""
+    origin = samples.origin
+    base: Any = origin.samples
+    index = samples.places
+    while isinstance(base, torch.utils.data.Subset):
+        base, index = base.dataset, np.asarray(base.indices)[index]
+    with seeded(0):
+        first = type(origin)(base, origin.name, origin.part, origin.seed).read(0)[0]
+        if len(base) > MAX_HASHED_SAMPLES or len(base) * first.numel() > MAX_HASHED_VALUES:
+            return _mix(index.astype(np.uint64) + hash_rows(first[None]))
+        pieces = np.array_split(samples.places, -(-len(samples) // 256))
+        return np.concatenate([_hash_each([origin.read(each)[0] for each in piece.tolist()]) for piece in pieces])
+
+
+def _hash_each(inputs: list[Tensor]) -> Keys:
+    """Return the keys of single inputs, which may differ in shape."""
+    if all(each.shape == inputs[0].shape for each in inputs):
+        return hash_rows(torch.stack(inputs))
+    return np.concatenate([hash_rows(each[None]) for each in inputs])
+
+
+def _mix(values: Keys) -> Keys:
+    """Apply SplitMix64 (Steele and others 2014). Keys are stored, so they must not depend on a library's generator."""
+    values = (values + np.uint64(1)) * np.uint64(0x9E3779B97F4A7C15)
+    values = (values ^ (values >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
+    values = (values ^ (values >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
+    return values ^ (values >> np.uint64(31))
