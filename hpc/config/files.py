@@ -16,11 +16,13 @@ DEBIAN: Final = {"fashion-mnist": Path("/usr/share/datasets/fashion-mnist")}
 """Folders in which Debian's packages install data sets."""
 
 
-TABLES: Final = (".csv", ".tsv", ".txt", ".data", ".parquet", ".npz")
+SIDE_FILES: Final = (".jsonl", ".ndjson", ".xlsx", ".json")
+"""Endings of tables that notes and logs have, too: in a folder they count only where no other table fits."""
+TABLES: Final = (".csv", ".tsv", ".txt", ".data", ".parquet", ".npz", *SIDE_FILES)
 """Endings of tables; those of text may be followed by .gz."""
 OTHERS: Final = (
-    ".xlsx", ".xls", ".ods", ".zip", ".tar", ".json", ".jsonl", ".xml", ".html", ".pdf", ".arff", ".mat", ".h5",
-    ".hdf5", ".npy", ".pkl", ".pickle", ".pt", ".feather", ".sav", ".dta", ".db", ".sqlite",
+    ".xls", ".ods", ".zip", ".tar", ".xml", ".html", ".pdf", ".arff", ".mat", ".h5", ".hdf5", ".npy", ".pkl",
+    ".pickle", ".pt", ".feather", ".sav", ".dta", ".db", ".sqlite",
 )  # fmt: skip
 """Endings of files that hold tables in a form that is not read. A single file with any other ending may be text."""
 WORDS: Final[Mapping[str, tuple[str, ...]]] = {
@@ -185,7 +187,7 @@ def _table(config: Tabular) -> dict[str, Path]:
     root = Path(config.root).expanduser()
     if root.is_file():
         if _ending(root) in OTHERS:
-            raise ConfigError(f"data.root: got {root}; a table ends in {', '.join(TABLES)}: rename or convert it")
+            raise ConfigError(f"data.root: got {root}; a table ends in {', '.join(TABLES)}: convert it")
         return {"all": root}
     _must_be_folder(root, "a table such as a .csv file, or a folder with files that have train and test in their names")
     pairs = [path for path in root.glob("[!.]*.data") if path.with_suffix(".test").is_file()]
@@ -219,7 +221,8 @@ def _fitting(files: list[Path], word: str, training: Path | None) -> list[Path]:
     usual = [path for path in files if path.suffix.lower() in {".csv", ".npz"}]
     if word == "valid" and training is not None:
         files = [path for path in files if path in usual or _ending(path) == _ending(training)]
-    for some in (usual, files):
+    plain = [path for path in files if _ending(path) not in SIDE_FILES]
+    for some in (usual, plain, [path for path in files if _ending(path) != ".json"], files):
         whole = [path for path in some if set(WORDS[word][:2]) & set(_words(path))]
         short = [path for path in some if not re.search("train|test", path.name.lower())]
         inside = [path for path in some if word in path.name.lower()]
@@ -233,10 +236,12 @@ def _by_words(
 ) -> dict[str, Path]:
     """Return one file for each part, found by a word in its name. No file may have the words of two parts.
 
-    Files that are hidden, or that macOS leaves beside others (._train.csv), are passed over.
+    Files that are hidden, or that macOS and Excel leave beside others (._train.csv, ~$train.xlsx), are passed over.
     """
     files = sorted(
-        path for path in root.iterdir() if _ending(path) in endings and not path.name.startswith(".") and path.is_file()
+        path
+        for path in root.iterdir()
+        if _ending(path) in endings and not path.name.startswith((".", "~$")) and path.is_file()
     )
     # The Penn Treebank is published with a second copy, ptb.char.*, that has a blank after every character.
     copies = {f"ptb.char.{path.name.lower()[4:]}" for path in files if path.name.lower().startswith("ptb.")}

@@ -17,6 +17,8 @@ from structlearn.hpc.data.names import UNNAMED, Roles, listed
 from structlearn.hpc.errors import RunError
 
 T = TypeVar("T")
+UNLABELLED: Final = "without a target"
+"""The end of the note on rows that `data.unlabelled: drop` leaves out."""
 _TOTAL: Final = re.compile(r"((grand )?totals?|sum|summe|gesamt|totale|totaal):?", re.IGNORECASE)
 _FINITE: Final = "where a finite number is needed; mend it or remove the row"
 _BLOCK: Final = (4000, 64)
@@ -35,6 +37,8 @@ class Reading(NamedTuple):
     header: bool | None = None
     plain: bool = False
     """Take the inputs as numbers, just as they are: for a trained network whose columns are not known."""
+    every_row: bool = False
+    """Keep rows without any value, and rows of sums: each input row gets a prediction."""
 
     @classmethod
     def of(cls, config: DataConfig) -> "Reading":
@@ -64,13 +68,14 @@ class Converter:
         self.notes = list(frame.notes)
         self._types = {number: each.kind for number, each in frame.cells.dtypes.items()}
         self._cells = self._contents()
-        self._refuse_total()
+        if not reading.every_row:
+            self._refuse_total()
         absent = {i: _absent(self._cells[i], numeric=numeric, told=reading.missing is not None) for i in roles.targets}
         for number, rows in absent.items():
             if rows.any() and (reading.unlabelled == "refuse" or rows.all()):
                 self._refuse_unlabelled(number, int(rows.argmax()), numeric=numeric)
         if (lacking := np.any(list(absent.values()), axis=0)).any():
-            self.notes.append(f"left out {counted(int(lacking.sum()), 'row')} without a target")
+            self.notes.append(f"left out {counted(int(lacking.sum()), 'row')} {UNLABELLED}")
             self._frame = frame.at(np.flatnonzero(~lacking))
             self._cells = self._contents()
 

@@ -8,14 +8,15 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 from pathlib import Path
 from typing import IO, Final, cast
 
 from structlearn.hpc.data import header as headers
-from structlearn.hpc.data.cells import short
+from structlearn.hpc.data.cells import folded
 from structlearn.hpc.data.header import Row
 from structlearn.hpc.data.marks import Mark, in_doubt, is_number, marks
+from structlearn.hpc.data.names import Layout
 from structlearn.hpc.errors import ConfigError, RunError
 
 BLANKS: Final = r"\s+"
@@ -24,13 +25,14 @@ _SEPARATORS: Final = ("\t", ";", "|", ",")  # a comma may be a decimal mark
 _NAMES: Final = {"\t": "tabs", ";": "semicolons", BLANKS: "blanks"}
 _TOLD: Final = re.compile(r"sep=(.)\s*")  # Excel's way to name the separator
 _PART: Final = 1 << 16  # bytes
-_ROWS: Final = 200
+FIRST_ROWS: Final = 200
+"""Rows from which the form of a table is taken."""
 _COLUMNS: Final = 100_000
 _CELLS: Final = 1000  # of which the decimal mark is taken
 COMMENT: Final = re.compile(r"\s*(```|#(?!(N/A|NA|REF|VALUE|DIV|NAME|NUM|NULL)\b))")
 """The start of a line that may be a comment, or the fence of Markdown; the exceptions are errors of Excel."""
 _FOREIGN: Final = {
-    b"PK\x03\x04": "a workbook or a zip file",
+    b"PK\x03\x04": "a workbook that is damaged or not xlsx, or a zip file",
     b"\xd0\xcf\x11\xe0": "a workbook of Excel",
     b"PAR1": "a parquet file: call it .parquet",
     b"\x89HDF": "an HDF5 file",
@@ -57,6 +59,8 @@ class Dialect:
         hashes: whether the first column has texts, so that a row may begin with #, as #1 or #ff0000 do.
         names: the names of the columns; numbers from 0 where the file has none.
         notes: what was guessed, for the user.
+        units: whether there is a row of units below the names.
+        every_row: whether rows without any value count; in a table of one column these are the blank lines.
     """
 
     encoding: str
@@ -66,9 +70,13 @@ class Dialect:
     hashes: bool
     names: tuple[str, ...]
     notes: tuple[str, ...]
+    units: bool = False
+    every_row: bool = False
 
 
-def find(path: Path, decimal: Mark | None, usual: Mark | None, *, header: bool | None) -> Dialect:
+def find(
+    path: Path, decimal: Mark | None, usual: Mark | None, *, header: bool | None, expected: Layout | None = None
+) -> Dialect:
     """Return the form of a text table.
 
     Args:
@@ -76,6 +84,7 @@ def find(path: Path, decimal: Mark | None, usual: Mark | None, *, header: bool |
         decimal: the decimal mark, if the user has said it.
         usual: the decimal mark where the file leaves doubt.
         header: whether it has a row of names, if the user has said it.
+        expected: the table that a model was trained on, if the file has inputs for it: then every row counts.
 
     Raises:
         RunError: the file holds no table, or its first line is neither names nor values.
@@ -87,7 +96,9 @@ def find(path: Path, decimal: Mark | None, usual: Mark | None, *, header: bool |
         lines[0] = "\n"
     plain = [line for line in lines if line.strip() and not COMMENT.match(line)]
     separator = told[1] if told else _separator(plain if len(plain) > 1 else lines)
-    found, hashes = _first(lines, separator)
+    if not told and expected is not None and _is_one_column(plain, separator, expected, decimal or usual):
+        separator = next((each for each in _SEPARATORS[1:] if each not in "".join(plain)), separator)
+    found, hashes = _first(lines, separator, expected)
     if not found:
         raise RunError(f"{path}: empty; give it one row a line")
     width = _width(found)
@@ -95,28 +106,54 @@ def find(path: Path, decimal: Mark | None, usual: Mark | None, *, header: bool |
         raise RunError(f"{path}: it has {width} columns, and at most {_COLUMNS} can be read; put samples into rows")
     above = [line for line in lines[: found[0].line - 1] if line.strip()][-1:]
     comment = [cell for row in _split([line.removeprefix("# ") for line in above], separator) for cell in row.cells]
-    top = headers.find(path, found, width, comment, told=header)
-    skipped = found[top.rows - 1].line if top.rows else 0
-    while skipped < len(lines) and (
-        not lines[skipped].strip() or _is_comment(lines[skipped], separator, hashes * width)
-    ):
-        skipped += 1
+    top = headers.find(path, found, width, comment, told=header, expected=expected)
+    skipped = found[top.rows - 1].line if top.rows else int(bool(told))
+
+    def is_spare(line: str) -> bool:
+        """Return whether a line above the rows is skipped. For a model, empty rows count and comments are noted."""
+        if not line.strip():
+            return expected is None or (width > 1 and separator not in line)
+        return (expected is None or not top.rows) and _is_comment(line, separator, hashes * width)
+
+    skipped += len(list(takewhile(is_spare, lines[skipped:])))
     mark = decimal or _decimal(path, found[top.rows :], separator, usual)
-    notes = [
-        f"passed over line {row.line}, {short(said)}" for row in top.passed if (said := " ".join(row.cells).strip())
-    ]
-    if top.names[0] == "0":
-        named = top.rows > len(top.passed)
-        notes.append(
-            "the first row names the columns by numbers" if named else "no header, columns are numbered from 0"
-        )
+    notes = (*top.notes(), *_unusual(encoding, separator if width > 1 else ",", mark))
+    return Dialect(encoding, separator, mark, skipped, hashes, top.names, notes, top.units, expected is not None)
+
+
+def _unusual(encoding: str, separator: str, mark: Mark | None) -> Iterator[str]:
+    """Yield notes on how a file differs from a usual csv file."""
     if not encoding.startswith("utf"):
-        notes.append(f"not in UTF-8, read as {encoding}")
-    if separator != "," and width > 1:
-        notes.append(f"divided by {_NAMES.get(separator, separator)}")
+        yield f"not in UTF-8, read as {encoding}"
+    if separator != ",":
+        yield f"divided by {_NAMES.get(separator, separator)}"
     if mark == ",":
-        notes.append("with decimal commas")
-    return Dialect(encoding, separator, mark, skipped, hashes, top.names, tuple(notes))
+        yield "with decimal commas"
+
+
+def _is_one_column(lines: Sequence[str], separator: str, expected: Layout, decimal: Mark | None) -> bool:
+    """Return whether the separator is part of the cells of a model's only input: 1,5 or New York."""
+    if len(expected.columns) != 1 or not lines:
+        return False
+    column, named = expected.columns[0], folded(lines[0]) == folded(expected.columns[0].name)
+    if column.kind != "number":
+        return separator == BLANKS and named
+    return separator == "," == decimal and (named or is_number(lines[0].strip()))
+
+
+def first_characters(path: Path) -> str:
+    """Return the start of a text file. Raises RunError if it is no text."""
+    return "".join(_lines(path)[1])
+
+
+def whole_text(path: Path) -> str:
+    """Return all of a text file. Raises RunError if it is no text."""
+    with binary(path) as file:
+        content = file.read()
+    try:
+        return content.decode(_encoding(path, content))
+    except UnicodeDecodeError as error:
+        raise RunError(f"{path}: a part of it is not in {error.encoding}; save it in UTF-8") from None
 
 
 def _lines(path: Path) -> tuple[str, list[str]]:
@@ -137,7 +174,7 @@ def _head(path: Path) -> tuple[bytes, bool]:
     """Return the first part of a file, with some lines however long they are; and whether it is the whole."""
     parts, lines = list[bytes](), 0
     with binary(path) as file:
-        while len(parts) < 1024 and lines < (_ROWS if len(parts) < 8 else 12):
+        while len(parts) < 1024 and lines < (FIRST_ROWS if len(parts) < 8 else 12):
             parts.append(file.read(_PART))
             lines += parts[-1].count(b"\n") or parts[-1].count(b"\r")
             if len(parts[-1]) < _PART:
@@ -169,8 +206,16 @@ def opened(path: Path, dialect: Dialect) -> IO[str]:
 def records(path: Path, dialect: Dialect) -> Iterator[Row]:
     """Yield the rows of values one by one, with their lines: slower than pandas, which does not know these."""
     with opened(path, dialect) as file:
-        for row in _split(file, dialect.separator, dialect.hashes * len(dialect.names)):
+        width = len(dialect.names)
+        for row in _split(file, dialect.separator, dialect.hashes * width, blanks=dialect.every_row and width == 1):
             yield Row(dialect.skipped + row.line, row.cells)
+
+
+def comment_lines(path: Path, dialect: Dialect) -> list[int]:
+    """Return the numbers of the comment lines among the rows."""
+    with opened(path, dialect) as file:
+        lines, width = enumerate(file, dialect.skipped + 1), dialect.hashes * len(dialect.names)
+        return [number for number, line in lines if _is_comment(line, dialect.separator, width)]
 
 
 def _encoding(path: Path, head: bytes) -> str:
@@ -193,14 +238,15 @@ def _encoding(path: Path, head: bytes) -> str:
     return "latin-1"
 
 
-def _split(lines: Iterable[str], separator: str, width: int | None = None) -> Iterator[Row]:
-    """Yield the rows that are not blank, with lines from 1; given a width for :func:`_is_comment`, no comments."""
+def _split(lines: Iterable[str], separator: str, width: int | None = None, *, blanks: bool = False) -> Iterator[Row]:
+    """Yield the rows, with lines from 1, and blank ones if asked; given a width for `_is_comment`, no comments."""
     csv.field_size_limit(2**31 - 1)  # pandas takes cells of any length, too
-    ended = 0
+    ended, comments = 0, set[int]()
 
     def kept() -> Iterator[str]:
         for number, line in enumerate(lines):
             if width is not None and number == ended and _is_comment(line, separator, width):  # not inside a cell
+                comments.add(number + 1)
                 yield "\n"
             else:
                 yield f"{' '.join(line.split())}\n" if separator == BLANKS else line
@@ -210,6 +256,8 @@ def _split(lines: Iterable[str], separator: str, width: int | None = None) -> It
         ended = reader.line_num
         if len(cells) > 1 or (cells and cells[0].strip()):
             yield Row(ended, cells)
+        elif blanks and ended not in comments:
+            yield Row(ended, [""])
 
 
 def _is_comment(line: str, separator: str, width: int) -> bool:
@@ -219,13 +267,16 @@ def _is_comment(line: str, separator: str, width: int) -> bool:
     return line.lstrip().startswith("# ") or len(next(_split([line], separator)).cells) != width
 
 
-def _first(lines: Sequence[str], separator: str) -> tuple[list[Row], bool]:
+def _first(lines: Sequence[str], separator: str, expected: Layout | None) -> tuple[list[Row], bool]:
     """Return the first rows, and whether rows may begin with #."""
-    found = list(islice(_split(lines, separator, 0), _ROWS))
-    if 2 * sum(is_number(row.cells[0].strip()) for row in found) >= len(found) > 0:
+    found = list(islice(_split(lines, separator, 0), FIRST_ROWS))
+    numbers = 2 * sum(is_number(row.cells[0].strip()) for row in found) >= len(found) > 0
+    if numbers and expected is not None and expected.columns and not is_number(name := found[0].cells[0].strip()):
+        numbers = any(folded(each.name) == folded(name) and each.kind != "category" for each in expected.columns)
+    if numbers:
         return found, False
     width = _width(found or list(_split(lines, separator)))
-    return list(islice(_split(lines, separator, width), _ROWS)), True
+    return list(islice(_split(lines, separator, width), FIRST_ROWS)), True
 
 
 def _width(rows: Sequence[Row]) -> int:
@@ -239,12 +290,12 @@ def _separator(lines: Sequence[str]) -> str:
 
     def score(separator: str) -> tuple[int, int, int]:
         """Return the numbers, rows and cells in the rows that have the usual width."""
-        rows = list(islice(_split(lines, separator), _ROWS))
+        rows = list(islice(_split(lines, separator), FIRST_ROWS))
         width = _width(rows)
         alike = [row.cells[:20] for row in rows if len(row.cells) == width > 1]
         return sum(is_number(cell.strip()) for cell in chain(*alike)), len(alike), sum(map(len, alike))
 
-    text = "".join(lines[:_ROWS])
+    text = "".join(lines[:FIRST_ROWS])
     there = [separator for separator in _SEPARATORS if separator in text] or [","]
     if len(there) == 1 and " " not in text and "\t" not in text:
         return there[0]

@@ -3,7 +3,7 @@
 import csv
 import io
 import warnings
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
@@ -16,8 +16,9 @@ import pandas as pd
 from structlearn.hpc.data import dialect as dialects
 from structlearn.hpc.data.cells import missing_cells
 from structlearn.hpc.data.dialect import BLANKS, COMMENT, Dialect
+from structlearn.hpc.data.header import SKIPPED
 from structlearn.hpc.data.marks import Mark
-from structlearn.hpc.data.names import UNNAMED
+from structlearn.hpc.data.names import UNNAMED, listed
 from structlearn.hpc.errors import RunError
 
 
@@ -34,10 +35,22 @@ class Frame(NamedTuple):
     """Returns where a row is, such as "line 7", and the text of its cell in a column."""
     notes: tuple[str, ...] = ()
     """What was guessed, for the user."""
+    units: bool = False
+    """Whether the file has a row of units below the names."""
 
     def at(self, rows: npt.NDArray[np.intp]) -> "Frame":
         """Return some of the rows."""
         return self._replace(cells=self.cells.iloc[rows], place=lambda row, column: self.place(int(rows[row]), column))
+
+    def empty_rows(self) -> npt.NDArray[np.intp]:
+        """Return the indices of the rows without any value."""
+        blank = np.flatnonzero(self.cells.iloc[:, 0].isna())
+        return blank[self.cells.iloc[blank].isna().all(axis=1)] if len(blank) else blank
+
+    def without_empty_rows(self) -> "Frame":
+        """Return the rows that have a value."""
+        empty = self.empty_rows()
+        return self.at(np.delete(np.arange(len(self.cells)), empty)) if len(empty) else self
 
 
 class Wanted(NamedTuple):
@@ -64,19 +77,27 @@ def parquet(path: Path) -> Frame:
 
 def of(cells: pd.DataFrame) -> Frame:
     """Return a frame of pandas as one that was read."""
+    index = cells.index
     if all(name is not None and name not in cells.columns for name in cells.index.names):
         cells = cells.reset_index()
     names = tuple(str(name).strip() for name in cells.columns)
     cells = cells.set_axis(range(len(names)), axis=1)
-    return Frame(names, cells, None, lambda row, column: (f"row {row + 1}", str(cells.iloc[row, column])))
+
+    def place(row: int, column: int) -> tuple[str, str]:
+        return f"row {row + 1} (index {index[row]})", str(cells.iloc[row, column])
+
+    return Frame(names, cells, None, place)
 
 
 def text(path: Path, dialect: Dialect, wanted: Wanted) -> Frame:
     """Read a text table. Raises RunError if it is damaged."""
+    notes = dialect.notes
     try:
-        cells = _regular(path, dialect, wanted)
+        cells = None if dialect.every_row and len(dialect.names) == 1 else _regular(path, dialect, wanted)
         if cells is None:
-            cells = _tidied(path, dialect, wanted)
+            cells = parse_rows(_tidied(path, dialect), dialect.names, dialect.decimal, wanted)
+            if dialect.every_row and (lines := dialects.comment_lines(path, dialect)):
+                notes += (f"{SKIPPED} the comment in line {listed([str(line) for line in lines])}",)
     except UnicodeDecodeError as error:  # the first part was plain
         if (later := {"utf-8": "cp1252", "cp1252": "latin-1"}.get(dialect.encoding)) is None:
             raise RunError(f"{path}: a part of it is not in {error.encoding}; save it as csv in UTF-8") from None
@@ -88,13 +109,22 @@ def text(path: Path, dialect: Dialect, wanted: Wanted) -> Frame:
             return f"line {found.line}", "".join(found.cells[column : column + 1]).strip()
         return f"row {row + 1}", str(cells[column].iloc[row])
 
-    frame = Frame(dialect.names, cells, dialect.decimal, place, dialect.notes)
-    blank = np.flatnonzero(cells.iloc[:, 0].isna())
-    if len(blank) and len(blank := blank[cells.iloc[blank].isna().all(axis=1)]):
-        if cells.shape[1] < len(dialect.names):  # the other columns tell whether these rows are empty
-            return text(path, dialect, wanted._replace(columns=range(len(dialect.names))))
-        return frame.at(np.delete(np.arange(len(cells)), blank))
-    return frame
+    frame = Frame(dialect.names, cells, dialect.decimal, place, notes, dialect.units)
+    if dialect.every_row:
+        return frame
+    if cells.shape[1] < len(dialect.names) and len(frame.empty_rows()):  # the other columns may have values
+        return text(path, dialect, wanted._replace(columns=range(len(dialect.names))))
+    return frame.without_empty_rows()
+
+
+def parse_rows(
+    rows: Iterable[Sequence[str]], names: tuple[str, ...], decimal: Mark | None, wanted: Wanted
+) -> pd.DataFrame:
+    """Return rows of texts, with a cell for each name, as pandas reads them from a csv file."""
+    tidy = io.StringIO(newline="")
+    csv.writer(tidy, delimiter=";").writerows(rows)
+    dialect = Dialect("utf-8", ";", decimal, skipped=0, hashes=False, names=names, notes=())
+    return _parsed(lambda: io.StringIO(tidy.getvalue(), newline=""), dialect, wanted)
 
 
 def _regular(path: Path, dialect: Dialect, wanted: Wanted) -> pd.DataFrame | None:
@@ -122,16 +152,14 @@ def _regular(path: Path, dialect: Dialect, wanted: Wanted) -> pd.DataFrame | Non
     return cells if whole or all(len(row.cells) == width for row in dialects.records(path, dialect)) else None
 
 
-def _tidied(path: Path, dialect: Dialect, wanted: Wanted) -> pd.DataFrame:
-    """Return the cells without comments and spare separators. Raises RunError for a row of another width."""
-    width, tidy = len(dialect.names), io.StringIO(newline="")
+def _tidied(path: Path, dialect: Dialect) -> Iterator[list[str]]:
+    """Yield the rows without comments and spare separators. Raises RunError for a row of another width."""
+    width = len(dialect.names)
     least = next((i for i in range(width, 0, -1) if not dialect.names[i - 1].startswith(UNNAMED)), width)
-    writer = csv.writer(tidy, delimiter=";")
     for line, cells in dialects.records(path, dialect):
         if any(map(str.strip, cells if len(cells) < least else cells[width:])):
             raise RunError(f"{path}: line {line} has {len(cells)} values, but the first line has {width}; mend it")
-        writer.writerow([*cells[:width], *[""] * (width - len(cells))])
-    return _parsed(lambda: io.StringIO(tidy.getvalue(), newline=""), replace(dialect, separator=";"), wanted)
+        yield [*cells[:width], *[""] * (width - len(cells))]
 
 
 def _parts(file: IO[AnyStr]) -> Iterator[AnyStr]:

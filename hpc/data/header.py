@@ -6,13 +6,19 @@ from itertools import pairwise, takewhile
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from structlearn.hpc.data.cells import is_amount, is_missing, short
+from structlearn.hpc.data.cells import folded, is_amount, is_missing, short
+from structlearn.hpc.data.columns import among
 from structlearn.hpc.data.dates import is_date
 from structlearn.hpc.data.marks import is_number
-from structlearn.hpc.data.names import UNNAMED
+from structlearn.hpc.data.names import UNNAMED, Layout
 from structlearn.hpc.errors import RunError
 
+SKIPPED: Final = "passed over"
+"""The start of a note on a part of a file that is not read."""
+NUMBERED: Final = "the first row names the columns by numbers"
 _YEAR: Final = re.compile(r"(19|20)\d\d")
+_UNIT: Final = re.compile(r".{1,3}|[(\[].*[)\]]|.*[/%°^²³].*")
+"""A cell that looks like a unit: short, in brackets, or with a sign that units have."""
 _EDGE: Final = 20
 """Columns at each side of a wide table that are looked at."""
 
@@ -33,9 +39,21 @@ class Header(NamedTuple):
     """Number of these rows."""
     passed: Sequence[Row]
     """The rows among them that are not the names."""
+    units: bool = False
+    """Whether the last of them has units."""
+
+    def notes(self, unit: str = "line") -> list[str]:
+        """Return what was guessed, for the user; `unit` is what the file's rows are called."""
+        texts = {row.line: " ".join(row.cells).strip() for row in self.passed}
+        notes = [f"{SKIPPED} {unit} {line}, {short(text)}" for line, text in texts.items() if text]
+        if self.names[0] == "0":
+            notes.append(NUMBERED if self.rows > len(self.passed) else "no header, columns are numbered from 0")
+        return notes
 
 
-def find(path: Path, rows: Sequence[Row], width: int, comment: Sequence[str], *, told: bool | None) -> Header:
+def find(
+    path: Path, rows: Sequence[Row], width: int, comment: Sequence[str], *, told: bool | None, expected: Layout | None
+) -> Header:
     """Return the header of a table.
 
     Args:
@@ -44,29 +62,80 @@ def find(path: Path, rows: Sequence[Row], width: int, comment: Sequence[str], *,
         width: the number of its columns.
         comment: the cells of a comment line right above the rows, where numpy writes names.
         told: whether there is a row of names, if the user has said it.
+        expected: the table that a model was trained on, if these rows are inputs for it. Its names and categories
+            decide what a few rows leave open.
 
     Raises:
         RunError: the first row is neither names nor values.
     """
+    if expected is None:
+        return _guessed(path, rows, width, comment, told=told)
+    names = {folded(column.name) for column in expected.columns}
+    if not all(name.isdecimal() and int(name) <= len(expected.names) for name in names):
+        for start, row in enumerate(rows):
+            if len(row.cells) >= width - 1 and names <= set(map(folded, row.cells)):
+                return _with_names(rows, start, width, expected)
+    top = _guessed(path, rows, width, comment, told=told)
+    start = top.rows
+    if top.rows > len(top.passed):
+        start -= 1 + top.units
+        if not _is_sample(rows[start].cells, width, expected, forced=bool(told)):
+            top = _with_names(rows, start, width, expected)
+            doubtful = width == 1 or not _Body(rows[start + 1 :], width).numeric
+            return top._replace(passed=rows[: top.rows]) if doubtful and top.names[0] != "0" else top
+        top = _guessed(path, rows[start:], width, comment, told=False)
+    while start and len(cells := rows[start - 1].cells) == width and _is_sample(cells, width, expected, forced=True):
+        start -= 1
+    return Header(top.names, start, rows[:start])
+
+
+def _guessed(path: Path, rows: Sequence[Row], width: int, comment: Sequence[str], *, told: bool | None) -> Header:
+    """Return the header that the rows themselves suggest."""
     start = next((i for i, row in enumerate(rows) if _fits(row.cells, width)), 0)
     body = _Body(rows[start + 1 :], width)
     for i, row in enumerate(takewhile(lambda row: not body.has(row.cells), rows[start:]), start):
         if _filled(row.cells) > _filled(rows[start].cells) and body.is_words(row.cells):
             start = i  # above it are titles, or names of groups of columns
     body = _Body(rows[start + 1 :], width)
-    first = [cell.strip() for cell in rows[start].cells[:width]]
-    while len(first) < width:  # R names no column of row names; others end each row with a separator
-        first = [*first, ""] if body.is_empty(len(first)) else ["", *first]
+    first = body.padded(rows[start].cells)
     if told if told is not None else _are_names(path, Row(rows[start].line, first), body):
-        units = [row for row in rows[start + 1 : start + 2] if _Body(rows[start + 2 :], width).is_words(row.cells)]
-        names = [name or (str(i) if i and not body.is_empty(i) else f"{UNNAMED}{i}") for i, name in enumerate(first)]
-        return Header(tuple(names), start + 1 + len(units), [*rows[:start], *units])
+        return _with_names(rows, start, width, None)
     if told is None and len(comment) == width and not any(map(_is_value, comment)):
         names = [name.strip().lstrip("# ") or name.strip() or f"{UNNAMED}{i}" for i, name in enumerate(comment)]
     else:
         used = next((i for i in range(width, 0, -1) if first[i - 1] or not body.is_empty(i - 1)), width)
         names = [str(i) if i < used else f"{UNNAMED}{i}" for i in range(width)]
     return Header(tuple(names), start, rows[:start])
+
+
+def _with_names(rows: Sequence[Row], start: int, width: int, expected: Layout | None) -> Header:
+    """Return the header whose names are in a given row."""
+    body = _Body(rows[start + 1 :], width)
+    first = body.padded(rows[start].cells)
+    names = [name or (str(i) if i and not body.is_empty(i) else f"{UNNAMED}{i}") for i, name in enumerate(first)]
+    below = _Body(rows[start + 2 :], width)
+    units = [row for row in rows[start + 1 : start + 2] if below.is_words(row.cells)]
+    if units and expected is not None:
+        words = [cell for i in below.numeric if not is_missing(cell := units[0].cells[i].strip())]
+        likely = expected.units is not False or all(map(_UNIT.fullmatch, words))
+        units = units if likely and not _has_category(units[0].cells, expected) else []
+    return Header(tuple(names), start + 1 + len(units), [*rows[:start], *units], bool(units))
+
+
+def _has_category(cells: Sequence[str], expected: Layout) -> bool:
+    """Return whether a word among the cells is a category of the training."""
+    words = [cell for cell in map(str.strip, cells) if cell and not _is_value(cell)]
+    return any(max(among(words, column.values), default=-1) >= 0 for column in expected.columns if column.values)
+
+
+def _is_sample(cells: Sequence[str], width: int, expected: Layout, *, forced: bool) -> bool:
+    """Return whether a row that was taken for names or a title is an input for a model.
+
+    Numbers alone can name columns; they are a sample if only the position of the row, or `data.header`, `forced` it.
+    """
+    there = [cell for cell in map(str.strip, cells) if not is_missing(cell)]
+    counted = len(there) >= max(2, width - 1) and there == [str(i) for i in range(len(there))]
+    return not there or _has_category(there, expected) or (forced and not counted and all(map(_is_value, there)))
 
 
 class _Body:
@@ -84,6 +153,13 @@ class _Body:
 
     def is_empty(self, place: int) -> bool:
         return not any(self.column(place))
+
+    def padded(self, cells: Sequence[str]) -> list[str]:
+        """Return the row above with one cell for each column."""
+        first = [cell.strip() for cell in cells[: self._width]]
+        while len(first) < self._width:  # R names no column of row names; others end each row with a separator
+            first = [*first, ""] if self.is_empty(len(first)) else ["", *first]
+        return first
 
     def has(self, cells: Sequence[str]) -> bool:
         """Return whether cells are a row of values for sure."""

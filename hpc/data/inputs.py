@@ -1,6 +1,7 @@
 """Inputs for a trained network, from files or arrays, without targets."""
 
 import os
+import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -14,12 +15,13 @@ from structlearn.hpc.config.data import DataConfig
 from structlearn.hpc.config.files import is_table
 from structlearn.hpc.config.images import ImageFolders
 from structlearn.hpc.data import arrays, frames
-from structlearn.hpc.data.conversion import Reading
+from structlearn.hpc.data.conversion import Reading, counted
 from structlearn.hpc.data.dataset import Part, Samples
 from structlearn.hpc.data.names import Layout
-from structlearn.hpc.data.tables import of_frame, read_table
+from structlearn.hpc.data.tables import Table, of_frame, read_table
 from structlearn.hpc.data.tabular import as_inputs
 from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.output import say
 
 
 class Inputs(NamedTuple):
@@ -45,10 +47,10 @@ def read(given: Any, config: DataConfig, about: dict[str, Any]) -> Inputs:
         RunError: a file is damaged.
     """
     known = Layout.of(about)
-    reading = Reading.of(config)._replace(plain=known is None)
+    reading = Reading.of(config)._replace(plain=known is None, every_row=True)
     if not isinstance(given, str | Path):
         if known and isinstance(given, pd.DataFrame):
-            given = as_inputs(of_frame("the inputs", frames.of(given), (), numeric=False, known=known, reading=reading))
+            given = _encoded(of_frame("the inputs", frames.of(given), (), numeric=False, known=known, reading=reading))
         elif known:
             given = _centred(given, known)
         return _in_memory(given, "the inputs", about)
@@ -57,13 +59,23 @@ def read(given: Any, config: DataConfig, about: dict[str, Any]) -> Inputs:
         raise ConfigError(f"{path}: there is no such file or folder; give a table, an image or a folder of images")
     if is_table(path) or (path.is_file() and known):
         table = read_table(path, (), numeric=False, known=known, reading=reading)
-        return _in_memory(as_inputs(table), f"{path}: the samples", about)
+        return _in_memory(_encoded(table), f"{path}: the samples", about)
     if isinstance(config, ImageFolders):
         return _images(path, config, tuple(about["labels"]))
     raise ConfigError(
         f"{path}: this network takes samples of the form {tuple(about['input_shape'])}; give them as rows of a .csv "
         f"file, or as the array x of an .npz file"
     )
+
+
+def _encoded(table: Table) -> npt.NDArray[Any]:
+    """Return the rows of a table as model inputs, and report lines that are no rows and rows that have no values."""
+    notes = table.row_notes()
+    if table.columns and (empty := int(np.isnan(table.inputs).all(axis=1).sum())):
+        notes.append(f"{counted(empty, 'row')} without any value, predicted as for missing cells")
+    if notes:
+        say(f"structlearn: {table.path}: {'; '.join(notes)}", sys.stderr)
+    return as_inputs(table)
 
 
 def _centred(given: Any, known: Layout) -> Any:

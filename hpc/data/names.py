@@ -24,6 +24,8 @@ class Layout(NamedTuple):
     """Names of the target columns."""
     decimal: Mark | None = None
     """The decimal mark of the file, if it is known."""
+    units: bool | None = None
+    """Whether the file has a row of units below the names; None: not known."""
 
     @classmethod
     def of(cls, about: Mapping[str, Any]) -> "Layout | None":
@@ -36,10 +38,11 @@ class Layout(NamedTuple):
 
     def about(self) -> dict[str, Any]:
         """Return it as plain values."""
+        table = {"names": list(self.names), "targets": list(self.targets), "decimal": self.decimal, "units": self.units}
         return {
             "columns": [name for column in self.columns for name in column.inputs()],
             "encoding": [column.about() for column in self.columns],
-            "table": {"names": list(self.names), "targets": list(self.targets), "decimal": self.decimal},
+            "table": table,
         }
 
 

@@ -44,12 +44,13 @@ def read(path: Path, targets: tuple[str, ...] | None, *, numeric: bool) -> Array
                 f"{path}: {name} is {target.shape}, but x has {len(inputs)} rows: "
                 f"({len(inputs)},) or ({len(inputs)}, targets) is expected"
             )
+        if numeric:
+            _check(path, name, target)
         columns.append(target.reshape(len(target), -1))
         width = columns[-1].shape[1]
         names += [name] if width == 1 else [f"{name}[{i}]" for i in range(width)]
     values = np.concatenate(columns, axis=1) if columns else np.empty((len(inputs), 0))
     if numeric:
-        _check(path, ", ".join(wanted), values)
         values = values.astype(np.float64)
     _check(path, "x", inputs)
     return Arrays(inputs, tuple(names), values)

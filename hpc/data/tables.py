@@ -1,4 +1,4 @@
-"""Tables from files: csv and its kin, parquet, and npz, which may also hold images or other arrays."""
+"""Tables from files: csv and its kin, JSON, xlsx, parquet, and npz, which may also hold images or other arrays."""
 
 import zlib
 from dataclasses import dataclass
@@ -9,10 +9,11 @@ import numpy as np
 import numpy.typing as npt
 
 from structlearn.hpc.data import dialect as dialects
-from structlearn.hpc.data import frames, names, npz
+from structlearn.hpc.data import frames, grids, json_tables, names, npz, workbooks
 from structlearn.hpc.data.cells import Texts
 from structlearn.hpc.data.columns import Column
-from structlearn.hpc.data.conversion import Converter, Reading
+from structlearn.hpc.data.conversion import UNLABELLED, Converter, Reading
+from structlearn.hpc.data.header import NUMBERED, SKIPPED
 from structlearn.hpc.data.names import Layout, Roles
 from structlearn.hpc.errors import RunError
 
@@ -48,6 +49,10 @@ class Table:
         """Names of the target columns."""
         return tuple(self.layout.targets)
 
+    def row_notes(self) -> list[str]:
+        """Return the notes on rows that were skipped."""
+        return [note for note in self.notes if note.startswith(SKIPPED) or note.endswith((NUMBERED, UNLABELLED))]
+
 
 def read_table(
     path: Path,
@@ -60,7 +65,7 @@ def read_table(
     """Read a file.
 
     Args:
-        path: the file; .npz holds arrays, .parquet columns, all others text.
+        path: the file; .npz holds arrays, .parquet columns; all others are text, JSON or xlsx, by their content.
         targets: names of the target columns (npz: arrays); None: the last column (npz: ``y``); empty: there are none.
         numeric: whether targets must be numbers.
         known: the table of the training, whose inputs are wanted; None: all columns but the targets.
@@ -75,13 +80,33 @@ def read_table(
     if path.suffix.lower() == ".parquet":
         return of_frame(str(path), frames.parquet(path), targets, numeric=numeric, known=known, reading=reading)
     try:
-        dialect = dialects.find(path, reading.decimal, known.decimal if known else None, header=reading.header)
-        roles = _roles(str(path), dialect.names, targets, known, reading)
-        texts = {*roles.categories, *(() if numeric else roles.targets)}
-        frame = frames.text(path, dialect, frames.Wanted([*roles.inputs, *roles.targets], texts, reading.missing))
+        frame = _read_frame(path, targets, known, reading, numeric=numeric)
     except (EOFError, OSError, zlib.error) as error:
         raise RunError(f"{path}: truncated or damaged ({error}); get it again") from None
     return of_frame(str(path), frame, targets, numeric=numeric, known=known, reading=reading)
+
+
+def _read_frame(
+    path: Path, targets: tuple[str, ...] | None, known: Layout | None, reading: Reading, *, numeric: bool
+) -> frames.Frame:
+    """Read the columns that are needed from a text table, JSON or a workbook."""
+
+    def wanted(there: tuple[str, ...]) -> frames.Wanted:
+        roles = _roles(str(path), there, targets, known, reading)
+        texts = {*roles.categories, *(() if numeric else roles.targets)}
+        return frames.Wanted([*roles.inputs, *roles.targets], texts, reading.missing)
+
+    expected = (known or Layout((), units=False)) if reading.every_row else None
+    if workbooks.is_workbook(path):
+        grid = workbooks.read_workbook(path)
+    elif json_tables.is_json(path):
+        grid = json_tables.read_json(path)
+    else:
+        usual = known.decimal if known else None
+        dialect = dialects.find(path, reading.decimal, usual, header=reading.header, expected=expected)
+        return frames.text(path, dialect, wanted(dialect.names))
+    top = grids.find_header(path, grid, told=reading.header, expected=expected)
+    return grids.to_frame(grid, top, wanted(top.names), reading.decimal, every_row=reading.every_row)
 
 
 def of_frame(
@@ -95,6 +120,8 @@ def of_frame(
 ) -> Table:
     """Return the table in a frame, called ``path`` in errors. Arguments and errors are those of :func:`read_table`."""
     roles = _roles(path, frame.names, targets, known, reading)
+    if reading.every_row and reading.plain:  # no median can fill empty rows, and at the end they move no other
+        frame = frame.at(np.arange(np.flatnonzero(frame.cells.notna().any(axis=1)).max(initial=-1) + 1))
     if not len(frame.cells):
         raise RunError(f"{path}: no rows below the names of the columns; give it one row a line")
     converter = Converter(path, frame, roles, reading, numeric=numeric)
@@ -108,7 +135,7 @@ def of_frame(
     if outs := roles.targets:
         made = np.stack([converter.target(i) for i in outs], 1) if numeric else converter.classes(outs[0])
     wanted = targets or known.targets if known else ()
-    layout = Layout(columns, frame.names, wanted or [frame.names[i] for i in outs], frame.decimal)
+    layout = Layout(columns, frame.names, wanted or [frame.names[i] for i in outs], frame.decimal, frame.units)
     return Table(Path(path), layout, inputs, made, tuple(converter.notes))
 
 
@@ -159,9 +186,11 @@ def _distinct(path: Path, arrays: npz.Arrays) -> Texts:
         raise RunError(f"{path}: {name} is of type {column.dtype}; classes are numbers or text: convert it")
     values, places = np.unique(column, return_inverse=True)
     texts = [repr(value) if isinstance(value, float) else str(value).strip() for value in values.tolist()]
-    if missing := [i for i, text in enumerate(texts) if text.lower() in {"", "nan"}]:
-        row = 1 + int(np.isin(places, missing).argmax())
-        raise RunError(f"{path}: the target {name!r} is missing in row {row}; fill it in or remove the row")
+    if missing := [i for i, text in enumerate(texts) if text.lower() in {"", "nan", "inf", "-inf"}]:
+        row = int(np.isin(places, missing).argmax())
+        raise RunError(
+            f"{path}: the target {name!r} is missing or not finite at {name}[{row}]; fill it in or remove the row"
+        )
     return Texts(places, texts)
 
 

@@ -25,8 +25,9 @@ def predict(run_dir: Path, inputs: Path | None, out: Path, *, probabilities: boo
     check_trained(run_dir, "predict", "train")
     if out.suffix.lower() not in ENDINGS or out.is_dir():
         raise ConfigError(f"--out: got {out}; give a file that ends in {' or '.join(ENDINGS)}")
-    from structlearn.hpc import predictions
+    from structlearn.hpc.prediction_files import write_batches
+    from structlearn.hpc.predictions import predict_batches
 
-    found = predictions.predict(run_dir, inputs, probabilities=probabilities)
-    predictions.write(found, out)
-    return f"predict: {out} ({len(found['sample']):,} samples)"
+    found = predict_batches(run_dir, inputs, probabilities=probabilities)
+    write_batches(found, out)
+    return f"predict: {out} ({found.samples:,} samples)"

@@ -142,10 +142,10 @@ def test_text_that_is_ambiguous_or_missing(tmp_path: Path) -> None:
 
 
 def test_tables(tmp_path: Path) -> None:
-    put(tmp_path, "one.csv", "one.xlsx")
+    put(tmp_path, "one.csv", "one.ods")
     assert locate(Tabular(root="one.csv")) == {"all": Path("one.csv")}
     with pytest.raises(ConfigError, match=r"a table ends in .csv, .tsv, .txt, .data, .parquet, .npz"):
-        locate(Tabular(root="one.xlsx"))
+        locate(Tabular(root="one.ods"))
     put(tmp_path / "parts", "train.csv", "test.npz")
     assert set(locate(Tabular(root="parts"))) == {"train", "test"}
     put(tmp_path / "parts", "valid.csv")

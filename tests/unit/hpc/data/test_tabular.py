@@ -147,7 +147,7 @@ def test_npz(npz: Writer) -> None:
             {"x": np.ones((2, 2)), "y": np.ones(2) * 1j},
             "y is of type complex128; classes are numbers or text",
         ),
-        ({"x": np.ones((2, 2)), "y": np.array([1, np.nan])}, "the target 'y' is missing in row 2"),
+        ({"x": np.ones((2, 2)), "y": np.array([1, np.nan])}, "the target 'y' is missing or not finite at y.1."),
         ({"x": np.ones((2, 2)), "y": np.eye(2)}, "a classification has one target, but 2 columns"),
         ({"x": np.array([[object()]]), "y": np.arange(1)}, "holds Python objects, not plain arrays"),
     ],

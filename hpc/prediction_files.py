@@ -1,0 +1,129 @@
+"""Predictions as csv and npz files, written batch by batch so that the probabilities are never all in memory."""
+
+import csv
+import io
+import re
+import zipfile
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import closing
+from itertools import chain
+from pathlib import Path
+from typing import Any, BinaryIO, Final, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+from numpy.lib import format as npy
+
+from structlearn.hpc.config.folder import open_atomically
+from structlearn.hpc.errors import ConfigError, RunError
+
+Arrays = dict[str, npt.NDArray[Any]]
+FORMULA: Final = re.compile(r"(?![-+](?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?\Z)(?:\s*[=+\-@]|[\t\r])", re.ASCII)
+"""Start of a text that is no number, and that spreadsheets take for a formula. `analysis/sheets.py` has the same."""
+_CELLS: Final = 1 << 16
+"""Cells that are Python objects at one time while a csv file is written."""
+
+
+class Batched(NamedTuple):
+    """Predictions in batches, which can be read once."""
+
+    samples: int
+    """Number of rows in all batches together."""
+    outputs: npt.NDArray[Any]
+    """Names of the classes or targets."""
+    batches: Iterable[Arrays]
+    """Arrays with a row for each sample of a batch."""
+
+    def joined(self) -> Arrays:
+        """Return all batches as one, and `outputs`."""
+        found: Arrays = {}
+        start = 0
+        for batch in self.batches:
+            rows = slice(start, start := start + len(next(iter(batch.values()))))
+            for key, values in batch.items():
+                if key not in found:
+                    found[key] = np.empty((self.samples, *values.shape[1:]), values.dtype)
+                found[key][rows] = values
+        return found | {"outputs": self.outputs}
+
+
+def write_batches(found: Batched, out: Path) -> None:
+    """Write predictions as .npz, or else as csv. After an error the file is as it was before.
+
+    Raises:
+        ConfigError: an array has more axes than a csv file has.
+        RunError: the file cannot be written.
+    """
+    try:
+        out.parent.mkdir(parents=True, exist_ok=True)
+        with open_atomically(out) as file:
+            (_write_npz if out.suffix.lower() == ".npz" else _write_csv)(found, file)
+    except OSError as error:
+        raise RunError(f"{out} cannot be written ({error.strerror or error}); choose another --out") from None
+
+
+def _write_npz(found: Batched, file: BinaryIO) -> None:
+    """Write the probabilities while they are computed, and then the other arrays."""
+
+    def others(archive: zipfile.ZipFile) -> Generator[Arrays, None, None]:
+        batches = iter(found.batches)
+        first = next(batches)
+        if "probabilities" not in first:
+            yield from chain([first], batches)
+            return
+        form = npy.header_data_from_array_1_0(first["probabilities"])
+        with archive.open("probabilities.npy", "w", force_zip64=True) as member:
+            npy.write_array_header_1_0(
+                member, {**form, "fortran_order": False, "shape": (found.samples, *first["probabilities"].shape[1:])}
+            )
+            for batch in chain([first], batches):
+                member.write(batch["probabilities"].tobytes())
+                yield {key: values for key, values in batch.items() if key != "probabilities"}
+
+    with zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED) as archive, closing(others(archive)) as rest:
+        for key, values in found._replace(batches=rest).joined().items():
+            with archive.open(f"{key}.npy", "w", force_zip64=True) as member:
+                npy.write_array(member, values, allow_pickle=False)
+
+
+def _write_csv(found: Batched, file: BinaryIO) -> None:
+    """Write a column for each array, or for each class, target or position of one with two axes."""
+    names: list[str] = []
+    for batch in found.batches:
+        if not names:
+            names = list(_column_names(batch, found.outputs.tolist()))
+            file.write(_csv_lines([names]))
+        arrays, step = [values.reshape(len(values), -1) for values in batch.values()], 1 + _CELLS // len(names)
+        for top in range(0, len(arrays[0]), step):
+            rows = zip(*(values[top : top + step].tolist() for values in arrays), strict=True)
+            file.write(_csv_lines(map(chain.from_iterable, rows)))
+
+
+def _csv_lines(rows: Iterable[Iterable[Any]]) -> bytes:
+    text = io.StringIO()
+    csv.writer(text, lineterminator="\n").writerows(map(_cell, row) for row in rows)
+    return text.getvalue().encode()
+
+
+def _column_names(batch: Arrays, outputs: list[str]) -> Iterator[str]:
+    for key, values in batch.items():
+        if values.ndim == 1:
+            yield key
+        elif values.ndim == 2:
+            of_outputs = key == "probabilities" or "prediction" in batch
+            names = outputs if of_outputs and len(outputs) == values.shape[1] else range(values.shape[1])
+            yield from (f"{key}.{name}" for name in names)
+        else:
+            raise ConfigError(
+                f"--out: {key} is {values.shape[1:]} for each sample, which no csv file has; give a file .npz"
+            )
+
+
+def _cell(value: Any) -> Any:
+    """Return a cell as it is written: a text that looks like a formula behind an apostrophe, so that it stays one."""
+    if isinstance(value, float):
+        return f"{value:.10g}"
+    if not isinstance(value, str):
+        return value
+    text = value.replace("\r\n", "\n").replace("\r", "\n")  # csv may leave \r without quotes, where it begins a row
+    return f"'{text}" if FORMULA.match(value) else text
