@@ -117,7 +117,12 @@ REQUIRED: Final[dict[str, dict[str, Kind]]] = {
 }
 
 ADDED: Final[dict[str, dict[str, Kind]]] = {
-    "epochs": {"valid_top5_accuracy": "float", "test_top5_accuracy": "float"},  # NaN without more than 5 classes
+    "epochs": {
+        "valid_top5_accuracy": "float",  # NaN without more than 5 classes
+        "test_top5_accuracy": "float",
+        "valid_task_loss": "float",  # cross-entropy or mean squared error, beside a custom loss only
+        "test_task_loss": "float",
+    },
 }
 """Columns of required groups that older records lack; they are then NaN."""
 

@@ -11,6 +11,7 @@ from structlearn.hpc.config.rung import RUNG
 from structlearn.hpc.data.batches import Batch
 from structlearn.hpc.errors import RankTimeoutError, RunError
 from structlearn.hpc.exchange import Pause
+from structlearn.hpc.methods.accumulation import Accumulation
 from structlearn.hpc.methods.average import for_statistics, result
 from structlearn.hpc.methods.evaluate import UNKNOWN, Score, evaluate
 from structlearn.hpc.methods.objective import Model
@@ -146,9 +147,9 @@ class Engine:
             clock.enter("data")
 
     def _differentiate(self, batches: Iterator[Batch]) -> torch.Tensor:
-        """Compute the gradients of one step, from as many batches as it accumulates, and return their mean loss."""
+        """Compute the gradients of one step, from as many batches as it accumulates, and return its loss."""
         parts, clock, count = self.parts, self._clock, self.parts.config.accumulate
-        losses = []
+        step = Accumulation(parts.objective, parts.model, count, parts.comm if parts.exchange.replicated else Alone())
         if self.state.taken % parts.feed.steps_per_epoch == 0:
             self.state.carried.reset()
         forward = self.state.carried.calling(self._forward)
@@ -159,12 +160,11 @@ class Engine:
             if number == 1:
                 trial = self.state.carried.calling(self._forward, keep=False)
                 parts.watch.before_step(self.state.taken + 1, trial, inputs, targets)
-            minimised, loss = parts.objective(forward, inputs, targets)
+            minimised = step.add(forward, inputs, targets)
             clock.enter("backward")
             parts.exchange.before_backward(last=number == count)
-            (minimised / count if count > 1 else minimised).backward()
-            losses.append(loss)
-        return torch.stack(losses).mean() if count > 1 else loss
+            minimised.backward()
+        return step.loss()
 
     def _attend(self) -> Pause:
         """Serve the ranks that train until all ranks pause, and return the reason."""
@@ -224,6 +224,8 @@ class Engine:
             lr=lr,
             valid_top5_accuracy=valid.top5_accuracy,
             test_top5_accuracy=test.top5_accuracy,
+            valid_task_loss=valid.task_loss,
+            test_task_loss=test.task_loss,
         )
         parts.pruning.record(state.record)
         if decision := parts.watch.decided():
@@ -242,7 +244,8 @@ class Engine:
 
     def _evaluate(self, part: Any, *, alone: bool = False) -> Score:
         parts = self.parts
-        batches = parts.feed.evaluation(part, whole=alone, batch_size=parts.config.evaluation.batch_size)
+        whole = alone or parts.objective.is_joint
+        batches = parts.feed.evaluation(part, whole=whole, batch_size=parts.config.evaluation.batch_size)
         return evaluate(self._forward, batches, parts.objective, Alone() if alone else parts.comm, part)
 
     def _evaluate_each_rank(self) -> None:

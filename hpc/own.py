@@ -37,20 +37,21 @@ def load(key: str, section: Own) -> Callable[..., Any]:
     return function
 
 
-def call(key: str, section: Own, given: Mapping[str, Any]) -> Any:
+def call(key: str, section: Own, given: Mapping[str, Any], options: Mapping[str, Any] | None = None) -> Any:
     """Call ``package.module:function`` with what is given and the options of the section, which come first.
 
     Args:
         key: key of the section, for errors.
         section: the section.
         given: keyword arguments that the run adds.
+        options: the section's options in another form; None: as they are.
 
     Raises:
         ConfigError: there is no such function, or it refuses its arguments.
     """
     function = load(key, section)
     _check_shared_names(key, section, function)
-    arguments = {**given, **section.options}
+    arguments = {**given, **(section.options if options is None else options)}
     try:
         return function(**arguments)
     except (TypeError, ValueError) as error:

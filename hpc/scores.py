@@ -21,6 +21,7 @@ from structlearn.hpc.images.folder import some
 from structlearn.hpc.methods import evaluate as scoring
 from structlearn.hpc.methods.criterion import criterion
 from structlearn.hpc.trained import Trained
+from structlearn.regularizers.smoothing import IGNORED
 
 
 def evaluate(run_dir: Path | str, data: Mapping[str, Any] | None = None) -> dict[str, Any]:
@@ -35,7 +36,8 @@ def evaluate(run_dir: Path | str, data: Mapping[str, Any] | None = None) -> dict
 
     Returns:
         `test_loss`, `test_accuracy`, `test_top5_accuracy` and `test_samples`, and the same for `valid`. What there is
-        not, such as the accuracy of a regression, is None.
+        not, such as the accuracy of a regression, is None. With a custom loss, `test_task_loss` is the cross-entropy
+        or the mean squared error.
 
     Raises:
         RunError: the run has not ended, or its data have changed.
@@ -46,11 +48,13 @@ def evaluate(run_dir: Path | str, data: Mapping[str, Any] | None = None) -> dict
     for key, value in (data or {}).items():
         put(values, f"data.{key}", value)
     config = validate(meant(values)).data
-    objective = network.objective(criterion(network.config.loss, network.device))
+    objective = network.objective(criterion(network.config.loss, network.device, network.about["task"]))
     found: dict[str, Any] = {"run_dir": str(run_dir)}
     for part, (count, batches) in _parts(network, config, given=bool(data)).items():
         score = scoring.evaluate(network.model, batches, objective, Alone(), part)
         numbers = {"samples": count, **score._asdict()}
+        if objective.criterion is None:  # it is the loss itself
+            del numbers["task_loss"]
         found |= {f"{part}_{key}": value if math.isfinite(value) else None for key, value in numbers.items()}
     return found
 
@@ -126,4 +130,5 @@ def _renumbered(batches: Iterator[Batch], numbers: Tensor | None) -> Iterator[Ba
             yield inputs, targets
         else:
             sequence = targets.dim() > 1
-            yield numbers[inputs] if sequence else inputs, numbers[targets]
+            renumbered = torch.where(targets == IGNORED, IGNORED, numbers[targets.clamp(min=0)])
+            yield numbers[inputs] if sequence else inputs, renumbered

@@ -99,7 +99,7 @@ class Spectra:
         network, name = self._network, "" if layer == WHOLE else self._prefix + layer
         if not gradients:
             return spectrum.activations(network.model, self.batches, name, flat=flat)
-        loss = network.objective(criterion(network.config.loss, network.device)).loss
+        loss = network.objective(criterion(network.config.loss, network.device, network.about["task"])).loss
         return spectrum.gradients(
             network.model, self.batches, name, loss=loss, sparse=network.config.sparsity is not None
         )

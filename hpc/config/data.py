@@ -124,8 +124,9 @@ class Tabular(Common):
     """true: 1/2/2024 is in February; false: in January; null: found in the column."""
     standardize_targets: Flag = False
     """Train on targets with mean 0 and standard deviation 1 in each column, so that their size does not matter; in a
-    regression the default is true. Losses and the trained network's answers are in the targets' own units all the
-    same. Set it to false for a network that can answer with positive numbers only, or with others of one side."""
+    regression the default is true, except with a custom `loss` other than torch's MSE and L1. Predictions and the
+    built-in loss are in the targets' own units all the same. Set it to false for a network whose outputs have a limited
+    range, such as positive numbers only."""
 
 
 @section
@@ -147,8 +148,9 @@ class CustomData(Own, Common):
     """Share of the samples held out for the test when the function returns none for it."""
     standardize_targets: Flag = False
     """Train on targets with mean 0 and standard deviation 1 in each column, so that their size does not matter; in a
-    regression the default is true. Losses and the trained network's answers are in the targets' own units all the
-    same. Set it to false for a network that can answer with positive numbers only, or with others of one side."""
+    regression the default is true, except with a custom `loss` other than torch's MSE and L1. Predictions and the
+    built-in loss are in the targets' own units all the same. Set it to false for a network whose outputs have a limited
+    range, such as positive numbers only."""
     threads: Count = 1
     """Number of threads of each rank that read samples of an object by index. More than one are for an object that
     several threads may use at once."""

@@ -16,7 +16,7 @@ from structlearn.hpc.config.explain import explain
 from structlearn.hpc.config.images import OwnImages
 from structlearn.hpc.config.model import Network, own_norm
 from structlearn.hpc.config.root import Config
-from structlearn.hpc.config.suited import UNTIL, suited, suiting, with_value
+from structlearn.hpc.config.suited import STANDARDIZE, UNTIL, suited, suiting, with_value
 from structlearn.hpc.config.typed import alike, meant
 from structlearn.hpc.errors import ConfigError
 from structlearn.methods.options import describe
@@ -315,6 +315,7 @@ def as_begun(values: Mapping[str, Any], begun: Config) -> Config:
     config = suited(plain, given)
     earlier = {key: usual[key] for key in suiting(plain, given)} | dict(NEWER)
     earlier[UNTIL] = then.get(UNTIL)  # it depends on the epochs, which may change
+    earlier[STANDARDIZE] = then.get(STANDARDIZE, False)  # earlier versions standardized the targets of any loss
     for key, value in earlier.items():
         if key in usual and key not in given and then.get(key, ...) == value:
             config = with_value(config, key, value)

@@ -42,13 +42,23 @@ def suiting(config: Config, given: Collection[str]) -> dict[str, Any]:
         last = max(PRUNING_PERCENT * config.epochs // 100, config.pruning.every_epochs)
         if 1 < last < config.epochs:
             found[UNTIL] = last
-    if isinstance(config.data, Tabular | CustomData) and config.data.task in {"regression", "auto"}:
-        found["data.standardize_targets"] = True
+    if may_be_regression(config):
+        found[STANDARDIZE] = config.loss is None or config.loss.name in SCALE_FREE_LOSSES
     if isinstance(config.data, TextFiles) and isinstance(config.model, Lstm):
         found["data.carry"] = True
     return {key: value for key, value in found.items() if key not in given}
 
 
+def may_be_regression(config: Config) -> bool:
+    """Return whether a run is a regression, or may turn out to be one when its data are read."""
+    return isinstance(config.data, Tabular | CustomData) and config.data.task in {"regression", "auto"}
+
+
+STANDARDIZE: Final = "data.standardize_targets"
+SCALE_FREE_LOSSES: Final = frozenset(
+    {"torch.nn:MSELoss", "torch.nn:L1Loss", "torch.nn.functional:mse_loss", "torch.nn.functional:l1_loss"}
+)
+"""Losses that mean the same for standardized targets. Any other may need them as given: as labels, counts or shares."""
 UNTIL: Final = "pruning.until_epoch"
 PRUNING_PERCENT: Final = 70
 """Share of the epochs after which pruning ends. The published patience is longer than most runs, which would end with

@@ -9,10 +9,15 @@ from torch import Tensor
 
 
 def of_classes(targets: npt.NDArray[np.int64]) -> dict[str, Any]:
-    """Return the number of targets, the share of the most frequent class, and the entropy of the classes in nats."""
-    counts = np.bincount(targets.ravel())
-    shares = counts[counts > 0] / targets.size
-    return {"samples": targets.size, "accuracy": float(shares.max()), "loss": float(-(shares * np.log(shares)).sum())}
+    """Return the number of targets, the share of the most frequent class, and the entropy of the classes in nats.
+
+    Targets that are ignored, the negative ones, do not count.
+    """
+    counts = np.bincount(targets[targets >= 0])
+    samples = int(counts.sum())
+    shares = counts[counts > 0] / samples
+    entropy = float(-(shares * np.log(shares)).sum())
+    return {"samples": samples, "accuracy": float(shares.max(initial=0)), "loss": entropy}
 
 
 def of_numbers(targets: Tensor, training: Tensor) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """Samples of an object of the user's own, which are read by index when a batch needs them."""
 
 import zlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol, Self
@@ -20,6 +20,7 @@ from structlearn.hpc.data.scaling import learnt
 from structlearn.hpc.data.targets import encode, numbers, task_of, tokens
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.own import place
+from structlearn.regularizers.smoothing import IGNORED
 from structlearn.seeding import uniforms
 
 AT_ONCE: Final = 8
@@ -52,6 +53,7 @@ class Origin:
         task: what is learned.
         outputs: number of outputs of the network.
         classes: int64 (N,), in a classification; else None.
+        labelled: the fraction of each sample's targets that are not ignored, (N,), of sequences; else None.
     """
 
     samples: ByIndex
@@ -61,6 +63,7 @@ class Origin:
     task: Task = "regression"
     outputs: int = 0
     classes: Tensor | None = None
+    labelled: npt.NDArray[np.float64] | None = None
 
     def read(self, number: int, draw: int = 0) -> tuple[Tensor, Any]:
         """Return a sample's input as a tensor, and its target as it is.
@@ -178,7 +181,9 @@ class Objects:
         return Read(torch.stack([value for value, _ in samples]), torch.stack([target for _, target in samples]))
 
 
-def read(config: CustomData, parts: Mapping[PartName, ByIndex], name: str, seed: int) -> Source:
+def read(
+    config: CustomData, parts: Mapping[PartName, ByIndex], name: str, seed: int, known: Collection[str] = ()
+) -> Source:
     """Return the samples of objects, which are read later.
 
     The samples of a classification or of sequences are read once, to know the classes. Those of a classification are
@@ -189,6 +194,7 @@ def read(config: CustomData, parts: Mapping[PartName, ByIndex], name: str, seed:
         parts: the object of each part.
         name: name of the function that made them, for errors.
         seed: the master seed.
+        known: the classes of a run that has begun.
 
     Raises:
         ConfigError: the targets suit no task, or leave a doubt about it.
@@ -203,18 +209,22 @@ def read(config: CustomData, parts: Mapping[PartName, ByIndex], name: str, seed:
         if config.task == "regression" or (config.task == "auto" and few.dtype.kind == "f"):
             found, largest = dict.fromkeys(origins, few), 0
         else:
-            known = {part: _targets(origin, config.threads) for part, origin in origins.items()}
-            found = {part: values for part, (values, _) in known.items()}
-            largest = max(largest for _, largest in known.values())
+            every = {part: _targets(origin, config.threads) for part, origin in origins.items()}
+            found = {part: values for part, (values, _) in every.items()}
+            largest = max(largest for _, largest in every.values())
     task = task_of(config.task, found["train"], example.expand(len(found["train"]), *example.shape), what)
-    encoded, labels = encode(task, found, {"train": torch.tensor([largest])}, name)
+    encoded, labels = encode(task, found, {"train": torch.tensor([largest])}, name, known)
     classes = getattr(parts["train"], "classes", ())
     if task == "classification" and labels == tuple(map(str, range(len(classes)))):
         labels = tuple(map(str, classes))
     items = {
         part: Objects(
             replace(
-                origin, task=task, outputs=len(labels), classes=encoded[part] if task == "classification" else None
+                origin,
+                task=task,
+                outputs=len(labels),
+                classes=encoded[part] if task == "classification" else None,
+                labelled=(found[part] != IGNORED).mean(1) if task == "sequence" else None,
             ),
             np.arange(len(origin.samples)),
         )

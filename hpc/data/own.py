@@ -1,6 +1,6 @@
 """Samples that a function of the user's own returns."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, Final
 
 from torch import Tensor
@@ -27,12 +27,13 @@ FORMS: Final = (
 )
 
 
-def read(config: CustomData, seed: int) -> Source:
+def read(config: CustomData, seed: int, known: Collection[str] = ()) -> Source:
     """Call the user's function, and return its samples.
 
     Args:
         config: the section ``data``.
         seed: the master seed; numbers that the function draws from global generators follow from it.
+        known: the classes of a run that has begun.
 
     Raises:
         ConfigError: the function cannot be called, or returns what no network can be trained on.
@@ -47,16 +48,18 @@ def read(config: CustomData, seed: int) -> Source:
         raise ConfigError(
             f"{name} returned arrays for {next(iter(pairs))!r}, but an object for {next(iter(objects))!r}; {FORMS}"
         )
-    return _in_memory(config, pairs, name) if pairs else read_objects(config, objects, name, seed)
+    return _in_memory(config, pairs, name, known) if pairs else read_objects(config, objects, name, seed, known)
 
 
-def _in_memory(config: CustomData, pairs: Mapping[PartName, tuple[Any, Any]], name: str) -> Source:
+def _in_memory(
+    config: CustomData, pairs: Mapping[PartName, tuple[Any, Any]], name: str, known: Collection[str]
+) -> Source:
     """Return the samples of pairs of arrays."""
     found = {part: inputs(pair[0], f"{name}: the inputs of {part!r}") for part, pair in pairs.items()}
     targets = {part: array(pair[1], f"{name}: the targets of {part!r}") for part, pair in pairs.items()}
     _check(found, targets, name)
     task = task_of(config.task, targets["train"], found["train"], f"the targets of {config.name}")
-    encoded, labels = encode(task, targets, found, name)
+    encoded, labels = encode(task, targets, found, name, known)
     parts = {part: Part(found[part], encoded[part]) for part in found}
     return Source(parts["train"], parts.get("valid"), parts.get("test"), labels, task)
 

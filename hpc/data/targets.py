@@ -1,7 +1,7 @@
 """Targets that a user's function returns: the task that they are of, and their form for its loss."""
 
-from collections.abc import Mapping
-from typing import Literal, NamedTuple
+from collections.abc import Collection, Mapping
+from typing import Final, Literal, NamedTuple
 
 import numpy as np
 import torch
@@ -10,6 +10,12 @@ from torch import Tensor
 from structlearn.hpc.data.arrays import Array, finite, tensor
 from structlearn.hpc.data.dataset import PartName, Task
 from structlearn.hpc.errors import ConfigError
+from structlearn.regularizers.smoothing import IGNORED
+
+_MULTI_LABEL: Final = (
+    "for multi-label targets set data.task: regression and loss.name: torch.nn:BCEWithLogitsLoss; if a single 1 marks "
+    "the class, take argmax(1)"
+)
 
 
 class Encoded(NamedTuple):
@@ -42,24 +48,38 @@ def task_of(asked: Literal["auto"] | Task, targets: Array, inputs: Tensor, what:
         return "classification"
     if targets.dtype.kind != "f" and inputs.dtype == torch.int64 and tuple(targets.shape) == tuple(inputs.shape):
         return "sequence"
+    if not single and np.isin(targets, (0, 1)).all():
+        raise ConfigError(
+            f"data.task: {what} are 0 or 1 ({targets.dtype} {_shape(targets)}); {_MULTI_LABEL}; for a class at each "
+            f"position set data.task: sequence"
+        )
     raise ConfigError(
         f"data.task: {what} are whole numbers ({targets.dtype} {_shape(targets)}), which may be classes or "
         f"quantities; set data.task: {'classification' if single else 'sequence'}, or regression"
     )
 
 
-def encode(task: Task, targets: Mapping[PartName, Array], inputs: Mapping[PartName, Tensor], name: str) -> Encoded:
+def encode(
+    task: Task,
+    targets: Mapping[PartName, Array],
+    inputs: Mapping[PartName, Tensor],
+    name: str,
+    known: Collection[str] = (),
+) -> Encoded:
     """Return targets as the loss of a task takes them.
 
     - classification: int64 (N,), places in the sorted distinct values of the training targets;
     - sequence: int64 (N, T) as they are; the outputs are all numbers up to the largest in any part, of inputs, too;
     - regression: float64, of any shape (float32 where they were given so); single numbers are (N, 1).
 
+    A class of -100 marks padding or a sample without a label, and stays as it is.
+
     Args:
         task: the task.
         targets: those of each part.
         inputs: those of each part.
         name: name of the function, for errors.
+        known: the classes of a run that has begun. Earlier versions took -100 for one, and their runs keep it.
 
     Raises:
         ConfigError: a target is none of this task, or a class does not occur in training.
@@ -67,9 +87,12 @@ def encode(task: Task, targets: Mapping[PartName, Array], inputs: Mapping[PartNa
     what = {part: f"{name}: the targets of {part!r}" for part in targets}
     match task:
         case "classification":
-            return _classes({part: _column(values, what[part]) for part, values in targets.items()}, what)
+            columns = {part: _column(values, what[part]) for part, values in targets.items()}
+            return _classes(columns, what, ignore=str(IGNORED) not in known)
         case "sequence":
             places = {part: tokens(values, what[part]) for part, values in targets.items()}
+            if (places["train"] == IGNORED).all():
+                raise ConfigError(f"{what['train']} are all {IGNORED}, which is ignored; give some of them a class")
             found = [*places.values(), *(values for values in inputs.values() if values.dtype == torch.int64)]
             return Encoded(places, tuple(map(str, range(1 + max(int(values.max()) for values in found)))))
         case "regression":
@@ -81,8 +104,8 @@ def _column(values: Array, what: str) -> Array:
     """Return classes as one column."""
     if values.ndim > 1 and values.shape[1:] != (1,):
         raise ConfigError(
-            f"{what} are {_shape(values)}, but a classification has one class for each sample, ({len(values)},); if "
-            f"they mark the class with a 1, take argmax(1)"
+            f"{what} are {_shape(values)}, but a classification has one class for each sample, ({len(values)},); "
+            f"{_MULTI_LABEL}"
         )
     if values.dtype.kind == "f":
         if not _whole(values):
@@ -94,20 +117,28 @@ def _column(values: Array, what: str) -> Array:
     return values.reshape(-1)
 
 
-def _classes(columns: Mapping[PartName, Array], what: Mapping[PartName, str]) -> Encoded:
-    known = np.unique(columns["train"])
+def _classes(columns: Mapping[PartName, Array], what: Mapping[PartName, str], *, ignore: bool) -> Encoded:
+    ignored = {
+        part: column == IGNORED if ignore and column.dtype.kind == "i" else np.zeros(len(column), np.bool_)
+        for part, column in columns.items()
+    }
+    known = np.unique(columns["train"][~ignored["train"]])
+    if len(known) < 2 and ignored["train"].any():
+        raise ConfigError(f"{what['train']} have {len(known)} class(es) beside {IGNORED}, which is ignored; give two")
     if len(known) < 2:
         raise ConfigError(f"{what['train']} are {known[0]!s} for every sample; give two classes or more")
     parts: dict[PartName, Tensor] = {}
     for part, column in columns.items():
         if (column.dtype.kind == "U") != (known.dtype.kind == "U"):
             raise ConfigError(f"{what[part]} are {column.dtype}, but those of 'train' {known.dtype}; give one kind")
-        if len(unknown := np.setdiff1d(column, known)):
+        if len(unknown := np.setdiff1d(column[~ignored[part]], known)):
             raise ConfigError(
                 f"{what[part]} have the class {str(unknown[0])!r}, which does not occur in 'train'; leave its samples "
                 f"out, or give some of them to training"
             )
-        parts[part] = torch.from_numpy(np.searchsorted(known, column).astype(np.int64))
+        parts[part] = torch.from_numpy(
+            np.where(ignored[part], IGNORED, np.searchsorted(known, column)).astype(np.int64)
+        )
     return Encoded(parts, tuple(map(str, known)))
 
 
@@ -118,8 +149,11 @@ def tokens(values: Array, what: str) -> Tensor:
             f"{what} are {values.dtype} {_shape(values)}, but a sequence has whole numbers (samples, places); "
             f"convert them"
         )
-    if (least := values.min()) < 0:
-        raise ConfigError(f"{what} have {least}, but the classes of a sequence are numbers from 0 on; renumber them")
+    if len(negative := values[(values < 0) & (values != IGNORED)]):
+        raise ConfigError(
+            f"{what} have {negative.min()}, but the classes of a sequence are numbers from 0 on; mark padding with "
+            f"{IGNORED}, which is ignored, and number the real classes from 0"
+        )
     return tensor(values).long()
 
 

@@ -46,6 +46,8 @@ COLUMNS: Final[dict[str, dict[str, type]]] = {
         "lr": float,
         "valid_top5_accuracy": float,
         "test_top5_accuracy": float,
+        "valid_task_loss": float,
+        "test_task_loss": float,
     },
     "exchange": {
         "rank": int,
@@ -82,7 +84,10 @@ OPTIONAL: Final = frozenset({"steps", "consensus", "ranks", "resized", "lost", "
 LATER: Final = frozenset({"noise", "smoothness"})
 """Tables that checkpoints of earlier versions lack. They are left out of a checkpoint while they are empty."""
 
-ADDED: Final = frozenset({"valid_top5_accuracy", "test_top5_accuracy"})
+SPARSE: Final = frozenset({"valid_task_loss", "test_task_loss"})
+"""Columns that only runs with a custom loss fill. Rows may omit them, and files lack them while they are all nan."""
+
+ADDED: Final = SPARSE | {"valid_top5_accuracy", "test_top5_accuracy"}
 """Columns that checkpoints of earlier versions lack; a run that goes on from one has nan there."""
 
 
@@ -114,6 +119,7 @@ class Table:
 
     def append(self, **row: float) -> None:
         """Add a row. Raises KeyError where its keys are not the columns."""
+        row = dict.fromkeys(SPARSE & self.columns.keys(), math.nan) | row
         if row.keys() != self.columns.keys():
             raise KeyError(f"got the columns {sorted(row)}, but the table has {sorted(self.columns)}")
         values = {name: self._types[name](value) for name, value in row.items()}  # all of them fit, or none is added
@@ -130,7 +136,8 @@ class Table:
 
     def arrays(self) -> "dict[str, np.ndarray[Any, Any]]":
         """Return each column as an int64 or float64 array."""
-        return {name: self._converted[name](values) for name, values in self.columns.items()}
+        arrays = {name: self._converted[name](values) for name, values in self.columns.items()}
+        return {name: values for name, values in arrays.items() if name not in SPARSE or not np.isnan(values).all()}
 
     def load(self, arrays: Mapping[str, torch.Tensor]) -> None:
         """Replace all rows by the given columns."""

@@ -71,7 +71,7 @@ class Subject:
             self._check_data(name, other)
         digests = [_digest(run.model) for run in runs]
         networks = [self._plain(run) for run in runs]
-        self._objective = self._first.objective(criterion(self._first.config.loss, device))
+        self._objective = self._first.objective(criterion(self._first.config.loss, device, self._first.about["task"]))
         self.bend: landscape.Bend | None = None
         try:
             if request.bend:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -11,17 +11,27 @@ from structlearn.hpc.config.root import Loss
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.own import call, load, place
 
+_TENSOR_OPTIONS: Final = ("weight", "pos_weight")
+"""Options of torch's losses that must be tensors, and that a configuration gives as lists."""
+_CLASSES_SECOND: Final = (nn.CrossEntropyLoss, nn.NLLLoss, nn.functional.cross_entropy, nn.functional.nll_loss)
+"""Losses of torch that take the classes on the second axis, where the outputs for a sequence have its positions."""
+
 
 class Criterion:
-    """Mean loss of a batch of answers against its targets, by a function or an object of the user's.
+    """Loss of a batch of answers against its targets, by a function or an object of the user's.
 
     Args:
         name: ``package.module:function``, for errors.
         function: called with answers and targets.
+        flatten: whether to pass the positions of sequences as samples.
+
+    Attributes:
+        module: the loss if it is a module, which may have a state; else an empty one.
     """
 
-    def __init__(self, name: str, function: Callable[[Tensor, Tensor], Any]) -> None:
-        self._name, self._function = name, function
+    def __init__(self, name: str, function: Callable[[Tensor, Tensor], Any], *, flatten: bool = False) -> None:
+        self._name, self._function, self._flatten = name, function, flatten
+        self.module = function if isinstance(function, nn.Module) else nn.Module()
 
     def __call__(self, answer: Tensor, targets: Tensor) -> Tensor:
         """Return the loss, a scalar. Nothing here waits for a device.
@@ -29,6 +39,8 @@ class Criterion:
         Raises:
             RunError: the function fails, or returns something else than a loss that can be minimised.
         """
+        if self._flatten and answer.dim() == 3 and targets.shape[:2] == answer.shape[:2]:
+            answer, targets = answer.flatten(0, 1), targets.flatten(0, 1)
         try:
             loss = self._function(answer, targets)
         except Exception as error:
@@ -52,8 +64,8 @@ class Criterion:
         return loss
 
 
-def criterion(section: Loss | None, device: torch.device) -> Criterion | None:
-    """Return the loss that a run's configuration names; None: the task's own.
+def criterion(section: Loss | None, device: torch.device, task: str = "") -> Criterion | None:
+    """Return the loss that a run's configuration names, for the run's task; None: the task's own.
 
     Raises:
         ConfigError: it cannot be loaded, or has parameters that nothing would train.
@@ -61,13 +73,24 @@ def criterion(section: Loss | None, device: torch.device) -> Criterion | None:
     if section is None:
         return None
     function = load("loss", section)
+    options: dict[str, Any] = dict(section.options)
+    if str(getattr(function, "__module__", "")).startswith("torch.nn."):
+        options |= {key: _tensor(key, options[key], device) for key in _TENSOR_OPTIONS if options.get(key) is not None}
+    flatten = task == "sequence" and function in _CLASSES_SECOND
     if not isinstance(function, type):
-        return Criterion(section.name, partial(function, **section.options))
-    made = call("loss", section, {})
+        return Criterion(section.name, partial(function, **options), flatten=flatten)
+    made = call("loss", section, {}, options)
     if isinstance(made, nn.Module):
         if any(each.requires_grad for each in made.parameters()):
             raise ConfigError(
                 f"loss.name: {section.name} has parameters, but a run trains those of its network alone; put them there"
             )
         made = made.to(device)
-    return Criterion(section.name, made)
+    return Criterion(section.name, made, flatten=flatten)
+
+
+def _tensor(key: str, values: Any, device: torch.device) -> Tensor:
+    try:
+        return torch.tensor(values, dtype=torch.float32, device=device)
+    except (TypeError, ValueError):
+        raise ConfigError(f"loss.{key}: got {values!r}; give a list of numbers, one for each class") from None

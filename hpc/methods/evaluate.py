@@ -1,7 +1,8 @@
 """Evaluation of a network: every rank scores its share of the samples, and the sums are added."""
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Final, NamedTuple
 
 import torch
@@ -9,6 +10,10 @@ import torch
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.methods.carried import Carried
 from structlearn.hpc.methods.objective import Model, Objective
+from structlearn.hpc.methods.reduction import MAX_VALUES, TRIAL_SAMPLES, detect_reduction, trial_targets
+
+Scored = tuple[torch.Tensor, torch.Tensor]
+"""Outputs and targets of a batch."""
 
 
 class Score(NamedTuple):
@@ -18,6 +23,8 @@ class Score(NamedTuple):
     accuracy: float
     top5_accuracy: float = math.nan
     """Share of answers whose right class is among the five likeliest; nan without more than five classes."""
+    task_loss: float = math.nan
+    """Beside a custom loss, the cross-entropy or mean squared error; nan if the outputs do not predict the targets."""
 
     def beats(self, other: "Score") -> bool:
         """Return whether this is the better score: the higher accuracy, of equal ones the lower loss.
@@ -51,26 +58,28 @@ def evaluate(
 
     Args:
         model: the same network on every rank, in evaluation mode.
-        batches: this rank's share of the samples.
+        batches: this rank's share of the samples; all of them if ``objective.is_joint``.
         objective: the task.
         comm: the ranks.
         what: name of the samples, for the error of a rank that waits too long.
     """
     model = Carried(model).calling(model)
-    sums = torch.zeros(4, dtype=torch.float64, device=objective.device)
-    losses, counts = sums[0], sums[1:]
-    waiting: list[tuple[torch.Tensor, torch.Tensor]] = []
+    sums = torch.zeros(4 if objective.criterion is None else 6, dtype=torch.float64, device=objective.device)
+    losses, counts, custom = sums[0], sums[1:4], sums[4:]
+    waiting: list[Scored] = []
 
     def count() -> None:
         for each in waiting:  # in a row, while their code is in the caches
             losses.add_(objective.loss_sum(*each))
-        together = map(torch.cat, zip(*waiting, strict=True)) if len(waiting) > 1 else waiting[0]
-        counts.add_(objective.counts(*together))
+        counts.add_(objective.counts(*_joined(waiting)))
+        if objective.criterion is not None:  # last, for it may write into its arguments
+            for each in waiting:
+                custom.add_(objective.custom_sums(*each))
         waiting.clear()
 
     with torch.no_grad():
-        for inputs, targets in batches:
-            answer = objective.answer(model, inputs)
+        scored = ((objective.answer(model, inputs), targets) for inputs, targets in batches)
+        for answer, targets in scored if objective.criterion is None else _for_custom_loss(scored, objective):
             if waiting and waiting[0][0].shape[1:] != answer.shape[1:]:  # sequences of another length
                 count()
             full = (len(waiting) + 1) * answer.numel() >= _TOGETHER
@@ -80,6 +89,61 @@ def evaluate(
         if waiting:
             count()
     total = sums.cpu()
+    if objective.is_joint and comm.rank > 0:  # each has scored all samples, but they may round differently
+        total.zero_()
     comm.sum_(total, f"evaluate on {what}")
-    loss, right, answers, near = total.tolist()
-    return Score(loss / answers, right / answers, near / answers) if answers else Score(math.nan, math.nan)
+    return _score(objective, *total.tolist())
+
+
+def _score(objective: Objective, task_sum: float, right: float, answers: float, near: float, *custom: float) -> Score:
+    """Return the score for the sums of all ranks."""
+    if not answers:
+        return UNKNOWN
+    loss, task_loss = task_sum / answers, math.nan
+    if custom:
+        numerator, denominator = custom
+        loss = numerator if objective.batch_reduction == "sum" else numerator / (denominator or math.nan)
+        if objective.task != "regression" or (objective.reduction and objective.reduction.is_distance):
+            task_loss = task_sum / answers
+    return Score(loss, right / answers, near / answers, task_loss)
+
+
+def _joined(batches: list[Scored]) -> Scored:
+    if len(batches) == 1:
+        return batches[0]
+    return torch.cat([outputs for outputs, _ in batches]), torch.cat([targets for _, targets in batches])
+
+
+def _for_custom_loss(scored: Iterator[Scored], objective: Objective) -> Iterator[Scored]:
+    """Return the batches as the custom loss needs them. If its reduction is not known, the first ones show it."""
+    assert objective.criterion is not None
+    first: list[Scored] = []
+    if objective.reduction is None:
+        samples = 0
+        for outputs, targets in scored:
+            first.append((outputs.clone(), targets))
+            samples += len(targets)
+            if samples >= min(TRIAL_SAMPLES, MAX_VALUES // outputs[0].numel()):
+                break
+        if not first:
+            return scored
+        alike = torch.cat([targets for _, targets in first if targets.shape[1:] == first[0][1].shape[1:]])
+        output = first[0][0][0]
+        objective.reduction = detect_reduction(objective.criterion, output, trial_targets(alike, objective.classes))
+    scored = chain(first, scored)
+    return _regrouped(scored, objective.reduction.joint_samples) if objective.is_joint else scored
+
+
+def _regrouped(scored: Iterator[Scored], size: int) -> Iterator[Scored]:
+    """Yield the samples in groups of a size, however they came. No single sample is left over for the last group."""
+    held: list[Scored] = []
+    samples = 0
+    for batch in scored:
+        held.append((batch[0].clone(), batch[1]))
+        samples += len(batch[1])
+        while samples > size + 1:
+            outputs, targets = _joined(held)
+            held, samples = [(outputs[size:], targets[size:])], samples - size
+            yield outputs[:size], targets[:size]
+    if held:
+        yield _joined(held)

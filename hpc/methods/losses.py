@@ -1,11 +1,14 @@
 """Training losses since the last evaluation, kept on the device so that no step waits for them."""
 
 import math
-from typing import Any
+from typing import Any, Final
 
 import torch
 
 from structlearn.hpc.comm.communicator import Communicator
+
+NO_LOSS: Final = torch.finfo(torch.float32).max
+"""Stands for the loss of a step in which all targets were ignored; nan would mean that the run has diverged."""
 
 
 class Losses:
@@ -29,7 +32,8 @@ class Losses:
 
     def last(self) -> float:
         """Return the newest loss, nan where there is none. Waits for the device."""
-        return float(self._values[self._count - 1]) if self._count else math.nan
+        loss = float(self._values[self._count - 1]) if self._count else NO_LOSS
+        return math.nan if loss == NO_LOSS else loss
 
     def take(self, comm: Communicator, every: int | None) -> tuple[float, list[float]]:
         """Return (mean over all steps of all ranks, means of every ``every`` steps), and start again. Collective.
@@ -38,12 +42,12 @@ class Losses:
         ``every`` steps is over the ranks that have made them.
         """
         own = self._values[: self._count].double().cpu()
-        spans = [float(span.mean()) for span in own.split(every) if len(span) == every] if every else []
-        everyone = comm.gather([float(own.sum()), self._count, spans], "average the training loss")
+        spans = [float(_counted(span).mean()) for span in own.split(every) if len(span) == every] if every else []
+        everyone = comm.gather([float(_counted(own).sum()), len(_counted(own)), spans], "average the training loss")
         self._count = 0
         longest = max(len(theirs) for _, _, theirs in everyone)
         at = [[theirs[place] for _, _, theirs in everyone if place < len(theirs)] for place in range(longest)]
-        mean = sum(total for total, _, _ in everyone) / sum(count for _, count, _ in everyone)
+        mean = sum(total for total, _, _ in everyone) / max(1, sum(count for _, count, _ in everyone))
         return mean, [sum(values) / len(values) for values in at]
 
     def state_dict(self) -> dict[str, Any]:
@@ -55,3 +59,7 @@ class Losses:
         self._count = 0
         for loss in state["values"].to(self._values.device):
             self.add(loss)
+
+
+def _counted(losses: torch.Tensor) -> torch.Tensor:
+    return losses[losses != NO_LOSS]

@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Literal
 
 import torch
 from torch.nn.functional import cross_entropy, mse_loss
@@ -12,8 +12,10 @@ from torch.nn.functional import cross_entropy, mse_loss
 from structlearn.alrao import Alrao
 from structlearn.alrao.network import BOUND
 from structlearn.hpc.errors import RunError
+from structlearn.hpc.methods.reduction import Reduction
 from structlearn.methods.method import Task
 from structlearn.regularizers import Regularizers
+from structlearn.regularizers.smoothing import IGNORED
 
 TOP: Final = 5
 """Number of likeliest classes among which the right one is looked for, beside the likeliest alone."""
@@ -35,7 +37,7 @@ def _autocast(device: torch.device, precision: torch.dtype) -> Iterator[None]:
         torch.backends.mkldnn.enabled = before
 
 
-@dataclass(frozen=True)
+@dataclass(eq=False)
 class Objective:
     """The loss of a task. It includes regularisers, so that the training loop need not know them.
 
@@ -50,8 +52,11 @@ class Objective:
         mixture: the network, if its training loss is that of a mixture of heads.
         regularizers: the regularisers, which change the targets of a step and add to its loss.
         deviation: standard deviation of each target of a regression, float64 on the device, by which batches have
-            standardised them; None: they are in their own units. Losses for the user are in these units in any case.
-        criterion: another mean loss than the task's, of answers and targets.
+            standardised them; None: they are in their own units. The task's loss is reported in these units.
+        criterion: a custom loss of outputs and targets, in place of the task's.
+        padded: whether some training targets are -100, which the task's loss and the accuracy ignore.
+        reduction: that of the custom loss; None: it is not known yet, and the first evaluation detects it.
+        soft_reduction: that of a weighted mean of classes when its targets are their probabilities.
     """
 
     task: Task
@@ -62,13 +67,49 @@ class Objective:
     regularizers: Regularizers = field(default_factory=Regularizers)
     deviation: torch.Tensor | None = None
     criterion: Callable[[torch.Tensor, torch.Tensor], torch.Tensor] | None = None
+    padded: bool = False
+    reduction: Reduction | None = None
+    soft_reduction: Reduction | None = None
+
+    @property
+    def classes(self) -> int:
+        """Number of classes of a classification; 0 in other tasks."""
+        return self.outputs if self.task == "classification" else 0
+
+    @property
+    def batch_reduction(self) -> Literal["mean", "weighted", "sum"]:
+        """How the losses of a step's batches are combined. Losses that do not decompose are averaged."""
+        if self.reduction is None:
+            return "weighted" if self.padded else "mean"
+        kind = self.reduction.kind
+        return "sum" if kind == "sum" else "weighted" if kind == "weighted" else "mean"
+
+    @property
+    def is_joint(self) -> bool:
+        """Whether the loss of some samples cannot be put together from the losses of their batches."""
+        return self.reduction is not None and self.reduction.kind == "joint"
+
+    def weight(self, outputs: torch.Tensor, targets: torch.Tensor, given: torch.Tensor) -> torch.Tensor:
+        """Return the denominator of a batch's weighted mean, float64, in a unit that is the same for all batches.
+
+        Args:
+            outputs: the model's outputs.
+            targets: the targets that the loss gets.
+            given: the targets before regularizers changed them.
+        """
+        soft = self.task != "regression" and targets.is_floating_point()
+        reduction = self.soft_reduction if soft else self.reduction
+        if reduction is not None and reduction.reference is not None and self.criterion is not None:
+            return reduction.reference.weigh(self.criterion, outputs, targets)
+        return (given != IGNORED).double().mean()
 
     def __call__(self, model: Model, inputs: torch.Tensor, targets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Return (the loss to minimise, a scalar with gradients; the task's part of it, for the user) for a batch."""
         targets = self.regularizers.targets(targets)
         answer = self.answer(model, inputs)
         loss = self.loss(answer, targets)
-        told = loss.detach() if self.deviation is None else self._squared(answer.detach(), targets)
+        as_it_is = self.deviation is None or self.criterion is not None
+        told = loss.detach() if as_it_is else self._squared(answer.detach(), targets)
         return self.regularizers.added(loss, targets), told
 
     def answer(self, model: Model, inputs: torch.Tensor) -> torch.Tensor:
@@ -134,19 +175,25 @@ class Objective:
 
         Nothing here waits for a device: a kernel fills in numbers from the host, because a copy would wait.
         """
-        return torch.cat([self.loss_sum(answer, targets).reshape(1), self.counts(answer, targets)])
+        loss = self.loss_sum(answer, targets) if self.criterion is None else self.custom_sums(answer, targets)[0]
+        return torch.cat([loss.reshape(1), self.counts(answer, targets)])
 
     def counts(self, answer: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         """Return the last three sums of :meth:`score`: whole numbers, the same however samples are put into batches."""
         if self.task == "regression":
             right = answer.new_full((), math.nan, dtype=torch.float64)
-            near = right
+            near, answers = right, right.new_full((), targets.numel())
         else:
-            answer, targets = answer.flatten(0, -2), targets.flatten()
+            answer, targets = answer.flatten(0, -2), self._labelled(targets).flatten()
             right = (answer.argmax(-1) == targets).sum().double()
             near = near_sum(answer, targets) if self.has_top else torch.full_like(right, math.nan)
-        answers = right.new_full((), targets.numel())
+            answers = (targets != IGNORED).sum().double()
         return torch.stack([right, answers, near])
+
+    def _labelled(self, targets: torch.Tensor) -> torch.Tensor:
+        """Return classes with -100 in place of the one that the custom loss ignores."""
+        ignored = None if self.reduction is None else self.reduction.ignored_class
+        return targets if ignored is None else targets.masked_fill(targets == ignored, IGNORED)
 
     @property
     def has_top(self) -> bool:
@@ -154,18 +201,30 @@ class Objective:
         return self.task == "classification" and self.outputs > TOP
 
     def loss_sum(self, answer: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-        """Return the sum of the losses of all answers, in float64."""
-        if self.criterion is not None:
-            return self.criterion(answer, targets).double() * targets.numel()
+        """Return the sum of the task's losses of all outputs, in float64; nan if they do not have the shape for it."""
+        wanted = answer.shape if self.task == "regression" else answer.shape[:-1]
+        if self.criterion is not None and wanted != targets.shape:
+            return answer.new_full((), math.nan, dtype=torch.float64)
         if self.task == "regression":
             errors = (answer - targets).double()
             return (errors if self.deviation is None else errors * self.deviation).square().sum()
-        return cross_entropy(answer.flatten(0, -2), targets.flatten(), reduction="none").double().sum()
+        return cross_entropy(answer.flatten(0, -2), self._labelled(targets).flatten(), reduction="none").double().sum()
+
+    def custom_sums(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+        """Return [numerator, denominator] of the custom loss of a batch, float64: sums that batches and ranks add."""
+        assert self.criterion is not None
+        if self.batch_reduction == "weighted":
+            weight = self.weight(outputs, targets, given=targets)
+        else:
+            size = 1 if self.batch_reduction == "sum" else targets.numel()
+            weight = outputs.new_full((), size, dtype=torch.float64)
+        loss = self.criterion(outputs, targets).double()
+        return torch.stack([torch.where(weight == 0, 0.0, loss * weight), weight])
 
 
 def near_sum(answer: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
     """Return how often the right class is among the TOP likeliest, float64, for answers [N, K] and classes [N]."""
     right, places = targets.unsqueeze(-1), torch.arange(answer.shape[-1], device=answer.device)
-    own = answer.gather(-1, right)
+    own = answer.gather(-1, right.clamp(min=0))
     likelier = ~(answer <= own) | ((answer == own) & (places < right))  # nan is likelier than all, as for argmax
-    return (likelier.sum(-1) < TOP).sum().double()
+    return ((likelier.sum(-1) < TOP) & (targets != IGNORED)).sum().double()

@@ -52,6 +52,12 @@ def check_network(config: Config, model: nn.Module, example: Tensor, task: Task,
             )
 
 
+def example_output(model: nn.Module, example: Tensor) -> Tensor | None:
+    """Return a tensor with the shape and type of one sample's output; None if the model cannot be tried here."""
+    output = next(_answers(model, example), None)
+    return output[0].to("meta") if isinstance(output, Tensor) and output.dim() > 1 else None
+
+
 def _check_state(config: Config, model: nn.Module) -> None:
     """Raise ConfigError if the first checkpoint would fail on a network's state."""
     try:

@@ -73,7 +73,7 @@ class LabelSmoothing(Regularizer):
         smooth = torch.full(shape, low, dtype=self._dtype, device=targets.device)
         smooth.scatter_(axis, (targets * counted).long().unsqueeze(axis), 1 - self.rate + low)
         share = counted.to(self._dtype)
-        return smooth.mul_((share / share.mean()).unsqueeze(axis))
+        return smooth.mul_((share / share.mean().clamp(min=torch.finfo(self._dtype).tiny)).unsqueeze(axis))
 
     def remove(self) -> None:
         """Turn the smoothing off; nothing is attached to the network."""

@@ -101,4 +101,4 @@ def test_batches_that_are_counted_together_score_as_one_by_one(task, shapes):
     objective, memory = Objective(task, CPU, torch.float32, 30), torch.empty(90_000)
     loss, right, answers, near = sum(objective.score(*batch) for batch in given).tolist()
     score = evaluate(lambda x: memory[: x.numel()].view_as(x).copy_(x), given, objective, Alone(), "x")
-    assert score == pytest.approx((loss / answers, right / answers, near / answers), rel=0, abs=0, nan_ok=True)
+    assert score[:3] == pytest.approx((loss / answers, right / answers, near / answers), rel=0, abs=0, nan_ok=True)

@@ -1,0 +1,125 @@
+"""The objective of a run, adapted to its custom loss and to targets that are ignored."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Final
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn.functional import one_hot
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.config.root import Config
+from structlearn.hpc.config.training import Sync
+from structlearn.hpc.data import Batches, DataSet, Part
+from structlearn.hpc.data.labelled import labelled_fraction
+from structlearn.hpc.data.scaling import learnt
+from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.methods.objective import Objective
+from structlearn.hpc.methods.reduction import Reduction, detect_reduction, trial_targets
+from structlearn.regularizers.smoothing import IGNORED
+
+_READ_SAMPLES: Final = 128
+"""Samples that are read for their targets, where these are not in memory."""
+_FAR_FROM_UNIT: Final = 100.0
+"""Factor by which targets may be larger than standardized ones before a run points it out."""
+
+
+def adapted(
+    objective: Objective, config: Config, dataset: DataSet, feed: Batches, output: Tensor | None, comm: Communicator
+) -> Objective:
+    """Return the objective with what it needs to know of the targets and of a custom loss. Collective.
+
+    Args:
+        objective: the objective for the run's task and loss.
+        config: the run.
+        dataset: its samples.
+        feed: their batches.
+        output: the model's output for one sample, without values; None: it has the usual shape for the task.
+        comm: the ranks.
+
+    Raises:
+        ConfigError: the optimizer cannot ignore targets.
+    """
+    objective = replace(objective, padded=labelled_fraction(dataset.train) < 1)
+    if objective.padded and objective.mixture is not None:
+        raise ConfigError(
+            f"optimizer.name: {config.optimizer.name} cannot ignore targets of {IGNORED} (padding, or samples without "
+            f"a label); take another optimizer, such as adam or sgd, or give only labelled samples without padding"
+        )
+    if objective.criterion is None:
+        return objective
+    targets = trial_targets(_targets(config, dataset, feed).to(objective.device), objective.classes)
+    if output is None:
+        output = torch.empty(*targets.shape[1:], *[dataset.outputs] * (dataset.task != "regression"))
+    found = detect_reduction(objective.criterion, output, targets)
+    if len(set(comm.gather(found.kind, "compare the reductions of the loss"))) > 1:  # a loss that draws at random
+        found = Reduction("unknown")
+    soft = None
+    if found.kind == "weighted" and not targets.is_floating_point() and output.dim() == targets.dim():
+        some = targets[targets.reshape(len(targets), -1).amax(1) >= 0].clamp(min=0)
+        some = some[:: 1 + len(some) * output.numel() // 2**22]
+        soft = detect_reduction(objective.criterion, output, one_hot(some, output.shape[-1]).float())
+    return replace(objective, reduction=found, soft_reduction=soft)
+
+
+def _targets(config: Config, dataset: DataSet, feed: Batches) -> Tensor:
+    """Return training targets as the loss gets them, the same on every rank."""
+    train = dataset.train
+    if isinstance(train, Part):
+        return learnt(trial_targets(train.targets), dataset.scaler)
+    if dataset.task == "classification" and train.strata is not None:
+        return torch.from_numpy(train.strata).long()
+    index = np.linspace(0, len(train) - 1, min(_READ_SAMPLES, len(train))).astype(np.int64)
+    batches = np.array_split(index, -(-len(index) // config.data.batch_size))
+    return torch.cat([targets for _, targets in feed.chosen(batches)])
+
+
+def loss_notes(objective: Objective, config: Config, dataset: DataSet, ranks: int) -> Iterator[str]:
+    """Yield what the user should know about how the loss treats the targets and the batches."""
+    found = objective.reduction
+    if any(labelled_fraction(part) < 1 for part in dataset.parts().values()):
+        ignoring = "the accuracy" if found and found.uses_unlabelled else "the loss and the accuracy"
+        yield f"data: targets of {IGNORED} (padding, or no label) are ignored in {ignoring}"
+    if config.loss is None or found is None:
+        yield from _multi_label_note(dataset)
+        return
+    name = f"loss.name: {config.loss.name}"
+    if found.uses_unlabelled:
+        yield f"{name} does not ignore targets of {IGNORED}; if they are padding, mask them out in the loss"
+    if found.ignored_class is not None:
+        yield f"{name} ignores the class {dataset.labels[found.ignored_class]}, so the accuracy leaves it out, too"
+    if dataset.scaler is not None:
+        yield (
+            f"{name} gets standardized targets (mean 0, standard deviation 1), and its values are in these units; if "
+            f"it needs the targets as given, start a run with data.standardize_targets: false"
+        )
+    elif dataset.task == "regression" and isinstance(dataset.train, Part):
+        typical = float(trial_targets(dataset.train.targets).abs().median())
+        if typical > _FAR_FROM_UNIT:
+            yield (
+                f"{name} gets the targets as given, of a size near {typical:.3g}; if training is slow or diverges, "
+                f"and the loss allows it, set data.standardize_targets: true"
+            )
+    splits = [f"accumulate: {config.accumulate}"] * (config.accumulate > 1)
+    splits += [f"{ranks} ranks"] * (ranks > 1 and isinstance(config.exchange, Sync))
+    if splits and found.kind in {"joint", "unknown"}:
+        why = "is no mean or sum over samples" if found.kind == "joint" else "may be no plain mean over samples"
+        yield (
+            f"{name} {why}: with {' and '.join(splits)}, a step averages the loss over batches of "
+            f"{config.data.batch_size}, which differs from the loss of one large batch; for that, raise "
+            f"data.batch_size on a single rank with accumulate: 1"
+        )
+
+
+def _multi_label_note(dataset: DataSet) -> Iterator[str]:
+    """Yield a sentence if a regression's targets look like several labels for each sample."""
+    if dataset.task != "regression" or dataset.outputs < 2 or not isinstance(dataset.train, Part):
+        return
+    targets = dataset.train.targets
+    if ((targets == 0) | (targets == 1)).all():
+        yield (
+            "data: all targets are 0 or 1, and are scored as numbers, by the mean squared error; for multi-label "
+            "classification, set loss.name: torch.nn:BCEWithLogitsLoss"
+        )
