@@ -8,7 +8,7 @@
 | other integers, bool | float32 | float32 |
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import numpy as np
@@ -41,9 +41,9 @@ def array(values: Any, what: str) -> Array:
     Raises:
         ConfigError: they are not plain numbers or text, or their samples differ in size.
     """
-    if isinstance(values, Tensor):
-        values = values.detach().to("cpu")
-        values = values.float() if values.dtype == torch.bfloat16 else values
+    if isinstance(values, list | tuple) and values and isinstance(values[0], Tensor):
+        values = [_on_host(each) for each in values]
+    values = _on_host(values)
     try:
         made = np.asarray(values)
     except ValueError as error:  # a list of samples of several sizes
@@ -56,6 +56,34 @@ def array(values: Any, what: str) -> Array:
             f"{what} are {got}, but an array of numbers is needed, with a row for each sample; convert it"
         )
     return made
+
+
+def _on_host(values: Any) -> Any:
+    """Return a tensor in a form that numpy takes, and anything else as it is."""
+    if not isinstance(values, Tensor):
+        return values
+    values = values.detach().to("cpu")
+    return values.float() if values.dtype == torch.bfloat16 else values
+
+
+def column_names(values: Any) -> list[str]:
+    """Return the names of a data frame's columns; empty for other values, and for columns that are only numbered."""
+    names = list(getattr(values, "columns", ()))
+    return names if all(isinstance(name, str) for name in names) and len(set(names)) == len(names) else []
+
+
+def select_columns(values: Any, names: Sequence[str], what: str) -> Any:
+    """Return the columns of a data frame that have these names, in their order; values without any as they are.
+
+    Raises:
+        ConfigError: it has only some of them.
+    """
+    there = set(column_names(values))
+    if there.isdisjoint(names):
+        return values
+    if lacking := [name for name in names if name not in there]:
+        raise ConfigError(f"{what} lack the column {lacking[0]!r}, which the training samples have; add it")
+    return values[list(names)]
 
 
 def _text(made: Array, what: str) -> Array:
@@ -76,8 +104,11 @@ def _text(made: Array, what: str) -> Array:
     )
 
 
-def inputs(values: Any, what: str) -> Tensor:
-    """Return inputs (N, ...) as float32, uint8 or int64; single numbers as (N, 1). Raises ConfigError."""
+def inputs(values: Any, what: str, *, single: bool = False) -> Tensor:
+    """Return inputs (N, ...) as float32, uint8 or int64; single numbers as (N, 1). Raises ConfigError.
+
+    With `single`, the values are those of one sample, which `what` names.
+    """
     if isinstance(values, Tensor) and values.dtype in {torch.float32, *WHOLE} and not values.is_cuda and values.dim():
         kept = values.detach()
     else:
@@ -89,21 +120,22 @@ def inputs(values: Any, what: str) -> Tensor:
         kept = tensor(made)
     if kept.dtype == torch.int32:
         kept = kept.long()
-    kept = kept if kept.dtype in WHOLE else finite(kept, what)
+    kept = kept if kept.dtype in WHOLE else finite(kept, what, single=single)
     return kept[:, None] if kept.dim() == 1 else kept
 
 
-def finite(values: Tensor, what: str) -> Tensor:
-    """Return numbers as float32. Raises ConfigError for one that is not finite there."""
+def finite(values: Tensor, what: str, *, single: bool = False) -> Tensor:
+    """Return numbers as float32. Raises ConfigError for one that is not finite there; `single` as for `inputs`."""
     floats = values.float()
     if floats.sum().isfinite():  # then all are, which takes a tenth of the time to tell
         return floats
     bad = ~torch.isfinite(floats)
     if bad.any():
         place = bad.nonzero()[0].tolist()
+        index, sample = (place[1:], "this sample") if single else (place, f"sample {place[0]}")
         raise ConfigError(
-            f"{what} have {values[tuple(place)].item()} at {place}, but finite float32 numbers are needed; fill it in, "
-            f"or leave sample {place[0]} out"
+            f"{what} have {values[tuple(place)].item()}{f' at {index}' if index else ''}, but finite float32 numbers "
+            f"are needed; fill it in, or leave {sample} out"
         )
     return floats
 

@@ -151,12 +151,27 @@ def numbers(column: Column, found: Contents, decimal: Mark | None) -> Floats:
     """
     if column.kind == "category":
         texts = cells.as_texts(found)
-        return np.array([*among(texts.found, column.values), np.nan])[texts.places]
+        places = among(texts.found, column.values)
+        if -1 in places and not isinstance(found, Texts):
+            places = _by_value(texts.found, places, column.values)
+        return np.array([*places, np.nan])[texts.places]
     if not isinstance(found, Texts):
         return found
     if column.kind == "date":
         return dates.days(found, column.form)
     return cells.numbers(found, cells.mark(found.found, decimal or ("," if column.form == "," else ".")))
+
+
+def _by_value(numbers: Sequence[str], places: Sequence[int], values: Sequence[str]) -> list[int]:
+    """Return the places of numbers among categories; for -1, that of the one category with their value, as 1.50 has."""
+    equal: dict[float, list[int]] = {}
+    for i, value in enumerate(values):
+        if re.fullmatch(r"[-+]?\d{1,30}([.,]\d+)?", value):
+            exact = float(value.replace(",", "."))
+            for number in {exact, exact if exact.is_integer() else float(np.float32(exact))}:
+                equal.setdefault(number, []).append(i)
+    found = [equal.get(float(number), []) for number in numbers]
+    return [each[0] if place < 0 and len(each) == 1 else place for place, each in zip(places, found, strict=True)]
 
 
 def _origin(values: Floats) -> float:

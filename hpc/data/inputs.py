@@ -2,6 +2,7 @@
 
 import os
 import sys
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -11,12 +12,14 @@ import numpy.typing as npt
 import pandas as pd
 import torch
 
-from structlearn.hpc.config.data import DataConfig
+from structlearn.hpc.config.data import DataConfig, TextFiles
 from structlearn.hpc.config.files import is_table
 from structlearn.hpc.config.images import ImageFolders
 from structlearn.hpc.data import arrays, frames
+from structlearn.hpc.data.columns import Column
 from structlearn.hpc.data.conversion import Reading, counted
 from structlearn.hpc.data.dataset import Part, Samples
+from structlearn.hpc.data.input_types import input_converter
 from structlearn.hpc.data.names import Layout
 from structlearn.hpc.data.tables import Table, of_frame, read_table
 from structlearn.hpc.data.tabular import as_inputs
@@ -37,7 +40,7 @@ def read(given: Any, config: DataConfig, about: dict[str, Any]) -> Inputs:
     """Return inputs in the form in which the network of a run was trained on them, not yet normalised.
 
     Args:
-        given: a path: a .csv or .npz file, an image, a folder of images, or a packed file of them; or an array, or a
+        given: a path: a table, an image, a folder of images, or a packed file of them; or an array, or a
             frame of pandas, whose columns are found by their names.
         config: the section ``data`` of the run.
         about: facts about the data that the run was trained on.
@@ -46,20 +49,19 @@ def read(given: Any, config: DataConfig, about: dict[str, Any]) -> Inputs:
         ConfigError: there is nothing there, or the samples have another form.
         RunError: a file is damaged.
     """
-    known = Layout.of(about)
+    known, names = Layout.of(about), about.get("input_names", ())
     reading = Reading.of(config)._replace(plain=known is None, every_row=True)
     if not isinstance(given, str | Path):
-        if known and isinstance(given, pd.DataFrame):
-            given = _encoded(of_frame("the inputs", frames.of(given), (), numeric=False, known=known, reading=reading))
-        elif known:
-            given = _centred(given, known)
-        return _in_memory(given, "the inputs", about)
+        given = arrays.select_columns(_as_frame(given), names, "the inputs")
+        return _in_memory(_table_inputs(given, known, reading) if known else given, "the inputs", config, about)
+    if names:
+        known = Layout(tuple(map(Column, names)), units=False)
     path = Path(given).expanduser()
     if not path.exists():
         raise ConfigError(f"{path}: there is no such file or folder; give a table, an image or a folder of images")
     if is_table(path) or (path.is_file() and known):
         table = read_table(path, (), numeric=False, known=known, reading=reading)
-        return _in_memory(_encoded(table), f"{path}: the samples", about)
+        return _in_memory(_encoded(table), f"{path}: the samples", config, about)
     if isinstance(config, ImageFolders):
         return _images(path, config, tuple(about["labels"]))
     raise ConfigError(
@@ -78,14 +80,35 @@ def _encoded(table: Table) -> npt.NDArray[Any]:
     return as_inputs(table)
 
 
-def _centred(given: Any, known: Layout) -> Any:
-    """Return an array of a table's inputs less what the training has subtracted from them."""
-    minus = np.array([0.0 if i else column.minus for column in known.columns for i in range(len(column.inputs()))])
-    values = arrays.array(given, "the inputs")
-    return values - minus if minus.any() and values.dtype.kind != "U" and values.shape[1:] == minus.shape else given
+def _table_inputs(given: Any, known: Layout, reading: Reading) -> Any:
+    """Return the inputs of a table's model from a frame, from rows of cells, or from an array of its encoded inputs."""
+    if not isinstance(given, pd.DataFrame):
+        minus = np.array([0.0 if i else each.minus for each in known.columns for i in range(len(each.inputs()))])
+        try:
+            values = arrays.array(given, "the inputs")
+        except ConfigError:  # cells of several types, or no table
+            values = np.asarray(given, dtype=None if hasattr(given, "dtype") else object)
+        values = values[:, None] if values.ndim == 1 else values
+        if values.dtype.kind in "biuf" and values.shape[1:] == minus.shape:
+            return values - minus if minus.any() else values
+        if values.shape[1:] != (len(known.columns),):
+            return given
+        given = pd.DataFrame(values, columns=[column.name for column in known.columns]).infer_objects()
+    return _encoded(of_frame("the inputs", frames.of(given), (), numeric=False, known=known, reading=reading))
 
 
-def _in_memory(values: Any, what: str, about: dict[str, Any]) -> Inputs:
+def _as_frame(given: Any) -> Any:
+    """Return other kinds of named columns as a frame of pandas, and anything else as it is."""
+    records = isinstance(given, list | tuple) and bool(given) and isinstance(given[0], Mapping)
+    if records or isinstance(given, Mapping) or getattr(getattr(given, "dtype", None), "names", None):
+        try:
+            return pd.DataFrame(given)
+        except (TypeError, ValueError) as error:
+            raise ConfigError(f"the inputs are no table ({error}); give one value for each row and column") from None
+    return given
+
+
+def _in_memory(values: Any, what: str, config: DataConfig, about: dict[str, Any]) -> Inputs:
     inputs = arrays.inputs(values, what)
     wanted = tuple(about["input_shape"])
     if tuple(inputs.shape[1:]) != wanted:
@@ -95,12 +118,12 @@ def _in_memory(values: Any, what: str, about: dict[str, Any]) -> Inputs:
         )
     if not len(inputs):
         raise ConfigError(f"{what} are none; give one or more")
-    if about.get("input_type") == "int64":
-        if inputs.is_floating_point() and not torch.equal(inputs, inputs.round()):
-            raise ConfigError(f"{what} have fractions, but the network takes whole numbers, which stand for tokens")
-        inputs = inputs.long()
-    elif inputs.dtype == torch.int64:
-        inputs = inputs.float()
+    inputs = input_converter(inputs, config, about, what)(inputs)
+    if isinstance(config, TextFiles) and (bad := (inputs < 0) | (inputs >= about["outputs"])).any():
+        raise ConfigError(
+            f"{what} have {int(inputs[bad][0])} at {bad.nonzero()[0].tolist()}, but the characters of the training are "
+            f"numbered from 0 to {about['outputs'] - 1}; number them as in training"
+        )
     return Inputs(Part(inputs, torch.zeros(len(inputs), dtype=torch.int64)), np.arange(len(inputs)))
 
 

@@ -20,6 +20,7 @@ from structlearn.hpc.data.cells import folded, short
 from structlearn.hpc.data.columns import Column, encoded, learnt, spellings
 from structlearn.hpc.data.conversion import Reading, UnlabelledError, counted
 from structlearn.hpc.data.dataset import Finished, Part, Source
+from structlearn.hpc.data.input_types import describe_inputs
 from structlearn.hpc.data.names import Layout
 from structlearn.hpc.data.tables import Table, read_table
 from structlearn.hpc.errors import ConfigError, RunError
@@ -72,7 +73,8 @@ def read(
         labels = main.target_names
         targets = {part: np.ascontiguousarray(table.targets) for part, table in tables.items()}
     else:
-        labels = classes.found(main)
+        scored = tables.values() if about else [main]  # a trained model may know classes that the first file lacks
+        labels = tuple(dict.fromkeys(label for table in scored for label in classes.found(table)))
         if about is None:
             told = folded(main.target_names[0]) in map(folded, config.columns.categorical)
             classes.check(main, labels, sure=begun or told)
@@ -82,6 +84,9 @@ def read(
         part: Part(torch.from_numpy(as_inputs(table) if known else table.inputs), torch.from_numpy(targets[part]))
         for part, table in tables.items()
     }
+    for table in tables.values() if about else ():
+        if skipped := table.row_notes():
+            say(f"structlearn: {table.path}: {'; '.join(skipped)}", sys.stderr)
     notes = list(main.notes)
     for table in list(tables.values())[1:]:
         notes += [f"{table.path.name}: {note}" for note in table.notes if note not in main.notes]
@@ -156,6 +161,8 @@ def _finish(
 ) -> Finished:
     """Return the parts with the inputs of a network; with ``learn``, the training samples decide their encoding."""
     details: dict[str, Any] = {} if learn else layout.about()
+    if not layout.columns:
+        details |= describe_inputs(parts[0].inputs)
     if learn and layout.columns:
         columns = learnt(layout.columns, parts[0].inputs.numpy())
         widest = max(columns, key=lambda column: len(column.values))

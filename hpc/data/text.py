@@ -19,7 +19,7 @@ from structlearn.hpc.errors import RunError
 Codes = npt.NDArray[np.uint32]
 
 
-def read(files: Mapping[str, Path], length: int) -> Source:
+def read(files: Mapping[str, Path], length: int, *, all_characters: bool = False) -> Source:
     """Read windows of characters: inputs int64 (N, T), targets int64 (N, T), the character after each.
 
     Windows follow each other without overlap, so every character but the first is a target exactly once. Characters at
@@ -28,12 +28,13 @@ def read(files: Mapping[str, Path], length: int) -> Source:
     Args:
         files: as ``structlearn.hpc.config.files.locate`` returns them.
         length: T, characters in a window.
+        all_characters: take the vocabulary from all files, for a trained model that has its own.
 
     Raises:
         RunError: a file is not UTF-8, is too short, or has a character that the training file does not have.
     """
     codes = {part: _codes(path) for part, path in files.items()}
-    vocabulary = np.unique(codes["train"])
+    vocabulary = np.unique(np.concatenate(list(codes.values())) if all_characters else codes["train"])
     parts = {part: _windows(files[part], _ids(codes[part], vocabulary, files, part), length) for part in files}
     return Source(parts["train"], parts["valid"], parts["test"], tuple(map(chr, vocabulary)), "sequence")
 

@@ -1,0 +1,78 @@
+"""Inputs of any dtype as those that a model was trained on.
+
+Equal values give equal model inputs. The exception is pixels, which come as bytes or divided by 255: where the values
+show that training had one form and the inputs have the other, they are converted.
+"""
+
+import sys
+from collections.abc import Callable, Mapping
+from typing import Any, Final, Literal
+
+import torch
+from torch import Tensor
+
+from structlearn.hpc.config.data import DataConfig, Images
+from structlearn.hpc.config.images import ImageFolders
+from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.output import say
+
+ValueRange = Literal["bytes", "bytes/255", "unit"]
+"""Whole numbers from 0 to 255; those divided by 255; other numbers from 0 to 1."""
+_ROUNDING: Final = 0.07  # of a byte that was divided by 255 and stored as float16
+_LOOKED_AT: Final = 1 << 18  # values
+
+
+def value_range(inputs: Tensor) -> ValueRange | None:
+    """Return the form of inputs that may be pixels; None for other values, and for 0 and 1 alone."""
+    if not inputs.numel():
+        return None
+    least, most = map(float, torch.aminmax(inputs))
+    if least < 0 or most > 255:
+        return None
+    some = inputs[:: 1 + inputs.numel() // _LOOKED_AT].double()
+    if torch.equal(some, some.round()):
+        return "bytes" if most > 1 else None
+    if most > 1:
+        return None
+    return "bytes/255" if float((some * 255 - (some * 255).round()).abs().max()) <= _ROUNDING else "unit"
+
+
+def describe_inputs(inputs: Tensor) -> dict[str, Any]:
+    """Return what :func:`input_converter` needs to know about training inputs, as keys for ``DataSet.about``."""
+    found = value_range(inputs)
+    return {"input_range": found} if found and (found != "bytes" or inputs.dtype == torch.uint8) else {}
+
+
+def input_converter(
+    examples: Tensor, config: DataConfig, about: Mapping[str, Any], what: str
+) -> Callable[[Tensor], Tensor]:
+    """Return the function that turns inputs into those of a run's training, before their normalization.
+
+    Args:
+        examples: the inputs, or some of them.
+        config: the section ``data`` of the run.
+        about: facts about the data that the run was trained on.
+        what: name of the inputs, in the plural, for messages.
+    """
+
+    def tokens(inputs: Tensor) -> Tensor:
+        if inputs.is_floating_point() and not torch.equal(inputs, inputs.round()):
+            raise ConfigError(f"{what} have fractions, but the network takes whole numbers, which stand for tokens")
+        return inputs.long()
+
+    if about.get("input_type", "int64" if about["task"] == "sequence" else "float32") == "int64":
+        return tokens
+    always_bytes = isinstance(config, Images | ImageFolders) or about["std"] == 255  # earlier runs have no range
+    trained = about.get("input_range", "bytes" if always_bytes else None)
+    given = trained and value_range(examples)
+    if given and (trained == "bytes") != (given == "bytes"):
+        ours, theirs = ("0 to 1", "0 to 255") if trained == "bytes" else ("0 to 255", "0 to 1")
+        differ = f"structlearn: {what} are from {ours}, but the training inputs were from {theirs}"
+        if given == "bytes/255":
+            say(f"{differ}, so they are multiplied by 255", sys.stderr)
+            return lambda inputs: (inputs.float() * 255).round_()
+        if trained == "bytes/255":
+            say(f"{differ}, so they are divided by 255", sys.stderr)
+            return lambda inputs: inputs.float() / 255
+        say(f"{differ}; they are used as they are, so scale them if they mean the same", sys.stderr)
+    return lambda inputs: inputs if inputs.dtype == torch.uint8 else inputs.float()
