@@ -84,6 +84,10 @@ class Batches(ABC):
     def chosen(self, batches: Sequence[npt.NDArray[np.int64]]) -> Iterator[Batch]:
         """Return batches of the training samples with these indices, unaugmented."""
 
+    def unaugmented(self, count: int) -> Iterator[Batch]:
+        """Return this rank's first ``count`` training batches, or those of one epoch, as they are in evaluation."""
+        return self.chosen(list(self._order(0, 0)[:count]))
+
     def some(self) -> Tensor:
         """Return the inputs of a batch of validation samples, the same on every rank."""
         return next(iter(self.evaluation("valid", whole=True)))[0]
