@@ -55,6 +55,7 @@ NEWER: Final[dict[str, object]] = {
     "data.day_first": None,
     "data.decimal": None,
     "data.header": None,
+    "data.legacy_reader": True,
     "data.missing": None,
     "data.standardize_targets": False,
     "data.unlabelled": "refuse",

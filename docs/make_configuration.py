@@ -226,8 +226,8 @@ def _type(spec: dict[str, Any]) -> str:
     """A schema in words."""
     if not spec or "$ref" in spec:
         return "the keys below" if spec else "any value"
-    if "anyOf" in spec:
-        return ", or ".join(_type(choice) for choice in spec["anyOf"])
+    if choices := spec.get("anyOf") or spec.get("oneOf"):
+        return ", or ".join(_type(choice) for choice in choices)
     if "enum" in spec or "const" in spec:
         return ", ".join(f"`{value}`" for value in spec.get("enum", [spec.get("const")]))
     if spec["type"] != "array":

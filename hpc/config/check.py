@@ -13,6 +13,7 @@ from structlearn.hpc.config.files import locate
 from structlearn.hpc.config.folder import check_folder, resumable
 from structlearn.hpc.config.images import ImageFolders
 from structlearn.hpc.config.model import AlexNet, Custom, Lstm, Mlp, Pooled, least_side, norm_of, small_form
+from structlearn.hpc.config.normalization import MeanStd, channel_problems
 from structlearn.hpc.config.own import Own, missing
 from structlearn.hpc.config.peek import Heads, peek
 from structlearn.hpc.config.peers import read_matrix
@@ -221,6 +222,8 @@ def _folders(config: Config, data: ImageFolders) -> Iterator[str]:
     """Check the keys of images that are read while the run trains."""
     if data.placement == "device":
         yield "data.placement: device is for data sets in memory, and images are read from their files; leave it out"
+    if isinstance(data.normalize, MeanStd):
+        yield from channel_problems(data.normalize, 3, pixels=True)
     if data.stage is not None and Path(data.root).expanduser().is_dir():
         yield (
             f"data.stage: it copies one file, but data.root is a folder; pack it: structlearn data pack {data.root} "
@@ -490,7 +493,12 @@ def _images(config: Config, height: int, width: int) -> Iterator[str]:
             f"model: kernel: {model.kernel} and pool: {model.pool} belong to alexnet's form for small images, but "
             f"it is the one for ImageNet here; leave them out, or set model.stem: cifar"
         )
-    elif side < (least := least_side(model, side)):
+    elif side < (least := least_side(model, side)) and getattr(model, "weights", None) is not None:
+        yield (
+            f"model.name: {model.name} takes images of {least} x {least} pixels or more in the form of model.weights, "
+            f"but those of {config.data.name} have {height} x {width}; make them larger, or take another network"
+        )
+    elif side < least:
         yield (
             f"model.name: {model.name} takes images of {least} x {least} pixels or more, but those of "
             f"{config.data.name} have {height} x {width}; take a network with fewer poolings, such as cnn or resnet18"

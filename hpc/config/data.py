@@ -5,6 +5,7 @@ from typing import Annotated, Any, Literal
 from pydantic import BeforeValidator, Tag
 
 from structlearn.hpc.config.images import ImageNet, OwnImages
+from structlearn.hpc.config.normalization import Normalize
 from structlearn.hpc.config.own import Own
 from structlearn.hpc.config.sampling import Common
 from structlearn.hpc.config.types import OWN, by_name
@@ -27,9 +28,10 @@ class Images(Common):
 
     augment: Augment = Augment()
     """Augmentation of training images."""
-    normalize: Literal["channel", "none"] = "channel"
+    normalize: Normalize = "channel"
     """Subtract the mean of each channel and divide by its standard deviation, both from training samples;
-    none: the values of the file as they are (0 to 255, digits 0 to 16)."""
+    none: the values of the file as they are (0 to 255, digits 0 to 16); imagenet: by the numbers of ImageNet, as
+    published weights expect; or your numbers, such as {mean: 0.5, std: 0.5}."""
 
 
 @section
@@ -140,10 +142,11 @@ class CustomData(Own, Common):
     task: Literal["auto", "classification", "regression", "sequence"] = "auto"
     """classification: a class for each sample; regression: numbers for each sample; sequence: a class at each place of
     each sample; auto: by the types of inputs and targets, where they leave no doubt."""
-    normalize: Literal["channel", "none"] = "none"
+    normalize: Normalize = "none"
     """channel: subtract the mean and divide by the standard deviation, both from training samples, of each column
     (samples of one axis), of each channel (the first of three axes or more), or of all values (two axes); none: leave
-    the values as they are, but divide uint8 by 255."""
+    the values as they are, but divide uint8 by 255; imagenet: by the numbers of ImageNet, for pixels that are uint8 or
+    from 0 to 1; or your numbers, such as {mean: 0.5, std: 0.5}, in the samples' own units unless these are uint8."""
     test: Fraction = 0.2
     """Share of the samples held out for the test when the function returns none for it."""
     standardize_targets: Flag = False

@@ -28,14 +28,13 @@ from structlearn.hpc.config.flocks import lock as lock  # noqa: PLC0414 - offere
 from structlearn.hpc.config.lease import SILENT_S, Lease, owned, watch
 from structlearn.hpc.config.read import as_begun, differences, from_folder, run_id, to_yaml, understood
 from structlearn.hpc.config.root import Config
+from structlearn.hpc.config.run_files import CHECKPOINTS as CHECKPOINTS  # noqa: PLC0414 - offered here, too
+from structlearn.hpc.config.run_files import CONFIG as CONFIG  # noqa: PLC0414 - offered here, too
+from structlearn.hpc.config.run_files import MANIFEST as MANIFEST  # noqa: PLC0414 - offered here, too
 from structlearn.hpc.errors import ConfigError, RunError
 
-CONFIG: Final = "config.yaml"
 STATUS: Final = "status.json"
 RECORD: Final = "record.h5"
-CHECKPOINTS: Final = "checkpoints"
-MANIFEST: Final = "manifest.json"
-"""File that is written last: a checkpoint that has it is complete."""
 SAMPLES: Final = "samples.npz"
 INHERITED: Final = "inherited.npz"
 MASKS: Final = "masks"

@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field, Strict
 
+from structlearn.hpc.config.normalization import Normalize
 from structlearn.hpc.config.sampling import Common
 from structlearn.methods.options import Count, Flag, Fraction, NonNegative, Place, Text, section
 
@@ -52,9 +53,10 @@ class ImageFolders(Common):
     """Side of the images that the network gets, in pixels."""
     centre: Share = 0.875
     """Share of an image's shorter side that the crop in the middle keeps in evaluation."""
-    normalize: Literal["imagenet", "channel", "none"] = "imagenet"
+    normalize: Normalize = "imagenet"
     """Subtract a mean from each channel and divide by a standard deviation. imagenet: those of ImageNet, as published
-    weights expect; channel: those of a thousand training images; none: values stay as they are, from 0 to 255."""
+    weights expect; channel: those of a thousand training images; none: values stay as they are, from 0 to 255; or the
+    numbers, such as {mean: 0.5, std: 0.5} for many of timm's vision transformers."""
     augment: ImageAugment = ImageAugment()
     """Random changes to training images."""
     grow: Growth | None = None
@@ -66,6 +68,9 @@ class ImageFolders(Common):
     """Number of threads of each rank that read and decode images; null: its share of the cores."""
     stage: Text | None = None
     """Folder on each node's own disk, into which a packed file is copied before the run; null: none."""
+    legacy_reader: Flag = False
+    """Read images as runs of earlier versions did, which set it by themselves when they resume: only the usual endings
+    and names of splits, and only the upper 8 of 16 bits."""
 
 
 @section

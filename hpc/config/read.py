@@ -16,6 +16,7 @@ from structlearn.hpc.config.explain import explain
 from structlearn.hpc.config.images import OwnImages
 from structlearn.hpc.config.model import Network, own_norm
 from structlearn.hpc.config.root import Config
+from structlearn.hpc.config.stem import STEM, follows_weights, stem_for_weights
 from structlearn.hpc.config.suited import STANDARDIZE, UNTIL, suited, suiting, with_value
 from structlearn.hpc.config.typed import alike, meant
 from structlearn.hpc.errors import ConfigError
@@ -40,7 +41,8 @@ def read(path: Path | None, overrides: Sequence[str] = ()) -> Config:
 def understood(values: Mapping[str, Any]) -> Config:
     """Return the configuration that a user's values mean, with the defaults that suit them. Raises ConfigError."""
     values = meant(values)
-    return suited(validate(values), flatten(values).keys())
+    config = suited(validate(values), flatten(values).keys())
+    return with_value(config, STEM, stem) if (stem := stem_for_weights(config)) else config
 
 
 def values_in(path: Path | None, overrides: Sequence[str] = ()) -> dict[str, Any]:
@@ -191,6 +193,8 @@ NOT_IDENTITY = frozenset(
         "data.prefetch",
         "data.threads",
         "data.stage",
+        # How runs of earlier versions find their images: the fingerprint shows whether these are the same.
+        "data.legacy_reader",
         # How often checkpoints are written, and how many are kept.
         "checkpoint.every_epochs",
         "checkpoint.every_steps",
@@ -218,6 +222,7 @@ NEWER: Final[Mapping[str, Any]] = {
     "data.day_first": None,
     "data.decimal": None,
     "data.header": None,
+    "data.legacy_reader": True,
     "data.missing": None,
     "data.standardize_targets": False,
     "data.unlabelled": "refuse",
@@ -313,6 +318,8 @@ def as_begun(values: Mapping[str, Any], begun: Config) -> Config:
     plain, given = validate(values), flatten(values).keys()
     usual, then = flatten(to_values(plain)), flatten(to_values(begun))
     config = suited(plain, given)
+    if follows_weights(plain) and STEM in then:  # the weights may be gone by now
+        config = with_value(config, STEM, then[STEM])
     earlier = {key: usual[key] for key in suiting(plain, given)} | dict(NEWER)
     earlier[UNTIL] = then.get(UNTIL)  # it depends on the epochs, which may change
     earlier[STANDARDIZE] = then.get(STANDARDIZE, False)  # earlier versions standardized the targets of any loss

@@ -15,11 +15,13 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.data import CustomData, DataConfig, Digits, ImageFiles, Images, Tabular, TextFiles
 from structlearn.hpc.config.files import locate
 from structlearn.hpc.config.images import ImageFolders
+from structlearn.hpc.config.normalization import IMAGENET, MeanStd
 from structlearn.hpc.config.sizes import check_padding
 from structlearn.hpc.data.batches import Batches
 from structlearn.hpc.data.dataset import DataSet, InputType, Part, Samples, Source
 from structlearn.hpc.data.feed import Feed
 from structlearn.hpc.data.inherited import Inherited
+from structlearn.hpc.data.normalization import given_statistics
 from structlearn.hpc.data.objects import Objects
 from structlearn.hpc.data.partition import partition, subset
 from structlearn.hpc.data.scaling import Scaler, learnt, statistics
@@ -31,6 +33,7 @@ __all__ = ["Batches", "DataSet", "Feed", "Part", "load", "open_feed", "read", "s
 
 MEASURED: Final = 1000
 """Samples of a user's object from which their mean and standard deviation are taken."""
+DIGITS_WHITE: Final = 16
 
 
 def load(
@@ -136,7 +139,7 @@ def read(
         case ImageFolders():
             from structlearn.hpc.data import images
 
-            return images.read(config, seed, look=look, comm=comm, report=report)
+            return images.read(config, seed, look=look, about=about, earlier=earlier, comm=comm, report=report)
         case TextFiles():
             from structlearn.hpc.data import text
 
@@ -251,7 +254,7 @@ def _measured(train: Samples, config: DataConfig, *, targets: bool) -> tuple[Ten
         return train.inputs, train.targets
     assert isinstance(train, Objects)
     assert isinstance(config, CustomData)
-    read = train.some(1 if config.normalize == "none" and not targets else MEASURED)
+    read = train.some(1 if config.normalize != "channel" and not targets else MEASURED)
     return read.inputs, read.targets
 
 
@@ -261,7 +264,13 @@ def _statistics(inputs: Tensor, config: DataConfig) -> tuple[Tensor, Tensor]:
     Bytes of a user's own are pixels from 0 to 255, on which few networks learn: they are divided by 255.
     """
     if inputs.dtype == torch.int64:
+        if isinstance(getattr(config, "normalize", None), MeanStd):
+            raise ConfigError("data.normalize: the inputs are int64, which stand for tokens; leave it out")
         return torch.zeros(()), torch.ones(())
+    if isinstance(config, Images | CustomData) and config.normalize not in {"channel", "none"}:
+        numbers = config.normalize if isinstance(config.normalize, MeanStd) else IMAGENET
+        white = DIGITS_WHITE if isinstance(config, Digits) else 255 if inputs.dtype == torch.uint8 else 1
+        return given_statistics(numbers, tuple(inputs.shape[1:]), white)
     if isinstance(config, Images) and config.normalize == "none":
         shape = (inputs.shape[1], 1, 1)
         return torch.zeros(shape), torch.ones(shape)

@@ -1,8 +1,10 @@
 """Images in files as samples: read, decoded, cropped and changed by threads when a batch needs them."""
 
+import os
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Executor, ThreadPoolExecutor
+from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final, Self
@@ -16,27 +18,32 @@ from torch import Tensor
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.devices import cpu_cores
 from structlearn.hpc.config.images import ImageFolders, ImageNet
+from structlearn.hpc.config.normalization import IMAGENET
 from structlearn.hpc.data import scaling
 from structlearn.hpc.data.dataset import Part, Source
 from structlearn.hpc.data.items import Destination, Items, Read, Reading
 from structlearn.hpc.data.mixing import DRAWS as MIXED
 from structlearn.hpc.data.mixing import Mixing
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.data.normalization import given_statistics
+from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.images.colour import Scale, jitter
 from structlearn.hpc.images.content import Keys, checksum, content_keys
 from structlearn.hpc.images.crop import CROP, centre_box, random_box
-from structlearn.hpc.images.decode import ImageError, Pixels, decode_box
-from structlearn.hpc.images.examine import plainly_damaged
-from structlearn.hpc.images.folder import SHOWN, Folder
-from structlearn.hpc.images.listing import ImageSource, open_images
+from structlearn.hpc.images.decode import ImageError, Values, decode_box, to_bytes
+from structlearn.hpc.images.depth import Ranges, describe_ranges, suits
+from structlearn.hpc.images.examine import measure_ranges, plainly_damaged
+from structlearn.hpc.images.files import ENDINGS, SHOWN, files_below, is_image, skipped_note
+from structlearn.hpc.images.folder import Folder
+from structlearn.hpc.images.listing import ImageSource, Listing, describe, open_images
+from structlearn.hpc.images.packed import Packed
+from structlearn.hpc.images.source import Names
+from structlearn.hpc.images.splits import canonical
 from structlearn.hpc.images.trivial import trivial
 from structlearn.memory import Room
 from structlearn.seeding import uniforms
 
-IMAGENET: Final = ((123.675, 116.28, 103.53), (58.395, 57.12, 57.375))
-"""Mean and standard deviation of ImageNet's channels, for values from 0 to 255."""
 MEASURED: Final = 1000
-"""Images from which the statistics of a data set are taken."""
+"""Images from which the statistics of a data set are taken; a quarter of them with more than 8 bits."""
 LOOKED_AT: Final = 100_000
 """Files of the largest folder that is looked through before a run, which takes a few seconds."""
 AT_ONCE: Final = 16
@@ -55,6 +62,7 @@ class ImageItems:
         config: the section ``data``.
         seed: the master seed, from which all changes follow.
         keys: returns the content keys of all images of the source; None: they are computed when first needed.
+        ranges: black and white of images of more than 8 bits. If there are any, all images are read as float32.
     """
 
     def __init__(
@@ -64,7 +72,10 @@ class ImageItems:
         config: ImageFolders,
         seed: int,
         keys: Callable[[], Keys] | None = None,
+        ranges: Ranges | None = None,
     ) -> None:
+        self.ranges = ranges or {}
+        self._dtype = np.float32 if ranges else np.uint8
         self._keys = keys or cache(partial(content_keys, source))
         self.source, self.places, self.config, self._seed = source, places, config, seed
         self.strata = source.listing.labels[places].astype(np.int64)
@@ -77,7 +88,7 @@ class ImageItems:
 
     def at(self, index: Tensor) -> Self:
         """Return the images with these indices."""
-        return type(self)(self.source, self.places[index.numpy()], self.config, self._seed, self._keys)
+        return type(self)(self.source, self.places[index.numpy()], self.config, self._seed, self._keys, self.ranges)
 
     def fingerprint(self) -> str:
         """Return a text that changes with the names, the labels and the choice of images."""
@@ -88,9 +99,9 @@ class ImageItems:
         return self._keys()[self.places]
 
     def some(self, most: int) -> Tensor:
-        """Read some images, evenly spread, as they are in evaluation: uint8 (n, 3, size, size)."""
+        """Read some images, evenly spread, as they are in evaluation: (n, 3, size, size), from 0 to 255."""
         places = self.places[np.linspace(0, len(self) - 1, min(most, len(self))).astype(np.int64)]
-        pixels = np.empty((len(places), self.config.size, self.config.size, 3), np.uint8)
+        pixels = np.empty((len(places), self.config.size, self.config.size, 3), self._dtype)
         spans = [slice(start, start + AT_ONCE) for start in range(0, len(places), AT_ONCE)]
         with ThreadPoolExecutor(cpu_cores()) as threads:
             list(threads.map(lambda span: self._fill(pixels[span], places[span], None, None), spans))
@@ -99,7 +110,7 @@ class ImageItems:
     def begin(self, index: npt.NDArray[np.int64], epoch: int | None, threads: Executor, to: Destination) -> Reading:
         """Begin to read a batch. In training, the epoch decides on the changes and on the size of the images.
 
-        For a CPU the threads also normalise the images. For another device these stay at 8 bits until they are there.
+        The threads also normalise the images, except those of 8 bits for a GPU, which stay small until they are there.
         """
         places, changes = self.places[index], None
         draws: npt.NDArray[np.float64] | None = None
@@ -107,7 +118,7 @@ class ImageItems:
         if epoch is not None:
             draws = uniforms(self._seed, "augment", epoch, places, _MIX + MIXED)
             changes = self._mixing.draw(draws[:, _MIX:], size)
-        here = to.device.type == "cpu"
+        here = to.device.type == "cpu" or bool(self.ranges)
         planes = here and not to.channels_last
         shape = (len(places), 3, size, size) if planes else (len(places), size, size, 3)
         pinned = to.device.type == "cuda"
@@ -124,9 +135,9 @@ class ImageItems:
         return Reading(tasks, partial(_pinned, read) if pinned else lambda: read)
 
     def _scale(self, to: Destination) -> Scale:
-        """Return the normalisation for a CPU; it is made once."""
+        """Return the normalisation for the threads; it is made once."""
         if self._scaled is None or self._scaled[0] is not to:
-            self._scaled = to, Scale(to.mean.flatten().numpy(), to.std.flatten().numpy())
+            self._scaled = to, Scale(to.mean.flatten().cpu().numpy(), to.std.flatten().cpu().numpy())
         return self._scaled[1]
 
     def _fill(
@@ -138,7 +149,7 @@ class ImageItems:
     ) -> None:
         """Read images into their places in a batch; change them by uniform numbers, if there are any."""
         size = slots.shape[-2]
-        pixels = np.empty((size, size, 3), np.uint8)
+        pixels = np.empty((size, size, 3), self._dtype)
         for number, place in enumerate(places.tolist()):
             if scale is None:
                 pixels = slots[number]
@@ -146,7 +157,7 @@ class ImageItems:
             if scale is not None:
                 scale(pixels, slots[number])
 
-    def _one(self, pixels: Pixels, place: int, row: list[float]) -> None:
+    def _one(self, pixels: Values, place: int, row: list[float]) -> None:
         """Read an image, crop and change it."""
         augment = self.config.augment
         if row and augment.crop < 1:
@@ -154,7 +165,7 @@ class ImageItems:
         else:
             choose = partial(centre_box, share=self.config.centre)
         try:
-            decode_box(self.source.read(place), choose, pixels)
+            decode_box(self.source.read(place), choose, pixels, None if self.config.legacy_reader else self.ranges)
         except ImageError as error:
             raise RunError(f"{self.source.where(place)} {error}. {_advice(self.config)}") from None
         if not row:
@@ -162,7 +173,9 @@ class ImageItems:
         if augment.flip and row[_FLIP] < 0.5:
             cv2.flip(pixels, 1, dst=pixels)
         if augment.trivial:
-            trivial(pixels, *row[_TRIVIAL:_JITTER])
+            rounded = to_bytes(pixels)  # its operations are defined on 8 bits
+            trivial(rounded, *row[_TRIVIAL:_JITTER])
+            pixels[...] = rounded
         if augment.jitter > 0:
             jitter(pixels, augment.jitter, row[_JITTER:_MIX])
 
@@ -199,10 +212,11 @@ def statistics(images: Part | Items, config: ImageFolders) -> tuple[Tensor, Tens
     """Return mean and standard deviation of each channel, (3, 1, 1), by which images are normalised."""
     if config.normalize == "none":
         return torch.zeros(3, 1, 1), torch.ones(3, 1, 1)
-    if config.normalize == "imagenet":
-        return _by_channel(torch.tensor(IMAGENET[0])), _by_channel(torch.tensor(IMAGENET[1]))
+    if config.normalize != "channel":
+        numbers = IMAGENET if config.normalize == "imagenet" else config.normalize
+        return given_statistics(numbers, (3, config.size, config.size), 255)
     assert isinstance(images, ImageItems)
-    return scaling.statistics(images.some(MEASURED))
+    return scaling.statistics(images.some(MEASURED // 4 if images.ranges else MEASURED))
 
 
 def content_checksum(*parts: Part | Items) -> str:
@@ -210,15 +224,13 @@ def content_checksum(*parts: Part | Items) -> str:
     return checksum(np.concatenate([part.sample_keys() for part in parts if isinstance(part, ImageItems)]))
 
 
-def _by_channel(values: Tensor) -> Tensor:
-    return values.float().view(3, 1, 1)
-
-
 def read(
     config: ImageFolders,
     seed: int,
     *,
     look: bool = True,
+    about: Mapping[str, Any] | None = None,
+    earlier: Mapping[str, Any] | None = None,
     comm: Communicator | None = None,
     report: Callable[[str], None] = lambda _: None,
 ) -> Source:
@@ -228,6 +240,8 @@ def read(
         config: the section ``data``.
         seed: the master seed.
         look: look through a folder for files that are plainly damaged.
+        about: facts about the data that a model was trained on: its ranges of values and class names are kept.
+        earlier: the same for the weights that a run starts from: their ranges are kept if they suit these images.
         comm: ranks that all call this, and share the hashing of the files; None: they are hashed when that is needed.
         report: called with the progress of the hashing.
 
@@ -235,7 +249,7 @@ def read(
         ConfigError: there are no images, or they are laid out differently.
         RunError: some cannot be read.
     """
-    source = open_images(Path(config.root), imagenet=isinstance(config, ImageNet))
+    source = open_images(Path(config.root), imagenet=isinstance(config, ImageNet), legacy=config.legacy_reader)
     if look and isinstance(source, Folder) and len(source.listing) <= LOOKED_AT:
         _look_through(source, config)
     if comm is None:
@@ -243,15 +257,66 @@ def read(
     else:
         keys = cache(partial(content_keys, source, rank=comm.rank, gather=comm.gather, report=report))
         keys()  # now, while all ranks are here
+    ranges, scaled = _ranges(source, config, about or earlier or {}, retraining=about is None)
     items = {
-        part: ImageItems(source, np.arange(places.start, places.stop), config, seed, keys)
+        part: ImageItems(source, np.arange(places.start, places.stop), config, seed, keys, ranges)
         for part, places in source.listing.parts.items()
     }
     found = source.listing
-    return Source(
-        items["train"], items.get("valid"), items.get("test"), found.classes, notes=found.notes,
-        details={"centre": config.centre},
-    )  # fmt: skip
+    known = {canonical(name): name for name in (about or earlier or {}).get("labels", ())}
+    classes = tuple(known.get(canonical(name), name) for name in found.classes)
+    notes = (f"{config.root}: {describe(found)}", *found.notes, *scaled)
+    details = {"centre": config.centre, **({"pixel_ranges": ranges} if ranges else {})}
+    return Source(items["train"], items.get("valid"), items.get("test"), classes, notes=notes, details=details)
+
+
+def read_unlabelled(path: Path, config: ImageFolders, about: Mapping[str, Any]) -> tuple[ImageItems, list[str]]:
+    """Return an image, all images below a folder, or those of a packed file, and notes for the user.
+
+    Args:
+        path: where the images are.
+        config: the section ``data`` of a run.
+        about: facts about the data that the run was trained on.
+
+    Raises:
+        ConfigError: there are no images.
+    """
+    source: ImageSource
+    notes, config = list[str](), replace(config, root=str(path))
+    if path.is_file() and not is_image(os.fsencode(path)):
+        source = Packed(path)
+    else:
+        if path.is_file():
+            base, names = path.parent, Names.of([os.fsencode(path.name)])
+        else:
+            base = path.resolve().parent
+            names, skipped = files_below(base, path.resolve())
+            notes = skipped_note(path, skipped)
+        if not names:
+            raise ConfigError(
+                [f"{path}: there are no images in it or below it; they end in {', '.join(ENDINGS)}", *notes]
+            )
+        source = Folder(base, Listing(tuple(about["labels"]), np.zeros(len(names), np.int32), {}, names))
+    ranges, scaled = _ranges(source, config, about)
+    return ImageItems(source, np.arange(len(source.listing)), config, 0, ranges=ranges), notes + scaled
+
+
+def _ranges(
+    source: ImageSource, config: ImageFolders, about: Mapping[str, Any], *, retraining: bool = False
+) -> tuple[Ranges, list[str]]:
+    """Return black and white of images of more than 8 bits, and a note. Those that a network was trained with stay."""
+    measured, trained = measure_ranges(source), about.get("pixel_ranges", {})
+    if config.legacy_reader:
+        return {}, [f"{config.root}: only the upper 8 bits of 16-bit images are used (data.legacy_reader)"] * bool(
+            measured
+        )
+    if retraining:
+        trained = {name: old for name, old in trained.items() if name in measured and suits(old, measured[name])}
+    ranges = measured | trained
+    used = describe_ranges({name: ranges[name] for name in measured})
+    return ranges, [f"{config.root}: {used}{', as in training' if measured.keys() <= trained.keys() else ''}"] * bool(
+        used
+    )
 
 
 def _look_through(folder: Folder, config: ImageFolders) -> None:

@@ -1,9 +1,7 @@
 """Inputs for a trained network, from files or arrays, without targets."""
 
-import os
 import sys
 from collections.abc import Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -63,7 +61,7 @@ def read(given: Any, config: DataConfig, about: dict[str, Any]) -> Inputs:
         table = read_table(path, (), numeric=False, known=known, reading=reading)
         return _in_memory(_encoded(table), f"{path}: the samples", config, about)
     if isinstance(config, ImageFolders):
-        return _images(path, config, tuple(about["labels"]))
+        return _images(path, config, about)
     raise ConfigError(
         f"{path}: this network takes samples of the form {tuple(about['input_shape'])}; give them as rows of a .csv "
         f"file, or as the array x of an .npz file"
@@ -127,23 +125,11 @@ def _in_memory(values: Any, what: str, config: DataConfig, about: dict[str, Any]
     return Inputs(Part(inputs, torch.zeros(len(inputs), dtype=torch.int64)), np.arange(len(inputs)))
 
 
-def _images(path: Path, config: ImageFolders, classes: tuple[str, ...]) -> Inputs:
-    """Return an image, all images below a folder, or those of a packed file."""
-    from structlearn.hpc.data.images import ImageItems
-    from structlearn.hpc.images.folder import ENDINGS, Folder, images_below, is_image
-    from structlearn.hpc.images.packed import Packed
-    from structlearn.hpc.images.source import ImageSource, Listing, Names
+def _images(path: Path, config: ImageFolders, about: dict[str, Any]) -> Inputs:
+    """Return an image, all images below a folder, or those of a packed file, and report files that are left out."""
+    from structlearn.hpc.data.images import read_unlabelled
 
-    source: ImageSource
-    name = os.fsencode(path.name)
-    if path.is_file() and not is_image(name):
-        source = Packed(path)
-    else:
-        base = path.resolve().parent
-        names = Names.of([name]) if path.is_file() else images_below(base, path.resolve())
-        if not len(names):
-            raise ConfigError(f"{path}: there are no images in it or below it; they end in {', '.join(ENDINGS)}")
-        source = Folder(base, Listing(classes, np.zeros(len(names), np.int32), {}, names))
-    numbers = np.arange(len(source.listing))
-    items = ImageItems(source, numbers, replace(config, root=str(path)), 0)
-    return Inputs(items, np.array([source.listing.name(number) for number in numbers.tolist()]))
+    items, notes = read_unlabelled(path, config, about)
+    for note in notes:
+        say(f"structlearn: {note}", sys.stderr)
+    return Inputs(items, np.array([items.source.listing.name(number) for number in range(len(items))]))

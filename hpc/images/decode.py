@@ -1,26 +1,35 @@
 """Encoded images to upright RGB pixels.
 
 JPEG files go through simplejpeg, which takes two thirds of OpenCV's time, and less for a large picture of which half of
-the size will do, or a quarter. All others, and what is rare in JPEG (CMYK), go through OpenCV. Both release the
-interpreter's lock.
+the size will do, or a quarter. All others, and what is rare in JPEG (CMYK), go through OpenCV. Pillow takes
+what OpenCV gets wrong: the transparency of TIFF files, and the orientation of AVIF files. All release the interpreter's
+lock.
 """
 
+import io
 import struct
 from collections.abc import Callable
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 import cv2
 import numpy as np
 import numpy.typing as npt
 import simplejpeg
+from PIL import Image, ImageOps
+
+from structlearn.hpc.images.depth import Ranges, rescale
 
 Pixels = npt.NDArray[np.uint8]
 """(height, width, 3), RGB."""
+Values = npt.NDArray[Any]
+"""(height, width, channels), of any type."""
 
 MOST_PIXELS: Final = 1 << 28
 """Pixels of the largest image that is decoded: 16,384 x 16,384."""
 TABLES: Final = 1024
 """Bytes of a JPEG's coding tables, behind which a few programs put EXIF's segment."""
+_BITS_PER_SAMPLE: Final = 258  # a tag of TIFF
 
 cv2.setNumThreads(0)  # images are decoded side by side: threads within one would only get into each other's way
 # What is wrong with a file is said once, with the file's name. OpenCV 4.11 has this function at its top.
@@ -42,29 +51,56 @@ class Box(NamedTuple):
 
 def decode(data: bytes) -> Pixels:
     """Return a whole image, upright. Transparent parts are shown on white. Raises ImageError."""
-    return _resized(data, None)[0]
+    return to_bytes(_resized(data, None, {})[0])
 
 
-def decode_box(data: bytes, choose: Callable[[int, int], Box], out: Pixels) -> None:
+def to_bytes(pixels: Values) -> Pixels:
+    """Return values from 0 to 255, rounded to 8 bits."""
+    return pixels if pixels.dtype == np.uint8 else np.rint(pixels).clip(0, 255).astype(np.uint8)
+
+
+def deep_values(data: bytes) -> Values | None:
+    """Return the stored values of an image of more than 8 bits, upright: grey, BGR or BGRA. None for other images.
+
+    Raises:
+        ImageError: the image cannot be decoded.
+    """
+    kind = kind_of(data)
+    if kind not in {"TIFF", "PGM", "PPM", "JPEG 2000"} and not (kind == "PNG" and data[24:25] == b"\x10"):
+        return None
+    values = _stored(data, kind)
+    return None if values.dtype == np.uint8 else values
+
+
+def decode_box(
+    data: bytes, choose: Callable[[int, int], Box], out: Values, ranges: Ranges | None = MappingProxyType({})
+) -> None:
     """Decode a rectangle of an image, resized to the shape of `out`.
 
     Args:
         data: the encoded image.
         choose: returns the rectangle for an image of this height and width.
-        out: (height, width, 3), contiguous; it receives the result.
+        out: (height, width, 3), contiguous, uint8 or float32; it receives the result, from 0 to 255.
+        ranges: black and white of images of more than 8 bits; None: keep the upper 8 of 16, as earlier versions did.
 
     Raises:
         ImageError: the image cannot be decoded.
     """
-    pixels, box = _resized(data, choose, out.shape)
+    pixels, box = _resized(data, choose, ranges, out.shape)
     part = pixels[box.top : box.top + box.height, box.left : box.left + box.width]
     shrunk = min(box.height / out.shape[0], box.width / out.shape[1])
     # Linear interpolation skips pixels where it more than halves an image; the mean of areas takes five times as long.
     method = cv2.INTER_AREA if shrunk > 2 else cv2.INTER_LINEAR
-    cv2.resize(part, (out.shape[1], out.shape[0]), dst=out, interpolation=method)
+    if part.dtype == out.dtype:
+        cv2.resize(part, (out.shape[1], out.shape[0]), dst=out, interpolation=method)
+    else:
+        resized = cv2.resize(part, (out.shape[1], out.shape[0]), interpolation=method)
+        out[...] = to_bytes(resized) if out.dtype == np.uint8 else resized
 
 
-def _resized(data: bytes, choose: Callable[[int, int], Box] | None, shape: tuple[int, ...] = ()) -> tuple[Pixels, Box]:
+def _resized(
+    data: bytes, choose: Callable[[int, int], Box] | None, ranges: Ranges | None, shape: tuple[int, ...] = ()
+) -> tuple[Values, Box]:
     """Return an image, at a reduced size where that will do for `shape`, and the chosen rectangle in it."""
     kind = kind_of(data)
     if kind == "JPEG":
@@ -80,7 +116,7 @@ def _resized(data: bytes, choose: Callable[[int, int], Box] | None, shape: tuple
                 least = (least[1], least[0]) if turn > 4 else least
             pixels = _turned(_jpeg(data, *least), turn)
             return pixels, _scaled(box, seen, pixels.shape)
-    pixels = _others(data, kind)
+    pixels = _to_rgb(_stored(data, kind), ranges)
     return pixels, choose(*pixels.shape[:2]) if choose else Box(0, 0, *pixels.shape[:2])
 
 
@@ -122,8 +158,10 @@ def _scaled(box: Box, seen: tuple[int, int], shape: tuple[int, ...]) -> Box:
     return Box(top, left, height, width)
 
 
-def _others(data: bytes, kind: str) -> Pixels:
-    """Decode by OpenCV, which knows all kinds."""
+def _stored(data: bytes, kind: str) -> Values:
+    """Return the values of any image as they are stored, upright, in OpenCV's order: grey, BGR or BGRA."""
+    if kind in {"TIFF", "AVIF", "JPEG 2000"} and (by_pillow := _pillow(data, kind)) is not None:
+        return by_pillow
     if kind == "PNG" and len(data) > 24:
         _check_size(*reversed(struct.unpack(">II", data[16:24])))
     if not data:
@@ -137,22 +175,53 @@ def _others(data: bytes, kind: str) -> Pixels:
         raise ImageError(f"cannot be decoded ({' '.join(str(error.err or error).split())})") from None
     if found is None:
         raise ImageError("is damaged or cut off" if kind else _no_image(data))
-    if found.dtype == np.uint16:
-        found = (found >> 8).astype(np.uint8)
-    elif found.dtype != np.uint8:
-        raise ImageError(f"holds {found.dtype} values, not colours of 8 or 16 bits")
     if found.ndim == 2:
-        found = found[:, :, None]
-    if found.shape[2] in {2, 4}:
-        found = _on_white(found)
-    pixels: Any = np.repeat(found, 3, 2) if found.shape[2] == 1 else np.ascontiguousarray(found[:, :, ::-1])
-    return _turned(pixels, orientation(data))
+        found = _grey_png(found, data) if kind == "PNG" else found[:, :, None]
+    return _turned(found, orientation(data))
 
 
-def _on_white(pixels: Any) -> Any:
-    """Return the colours of an image whose last channel is its opacity, as a white page shows them."""
-    opaque = pixels[:, :, -1:].astype(np.uint16)
-    return ((pixels[:, :, :-1] * opaque + 255 * (255 - opaque) + 127) // 255).astype(np.uint8)
+def _pillow(data: bytes, kind: str) -> Pixels | None:
+    """Return an AVIF image, or another one with 8 bits of transparency, as BGRA; None for all others."""
+    try:
+        with Image.open(io.BytesIO(data)) as image:
+            bits = getattr(image, "tag_v2", {}).get(_BITS_PER_SAMPLE, (8,))
+            if kind != "AVIF" and (image.mode not in {"LA", "PA", "RGBA"} or max(bits) > 8):
+                return None
+            return np.asarray(ImageOps.exif_transpose(image).convert("RGBA"))[:, :, [2, 1, 0, 3]]
+    except (OSError, ValueError, SyntaxError, RuntimeError, Image.DecompressionBombError):  # OpenCV tries, and reports
+        return None
+
+
+def _grey_png(grey: Values, data: bytes) -> Values:
+    """Return a grey PNG with an axis of channels; as BGRA if it has a transparent shade, which OpenCV ignores."""
+    at = data.find(b"\0\0\0\2tRNS", 0, data.find(b"IDAT"))
+    if at < 0:
+        return grey[:, :, None]
+    opaque = np.iinfo(grey.dtype).max
+    shade = int.from_bytes(data[at + 8 : at + 10]) * opaque // (2 ** data[24] - 1)
+    return np.dstack([grey, grey, grey, np.where(grey == shade, 0, opaque).astype(grey.dtype)])
+
+
+def colours(values: Values) -> Values:
+    """Return stored values without their opacity."""
+    return values[:, :, :-1] if values.shape[2] in {2, 4} else values
+
+
+def _to_rgb(values: Values, ranges: Ranges | None) -> Values:
+    """Return stored values as RGB from 0 to 255 on a white page: uint8, or float32 for more than 8 bits."""
+    if ranges is None and values.dtype == np.uint16:
+        values = (values >> 8).astype(np.uint8)
+    shown: Any = colours(values)
+    alpha = values[:, :, shown.shape[2] :]
+    if values.dtype != np.uint8:
+        shown = rescale(shown, ranges or {})
+        if alpha.size:
+            opacity = (alpha / (1 if alpha.dtype.kind == "f" else np.iinfo(alpha.dtype).max)).astype(np.float32)
+            shown = 255 + (shown - 255) * np.nan_to_num(opacity).clip(0, 1)
+    elif alpha.size:
+        opaque = alpha.astype(np.uint16)
+        shown = ((shown * opaque + 255 * (255 - opaque) + 127) // 255).astype(np.uint8)
+    return np.repeat(shown, 3, 2) if shown.shape[2] == 1 else np.ascontiguousarray(shown[:, :, ::-1])
 
 
 def _check_size(height: int, width: int) -> None:
@@ -175,6 +244,12 @@ _BEGINNINGS: Final = (
     (b"BM", "BMP"),
     (b"II*\0", "TIFF"),
     (b"MM\0*", "TIFF"),
+    (b"II+\0", "TIFF"),
+    (b"MM\0+", "TIFF"),
+    (b"\0\0\0\x0cjP  ", "JPEG 2000"),
+    (b"\xff\x4f\xff\x51", "JPEG 2000"),
+    (b"P1", "PBM"),
+    (b"P4", "PBM"),
     (b"P2", "PGM"),
     (b"P3", "PPM"),
     (b"P5", "PGM"),
@@ -186,12 +261,16 @@ def kind_of(data: bytes) -> str:
     """Return the kind of an image file by its first bytes, whatever its name is; empty for one that is not known."""
     if data[:4] == b"RIFF" and data[8:12] == b"WEBP":
         return "WebP"
+    if data[4:12] in {b"ftypavif", b"ftypavis"}:
+        return "AVIF"
     return next((kind for beginning, kind in _BEGINNINGS if data.startswith(beginning)), "")
 
 
 def _no_image(data: bytes) -> str:
     if not data:
         return "is empty"
+    if data[4:11] in {b"ftyphei", b"ftypmif"}:
+        return "is a HEIC image, which cannot be read; convert it to JPEG"
     start = data[:16].decode("ascii", "replace")
     return f"is no image: it begins with {start!r}"
 
@@ -199,7 +278,7 @@ def _no_image(data: bytes) -> str:
 def damage(start: bytes, end: bytes, size: int) -> str | None:
     """Return what is plainly wrong with a file, from its first and last bytes, without decoding it.
 
-    A PNG or WebP that is cut off lacks its last bytes. A JPEG may have more behind its own: only decoding can judge it.
+    A PNG or WebP that is cut off lacks its last bytes. But a whole PNG may have more behind them: decoding tells.
 
     Args:
         start: the first 32 bytes, or all.
@@ -254,7 +333,7 @@ def _tag(data: bytes, at: int, order: str) -> int:
     return 1
 
 
-def _turned(pixels: Pixels, turn: int) -> Pixels:
+def _turned(pixels: Values, turn: int) -> Values:
     """Return an image upright."""
     if turn == 1:
         return pixels

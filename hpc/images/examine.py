@@ -10,7 +10,8 @@ from typing import Final
 import numpy as np
 
 from structlearn.hpc.errors import RunError
-from structlearn.hpc.images.decode import ImageError, damage, decode, kind_of
+from structlearn.hpc.images.decode import ImageError, colours, damage, decode, deep_values, kind_of
+from structlearn.hpc.images.depth import extremes, value_range
 from structlearn.hpc.images.folder import Folder
 from structlearn.hpc.images.packed import Packed
 from structlearn.hpc.images.source import ImageSource
@@ -22,6 +23,8 @@ ENDS: Final = 32
 """Bytes that are looked at on either side of a file."""
 SAMPLE: Final = 1000
 """Images that are looked at for the sizes of all."""
+RANGE_SAMPLE: Final = 200
+"""Images that are looked at for the range of values of more than 8 bits."""
 
 
 def fetch(source: ImageSource, place: int) -> bytes:
@@ -72,7 +75,7 @@ def plainly_damaged(folder: Folder) -> list[tuple[str, str]]:
 
 
 def _first_look(folder: Folder, place: int) -> str:
-    """Look at the first and the last bytes of a file; decode a JPEG whose last ones are not its end."""
+    """Look at the first and the last bytes of a file; decode an image whose last ones are not its end."""
     try:
         with open(folder.where(place), "rb", buffering=0) as file:  # noqa: PTH123 - pathlib takes longer than reading
             start = file.read(ENDS)
@@ -82,7 +85,7 @@ def _first_look(folder: Folder, place: int) -> str:
     except OSError as error:
         return f"cannot be read ({error.strerror or error})"
     if (reason := damage(start, end, size)) is not None:
-        return reason
+        return "" if kind_of(start) and not _problem(folder, place) else reason
     return _problem(folder, place) if kind_of(start) == "JPEG" and b"\xff\xd9" not in end else ""
 
 
@@ -92,6 +95,31 @@ def _problem(source: ImageSource, place: int) -> str:
     except ImageError as error:
         return str(error)
     return ""
+
+
+def measure_ranges(source: ImageSource) -> dict[str, list[float]]:
+    """Return black and white for each type of more than 8 bits, from training images that are spread evenly."""
+    listing = source.listing
+    train = np.asarray(listing.parts.get("train", range(len(listing))), np.int64)
+    last_but_one = listing.names.content[listing.names.offsets[train + 1] - 2]
+    candidates = train[~np.isin(last_but_one, list(b"pPeE"))]  # not .jpg and .jpeg, which have 8 bits
+    chosen = candidates[np.linspace(0, len(candidates) - 1, min(RANGE_SAMPLE, len(candidates))).astype(int)]
+    seen: dict[str, tuple[float, float]] = {}
+    for _, found in each(partial(_extremes, source), chosen.tolist()):
+        if found is not None:
+            name, least, most = found
+            before = seen.get(name, (least, most))
+            seen[name] = min(before[0], least), max(before[1], most)
+    return {name: value_range(least, most, name) for name, (least, most) in seen.items()}
+
+
+def _extremes(source: ImageSource, place: int) -> tuple[str, float, float] | None:
+    """Return the type, the least and the largest value of an image of more than 8 bits; None for other files."""
+    try:
+        values = deep_values(fetch(source, place))
+    except ImageError:  # training names it
+        return None
+    return None if values is None else (values.dtype.name, *extremes(colours(values)))
 
 
 @dataclass(frozen=True)

@@ -8,6 +8,7 @@ images are what everybody tests with: here they are the part "test".
 
 import csv
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -15,7 +16,8 @@ from typing import Any, Final
 import numpy as np
 
 from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.images.folder import Folder, Group, Top, images_below, list_classes, listed, some
+from structlearn.hpc.images.files import Top, files_below, some
+from structlearn.hpc.images.folder import Folder, Group, list_classes, listed
 from structlearn.hpc.images.source import Listing, Names
 
 TRAIN: Final = ("train", "ILSVRC2012_img_train")
@@ -38,13 +40,13 @@ _UNPACK: Final = {
 _UNPACK_CLASSES: Final = 'for f in n*.tar; do mkdir "${f%.tar}" && tar -xf "$f" -C "${f%.tar}" && rm "$f"; done'
 
 
-def open_imagenet(root: Path) -> Folder:
-    """List the images of ImageNet, or of some of its classes.
+def open_imagenet(root: Path, *, legacy: bool = False) -> Folder:
+    """List the images of ImageNet, or of some of its classes; with ``legacy``, those that earlier versions found.
 
     Raises:
         ConfigError: something is missing. The message says which file, where it was looked for, and where it is from.
     """
-    base, train = _training(root)
+    base, train = _training(root, legacy=legacy)
     if tars := sorted(path.name for path in train.path.glob("n*.tar")):
         raise ConfigError(
             f"{train.path}: {len(tars):,} archives of classes ({some(tars)}) are not unpacked yet; "
@@ -68,14 +70,14 @@ def open_imagenet(root: Path) -> Folder:
     return Folder(base, _flat(root, base, train, validation))
 
 
-def _training(root: Path) -> tuple[Path, Top]:
+def _training(root: Path, *, legacy: bool) -> tuple[Path, Top]:
     """Return the folder that holds the parts, and that of the training images."""
     top = Top.of(root)
     inside = [root / name for name in top.folders if len(top.folders) <= 3]  # an archive's own folder around it
     bases = [root, *(root / below for below in _BELOW), *(each / below for each in inside for below in ("", *_BELOW))]
     for base in bases:
         if (found := _first(base, TRAIN)) is not None:
-            return base, Top.of(found)
+            return base, Top.of(found, legacy=legacy)
     if any(_WORDNET.fullmatch(name) for name in top.folders):
         raise ConfigError(
             f"{root}: holds class folders, but the validation images are needed as well; give the folder that has "
@@ -101,7 +103,8 @@ def _missing(what: str, folder: Path, names: Sequence[str], archive: str) -> Con
 def _flat(root: Path, base: Path, train: Top, validation: Path) -> Listing:
     """List training images by folder, and validation images in one folder by the labels that are published."""
     classes = {name: label for label, name in enumerate(train.folders)}
-    images, wordnet = images_below(base, validation), _labels(root, base, validation)
+    images, skipped = files_below(base, validation, legacy=train.legacy)
+    wordnet = _labels(root, base, validation)
     by_class: dict[int, list[bytes]] = {}
     unknown, others = [], 0
     for place in range(len(images)):
@@ -124,7 +127,7 @@ def _flat(root: Path, base: Path, train: Top, validation: Path) -> Listing:
     ends = np.concatenate([[0], np.cumsum(counts)])
     groups = [Group("train", label, _slice(trained.names, ends[label], ends[label + 1])) for label in classes.values()]
     groups += [Group("test", label, Names.of(by_class[label])) for label in sorted(by_class)]
-    return listed(base, trained.classes, groups, notes)
+    return listed(base, trained.classes, groups, notes, skipped + Counter(trained.skipped))
 
 
 def _slice(names: Names, begin: int, end: int) -> Names:

@@ -27,7 +27,7 @@ import simplejpeg
 from structlearn.hpc.config.folder import lock, sync_folder
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.images.content import checksum, content_key, content_keys
-from structlearn.hpc.images.decode import ImageError, decode, kind_of
+from structlearn.hpc.images.decode import ImageError, Values, decode, deep_values, kind_of
 from structlearn.hpc.images.examine import fetch
 from structlearn.hpc.images.folder import Folder
 from structlearn.hpc.images.packed import FORMAT, VERSION, Packed, is_called
@@ -73,13 +73,16 @@ class Change:
         Raises:
             ImageError: the image cannot be decoded.
         """
-        pixels = decode(data)
+        deep = deep_values(data)
+        pixels = decode(data) if deep is None else deep
         if self.size is None and self.quality is None:
             return data
         height, width = pixels.shape[:2]
         shrink = 1.0 if self.size is None else self.size / min(height, width)
+        shape = (max(1, round(width * shrink)), max(1, round(height * shrink)))
+        if deep is not None:
+            return _resize_deep(deep, shape) if shrink < 1 else data
         if shrink < 1:
-            shape = (max(1, round(width * shrink)), max(1, round(height * shrink)))
             pixels = np.asarray(cv2.resize(pixels, shape, interpolation=cv2.INTER_AREA), np.uint8)
         elif self.size is not None and kind_of(data) == "JPEG":
             return data
@@ -88,6 +91,14 @@ class Change:
         except ValueError as error:
             raise ImageError(f"cannot be written as JPEG ({error})") from None
         return data if shrink >= 1 and kind_of(data) == "JPEG" and len(made) >= len(data) else made
+
+
+def _resize_deep(values: Values, shape: tuple[int, int]) -> bytes:
+    """Return an image of more than 8 bits, resized, as a file with the same type of values; JPEG has only 8 bits."""
+    resized = cv2.resize(values.astype(np.float64), shape, interpolation=cv2.INTER_AREA)
+    resized = (resized if values.dtype.kind == "f" else np.rint(resized)).astype(values.dtype)
+    ending, options = (".png", []) if values.dtype == np.uint16 else (".tif", [cv2.IMWRITE_TIFF_COMPRESSION, 1])
+    return cv2.imencode(ending, resized, options)[1].tobytes()
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,7 @@ import hashlib
 import json
 import os
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
 import numpy as np
@@ -63,6 +63,7 @@ class Listing:
         names: path of each image, relative to the root, with "/".
         changed: what packing has changed in the images; empty: nothing.
         notes: sentences on what was found and left out, to be shown to the user.
+        skipped: number of files in the class folders that are not read as images, by ending.
     """
 
     classes: tuple[str, ...]
@@ -71,6 +72,7 @@ class Listing:
     names: Names
     changed: str = ""
     notes: tuple[str, ...] = ()
+    skipped: Mapping[str, int] = field(default_factory=dict)
 
     def __len__(self) -> int:
         return len(self.labels)

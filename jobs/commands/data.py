@@ -51,7 +51,7 @@ def pack(folder: Path, out: Path, *, imagenet: bool, size: int | None, quality: 
         raise
     if as_json:
         facts = asdict(made) | {"file": str(made.file), "unreadable": _as_objects(made.unreadable)}
-        say(json.dumps(facts), sys.stdout)
+        say(json.dumps(facts | _contents(source)), sys.stdout)
         return 0
     if made.found:
         say(f"{out}: is there already, packed from these images; to pack them again, remove it", sys.stdout)
@@ -71,13 +71,13 @@ def pack(folder: Path, out: Path, *, imagenet: bool, size: int | None, quality: 
 
 def info(path: Path, *, imagenet: bool, as_json: bool) -> int:
     """Describe the images of a folder or of a packed file."""
-    source = _open(path, imagenet=imagenet, as_json=as_json)
+    source = _open(path, imagenet=imagenet, as_json=as_json, summary=False)
     from structlearn.hpc.images.examine import facts
 
     found = facts(source)
     if as_json:
         about = {"path": str(path), "fingerprint": source.listing.fingerprint()}
-        say(json.dumps(about | asdict(found) | {"names": source.listing.classes}), sys.stdout)
+        say(json.dumps(about | asdict(found) | _contents(source)), sys.stdout)
         return 0
     least, most = found.in_a_class
     classes = source.listing.classes
@@ -113,7 +113,8 @@ def verify(path: Path, *, imagenet: bool, as_json: bool) -> int:
     with _progress("verified", count, stream(as_json)) as progress:
         found = unreadable(source, progress.show)
     if as_json:
-        say(json.dumps({"path": str(path), "images": count, "unreadable": _as_objects(found)}), sys.stdout)
+        facts = {"path": str(path), "images": count, "unreadable": _as_objects(found)}
+        say(json.dumps(facts | _contents(source)), sys.stdout)
     else:
         _name(found)
         good = "all can be read" if not found else f"{len(found):,} cannot be read"
@@ -121,15 +122,24 @@ def verify(path: Path, *, imagenet: bool, as_json: bool) -> int:
     return 1 if found else 0
 
 
-def _open(path: Path, *, imagenet: bool, as_json: bool) -> "ImageSource":
+def _open(path: Path, *, imagenet: bool, as_json: bool, summary: bool = True) -> "ImageSource":
     try:
-        from structlearn.hpc.images.listing import open_images
+        from structlearn.hpc.images.listing import describe, open_images
     except ModuleNotFoundError as error:
         raise RunError(f"data: {error.name} is not installed; pip install 'structlearn[train]'") from None
     source = open_images(path, imagenet=imagenet)
+    if summary:
+        say(f"{path}: {describe(source.listing)}", stream(as_json))
     for note in source.listing.notes:
         say(note, stream(as_json))
     return source
+
+
+def _contents(source: "ImageSource") -> dict[str, object]:
+    """Return the classes, the sizes of the splits, and the files that are left out by ending."""
+    listing = source.listing
+    parts = {part: len(places) for part, places in listing.parts.items()}
+    return {"names": listing.classes, "parts": parts, "skipped": listing.skipped}
 
 
 def _pixels(sizes: Mapping[str, tuple[int, int]]) -> str:

@@ -12,7 +12,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.config.folder import freeze
+from structlearn.hpc.config.folder import freeze, frozen, trained
+from structlearn.hpc.config.suited import with_value
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.output import say
 from structlearn.jobs.clusters.asking import pinned
@@ -104,7 +105,10 @@ def _presets(expanded: Expanded) -> list[str]:
 
 def _prepare(folder: SweepFolder, run: Run) -> None:
     """Make a run's folder, with all that its job needs."""
-    freeze(run.config)
+    config, run_dir = run.config, folder.run_dir(run.id)
+    if trained(run_dir) and (begun := frozen(run_dir)) and getattr(begun.data, "legacy_reader", False):
+        config = with_value(config, "data.legacy_reader", value=True)
+    freeze(config)
     revive(folder.run_dir(run.id))
 
 

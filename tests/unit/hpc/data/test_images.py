@@ -62,7 +62,7 @@ def test_what_was_left_out_is_handed_on(folder, tmp_path):
     for part in ("train", "test"):
         (tmp_path / part).symlink_to(folder / part)
     (tmp_path / "val").mkdir()
-    assert load(config(tmp_path), 5).notes == (f"{tmp_path / 'val'}: is empty, and left out",)
+    assert load(config(tmp_path), 5).notes[1:] == (f"{tmp_path / 'val'}: is empty, and left out",)
 
 
 def test_inputs_are_the_images_and_targets_their_classes(folder):

@@ -1,0 +1,95 @@
+"""The stem of trained weights: a model with two forms takes that of ``model.weights``, whatever the images' size.
+
+Only headers and configurations are read, so that this works on a login node.
+"""
+
+import json
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from structlearn.hpc.config import yamls
+from structlearn.hpc.config.data import IMAGE_FILES
+from structlearn.hpc.config.model import IMAGENET_SIDE, AlexNet, Convolutional, Vgg
+from structlearn.hpc.config.root import Config
+from structlearn.hpc.config.run_files import CHECKPOINTS, CONFIG, MANIFEST
+from structlearn.hpc.errors import ConfigError
+
+STEM: Final = "model.stem"
+MAX_HEADER_BYTES: Final = 100_000_000
+"""Limit of the format safetensors."""
+_VGG_POSITIONS: Final = 49
+_MOBILENET_V2_CONVOLUTIONS: Final = 53
+"""Those of the form for ImageNet, with a head of `pooling: weldon`. The other form also projects its shortcuts."""
+_FIRST_KERNELS: Final = {"alexnet": 11, "densenet121": 7, "googlenet": 7, "resnet18": 7, "resnet50": 7}
+"""Side of the first convolution's filters in the form for ImageNet."""
+
+
+def follows_weights(config: Config) -> bool:
+    """Return whether a model has trained weights, and a stem that is left to them."""
+    model = config.model
+    return isinstance(model, AlexNet | Vgg | Convolutional) and model.stem == "auto" and model.weights is not None
+
+
+def stem_for_weights(config: Config) -> str | None:
+    """Return the stem of a model's trained weights, unless the size of the images gives it anyway, or it is unknown."""
+    if not follows_weights(config):
+        return None
+    path = Path(str(getattr(config.model, "weights", "")))
+    try:
+        found = _of_run(path, config.model.name) if path.is_dir() else _of_file(path, config.model.name)
+    except (ConfigError, OSError, ValueError, LookupError, TypeError, AttributeError):  # loading them reports that
+        return None
+    return None if found == _of_data(config.data.name, getattr(config.data, "size", None)) else found
+
+
+def _of_side(side: int) -> str:
+    return "cifar" if side < IMAGENET_SIDE else "imagenet"
+
+
+def _of_data(name: str, size: int | None) -> str | None:
+    """Return what `stem: auto` means for a data set; None if only its samples tell."""
+    if name in {"digits", *IMAGE_FILES}:
+        return "cifar"
+    return None if size is None else _of_side(size)
+
+
+def _of_run(run_dir: Path, name: str) -> str | None:
+    values = yamls.load(run_dir / CONFIG)
+    if (stem := values["model"]["stem"]) != "auto":
+        return str(stem)
+    if known := _of_data(values["data"]["name"], values["data"].get("size")):
+        return known
+    manifest = json.loads(max((run_dir / CHECKPOINTS).glob(f"*/{MANIFEST}")).read_bytes())["manifest"]
+    tensors = (each for file in manifest["files"].values() for each in file["tensors"].items())
+    return _of_shapes(name, (tensor["shape"] for key, tensor in tensors if key.startswith("answer/")))
+
+
+def _of_file(path: Path, name: str) -> str | None:
+    if not path.is_file():
+        return None
+    with path.open("rb") as file:
+        header: dict[str, Any] = json.loads(file.read(min(int.from_bytes(file.read(8), "little"), MAX_HEADER_BYTES)))
+    if exported := (header.pop("__metadata__", None) or {}).get("structlearn"):
+        about = json.loads(exported)
+        stem = str(about["model"]["stem"])
+        return _of_side(min(about["data"]["input_shape"][1:])) if stem == "auto" else stem
+    return _of_shapes(name, (tensor["shape"] for tensor in header.values()))
+
+
+def _of_shapes(name: str, shapes: Iterable[Sequence[int]]) -> str | None:
+    """Return the stem that tensors of these shapes belong to. The forms of mobilenet_v1 differ in a stride alone."""
+    matrices = [shape for shape in shapes if len(shape) > 1]
+    filters = [shape for shape in matrices if len(shape) == 4]
+    if not filters or name == "mobilenet_v1":
+        return None
+    if name in _FIRST_KERNELS:
+        large = any(shape[-1] == _FIRST_KERNELS[name] for shape in filters)
+    elif name == "mobilenet_v2":
+        large = len(filters) <= _MOBILENET_V2_CONVOLUTIONS
+    elif all(shape[2:] == [3, 3] for shape in matrices):  # VGG's convolutions without a head suit both forms
+        return None
+    else:  # timm has VGG's first linear layer as a convolution
+        flattened = {_VGG_POSITIONS * shape[0] for shape in filters}
+        large = any(shape[2:] == [7, 7] or shape[1] in flattened for shape in matrices)
+    return "imagenet" if large else "cifar"

@@ -1,0 +1,173 @@
+"""Which files of a folder are images, and which are left out.
+
+1.3 million files are listed in seconds: only their names are read, for a network file system answers a few thousand
+questions about single files in a second. Only a file whose ending says nothing is opened.
+"""
+
+import os
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.images.decode import kind_of
+from structlearn.hpc.images.source import Names
+
+_LEGACY_ENDINGS: Final = ("jpg", "jpeg", "jpe", "png", "webp", "bmp", "ppm", "pgm", "tif", "tiff", "gif")
+ENDINGS: Final = (*_LEGACY_ENDINGS, "jfif", "avif", "jp2", "pbm", "pnm", "dib")
+"""Endings of image files, in small or capital letters."""
+LAYOUT: Final = "one folder for each class (ROOT/cat/1.jpg), or these in train/, val/ and test/ (ROOT/train/cat/1.jpg)"
+SHOWN: Final = 5
+"""Names that a message lists at most."""
+
+_SUFFIXES: Final = tuple(f".{ending}".encode() for ending in ENDINGS)
+_LEGACY_SUFFIXES: Final = _SUFFIXES[: len(_LEGACY_ENDINGS)]
+_NEVER_OPENED: Final = (
+    b".txt", b".xml", b".json", b".csv", b".md", b".npy", b".mat",  # annotations, often one for each image
+    b".bak", b".orig", b".old", b"~", b".tmp", b".part", b".crdownload", b".thm",  # second or partial copies
+)  # fmt: skip
+_SURE_KINDS: Final = frozenset({"JPEG", "PNG", "WebP", "GIF", "AVIF", "JPEG 2000"})
+"""Formats that the first bytes prove. A camera's raw file begins as a TIFF does, and a text may begin as a BMP."""
+_SYSTEM_NAMES: Final = frozenset({
+    b"__macosx", b"lost+found", b"@eadir", b"@recycle", b"@__thumb", b"#recycle", b"#snapshot", b"$recycle.bin",
+    b"system volume information", b"__pycache__", b"thumbs.db", b"ehthumbs.db", b"desktop.ini", b"icon\r",
+})  # fmt: skip
+"""Folders and files that operating systems, file servers and archivers make, in small letters."""
+
+
+class Found(NamedTuple):
+    """The files in a folder and its subfolders."""
+
+    images: Names
+    """Paths of the images, sorted."""
+    skipped: Counter[str]
+    """Number of the other files, by ending."""
+
+
+@dataclass
+class Top:
+    """The folders and images directly in a folder, without hidden ones and those of the system."""
+
+    path: Path
+    folders: list[str] = field(default_factory=list)
+    images: int = 0
+    legacy: bool = False
+
+    @classmethod
+    def of(cls, path: Path, *, legacy: bool = False) -> "Top":
+        """Look into a folder; ``legacy`` is as for :func:`files_below`.
+
+        Raises:
+            ConfigError: the folder cannot be read.
+        """
+        top = cls(path, legacy=legacy)
+        for entry, kind in _entries(os.fsencode(path), legacy=legacy, system_folders=False):
+            if kind == "folder":
+                top.folders.append(os.fsdecode(entry.name))
+            top.images += kind == "image"
+        top.folders.sort()  # as torchvision's ImageFolder sorts classes
+        return top
+
+    def child(self, name: str) -> "Top":
+        """Look into a subfolder, once."""
+        if name not in self._children:
+            self._children[name] = Top.of(self.path / name, legacy=self.legacy)
+        return self._children[name]
+
+    @cached_property
+    def _children(self) -> dict[str, "Top"]:
+        return {}
+
+
+def files_below(root: Path, folder: Path, *, legacy: bool = False) -> Found:
+    """Return the images in a folder and its subfolders, relative to the root, and count the other files.
+
+    Args:
+        root: what names are relative to.
+        folder: where to look.
+        legacy: find the images that earlier versions found: by fewer endings, and in the system's folders too.
+
+    Raises:
+        ConfigError: a folder cannot be read.
+    """
+    base, images, skipped = os.fsencode(root), list[bytes](), Counter[str]()
+    waiting, seen = [os.fsencode(folder.relative_to(root)) + b"/"], set[tuple[int, int]]()
+    while waiting:
+        inner = waiting.pop()
+        path = os.path.join(base, inner)  # noqa: PTH118 - names are bytes: some are no text
+        for entry, kind in _entries(path, legacy=legacy, system_folders=legacy):
+            if kind == "image":
+                images.append(inner + entry.name)
+            elif kind != "folder":
+                skipped[kind] += 1
+            elif _is_new(entry, seen):
+                waiting.append(inner + entry.name + b"/")
+    images.sort()
+    return Found(Names.of(images), skipped)
+
+
+def is_image(path: bytes) -> bool:
+    """Return whether a file has the ending of an image, or else the first bytes of one."""
+    lower = path.lower()
+    if lower.endswith(_SUFFIXES):
+        return True
+    if lower.endswith(_NEVER_OPENED) or not os.path.isfile(path):  # noqa: PTH113 - a pipe would never be opened
+        return False
+    try:
+        with open(path, "rb", buffering=0) as file:  # noqa: PTH123 - the path is bytes
+            return kind_of(file.read(32)) in _SURE_KINDS
+    except OSError:
+        return False
+
+
+def skipped_note(root: Path, skipped: Mapping[str, int]) -> list[str]:
+    """Return a sentence on the files that are left out, if there are any."""
+    if not skipped:
+        return []
+    counts = some([f"{count:,} {ending}" for ending, count in Counter(skipped).most_common()])
+    return [f"{root}: {sum(skipped.values()):,} file(s) are left out, which are not read as images: {counts}"]
+
+
+def some(names: Sequence[str]) -> str:
+    """Return the first few names as a list for a message."""
+    more = f" and {len(names) - SHOWN:,} more" if len(names) > SHOWN else ""
+    return ", ".join(names[:SHOWN]) + more
+
+
+def _entries(path: bytes, *, legacy: bool, system_folders: bool) -> Iterator[tuple["os.DirEntry[bytes]", str]]:
+    """Yield the entries of a folder, each with "image", "folder", or the ending of a file that is left out."""
+    suffixes = _LEGACY_SUFFIXES if legacy else _SUFFIXES
+    try:
+        with os.scandir(path) as entries:
+            for entry in entries:
+                name = entry.name.lower()
+                if name.startswith(b"."):
+                    if name.endswith(suffixes) and not name.startswith(b"._"):
+                        yield entry, "hidden"
+                elif name.endswith(suffixes) and not entry.is_dir(follow_symlinks=False):  # the listing tells that
+                    yield entry, "image"
+                elif name in _SYSTEM_NAMES and not (system_folders and entry.is_dir()):
+                    continue
+                elif entry.is_dir():
+                    yield entry, "folder"
+                elif not legacy and is_image(entry.path):
+                    yield entry, "image"
+                else:
+                    yield entry, os.fsdecode(os.path.splitext(name)[1]) or "without an ending"  # noqa: PTH122
+    except OSError as error:
+        folder = Path(os.fsdecode(path))
+        if isinstance(error, FileNotFoundError):
+            raise ConfigError(f"{folder}: there is no such folder; give the folder of the images: {LAYOUT}") from None
+        raise ConfigError(f"{folder}: cannot be listed ({error.strerror or error}); see that you may read it") from None
+
+
+def _is_new(entry: "os.DirEntry[bytes]", seen: set[tuple[int, int]]) -> bool:
+    """Return whether a folder was not met before: a link may lead back to where it is."""
+    status = entry.stat()
+    identity = (status.st_dev, status.st_ino)
+    new = identity not in seen
+    seen.add(identity)
+    return new

@@ -1,0 +1,246 @@
+"""Which folders of a data set are its splits (training, validation, test), and which are classes.
+
+A name alone does not tell: `seg_train` is a split and `bullet_train` a class. So names count together with what the
+folders hold. Whatever is left out or stays doubtful gets a note.
+"""
+
+import re
+import unicodedata
+from typing import Final, NamedTuple
+
+from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.images.files import LAYOUT, Top, files_below, some
+
+STANDARD_NAMES: Final = {
+    "train": "train",
+    "val": "valid", "valid": "valid", "validation": "valid", "dev": "valid",
+    "test": "test",
+}  # fmt: skip
+"""The usual names of splits, in small or capital letters."""
+_WORDS: Final = {
+    "train": "train|training|trainval|trn|learn|learning",
+    "valid": "val|valid|validation|validate|validating|dev|devel|development",
+    "eval": "eval|evaluation",
+    "test": "test|testing|tst|holdout|heldout",
+}
+"""Words that mark a split within a longer name. "eval" is the validation, or the test if there is a validation."""
+MAX_WRAPPERS: Final = 4
+"""Folders that may be around the data set: archives are often unpacked into one of their own."""
+MAX_INSPECTED: Final = 8
+"""Subfolders that are looked into for the layout: there may be a thousand classes."""
+SPLIT_RATIO: Final = 2
+"""Of folders that look like splits, one has at least this many times the images of another."""
+
+
+class Layout(NamedTuple):
+    """The folders of a data set."""
+
+    root: Top
+    splits: dict[str, Top]
+    """The folder of each split, whose subfolders are classes. Without splits, "train" is the root."""
+    notes: list[str]
+
+
+def find_layout(given: Top) -> Layout:
+    """Find the data set in a folder, and its splits.
+
+    Raises:
+        ConfigError: the folder is not laid out as a data set; the message says what was found, and what is needed.
+    """
+    top, notes = _unwrap_root(given)
+    names = _split_folders(top)
+    if not names and not top.folders:
+        raise ConfigError(_no_classes(top))
+    if top.images:
+        notes.append(
+            f"{top.path}: {top.images:,} image(s) beside the {'split' if names else 'class'} folders are left out"
+        )
+    if not names:
+        return Layout(top, {"train": top}, notes + ([] if top.legacy else _check_classes(top)))
+    splits = {"train": _unwrap_split(top.child(names["train"]), set())}
+    classes = set(map(canonical, splits["train"].folders))
+    for split, name in names.items():
+        inner = _unwrap_split(top.child(name), classes)
+        if split == "test" and (count := _unlabelled(inner, classes)):
+            notes.append(f"{inner.path}: {count:,} image(s) in no class folder are left out: they have no labels")
+        elif inner.folders:
+            splits[split] = inner
+            if inner.images:
+                notes.append(f"{inner.path}: {inner.images:,} image(s) beside the class folders are left out")
+        elif inner.images or split == "train":
+            raise ConfigError(_no_classes(inner))
+        else:
+            notes.append(f"{inner.path}: is empty, and left out")
+    if others := [f"{name}/" for name in top.folders if name not in names.values()]:
+        notes.append(
+            f"{top.path}: left out, since the splits are {', '.join(f'{name}/' for name in names.values())}: "
+            f"{some(others)}; to use a folder as a split, call it train, val or test"
+        )
+    return Layout(top, splits, notes)
+
+
+def canonical(name: str) -> str:
+    """Return a name in the Unicode form NFC. macOS writes é as two characters, other systems as one."""
+    return unicodedata.normalize("NFC", name)
+
+
+def split_named(name: str) -> str | None:
+    """Return the split that a name such as Training, seg_test or val2017 speaks of; None for none, or several."""
+    words = re.findall(r"[a-z]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower())
+    found = [
+        split
+        for split, pattern in _WORDS.items()
+        if any(re.fullmatch(rf"({pattern})(set|data|images|imgs)?", word) for word in words)
+    ]
+    return found[0] if len(found) == 1 else None
+
+
+def _split_folders(top: Top) -> dict[str, str]:
+    """Return the folder of each split; none if the folders are classes, one of which may be called train.
+
+    Raises:
+        ConfigError: two folders are the same split, or there is none to train on.
+    """
+    named = {
+        name: split
+        for name in top.folders
+        if (split := STANDARD_NAMES.get(name.lower()) or (None if top.legacy else split_named(name)))
+    }
+    standard = [name for name in named if name.lower() in STANDARD_NAMES]
+    if not standard and len(top.folders) < 2:  # a wrapper
+        return {}
+    trains = [name for name in named if named[name] == "train"]
+    if len(named) == len(top.folders) and (len(standard) == len(named) or len(set(named.values())) > 1):
+        if not trains:
+            raise ConfigError(_no_training(top, list(named)))
+    elif not any(_holds_classes(top, name, named) for name in trains):
+        return {}
+    found: dict[str, str] = {}
+    for split in _WORDS:
+        candidates = [name for name in named if named[name] == split]
+        labelled = [name for name in candidates if _unwrap_split(top.child(name), set()).folders]
+        usual = [name for name in candidates if name in standard]
+        chosen = usual or labelled or (candidates[:1] if split in {"train", "test"} else [])
+        if len(chosen) > 1:
+            raise ConfigError(
+                f"{top.path}: {chosen[0]}/ and {chosen[1]}/ are the same part of a data set; leave one there"
+            )
+        if chosen:
+            found[split] = chosen[0]
+    if (evaluation := found.pop("eval", None)) is not None:
+        found.setdefault("test" if "valid" in found else "valid", evaluation)
+    return found
+
+
+def _holds_classes(top: Top, name: str, named: dict[str, str]) -> bool:
+    """Return whether a folder that is named like the training split, beside folders that are not, is that split."""
+    inner = top.child(name)
+    if not inner.folders or name.lower() == "train":
+        return bool(inner.folders)
+    siblings = [other for other in top.folders if other != name]
+    if len(siblings) > MAX_INSPECTED:
+        siblings = [other for other in siblings if other in named]
+    if re.fullmatch(r"train(ing)?[\W_]*(set|data|images|imgs|\d*)", name.lower()) and not inner.images:
+        return True
+    return any(other in named and _subfolders(inner) & _subfolders(top.child(other)) for other in siblings)
+
+
+def _subfolders(top: Top) -> set[str]:
+    return set(map(canonical, _unwrap_split(top, set()).folders))
+
+
+def _check_classes(top: Top) -> list[str]:
+    """Return notes on class folders that may be splits. Raise ConfigError for those that most likely are."""
+    inspected = top.folders[:MAX_INSPECTED]
+    known = set(map(canonical, top.folders)).union(
+        *(_subfolders(top.child(name)) for name in inspected if not split_named(name))
+    )
+    for name in filter(split_named, top.folders):
+        if len(_subfolders(top.child(name)) & known) > 1 and (split_named(name) != "train" or len(top.folders) <= 3):
+            raise ConfigError(
+                f"{top.path}: {name}/ holds class folders as a split does, but there is no train/ beside it; "
+                f"needed: {LAYOUT}"
+            )
+    notes = [
+        f"{top.path}: {name}/ is taken as a class; if it is a split, put the other classes into train/"
+        for name in top.folders
+        if re.fullmatch(r"(test|testing|val|valid|validation)[\W_]*(set|data|images|imgs|\d*)", name.lower())
+    ]
+    children = [top.child(name) for name in inspected]
+    shared = sorted(set.intersection(*map(_subfolders, children)))
+    if len(children) < 2 or len(shared) < 2 or any(child.images for child in children):
+        return notes
+    found = f"{top.path}: each of {some([f'{name}/' for name in top.folders])} holds the folders {some(shared)}"
+    if len(children) <= 3:
+        counts = [len(files_below(top.path, child.path).images) for child in children]
+        if max(counts) >= SPLIT_RATIO * min(counts):
+            raise ConfigError(
+                f"{found}, so they look like splits. If they are, call them train, val and test; if they are the "
+                f"classes, move them into a folder called train"
+            )
+    return [*notes, f"{found}; the former are taken as the classes. If they are splits, call them train, val and test"]
+
+
+def _unwrap_root(given: Top) -> tuple[Top, list[str]]:
+    """Return the folder that holds the data set: the given one, or the only one in it that is laid out as one."""
+    top, left_out = given, list[str]()
+    for _ in range(MAX_WRAPPERS):
+        if _split_folders(top) or top.images:
+            break
+        sets = [name for number, name in enumerate(top.folders) if _has_splits(top, name, number)]
+        if len(sets) > 1:
+            raise ConfigError(_several_sets(top, sets))
+        if not sets and len(top.folders) == 1 and top.child(top.folders[0]).folders:
+            sets = [] if top.child(top.folders[0]).images else top.folders
+        if not sets:
+            break
+        left_out += [f"{name}/" for name in top.folders if name not in sets]
+        top = top.child(sets[0])
+    beside = f"; left out beside it: {some(left_out)}" if left_out else ""
+    return top, [] if top is given else [f"{given.path}: the images of {top.path} are taken{beside}"]
+
+
+def _has_splits(top: Top, name: str, number: int) -> bool:
+    """Return whether a subfolder has splits. Of most of many folders, only the usual names are tried."""
+    usual = any((top.path / name / train).is_dir() for train in ("train", "Train", "TRAIN"))
+    if not usual and (
+        top.legacy or number >= MAX_INSPECTED or "train" not in map(split_named, top.child(name).folders)
+    ):
+        return False
+    return bool(_split_folders(top.child(name)))
+
+
+def _unwrap_split(top: Top, classes: set[str]) -> Top:
+    """Return the folder of a split's classes: itself, or its only subfolder, as in seg_train/seg_train/forest."""
+    for _ in range(MAX_WRAPPERS):
+        if top.images or len(top.folders) != 1 or canonical(top.folders[0]) in classes:
+            break
+        if not top.child(top.folders[0]).folders:
+            break
+        top = top.child(top.folders[0])
+    return top
+
+
+def _unlabelled(top: Top, classes: set[str]) -> int:
+    """Return the number of images of a split without classes: directly in it, or in one folder such as test/images."""
+    if len(top.folders) == 1 and canonical(top.folders[0]) not in classes:
+        return top.images + top.child(top.folders[0]).images
+    return 0 if top.folders else top.images
+
+
+def _several_sets(top: Top, names: list[str]) -> str:
+    first = top.child(names[0])
+    train = _split_folders(first)["train"]
+    if not first.child(train).folders:
+        return f"{top.path}: the splits are inside the classes ({names[0]}/{train}/); needed: {LAYOUT}"
+    return f"{top.path}: holds {len(names)} data sets ({some(names)}); give the folder of one of them"
+
+
+def _no_training(top: Top, names: list[str]) -> str:
+    return f"{top.path}: there is {some([f'{name}/' for name in names])} but no train/; needed: {LAYOUT}"
+
+
+def _no_classes(top: Top) -> str:
+    if top.images:
+        return f"{top.path}: {top.images:,} image(s), but no folders of classes; needed: {LAYOUT}"
+    return f"{top.path}: no images and no folders; needed: {LAYOUT}"
