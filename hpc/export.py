@@ -22,11 +22,8 @@ from structlearn.hpc.config.read import run_id
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.methods.answer import read
 from structlearn.hpc.methods.network import described
-from structlearn.hpc.methods.weights import BATCH_NORMS, describe
+from structlearn.hpc.methods.weights import BATCH_NORMS, METADATA, describe
 from structlearn.merge import Merged, merge_batch_norms
-
-METADATA: Final = "structlearn"
-"""Name of the metadata in each format: facts that a user of the network needs, as JSON (pt2: with ending .json)."""
 
 
 class Exported(NamedTuple):

@@ -13,6 +13,7 @@ from structlearn.hpc.data.typical import Chosen, for_scores, typical
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods import assembly, weights
 from structlearn.hpc.methods.criterion import criterion
+from structlearn.hpc.methods.inheritance import inherit
 from structlearn.hpc.methods.sparsity import choose
 from structlearn.hpc.methods.start import start
 from structlearn.hpc.methods.trial import check_network
@@ -32,10 +33,11 @@ def measure(config: Config, tell: Callable[[str], None]) -> Report:
     Raises:
         ConfigError: the run could not start, or its network has nothing to measure.
     """
-    dataset, alone = data.load(config.data, config.seed, look=False), Alone()
+    pretrained, alone = weights.pretrained_of(config, tell), Alone()
+    dataset = data.load(config.data, config.seed, look=False, inherited=inherit(pretrained, config.data))
     feed = data.open_feed(dataset, config.data, torch.device("cpu"), seed=config.seed, rank=0, world_size=1)
     example = torch.zeros(2, *dataset.input_shape, dtype=getattr(torch, dataset.input_type))
-    load = weights.starting(config, alone, dataset.outputs, tell, dataset.scaler)
+    load = weights.starting(config, alone, pretrained, dataset, tell)
 
     def begin(network: nn.Module) -> None:
         check_network(config, network, example, dataset.task, dataset.outputs)

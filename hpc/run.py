@@ -18,14 +18,14 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.cautions import cautions
 from structlearn.hpc.config.changes import Change, told
 from structlearn.hpc.config.data import DataConfig
-from structlearn.hpc.config.folder import CHECKPOINTS, RECORD, check_goes_on, check_same, freeze, trained
+from structlearn.hpc.config.folder import CHECKPOINTS, RECORD, check_goes_on, check_same, freeze, resumable, trained
 from structlearn.hpc.config.images import ImageFolders
 from structlearn.hpc.config.read import flatten, run_id, to_values, to_yaml
 from structlearn.hpc.config.root import Config
 from structlearn.hpc.config.rung import RUNG, asked_rung
 from structlearn.hpc.config.sources import sources
 from structlearn.hpc.config.training import Gossip, workers
-from structlearn.hpc.data import Batches
+from structlearn.hpc.data import Batches, DataSet
 from structlearn.hpc.data.typical import Chosen, for_scores
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.errors import STOPPED, ConfigError
@@ -37,7 +37,7 @@ from structlearn.hpc.files.heartbeat import Heartbeat, forget, forget_from
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.files.recordfile import RecordFile
 from structlearn.hpc.files.versions import versions
-from structlearn.hpc.methods import alrao, assembly, cutting, device, optimizer, pointers, weights
+from structlearn.hpc.methods import alrao, assembly, cutting, device, inheritance, optimizer, pointers, weights
 from structlearn.hpc.methods.criterion import criterion
 from structlearn.hpc.methods.modes import describe_modes
 from structlearn.hpc.methods.noise import NoiseWatch
@@ -153,9 +153,7 @@ def assemble(config: Config, comm: Communicator, stop: Stop, tell: Callable[[str
     device.prepare(config.compute, comm)
     here = device.choose(config.compute, comm)
     pointers.choose(config, comm, here)
-    begun = trained(Path(config.run_dir))
-    staged = _staged(config.data, comm, tell)
-    dataset = data.load(staged, config.seed, look=comm.rank == 0, begun=begun, comm=comm, report=tell)
+    dataset, pretrained = _data_and_weights(config, comm, tell)
     fingerprint = dataset.fingerprint()
     dataset = data.scored(dataset, config.data, config.evaluation.samples, config.seed)
     for note in dataset.notes:
@@ -189,7 +187,7 @@ def assemble(config: Config, comm: Communicator, stop: Stop, tell: Callable[[str
         start(config, network, dataset, feed, comm)
 
     with assembly.telling(methods):
-        load = weights.starting(config, comm, dataset.outputs, tell, dataset.scaler)
+        load = weights.starting(config, comm, pretrained, dataset, tell)
         deviation = None if dataset.scaler is None else dataset.scaler.std
         prepared = assembly.prepared(config, methods, dataset, example, dataset.task, dataset.answers, begin, deviation)
         model = prepared.model.to(here)
@@ -242,6 +240,22 @@ def _watched(parts: Parts, tell: Callable[[str], None]) -> Parts:
     if (every := wanted.smoothness_every) is not None:
         watches.append(SmoothnessWatch(every, parts.model, parts.objective, parts.exchange, lambda: parts.lr))
     return replace(parts, watch=Watches(watches))
+
+
+def _data_and_weights(
+    config: Config, comm: Communicator, tell: Callable[[str], None]
+) -> tuple[DataSet, weights.Pretrained | None]:
+    """Return the run's data, and the trained weights that it starts from unless it resumes. Collective."""
+    run_dir, staged = Path(config.run_dir), _staged(config.data, comm, tell)
+    resumes = comm.gather(resumable(run_dir), "look for a checkpoint")[0]
+    pretrained = None if resumes else weights.pretrained_of(config, tell)
+    inherited = inheritance.load(run_dir) if resumes else inheritance.inherit(pretrained, staged)
+    dataset = data.load(
+        staged, config.seed, look=comm.rank == 0, begun=trained(run_dir), comm=comm, report=tell, inherited=inherited
+    )
+    if comm.rank == 0 and not resumes:
+        inheritance.save(run_dir, dataset, inherited)
+    return dataset, pretrained
 
 
 def _staged(config: DataConfig, comm: Communicator, tell: Callable[[str], None]) -> DataConfig:

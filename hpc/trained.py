@@ -14,6 +14,7 @@ from structlearn.hpc.config.devices import cpu_cores
 from structlearn.hpc.data.batches import Batch
 from structlearn.hpc.data.dataset import DataSet, Samples, same_samples
 from structlearn.hpc.data.scaling import Scaler
+from structlearn.hpc.methods import inheritance
 from structlearn.hpc.methods.answer import read
 from structlearn.hpc.methods.objective import Objective
 from structlearn.hpc.output import say
@@ -46,6 +47,7 @@ class Trained:
         self.device = device or torch.device("cuda" if torch.cuda.is_available() else "cpu")
         self.model = ended.model.to(self.device)
         self.fingerprint, self.keep_eval = ended.fingerprint, ended.keep_eval
+        self._run_dir = run_dir
 
     def objective(self, criterion: Callable[..., torch.Tensor] | None = None) -> Objective:
         """Return what calls and scores the network, as the run does.
@@ -65,7 +67,7 @@ class Trained:
 
     def data(self, config: DataConfig) -> DataSet | None:
         """Return the samples of the run, split as they were; None if a configuration names others."""
-        found = data.load(config, self.config.seed, look=False, begun=True)
+        found = data.load(config, self.config.seed, look=False, begun=True, inherited=inheritance.load(self._run_dir))
         return found if same_samples(found.fingerprint(), self.fingerprint) else None
 
     def batches(self, samples: Samples, config: DataConfig, scaler: Scaler | None = None) -> Iterator[Batch]:

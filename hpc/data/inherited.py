@@ -50,14 +50,15 @@ class Inherited:
         if not self.about.get("input_type", "float32").startswith("float"):  # tokens
             return mean, std, ()
         old_mean, old_std = torch.tensor(self.about["mean"]).float(), torch.tensor(self.about["std"]).float()
-        if _same(mean, old_mean) and _same(std, old_std):
+        old_columns = self.about.get("columns", [])
+        renamed = _named(columns) and _named(old_columns) and columns != old_columns
+        if _same(mean, old_mean) and _same(std, old_std) and not renamed:
             return mean, std, ()
         if _is_unscaled(mean, std) and _is_unscaled(old_mean, old_std):  # bytes in one run, 0 to 1 in the other
             return mean, std, ()
         if obstacle := self._obstacle(config, mean, std, old_mean, old_std, columns):
             return mean, std, (f"model.weights: inputs are not scaled as in {self.source}: {obstacle}",)
-        old_columns = self.about.get("columns", [])
-        if _named(columns) and _named(old_columns) and columns != old_columns:
+        if renamed:
             same = torch.tensor([new == old for new, old in zip(columns, old_columns, strict=True)])
             first = int((~same).nonzero()[0])
             note = (

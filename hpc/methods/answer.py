@@ -81,7 +81,7 @@ def read(run_dir: Path, edited: Callable[[str], None] = _refuse, *, plain: bool 
             f"{config.all_epochs}), so there is no network that it ended with; run the same structlearn train again "
             f"to go on{damaged}"
         )
-    data = dict(shared["data"])
+    data = {**shared["data"], "split": _split_of(config, shared)}
 
     def look(model: nn.Module) -> None:
         if differs(shared.get("probe"), probe(config.model, model, _example(data))):
@@ -100,6 +100,13 @@ def read(run_dir: Path, edited: Callable[[str], None] = _refuse, *, plain: bool 
         if plain:
             rescale(model, scaler.std, scaler.mean)
     return Ended(config, model, _example(data), data, passed_over, shared["samples"], scaler, keep_eval)
+
+
+def _split_of(config: Config, shared: Mapping[str, Any]) -> dict[str, Any]:
+    """Return all that it takes to draw a run's split again, and its checksum. Earlier versions stored no seeds."""
+    settings = {key: value for key, value in vars(config.data).items() if key in {"test", "validation", "train_size"}}
+    seeds = {"seed": config.seed, "data_seed": config.seed}
+    return {**seeds, **shared["data"].get("split", {}), "settings": settings, "checksum": shared["samples"]}
 
 
 def _folded(model: nn.Module) -> nn.Module:

@@ -12,12 +12,13 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.config.folder import resumable
 from structlearn.hpc.config.root import Config
 from structlearn.hpc.config.weights import check_weights
+from structlearn.hpc.data.dataset import DataSet
 from structlearn.hpc.data.scaling import Scaler
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.methods.answer import read
+from structlearn.hpc.methods.class_rows import OutputMatcher
 from structlearn.hpc.methods.network import weights_of
 from structlearn.hpc.methods.state import checksum
 from structlearn.merge import Merged, merge_batch_norms, unmerged
@@ -25,6 +26,8 @@ from structlearn.models import MODELS
 from structlearn.models.published import COUNT, from_published
 from structlearn.rescale import fold, last_linear
 
+METADATA: Final = "structlearn"
+"""Name of the metadata in each format: facts that a user of the network needs, as JSON (pt2: with ending .json)."""
 BATCH_NORMS: Final = "structlearn.batch_norms"
 """Name of the metadata about merged BatchNorms in a file of weights (see :func:`describe`)."""
 Load = Callable[[nn.Module], None]
@@ -44,53 +47,101 @@ class Fit(NamedTuple):
     """Number of units, there and here, of hidden layers that have another one."""
 
 
-def starting(
-    config: Config, comm: Communicator, outputs: int, tell: Callable[[str], None], scaler: Scaler | None = None
-) -> Load:
-    """Return what loads the configured weights into the run's network, the same on all ranks.
+class Pretrained(NamedTuple):
+    """Trained weights, and what is known about their data."""
 
-    A run that is resumed has its weights in its checkpoint, and does not need these any more.
+    source: str
+    """The run's folder or the file."""
+    tensors: Trained
+    about: Mapping[str, Any] | None = None
+    """The result of ``DataSet.about`` in their run; None if they come from another library."""
+    config: Config | None = None
+    """The configuration of their run, if they come from its folder."""
+    output_scaler: Scaler | None = None
+    """Converts the outputs of a regression to the targets' units, if the last layer does not."""
+
+
+def pretrained_of(config: Config, tell: Callable[[str], None]) -> Pretrained | None:
+    """Read the weights that a new run starts from; None if it has none. Raises ConfigError if they cannot be read."""
+    given = weights_of(config.model)
+    if given is None:
+        return None
+    return read_pretrained(given, lambda text: tell(f"{text}. Its weights are taken all the same"))
+
+
+def starting(
+    config: Config, comm: Communicator, pretrained: Pretrained | None, dataset: DataSet, tell: Callable[[str], None]
+) -> Load:
+    """Return what loads trained weights into the run's network, the same on all ranks.
 
     Args:
         config: the run.
         comm: the ranks; the function that is returned is collective.
-        outputs: number of outputs of the network for one sample.
-        tell: called on rank 0 with a sentence about layers that start anew.
-        scaler: standardises the targets of the run, if they are standardised.
+        pretrained: the weights; None if there are none, or the run resumes from a checkpoint.
+        dataset: the run's data.
+        tell: called on rank 0 with sentences about layers that do not start from the weights as they are.
     """
-    given = weights_of(config.model)
-    if given is None or comm.gather(resumable(Path(config.run_dir)), "look for a checkpoint")[0]:
+    if pretrained is None:
         return lambda _: None
+    given = pretrained.source
 
     def load(model: nn.Module) -> None:
-        trained, merged = found(given, lambda text: tell(f"{text}. Its weights are taken all the same"))
-        told = fill(model, given, (trained, merged), config.model.name, outputs, scaler)
-        sums = comm.gather(checksum(merged.values()), "compare the weights to start from")
+        matcher = None if pretrained.about is None else OutputMatcher(model, pretrained.about, dataset)
+        note, fresh = fill(model, given, pretrained.tensors, config.model.name, dataset.outputs, matcher)
+        notes = [note, _match_target_units(model, pretrained, dataset.scaler, fresh, matcher and matcher.known)]
+        sums = comm.gather(checksum(pretrained.tensors[1].values()), "compare the weights to start from")
         if others := [rank for rank, each in enumerate(sums) if each != sums[0]]:
             raise ConfigError(
                 f"model.weights: {given} holds other weights for rank(s) {others} than for rank 0; make the copies on "
                 f"their machines alike"
             )
-        if told and comm.rank == 0:
-            tell(told)
+        for text in filter(None, notes) if comm.rank == 0 else ():
+            tell(text)
 
     return load
 
 
-def fill(model: nn.Module, given: str, weights: Trained, name: str, outputs: int, scaler: Scaler | None = None) -> str:
+def _match_target_units(
+    model: nn.Module, pretrained: Pretrained, scaler: Scaler | None, fresh: list[str], known: Tensor | None
+) -> str:
+    """Make a loaded regression predict what it did, in the new run's units; return a warning if it cannot.
+
+    Args:
+        model: the network, with the weights loaded.
+        pretrained: these weights.
+        scaler: standardizes the new run's targets; None: they are not.
+        fresh: the layers that have kept their new weights.
+        known: whether each output is one of the trained network; None: all are.
+    """
+    if scaler is pretrained.output_scaler or (known is not None and not known.any()):
+        return ""
+    if (last := last_linear(model)) in fresh or (last is None and fresh):
+        return ""
+    if scaler is not None and pretrained.output_scaler is None:
+        scale, shift = 1 / scaler.std, -scaler.mean / scaler.std
+        if known is not None and known.shape == scale.shape:
+            scale, shift = scale.where(known, 1.0), shift.where(known, 0.0)
+        if fold(model, scale, shift):
+            return ""
+    advice = "" if scaler and pretrained.output_scaler else f"; set data.standardize_targets: {str(not scaler).lower()}"
+    return f"{pretrained.source}: its outputs are in other units than this run's targets{advice}"
+
+
+def fill(
+    model: nn.Module, given: str, weights: Trained, name: str, outputs: int, matcher: OutputMatcher | None = None
+) -> tuple[str, list[str]]:
     """Load weights into all layers of a new network that they fit.
 
     Args:
         model: the network, before methods change it.
         given: where the weights are, for messages.
-        weights: the result of :func:`found`.
+        weights: the trained tensors.
         name: the network's name in the configuration.
         outputs: number of outputs of the network for one sample.
-        scaler: standardises the targets that the network will learn. Trained weights answer in the targets' own units;
-            the network starts with the same answers, standardised.
+        matcher: puts the outputs in the order of the new data; None: their names are not known.
 
     Returns:
-        A sentence that names the layers that keep their new weights; empty if there are none.
+        A sentence for the user, empty if the weights fit as they are; and the layers that keep their new weights.
 
     Raises:
         ConfigError: these are not the weights of such a network.
@@ -99,8 +150,10 @@ def fill(model: nn.Module, given: str, weights: Trained, name: str, outputs: int
     if name in MODELS:
         trained = _for_norms(model, given, weights)
     forms = (trained, merged, _without_norms(own, merged), from_published(name, model, trained))
-    best = max(
-        (_fit(own, form, outputs) for form in forms), key=lambda fit: (_numbers(fit.taken.values()), len(fit.other))
+    matched = (matcher.match(form) if matcher else (form, "") for form in forms)
+    best, note = max(
+        ((_fit(own, form, outputs), note) for form, note in matched),
+        key=lambda each: (_numbers(each[0].taken.values()), len(each[0].other)),
     )
     if best.other:
         listed = ", ".join(f"{layer} ({there}, here {here})" for layer, (there, here) in islice(best.other.items(), 5))
@@ -116,9 +169,8 @@ def fill(model: nn.Module, given: str, weights: Trained, name: str, outputs: int
             f"network {here}, ...; give weights of the same network"
         )
     model.load_state_dict({**own, **best.taken})
-    if scaler is not None and f"{last_linear(model)}.weight" in best.taken:
-        fold(model, 1 / scaler.std, -scaler.mean / scaler.std)
-    return f"{given}: all layers start from it but {', '.join(best.fresh)}, with new weights" if best.fresh else ""
+    fresh = f"all layers start from it but {', '.join(best.fresh)}, with new weights" if best.fresh else ""
+    return f"{given}: {'; '.join(filter(None, (fresh, note)))}" if fresh or note else "", best.fresh
 
 
 def _for_norms(model: nn.Module, given: str, weights: Trained) -> dict[str, Tensor]:
@@ -180,7 +232,7 @@ def _same(here: Tensor, there: Tensor) -> bool:
 # --- where weights come from -----------------------------------------------------------------------------
 
 
-def found(given: str, edited: Callable[[str], None] = lambda _: None) -> Trained:
+def read_pretrained(given: str, edited: Callable[[str], None] = lambda _: None) -> Pretrained:
     """Read trained weights. Raises ConfigError if there are none.
 
     Args:
@@ -188,20 +240,29 @@ def found(given: str, edited: Callable[[str], None] = lambda _: None) -> Trained
         edited: called with a sentence if the run's network, one of the user's own, has changed since.
     """
     check_weights(given)
-    return _of_run(Path(given), edited) if Path(given).is_dir() else _of_file(given)
+    return _of_run(given, edited) if Path(given).is_dir() else _of_file(given)
 
 
-def _of_run(run_dir: Path, edited: Callable[[str], None]) -> Trained:
+def _of_run(given: str, edited: Callable[[str], None]) -> Pretrained:
     """Return the weights that a run has ended with."""
     try:
-        ended = read(run_dir, edited)
+        ended = read(Path(given), edited)
     except RunError as error:
         raise ConfigError(f"model.weights: {error}") from error
     trained = ended.model.state_dict()
-    return trained, merge_batch_norms(ended.model, ended.example).state_dict()
+    merged = merge_batch_norms(ended.model, ended.example).state_dict()
+    scaler = ended.scaler if _take_scaler(trained) and _take_scaler(merged) else None  # more exact than the buffers
+    return Pretrained(given, (trained, merged), ended.data, ended.config, scaler)
 
 
-def _of_file(given: str) -> Trained:
+def _take_scaler(tensors: dict[str, Tensor]) -> Scaler | None:
+    """Remove and return the buffers by which :func:`structlearn.rescale.rescale` converts outputs, if there are any."""
+    if "answer_scale" not in tensors:
+        return None
+    return Scaler(tensors.pop("answer_shift").double(), tensors.pop("answer_scale").double())
+
+
+def _of_file(given: str) -> Pretrained:
     """Return the weights in a file."""
     from safetensors import SafetensorError, safe_open
 
@@ -211,7 +272,10 @@ def _of_file(given: str) -> Trained:
             about = file.metadata() or {}
     except (SafetensorError, OSError) as error:
         raise ConfigError(f"model.weights: {given} cannot be read ({error}); make the file again") from None
-    return unmerged(tensors, described(about[BATCH_NORMS])) if BATCH_NORMS in about else tensors, tensors
+    scaler = _take_scaler(tensors)
+    trained = unmerged(tensors, described(about[BATCH_NORMS])) if BATCH_NORMS in about else tensors
+    data = json.loads(about[METADATA])["data"] if METADATA in about else None
+    return Pretrained(given, (trained, tensors), data, None, scaler)
 
 
 def _without_norms(own: Iterable[str], merged: Mapping[str, Tensor]) -> dict[str, Tensor]:

@@ -6,7 +6,7 @@ from pathlib import Path
 from structlearn.hpc import exchange
 from structlearn.hpc.comm.alone import Alone
 from structlearn.hpc.config.changes import Change, changes, objection
-from structlearn.hpc.config.folder import earlier
+from structlearn.hpc.config.folder import INHERITED, earlier
 from structlearn.hpc.config.root import Config
 from structlearn.hpc.data.dataset import same_samples
 from structlearn.hpc.engine import Engine
@@ -32,11 +32,7 @@ def restore(engine: Engine, loaded: Loaded) -> list[Change]:
         ConfigError: the samples or the network have changed since, or the run cannot go on with the changes.
     """
     state, parts, shared = engine.state, engine.parts, loaded.shared
-    if not same_samples(shared["samples"], parts.fingerprint):
-        raise ConfigError(
-            f"data: the samples are not those that this run was trained on until step {loaded.step} (their "
-            f"checksum differs); restore them, or start in a new run_dir"
-        )
+    _check_samples(parts, loaded)
     if differs(shared.get("probe"), parts.probe):
         learnt = (
             f" (model.weights: {parts.config.run_dir} gives it these weights)" if shared["place"]["ended_by"] else ""
@@ -69,6 +65,21 @@ def restore(engine: Engine, loaded: Loaded) -> list[Change]:
     for change in changed:
         state.record.changes.append(state.place.epoch + 1, state.place.step, *change)
     return changed
+
+
+def _check_samples(parts: Parts, loaded: Loaded) -> None:
+    """Raise ConfigError unless the run has the data that its checkpoint was trained on."""
+    shared = loaded.shared
+    if shared.get("data", {}).get("split", {}).get("inherited") and not parts.data["split"]["inherited"]:
+        raise ConfigError(
+            f"run_dir: {Path(parts.config.run_dir, INHERITED)} is missing, which holds the split and the input scaling "
+            f"of model.weights; restore it, or start in a new run_dir"
+        )
+    if not same_samples(shared["samples"], parts.fingerprint):
+        raise ConfigError(
+            f"data: the samples are not those that this run was trained on until step {loaded.step} (their "
+            f"checksum differs); restore them, or start in a new run_dir"
+        )
 
 
 def written_with(config: Config, loaded: Loaded) -> Config:

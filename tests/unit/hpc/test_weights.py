@@ -20,7 +20,7 @@ from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.export import export
 from structlearn.hpc.methods.answer import read
 from structlearn.hpc.methods.network import build, weights_of
-from structlearn.hpc.methods.weights import fill, found
+from structlearn.hpc.methods.weights import fill, read_pretrained
 from structlearn.hpc.rank import take_part
 from structlearn.hpc.recovery.resume import restore
 from structlearn.hpc.run import assemble
@@ -170,7 +170,7 @@ def test_a_network_with_the_names_of_torchvision_is_known(tmp_path):
     given = str(tmp_path / "theirs.safetensors")
     torch.manual_seed(5)
     other = network("resnet18", (3, 64, 64), 10, width=0.125)
-    assert fill(other, given, found(given), "resnet18", 10).endswith(
+    assert fill(other, given, read_pretrained(given).tensors, "resnet18", 10)[0].endswith(
         "all layers start from it but head, with new weights"
     )
     assert all(

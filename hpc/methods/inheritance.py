@@ -1,0 +1,116 @@
+"""The data of the run behind ``model.weights``: found when a run starts, and kept in its folder for later starts."""
+
+import io
+import json
+import zipfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from structlearn.hpc import data
+from structlearn.hpc.config.data import DataConfig
+from structlearn.hpc.config.folder import INHERITED, SAMPLES, write_atomically
+from structlearn.hpc.config.root import Config
+from structlearn.hpc.data.dataset import DataSet, same_samples
+from structlearn.hpc.data.inherited import Inherited
+from structlearn.hpc.data.sample_keys import SampleHistory
+from structlearn.hpc.data.scaling import Scaler
+from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.methods.weights import Pretrained
+
+
+def inherit(pretrained: Pretrained | None, config: DataConfig) -> Inherited | None:
+    """Return what trained weights bring from their data; None if they come from another library.
+
+    Args:
+        pretrained: the weights that a run starts from.
+        config: the section ``data`` of that run.
+    """
+    if pretrained is None or pretrained.about is None:
+        return None
+    about, source = dict(pretrained.about), pretrained.source
+    if pretrained.config is not None and (path := Path(source) / SAMPLES).exists():
+        with _opened(path) as arrays:
+            history = _history(arrays)
+    else:
+        about, history = _repeat_split(about, pretrained.config, config)
+    return Inherited(source, about, history, pretrained.output_scaler)
+
+
+def _repeat_split(
+    about: dict[str, Any], old: Config | None, new: DataConfig
+) -> tuple[dict[str, Any], SampleHistory | None]:
+    """Find the samples of weights that have no list of them: an exported file, or a run of an earlier version.
+
+    The earlier split is drawn again, from the earlier data or from the new run's. Its checksum shows whether that
+    worked.
+    """
+    split = about.get("split", {})
+    if "checksum" not in split:  # exported by an earlier version
+        return about, None
+    settings = {key: value for key, value in split["settings"].items() if hasattr(new, key)}
+    candidates = [] if old is None else [old.data]
+    if new.name == about["name"]:
+        candidates.append(replace(new, **settings))
+    for candidate in candidates:
+        try:
+            dataset = data.load(candidate, split["seed"], look=False, begun=True)
+        except (ConfigError, RunError):  # the files have been moved or changed
+            continue
+        if same_samples(split["checksum"], dataset.fingerprint()):
+            return about | {"split": split | dataset.about()["split"]}, SampleHistory.of(dataset)
+    return about, None
+
+
+def save(run_dir: Path, dataset: DataSet, inherited: Inherited | None) -> None:
+    """Write which samples a new run uses, for runs that start from its weights, and what it has inherited."""
+    history = SampleHistory.of(dataset, inherited.history if inherited else None)
+    _write(run_dir / SAMPLES, _arrays(history))
+    if inherited is None:
+        (run_dir / INHERITED).unlink(missing_ok=True)  # of a start that failed before its first checkpoint
+        return
+    facts = {"source": inherited.source, "about": inherited.about}
+    facts["scaler"] = inherited.scaler.about() if inherited.scaler else {}
+    _write(
+        run_dir / INHERITED, {"facts": np.frombuffer(json.dumps(facts).encode(), np.uint8)} | _arrays(inherited.history)
+    )
+
+
+def load(run_dir: Path) -> Inherited | None:
+    """Return what a run has inherited when it began; None if nothing. Raises RunError if the file is damaged."""
+    if not (path := run_dir / INHERITED).exists():
+        return None
+    with _opened(path) as arrays:
+        facts = json.loads(arrays["facts"].tobytes())
+        statistics = {key: torch.tensor(values, dtype=torch.float64) for key, values in facts["scaler"].items()}
+        return Inherited(
+            facts["source"], facts["about"], _history(arrays), Scaler(**statistics) if statistics else None
+        )
+
+
+def _arrays(history: SampleHistory | None) -> dict[str, Any]:
+    return {} if history is None else vars(history)
+
+
+def _history(arrays: Mapping[str, Any]) -> SampleHistory | None:
+    return SampleHistory(arrays["keys"], arrays["roles"], int(arrays["count"])) if "keys" in arrays else None
+
+
+def _write(path: Path, arrays: Mapping[str, Any]) -> None:
+    file = io.BytesIO()
+    np.savez(file, **arrays)
+    write_atomically(path, file.getvalue())
+
+
+@contextmanager
+def _opened(path: Path) -> Iterator[Mapping[str, Any]]:
+    try:
+        with path.open("rb") as file, np.load(file, allow_pickle=False) as arrays:
+            yield arrays
+    except (OSError, EOFError, ValueError, KeyError, zipfile.BadZipFile) as error:
+        raise RunError(f"{path} is damaged ({error}); restore it from a copy of the run") from None
