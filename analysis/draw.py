@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
 LOSSES = {"train_loss": "training loss", "valid_loss": "validation loss", "test_loss": "test loss"}
 ACCURACIES = {"valid_accuracy": "validation accuracy (%)", "test_accuracy": "test accuracy (%)"}
-TITLES = {**LOSSES, **ACCURACIES, "parameters": "parameters"}
+_TASK_LOSSES = {"valid_task_loss": "validation MSE", "test_task_loss": "test MSE"}  # they decide in regressions only
+TITLES = {**LOSSES, **_TASK_LOSSES, **ACCURACIES, "parameters": "parameters"}
 _STEEP = 15  # a loss that spans more than this factor is shown on a logarithmic scale
 LETTERS = 16
 """Letters of text to an inch."""

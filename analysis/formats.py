@@ -96,6 +96,8 @@ _COLUMNS = {
     "train_loss": Column("train loss", loss),
     "valid_loss": Column("valid loss", loss),
     "test_loss": Column("test loss", loss),
+    "valid_task_loss": Column("valid task loss", loss),
+    "test_task_loss": Column("test task loss", loss),
     "valid_accuracy": Column("valid acc. (%)", percent),
     "test_accuracy": Column("test acc. (%)", percent),
     "valid_top5_accuracy": Column("valid top-5 acc. (%)", percent),

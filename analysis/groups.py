@@ -21,6 +21,7 @@ ARRANGED = "arranged"
 """The column that marks runs whose names and order are settled: they stay the same in any part of the frame."""
 OUTCOMES = ("done", "paused", "running", "stopped", "failed", "diverged", "at chance")
 SUBJECT = ("config.model.name", "config.data.name")
+_STANDARDIZED = "config.data.standardize_targets"
 _OWN = {  # settings that may differ between repetitions of a run: the seed, and those that change nothing in training
     SEED,
     *(f"config.{key}" for key in ("run_dir", "answer")),
@@ -171,6 +172,20 @@ def ordered(values: Iterable[Any]) -> list[Any]:
 def identities(runs: pd.DataFrame, names: Sequence[str]) -> list[tuple[str, ...]]:
     """Return a tuple for each run that is the same only for runs with the same values in these columns."""
     return list(zip(*(map(_token, runs[name].tolist()) for name in names), strict=True))
+
+
+def loss_columns(runs: pd.DataFrame) -> list[str]:
+    """Return the settings that decide what the loss measures: the section `loss`, and the units of its targets."""
+    names = [str(name) for name in runs.columns if str(name).split(".")[:2] == ["config", "loss"]]
+    if "config.loss.name" in runs and _STANDARDIZED in runs:
+        custom = runs[runs["config.loss.name"].notna()]  # the task's own loss is always in the targets' units
+        names += [_STANDARDIZED] * varies(custom, _STANDARDIZED, names)
+    return names
+
+
+def loss_identities(runs: pd.DataFrame) -> list[tuple[str, ...]]:
+    """Return a tuple for each run that is the same for runs whose losses can be compared; none if no column says."""
+    return identities(runs, loss_columns(runs))
 
 
 def missing(value: Any) -> bool:

@@ -48,10 +48,12 @@ def outcome(name: str, path: str, run: Run) -> dict[str, Any]:
         "train_loss": last["train_loss"],
         "valid_loss": valid["valid_loss"],
         "valid_accuracy": valid["valid_accuracy"],
+        "valid_task_loss": valid["valid_task_loss" if run.config.get("loss") else "valid_loss"],
         "valid_top5_accuracy": valid["valid_top5_accuracy"],
         "best_epoch": _best_epoch(epochs),
         "test_loss": test["test_loss"],
         "test_accuracy": test["test_accuracy"],
+        "test_task_loss": test["test_task_loss" if run.config.get("loss") else "test_loss"],
         "test_top5_accuracy": test["test_top5_accuracy"],
         "test_epoch": test["epoch"],
         "seconds": last["seconds"],
@@ -72,7 +74,8 @@ def _inference(measured: dict[str, Any]) -> dict[str, Any]:
 
 def _scores(epochs: Columns, part: str, rows: int) -> dict[str, float]:
     """Return the last evaluation within the first rows, since not every epoch has one; NaN if there is none."""
-    loss, accuracy, *_ = names = f"{part}_loss", f"{part}_accuracy", f"{part}_top5_accuracy", "epoch"
+    scores = [f"{part}_{name}" for name in ("loss", "accuracy", "top5_accuracy", "task_loss")]
+    loss, accuracy, *_ = names = [*scores, "epoch"]
     for row in reversed(range(rows)):
         if not (math.isnan(epochs[loss][row]) and math.isnan(epochs[accuracy][row])):
             return {name: float(epochs[name][row]) for name in names}

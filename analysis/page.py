@@ -11,7 +11,7 @@ import pandas as pd
 from structlearn.analysis import formats, tables
 from structlearn.analysis.compare.tasks import tasks
 from structlearn.analysis.draw import words
-from structlearn.analysis.groups import OUTCOMES, finished, grouped, outcomes, paused
+from structlearn.analysis.groups import OUTCOMES, finished, grouped, loss_identities, outcomes, paused
 from structlearn.analysis.names import Names
 from structlearn.analysis.provenance import tools
 
@@ -204,6 +204,8 @@ def summary(records: Records, names: Names | None = None) -> str:
         text += f" {changed} run{'s' * (changed != 1)} went on with other settings on the way; the last ones are shown."
     found = tasks(runs, names)
     scored = [task for task in found if len(task.ranked)]
+    if len(set(loss_identities(runs))) > 1 and not all(task.high for task in scored):
+        text += " The runs minimize different losses, whose values cannot be compared."
     return text + "".join(f" On {task.name}:" * (len(found) > 1) + _winner(task) for task in scored[:_TOP])
 
 

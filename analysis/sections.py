@@ -255,22 +255,23 @@ def _widths(study: Study, task: Task) -> Iterator[Section]:
 def _sparsity(study: Study, task: Task) -> Iterator[Section]:
     if not task.runs.loc[task.runs["state"] == "done", "run"].isin(study.records.sparsity["run"]).any():
         return
-    table = level_table(study.records, task.runs, study.names, task.tested)
+    tested = task.tested.replace("task_", "")  # each line shows the loss of its own runs
+    table = level_table(study.records, task.runs, study.names, tested)
     title, lines = (
         f"{task.name}: {'accuracy' if task.high else 'loss'} against the weights kept",
         table["line"].nunique(),
     )
     caption = (
-        f"{words(task.tested).capitalize()} at the epoch of the lowest validation loss, in each level of a sparse run;"
+        f"{words(tested).capitalize()} at the epoch of the lowest validation loss, in each level of a sparse run;"
         f" the mean over {formats.seeds(table['seeds'])}. Runs that failed to learn count."
     )
     heading = title + (f"; the first {LINES} of {lines} settings" if lines > LINES else "")
     draw = (
-        partial(level_figure, table, task.tested, heading, study.width)
+        partial(level_figure, table, tested, heading, study.width)
         if table["kept"].min() < table["kept"].max()
         else None
     )
-    yield Section(title, caption, draw, table, table[["line", "kept", "seeds", "parameters", task.tested, "step"]])
+    yield Section(title, caption, draw, table, table[["line", "kept", "seeds", "parameters", tested, "step"]])
 
 
 def _smoothness(study: Study, task: Task) -> Iterator[Section]:

@@ -16,6 +16,7 @@ from structlearn.analysis.groups import (
     differing,
     finished,
     grouped,
+    loss_identities,
     ordered,
     outcomes,
     positions,
@@ -37,7 +38,8 @@ _SCORES = ("test_accuracy", "test_loss", "valid_accuracy", "valid_loss")
 _TOP = ("test_top5_accuracy", "valid_top5_accuracy")
 _SOME = 20
 """Number of classes up to which a top-5 accuracy says little: a guess among five is often right."""
-_MEASURES = ("valid_accuracy", "valid_loss", "test_accuracy", "test_loss")
+_TASK_LOSSES = ("test_task_loss", "valid_task_loss")
+_MEASURES = ("valid_accuracy", "valid_task_loss", "valid_loss", "test_accuracy", "test_task_loss", "test_loss")
 HIGH = ("test_accuracy", "valid_accuracy")
 """Measures of which a higher value is better; of losses, a lower one is."""
 
@@ -60,7 +62,7 @@ def run_table(runs: pd.DataFrame) -> pd.DataFrame:
 def group_table(runs: pd.DataFrame) -> pd.DataFrame:
     """Return one row per setting: mean and sample standard deviation over its finished runs, and what is left out."""
     frame = grouped(runs)
-    chosen, means = varied(runs), (*_SCORES, *_tops(frame), "parameters", "epochs", "seconds")
+    chosen, means = varied(runs), (*score_columns(frame), *_tops(frame), "parameters", "epochs", "seconds")
     whole, ended = finished(frame).to_numpy(), outcomes(frame).to_numpy()
     names = {name: frame[name].to_numpy() for name in chosen or ["group"]}
     numbers = {name: frame[name].to_numpy(dtype="float64") for name in means}
@@ -78,6 +80,12 @@ def group_table(runs: pd.DataFrame) -> pd.DataFrame:
         rows.append(row)
     # pandas would make a missing key of a null among numbers.
     return pd.DataFrame(rows).assign(**{name: _values([row[name] for row in rows]) for name in names})
+
+
+def score_columns(runs: pd.DataFrame) -> list[str]:
+    """Return the scores of some runs. Where their losses differ, the task's loss is among them as a common measure."""
+    common = [name for name in _TASK_LOSSES if name in runs and runs[name].notna().any()]
+    return [*_SCORES, *(common if len(set(loss_identities(runs))) > 1 else ())]
 
 
 def _values(values: list[Any]) -> pd.Series[Any]:
@@ -110,13 +118,14 @@ def best(settings: pd.DataFrame) -> tuple[int, str] | None:
 
 def deciding(scores: pd.DataFrame) -> str | None:
     """Return the measure by which runs or settings are chosen; None if they have no score."""
-    return next((name for name in _MEASURES if scores[name].notna().any()), None)
+    return next((name for name in _MEASURES if name in scores and scores[name].notna().any()), None)
 
 
 def ranking(settings: pd.DataFrame) -> np.ndarray:
     """Return the rows of a `group_table` from the best to the worst, then those without a score."""
     name = deciding(settings) or _MEASURES[0]
-    scores, losses = settings[[name, name.replace("accuracy", "loss")]].to_numpy(dtype="float64").T
+    loss = name.replace("accuracy", "task_loss" if "valid_task_loss" in settings else "loss")
+    scores, losses = settings[[name, loss if loss in settings else name]].to_numpy(dtype="float64").T
     order: np.ndarray = np.lexsort((losses, -scores if name in HIGH else scores))
     return order
 

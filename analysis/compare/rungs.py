@@ -20,6 +20,8 @@ def scores_at(runs: pd.DataFrame, epochs: pd.DataFrame, measure: str, epoch: int
 
     As in halving itself, a run that was done earlier counts with its result.
     """
+    if measure.endswith("task_loss"):  # runs without a custom loss have it as their loss
+        epochs = epochs.assign(**{measure: epochs[measure].fillna(epochs[measure.replace("task_", "")])})
     last = epochs[epochs["epoch"] <= epoch].groupby("run")[measure].last()
     scores = runs["run"].map(last).astype("float64")
     scores = scores.where(runs["epochs"] >= epoch, runs[measure].where(runs["state"] == "done"))

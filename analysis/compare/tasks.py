@@ -38,13 +38,14 @@ class Task:
     @cached_property
     def chosen_by(self) -> str:
         """The measure that decides: validation accuracy, or loss; without any validation, the test's."""
-        return tables.deciding(self.settings) or tables.deciding(self.runs) or "valid_loss"
+        scores = self.runs[tables.score_columns(self.runs)]
+        return tables.deciding(self.settings) or tables.deciding(scores) or "valid_loss"
 
     @property
     def tested(self) -> str:
         """The same measure on the test data, if there are any."""
         name = self.chosen_by.replace("valid", "test")
-        return name if self.settings[name].notna().any() else self.chosen_by
+        return name if name in self.settings and self.settings[name].notna().any() else self.chosen_by
 
     @property
     def high(self) -> bool:
@@ -53,17 +54,20 @@ class Task:
 
 
 def tasks(runs: pd.DataFrame, names: Names) -> list[Task]:
-    """Split runs from `grouped` by their data; regressions also by their loss, which is their score."""
-    data = runs[[name for name in runs.columns if name.startswith(_DATA) or name.split(".")[1:2] == ["loss"]]].copy()
+    """Split runs from `grouped` by their data; regressions also by their loss, unless all have a mean squared error."""
+    data = runs[[*(name for name in runs.columns if name.startswith(_DATA)), *groups.loss_columns(runs)]].copy()
     if "config.data.name" not in data:
         return [Task("all runs", runs)]
     kind = data["config.data.name"].astype(str)
     classes = runs[list(tables.HIGH)].notna().any(axis=1).groupby(kind).transform("any")
+    scored = runs[["valid_loss", "test_loss"]].notna().any(axis=1) & (runs["failed"] != "diverged")
+    has_common = runs.filter(["valid_task_loss", "test_task_loss"]).notna().any(axis=1)
+    comparable = classes | (has_common | ~scored).groupby(kind).transform("all")
     for name in data.columns:
         if name == "config.data.root":
             data.loc[~kind.isin(_OWN_FILES), name] = float("nan")
         elif not name.startswith(_DATA):
-            data.loc[classes, name] = float("nan")
+            data[name] = data[name].astype(object).mask(comparable)
     within, whole = ["config.data.name"], data.copy()
     if "config.data.root" in data:  # as in the identity of a run: the same file may lie elsewhere, or be packed
         data["config.data.root"] = data["config.data.root"].map(_file_name, na_action="ignore")

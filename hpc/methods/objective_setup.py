@@ -1,8 +1,9 @@
 """The objective of a run, adapted to its custom loss and to targets that are ignored."""
 
+import math
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -12,16 +13,18 @@ from torch.nn.functional import one_hot
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.root import Config
 from structlearn.hpc.config.training import Sync
-from structlearn.hpc.data import Batches, DataSet, Part
+from structlearn.hpc.data import Batches, DataSet, Part, constant
 from structlearn.hpc.data.labelled import labelled_fraction
 from structlearn.hpc.data.scaling import learnt
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.methods.objective import Objective
-from structlearn.hpc.methods.reduction import Reduction, detect_reduction, trial_targets
+from structlearn.hpc.methods.reduction import Reduction, detect_reduction, trial_targets, trying
 from structlearn.regularizers.smoothing import IGNORED
 
 _READ_SAMPLES: Final = 128
 """Samples that are read for their targets, where these are not in memory."""
+_CONSTANT_VALUES: Final = 1 << 20
+"""Values in the outputs on which the best constant is found."""
 _FAR_FROM_UNIT: Final = 100.0
 """Factor by which targets may be larger than standardized ones before a run points it out."""
 
@@ -74,6 +77,51 @@ def _targets(config: Config, dataset: DataSet, feed: Batches) -> Tensor:
     index = np.linspace(0, len(train) - 1, min(_READ_SAMPLES, len(train))).astype(np.int64)
     batches = np.array_split(index, -(-len(index) // config.data.batch_size))
     return torch.cat([targets for _, targets in feed.chosen(batches)])
+
+
+def constant_scores(objective: Objective, dataset: DataSet) -> dict[str, dict[str, Any]]:
+    """Return the result of ``DataSet.constant``, adapted to a custom loss of classes.
+
+    The class that the loss ignores is left out, and ``custom_loss`` is its lowest value for a constant output. With
+    class weights, a model that has learned may be less accurate than the most frequent class: only its loss shows it.
+    """
+    found = dataset.constant()
+    if objective.reduction is None or dataset.task == "regression":
+        return found
+    for name, part in (("valid", dataset.valid), ("test", dataset.test)):
+        if name in found:
+            classes = np.asarray(part.targets.numpy() if isinstance(part, Part) else part.strata)
+            found[name] = constant.of_classes(classes[classes != objective.reduction.ignored_class])
+            if math.isfinite(lowest := _constant_loss(objective, torch.from_numpy(classes).long())):
+                found[name]["custom_loss"] = lowest
+    return found
+
+
+def _constant_loss(objective: Objective, targets: Tensor) -> float:
+    """Return the lowest custom loss for log-probabilities that are the same for all samples; nan if it is not found."""
+    assert objective.criterion is not None
+    assert objective.reduction is not None
+    loss, samples = objective.criterion, len(targets)
+    most = max(2, _CONSTANT_VALUES // (targets[0].numel() * objective.outputs))
+    if objective.is_joint and samples > min(most, objective.reduction.joint_samples):
+        return math.nan
+    targets = targets[:: -(-samples // most)].to(objective.device)
+    logits = torch.zeros(objective.outputs, device=objective.device, requires_grad=True)
+    optimizer = torch.optim.LBFGS([logits], max_iter=30, line_search_fn="strong_wolfe")
+
+    def closure() -> Tensor:
+        value = loss(logits.log_softmax(0).repeat(*targets.shape, 1), targets.clone())
+        (logits.grad,) = torch.autograd.grad(value, logits)
+        return value.detach()
+
+    with trying(loss, objective.device):
+        try:
+            if not closure().isfinite():  # the loss takes probabilities
+                return math.nan
+            optimizer.step(closure)  # type: ignore[no-untyped-call]
+            return float(closure()) * (samples / len(targets) if objective.batch_reduction == "sum" else 1)
+        except (RunError, RuntimeError):  # or outputs of another shape
+            return math.nan
 
 
 def loss_notes(objective: Objective, config: Config, dataset: DataSet, ranks: int) -> Iterator[str]:

@@ -6,6 +6,7 @@ pieces combine into that of the whole.
 
 import math
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Final, Literal, NamedTuple
@@ -92,12 +93,19 @@ def detect_reduction(loss: LossFunction, output: Tensor, targets: Tensor) -> Red
         output: the model's output for one sample; only its shape and type matter.
         targets: targets of as many kinds as possible, on the device of the loss.
     """
-    module = loss.module if isinstance(loss, Criterion) else nn.Module()
-    with undisturbed(module), torch.random.fork_rng([targets.device] if targets.is_cuda else []):
+    with trying(loss, targets.device):
         try:
             return _detect(loss, output, targets)
         except (RunError, RuntimeError):  # an error of the loss itself comes again with the first real batch
             return Reduction("unknown")
+
+
+@contextmanager
+def trying(loss: LossFunction, device: torch.device) -> Iterator[None]:
+    """Compute with gradients in this context, and restore the state of a loss and of the random generators after it."""
+    module = loss.module if isinstance(loss, Criterion) else nn.Module()
+    with undisturbed(module), torch.random.fork_rng([device] if device.type == "cuda" else []):
+        yield
 
 
 def _detect(loss: LossFunction, output: Tensor, targets: Tensor) -> Reduction:

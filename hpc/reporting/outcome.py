@@ -27,7 +27,8 @@ def failure(data: Mapping[str, Any], answer: Mapping[str, Any], ended_by: str, *
         data: facts about the data (``DataSet.about``); those of earlier versions say nothing of constant answers.
         answer: the row of /epochs for the run's answer.
         ended_by: why the run ended.
-        own_loss: whether losses are by a function of the user's own. Then the accuracy alone decides.
+        own_loss: whether losses are by a function of the user's own. Then the best constant's value of that loss
+            counts; where it is not known, the accuracy alone decides.
     """
     if ended_by == "diverged":
         return "diverged"
@@ -45,7 +46,11 @@ def failure(data: Mapping[str, Any], answer: Mapping[str, Any], ended_by: str, *
         return "chance" if loss >= least * (1 - 4 / samples) and not own_loss else ""
     share = constant["accuracy"]
     error = math.sqrt(share * (1 - share) / samples)
-    return "chance" if accuracy <= share + 2 * error and (own_loss or loss >= least - 2 / samples) else ""
+    margin = 2 / samples
+    if own_loss:  # the same relative margin
+        custom = constant.get("custom_loss", -math.inf)
+        least, margin = custom, margin * abs(custom) / least
+    return "chance" if accuracy <= share + 2 * error and loss >= least - margin else ""
 
 
 def advice(failed: Failure, epochs: int, optimizer: OptimizerConfig) -> str:

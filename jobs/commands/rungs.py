@@ -10,7 +10,7 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from structlearn.jobs.sweep.halving import Rung, mean
+from structlearn.jobs.sweep.halving import LOSSES_DIFFER, Rung, mean
 from structlearn.jobs.sweep.ladder import Ladder
 from structlearn.jobs.sweep.states import State
 
@@ -19,20 +19,24 @@ def summary(ladder: Ladder, states: Sequence[State]) -> dict[str, Any]:
     """Return the rule, the rungs, and the best setting of the highest rung that has one, as plain values."""
     planned = {run: trial.epochs for run, trial in ladder.trials.items() if not trial.aside}
     labels = {state.id: state.label for state in states}
+    standing = ladder.outlook(states)
+    competing = [ladder.trials[run] for run in planned]
+    comparable = not any(trial.incomparable for trial in competing)
     rungs: list[dict[str, Any]] = [
         {
             "epochs": rung.epochs,
             "reached": len(rung.ranked),
             "promoted": len(rung.promoted),
-            "best": _best(ladder.rule.metric, rung, level, labels),
+            "best": _best(ladder.rule.metric, rung, level, labels) if comparable else None,
         }
-        for level, rung in enumerate(ladder.outlook(states).rungs)
+        for level, rung in enumerate(standing.rungs)
     ]
     return asdict(ladder.rule) | {
         "rungs": rungs,
         "best": next((rung["best"] for rung in reversed(rungs) if rung["best"]), None),
         "epochs_trained": sum(state.epoch for state in states if state.id in planned),
         "epochs_without": sum(planned.values()),
+        **({"note": LOSSES_DIFFER} if any(trial.loss_column != "valid_loss" for trial in competing) else {}),
     }
 
 
@@ -57,6 +61,7 @@ def shown(about: Mapping[str, Any]) -> Group:
         f"halving by {about['metric']}: 1 in {about['factor']} settings goes on; "
         f"{about['epochs_trained']:,} of {about['epochs_without']:,} epochs trained"
     )
+    head += f"\n{about['note']}" if "note" in about else ""
     table = Table(box=box.SIMPLE, pad_edge=False, padding=(0, 1, 0, 0))
     for name in ("epochs", "reached", "promoted", "best"):
         table.add_column(name, justify="right", no_wrap=True)

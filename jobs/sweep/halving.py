@@ -26,7 +26,8 @@ class Halving:
     """Successive halving: runs pause at rungs, and only the best go on ([how](halving.md))."""
 
     metric: Literal["valid_accuracy", "valid_loss"] = "valid_accuracy"
-    """Score by which settings are compared, as the mean over their seeds. Of equal accuracies the lower loss wins."""
+    """Score by which settings are compared, as the mean over their seeds. Of equal accuracies the lower loss wins.
+    Where `loss` varies, the cross-entropy or the mean squared error stands for the loss."""
     factor: Annotated[Count, Field(ge=2, le=100)] = 3
     """One in so many settings goes on from a rung, and the next rung is at so many times the epochs."""
     from_epochs: Count = 1
@@ -60,13 +61,23 @@ class Halving:
             if len({getattr(config.data, key, None) for config in configs}) > 1:
                 yield f"sweep.halving: data.{key} varies, so scores cannot be compared; make a sweep for each value"
                 break
-        if self.metric == "valid_loss" and any(config.loss != configs[0].loss for config in configs):
-            yield "sweep.halving.metric: loss varies, so valid_loss cannot be compared; make a sweep for each loss"
         if self.from_epochs % (every := math.lcm(*{config.evaluation.every_epochs for config in configs})):
             yield (
                 f"sweep.halving.from_epochs: got {self.from_epochs}, but not all runs are evaluated then "
                 f"(evaluation.every_epochs); give a multiple of {every}"
             )
+
+
+def losses_differ(configs: Sequence[Config]) -> bool:
+    """Return whether the validation losses of some runs are different measures, so that they cannot be compared."""
+    measures = [each.loss and (each.loss, getattr(each.data, "standardize_targets", False)) for each in configs]
+    return any(each != measures[0] for each in measures)
+
+
+LOSSES_DIFFER: Final = (
+    "the loss varies over the runs, so its values cannot be compared: halving uses the cross-entropy or the mean "
+    "squared error in its place, and stops no run if the outputs of a regression are no predictions of its targets"
+)
 
 
 def check_count(runs: int) -> None:
@@ -95,6 +106,8 @@ class Trial:
         scores: its score at each rung that it has reached, and if it is done, that of its answer.
         unread: whether its record could not be read. It ranks last until that succeeds.
         aside: whether the sweep's file no longer has it. It does not compete, and stays at its next rung.
+        loss_column: the column of its record that holds the loss by which it is compared.
+        incomparable: whether that loss decides, but its record lacks it.
     """
 
     id: str
@@ -108,6 +121,8 @@ class Trial:
     scores: list[Score] = field(default_factory=list)
     unread: bool = False
     aside: bool = False
+    loss_column: str = "valid_loss"
+    incomparable: bool = False
 
     def score(self, level: int) -> Score:
         """Return the score at a rung, by its number. An answer's stands for all later rungs, a divergence for all."""
@@ -140,7 +155,8 @@ def standing(rule: Halving, trials: Iterable[Trial]) -> Standing:
     """Return which runs are to train, and how far.
 
     A setting goes on from a rung when all its runs have reached it, and it is among the best n // factor of the n
-    settings there. Once no more can come, the best one goes on even if n is smaller than the factor.
+    settings there. Once no more can come, the best one goes on even if n is smaller than the factor. If some
+    runs cannot be compared, all go on.
     """
     settings: dict[str, list[Trial]] = {}
     aside = {}
@@ -151,6 +167,7 @@ def standing(rule: Halving, trials: Iterable[Trial]) -> Standing:
             aside[trial.id] = max(trial.until, rule.from_epochs)
     field: list[Setting] = list(settings.values())
     end = max(trial.epochs for setting in field for trial in setting)
+    factor = 1 if any(trial.incomparable for setting in field for trial in setting) else rule.factor
     rungs, due = [], dict[str, int]()
     for level, epochs in enumerate([*rule.rungs(end), end]):
         for setting in field:
@@ -161,7 +178,7 @@ def standing(rule: Halving, trials: Iterable[Trial]) -> Standing:
         coming = {trial.setting for setting in field for trial in setting if trial.id in due and trial.epoch < epochs}
         merits = [(merit, setting) for setting in field if (merit := _merit(rule, setting, level))]
         ranked = [setting for _, setting in sorted(merits, key=itemgetter(0))]
-        places = max(len(ranked) // rule.factor, 0 if due else 1)
+        places = max(len(ranked) // factor, 0 if due else 1)
         best = [each for each in ranked[:places] if each[0].setting not in coming and not all(run.out for run in each)]
         past = [each for each in field if _past(each, epochs, epochs * rule.factor)]
         field = list({each[0].setting: each for each in best + past}.values()) if epochs < end else []

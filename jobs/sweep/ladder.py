@@ -20,7 +20,7 @@ from structlearn.hpc.unlocked import open_unlocked
 from structlearn.jobs.sweep.attempts import history, left_out
 from structlearn.jobs.sweep.expansion import Run
 from structlearn.jobs.sweep.folder import SweepFolder
-from structlearn.jobs.sweep.halving import Halving, Score, Standing, Trial, check_count, standing
+from structlearn.jobs.sweep.halving import Halving, Score, Standing, Trial, check_count, losses_differ, standing
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.states import State
 
@@ -63,8 +63,12 @@ class Ladder:
         """Let only these runs compete, by a rule that may be new. Raises ConfigError if there are too many."""
         named = {run.id for run in runs}
         check_count(len(self.trials.keys() | named))
-        if replace(rule, metric=self.rule.metric) != self.rule:  # other rungs: all scores are read anew
-            for old in self.trials.values():
+        differ = losses_differ([run.config for run in runs])
+        columns = {run.id: "valid_task_loss" if differ and run.config.loss else "valid_loss" for run in runs}
+        other_rungs = replace(rule, metric=self.rule.metric) != self.rule
+        for old in self.trials.values():
+            other_loss = old.loss_column != columns.get(old.id, old.loss_column) or (differ and rule != self.rule)
+            if other_rungs or other_loss:  # its scores are read again
                 self.trials[old.id] = Trial(old.id, old.setting, old.epochs, old.needs, until=min(old.until, 1))
         self.rule, live = rule, {state.id for state in states if state.kind in {"pending", "running"}}
         for run in runs:
@@ -72,6 +76,7 @@ class Ladder:
                 setting = _name(identity(run.config) | {"seed": None, "ranks": run.resources.ranks})
                 self.trials[run.id] = Trial(run.id, setting, run.config.epochs, until=int(run.id in live))
             needs = self.trials[run.id].needs = needs_of(run.resources)
+            self.trials[run.id].loss_column = columns[run.id]
             self.parallel[needs] = run.resources.parallel
         for trial in self.trials.values():
             trial.aside = trial.id not in named
@@ -83,7 +88,7 @@ class Ladder:
         done, paused = status.get("state") == "done", paused_at(status)
         trial.done, trial.out = done, not done and (left_out(history(run_dir)) or not (run_dir / CONFIG).exists())
         if done or trial.out or paused >= trial.until:
-            scores, answer = _scores(run_dir / RECORD)
+            scores, answer, trial.incomparable = _scores(run_dir / RECORD, trial.loss_column, self.rule.metric)
             trial.until, trial.epoch = 0, int(status.get("epoch", 0)) if done or paused else max(scores, default=0)
             trial.unread = bool(trial.epoch) and not scores
             rungs = self.rule.rungs(trial.epoch if done else min(trial.epoch + 1, trial.epochs))
@@ -182,15 +187,24 @@ def _name(values: dict[str, Any]) -> str:
     return hashlib.blake2b(json.dumps(values, sort_keys=True).encode(), digest_size=6).hexdigest()
 
 
-def _scores(record: Path) -> tuple[dict[int, Score], int]:
-    """Return a record's scores by epoch, and the epoch of its answer; nothing if it cannot be read."""
+def _scores(record: Path, loss_column: str, metric: str) -> tuple[dict[int, Score], int, bool]:
+    """Return a record's scores by epoch, its selected epoch, and whether it lacks a loss that would decide.
+
+    There are no scores if it cannot be read.
+    """
     try:
         with open_unlocked(record) as file:
-            columns = [file["epochs"][name][()].tolist() for name in ("epoch", "valid_accuracy", "valid_loss")]
-            answer = int(file.attrs.get("answer_epoch", max(columns[0], default=0)))
-        return {
-            epoch: [accuracy if math.isfinite(accuracy) else 0.0, loss] if math.isfinite(loss) else None
-            for epoch, accuracy, loss in zip(*columns, strict=True)
-        }, answer
+            table = file["epochs"]
+            epochs, accuracies, own = (table[name][()].tolist() for name in ("epoch", "valid_accuracy", "valid_loss"))
+            losses = table[loss_column][()].tolist() if loss_column in table else [math.nan] * len(own)
+            answer = int(file.attrs.get("answer_epoch", max(epochs, default=0)))
+        rows = list(zip(epochs, accuracies, own, losses, strict=True))
     except (OSError, KeyError, ValueError, RuntimeError):
-        return {}, 0
+        return {}, 0, False
+    scores: dict[int, Score] = dict.fromkeys(epochs)
+    lacking = False
+    for epoch, accuracy, own_loss, loss in rows:
+        if math.isfinite(own_loss):
+            scores[epoch] = [accuracy if math.isfinite(accuracy) else 0.0, math.inf if math.isnan(loss) else loss]
+            lacking |= math.isnan(loss) and (metric == "valid_loss" or math.isnan(accuracy))
+    return scores, answer, lacking
