@@ -1,25 +1,32 @@
 """Scores of a run's trained network, on the run's own samples or on others."""
 
 import math
-from collections.abc import Iterator, Mapping
+import sys
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from structlearn.hpc import data as datasets
 from structlearn.hpc.comm.alone import Alone
-from structlearn.hpc.config.data import DataConfig
+from structlearn.hpc.config.data import CustomData, DataConfig, TextFiles
 from structlearn.hpc.config.paths import expanded
 from structlearn.hpc.config.read import put, to_values, validate
 from structlearn.hpc.config.typed import meant
 from structlearn.hpc.data.batches import Batch
-from structlearn.hpc.data.dataset import Part, PartName, Samples, Source
+from structlearn.hpc.data.classes import as_trained
+from structlearn.hpc.data.columns import among, plain
+from structlearn.hpc.data.dataset import DataSet, Part, PartName, Samples, Source
+from structlearn.hpc.data.input_types import input_converter
+from structlearn.hpc.data.objects import LOOKED_AT, Objects
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.images.folder import some
 from structlearn.hpc.methods import evaluate as scoring
 from structlearn.hpc.methods.criterion import criterion
+from structlearn.hpc.output import say
 from structlearn.hpc.trained import Trained
 from structlearn.regularizers.smoothing import IGNORED
 
@@ -27,8 +34,8 @@ from structlearn.regularizers.smoothing import IGNORED
 def evaluate(run_dir: Path | str, data: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """Score the trained network of a run on its validation and test samples, or on other data.
 
-    Other data are normalised as the run's, and their classes are known by name. Their validation and test samples
-    count; where they have no such parts, all of them are the test.
+    Other data are normalised as the run's, and their columns and classes are matched by name. Their validation and test
+    samples count; where they have no such parts, all of them are the test.
 
     Args:
         run_dir: the run's folder; nothing in it is changed.
@@ -67,33 +74,47 @@ def _parts(network: Trained, config: DataConfig, *, given: bool) -> dict[PartNam
         if not given:
             raise
         own = None  # too few to be split, say
-    parts: dict[PartName, Samples | None]
-    if own is not None:
-        parts, numbers = {"valid": own.valid, "test": own.test}, None
-    elif given:
-        source = datasets.read(config, network.config.seed, about=network.about)
-        numbers = _numbers(source, config, network.about).to(network.device)
-        parts = {"valid": source.valid, "test": source.test}
-        if not any(parts.values()):
-            parts = {"test": source.train}
-        parts = {name: part and _checked(part, network.about) for name, part in parts.items()}
-    else:
+    if own is not None and (not given or _means_the_same(own, network.about)):
+        held_out: dict[PartName, Samples] = {"valid": own.valid, "test": own.test}
+        return {
+            name: (len(part), network.batches(part, config, network.scaler)) for name, part in held_out.items() if part
+        }
+    if not given:
         raise RunError(
             f"data: the samples of {config.name} are not those that the run was trained on, so its test samples are "
             f"not known; put the data back, or name others to score, for example with --data.root"
         )
+    source = datasets.read(config, network.config.seed, about=network.about)
+    for note in source.notes if isinstance(config, CustomData) else ():
+        say(f"structlearn: {note}", sys.stderr)
+    published: dict[PartName, Samples | None] = {"valid": source.valid, "test": source.test}
+    parts = {name: part for name, part in published.items() if part} or {"test": source.train}
+    numbers = _numbers(source, parts.values(), config, network.about)
+    parts = {name: _converted(part, name, network, source, numbers) for name, part in parts.items()}
+    classes = None if source.task == "regression" else numbers.to(network.device)
     return {
-        name: (len(part), _renumbered(network.batches(part, config, network.scaler), numbers))
+        name: (len(part), _renumbered(network.batches(part, config, network.scaler), classes, config))
         for name, part in parts.items()
-        if part
     }
 
 
-def _numbers(source: Source, config: DataConfig, about: Mapping[str, Any]) -> Tensor:
-    """Return the network's number for each class of other data.
+def _means_the_same(own: DataSet, about: Mapping[str, Any]) -> bool:
+    """Return whether samples with the run's checksum also have its classes, column order, categories and offsets."""
+    known = tuple(about["labels"])
+    numbers_only = all(map(str.isdecimal, known)) and set(own.labels).isdisjoint(known)
+    same_labels = numbers_only or own.labels == known or as_trained(own.labels, known) == known
+    names = [(own.details.get(key, []), about.get(key, [])) for key in ("columns", "input_names", "target_names")]
+    reordered = any(ours != theirs and set(ours) == set(theirs) for ours, theirs in names)
+    columns = zip(own.details.get("encoding", ()), about.get("encoding", ()), strict=False)
+    recoded = any(ours.get(key) != theirs.get(key) for ours, theirs in columns for key in ("minus", "values"))
+    return same_labels and not reordered and not recoded
+
+
+def _numbers(source: Source, scored: Iterable[Samples], config: DataConfig, about: Mapping[str, Any]) -> Tensor:
+    """Return the network's number for each class of other data; in a regression, the target for each of its outputs.
 
     Raises:
-        ConfigError: the task is another, or the network does not know a class.
+        ConfigError: the task is another, or the network does not know a class of the `scored` samples.
     """
     known: list[str] = about["labels"]
     if source.task != about["task"]:
@@ -104,31 +125,61 @@ def _numbers(source: Source, config: DataConfig, about: Mapping[str, Any]) -> Te
                 f"data.target: the targets are {', '.join(source.labels)}, but the network answers with "
                 f"{', '.join(known)}; name the columns that hold these"
             )
-        return torch.arange(len(known))
-    if unknown := [name for name in source.labels if name not in known]:
+        columns = among(known, [plain(label) for label in source.labels])
+        renamed = (i for i in range(len(known)) if i not in columns)  # they keep their order
+        return torch.tensor([column if column >= 0 else next(renamed) for column in columns])
+    position = {name: i for i, name in reversed(list(enumerate(known)))}
+    numbers = list(range(len(known))) if list(source.labels) == known else [position.get(x, -1) for x in source.labels]
+    used = _used_classes(scored, len(numbers), text=isinstance(config, TextFiles))
+    if unknown := [source.labels[i] for i in used if numbers[i] < 0]:
         raise ConfigError(
-            f"data: the network does not know the class {unknown[0]!r} ({len(unknown)} of {len(source.labels)} are "
+            f"data: the network does not know the class {unknown[0]!r} ({len(unknown)} of {len(used)} are "
             f"unknown); it was trained on {some(known)}; leave the others out, or call them as in training"
         )
-    return torch.tensor([known.index(name) for name in source.labels])
+    return torch.tensor(numbers)
 
 
-def _checked(part: Samples, about: Mapping[str, Any]) -> Samples:
-    """Return samples of other data. Raises ConfigError if they have another shape than those of the training."""
-    if isinstance(part, Part) and list(part.inputs.shape[1:]) != list(about["input_shape"]):
+def _used_classes(parts: Iterable[Samples], count: int, *, text: bool) -> list[int]:
+    """Return the classes that samples have, or all `count` if that is not known. Those of a text are inputs, too."""
+    used = set[int]()
+    for part in parts:
+        if not isinstance(part, Part):
+            used.update(range(count) if part.strata is None else np.unique(part.strata).tolist())
+        elif text or part.targets.dim() == 1:
+            used.update(part.targets.unique().tolist(), part.inputs[0, :1].tolist() if text else ())
+        else:
+            used.update(range(count))
+    return sorted(used - {IGNORED})
+
+
+def _converted(part: Samples, name: str, network: Trained, source: Source, numbers: Tensor) -> Samples:
+    """Return samples of other data with the dtype and the order of targets of the training.
+
+    Raises:
+        ConfigError: they have another shape.
+    """
+    about, what = network.about, f"data: the inputs of {name!r}"
+    if isinstance(part, Objects):
+        examples = torch.cat(
+            [part.at(torch.tensor([i])).some(1).inputs.flatten() for i in range(len(part))[:LOOKED_AT]]
+        )
+        return part.converted(input_converter(examples, network.config.data, about, what))
+    if not isinstance(part, Part):
+        return part
+    if list(part.inputs.shape[1:]) != list(about["input_shape"]):
         raise ConfigError(
             f"data: a sample is {tuple(part.inputs.shape[1:])}, but the network takes {tuple(about['input_shape'])}; "
             f"make them alike"
         )
-    return part
+    inputs = input_converter(part.inputs, network.config.data, about, what)(part.inputs)
+    return Part(inputs, part.targets[..., numbers] if source.task == "regression" else part.targets)
 
 
-def _renumbered(batches: Iterator[Batch], numbers: Tensor | None) -> Iterator[Batch]:
+def _renumbered(batches: Iterator[Batch], numbers: Tensor | None, config: DataConfig) -> Iterator[Batch]:
     """Yield batches with the network's numbers for classes, and for the tokens of a text."""
     for inputs, targets in batches:
-        if numbers is None or targets.is_floating_point():
+        if numbers is None:
             yield inputs, targets
         else:
-            sequence = targets.dim() > 1
             renumbered = torch.where(targets == IGNORED, IGNORED, numbers[targets.clamp(min=0)])
-            yield numbers[inputs] if sequence else inputs, renumbered
+            yield numbers[inputs] if isinstance(config, TextFiles) else inputs, renumbered

@@ -1,7 +1,7 @@
 """Samples of an object of the user's own, which are read by index when a batch needs them."""
 
 import zlib
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol, Self
@@ -12,9 +12,11 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.config.data import CustomData
-from structlearn.hpc.data.arrays import Array, array, check_alike, inputs
+from structlearn.hpc.data.arrays import Array, array, check_alike, finite, inputs, tensor
 from structlearn.hpc.data.chance import Apart, seeded
+from structlearn.hpc.data.class_names import encode_classes, is_subset, stored_targets
 from structlearn.hpc.data.dataset import PartName, Source, Task
+from structlearn.hpc.data.input_types import describe_inputs
 from structlearn.hpc.data.items import Destination, Read, Reading
 from structlearn.hpc.data.scaling import learnt
 from structlearn.hpc.data.targets import encode, numbers, task_of, tokens
@@ -54,6 +56,8 @@ class Origin:
         outputs: number of outputs of the network.
         classes: int64 (N,), in a classification; else None.
         labelled: the fraction of each sample's targets that are not ignored, (N,), of sequences; else None.
+        unmatched: the classes before they were matched by name, which the fingerprint covers; None: `classes`.
+        convert: turns inputs into those that a trained model takes; None: they stay as they are.
     """
 
     samples: ByIndex
@@ -64,6 +68,17 @@ class Origin:
     outputs: int = 0
     classes: Tensor | None = None
     labelled: npt.NDArray[np.float64] | None = None
+    unmatched: Tensor | None = None
+    convert: Callable[[Tensor], Tensor] | None = None
+
+    def describe(self, number: int) -> str:
+        """Return the name of a sample, for errors."""
+        dataset: Any = self.samples
+        index = number
+        while is_subset(dataset) and len(dataset.indices) == len(dataset):
+            dataset, index = dataset.dataset, int(dataset.indices[index])
+        whole = f" (index {index} in the dataset of its Subset)" if index != number else ""
+        return f"{self.name}: sample {number} of {self.part!r}{whole}"
 
     def read(self, number: int, draw: int = 0) -> tuple[Tensor, Any]:
         """Return a sample's input as a tensor, and its target as it is.
@@ -75,7 +90,7 @@ class Origin:
         Raises:
             RunError: the object fails, or returns something else than an input and a target.
         """
-        what = f"{self.name}: sample {number} of {self.part!r}"
+        what = self.describe(number)
         try:
             with Apart(draw):
                 sample = self.samples[number]
@@ -85,17 +100,18 @@ class Origin:
             raise RunError(
                 f"{what} is of type {type(sample).__name__}; return an input and its target: (input, target)"
             )
-        return inputs(_row(sample[0]), f"{what}: its inputs")[0], sample[1]
+        found = inputs(_row(sample[0]), f"{what}: its inputs", single=True)[0]
+        return found if self.convert is None else self.convert(found), sample[1]
 
     def sample(self, number: int, draw: int) -> tuple[Tensor, Tensor]:
         """Return a sample, its target as the loss takes it."""
         found, given = self.read(number, draw)
         if self.classes is not None:
             return found, self.classes[number]
-        what = f"{self.name}: sample {number} of {self.part!r}: its targets"
+        what = f"{self.describe(number)}: its targets"
         values = array(_row(given), what)
         if self.task == "regression":
-            return found, numbers(values, what)[0].double()  # samples may differ in type
+            return found, numbers(values, what, single=True)[0].double()  # samples may differ in type
         target = tokens(values, what)[0]
         if (largest := int(target.max())) >= self.outputs:
             raise RunError(f"{what} have {largest}, but before the run the largest was {self.outputs - 1}")
@@ -124,10 +140,15 @@ class Objects:
     def fingerprint(self) -> str:
         """Return a text that changes with the choice of samples, and with the values of a few."""
         digest = zlib.crc32(self.places.astype("<i8").tobytes())
-        for values in self.some(LOOKED_AT)[:2] if len(self) else ():
+        origin = self.origin if self.origin.unmatched is None else replace(self.origin, classes=self.origin.unmatched)
+        for values in Objects(origin, self.places).some(LOOKED_AT)[:2] if len(self) else ():
             assert values is not None
             digest = zlib.crc32(learnt(values).contiguous().view(-1).view(torch.uint8).numpy().data, digest)
         return f"{len(self.origin.samples)} {digest:08x}"
+
+    def converted(self, convert: Callable[[Tensor], Tensor]) -> Self:
+        """Return the same samples with a function applied to each input."""
+        return type(self)(replace(self.origin, convert=convert), self.places)
 
     def some(self, count: int) -> Read:
         """Read some samples, evenly spread, as they are in evaluation."""
@@ -182,7 +203,13 @@ class Objects:
 
 
 def read(
-    config: CustomData, parts: Mapping[PartName, ByIndex], name: str, seed: int, known: Collection[str] = ()
+    config: CustomData,
+    parts: Mapping[PartName, ByIndex],
+    name: str,
+    seed: int,
+    known: Collection[str] = (),
+    *,
+    scoring: bool = False,
 ) -> Source:
     """Return the samples of objects, which are read later.
 
@@ -194,7 +221,8 @@ def read(
         parts: the object of each part.
         name: name of the function that made them, for errors.
         seed: the master seed.
-        known: the classes of a run that has begun.
+        known: the classes of a run that has begun, or of a trained model.
+        scoring: the samples are for a trained model.
 
     Raises:
         ConfigError: the targets suit no task, or leave a doubt about it.
@@ -207,16 +235,20 @@ def read(
         check_alike({part: origin.read(0)[0][None] for part, origin in origins.items()}, name)
         example, few = first[0][0], array([np.asarray(target) for _, target in first], f"{name}: the first targets")
         if config.task == "regression" or (config.task == "auto" and few.dtype.kind == "f"):
+            for number in range(len(few)) if few.dtype.kind == "f" else ():
+                finite(
+                    tensor(few[number : number + 1]), f"{origins['train'].describe(number)}: its targets", single=True
+                )
             found, largest = dict.fromkeys(origins, few), 0
         else:
             every = {part: _targets(origin, config.threads) for part, origin in origins.items()}
             found = {part: values for part, (values, _) in every.items()}
             largest = max(largest for _, largest in every.values())
     task = task_of(config.task, found["train"], example.expand(len(found["train"]), *example.shape), what)
-    encoded, labels = encode(task, found, {"train": torch.tensor([largest])}, name, known)
-    classes = getattr(parts["train"], "classes", ())
-    if task == "classification" and labels == tuple(map(str, range(len(classes)))):
-        labels = tuple(map(str, classes))
+    if task == "classification":
+        (encoded, labels), notes = encode_classes(parts, found, name, known, scoring=scoring)
+    else:
+        (encoded, labels), notes = encode(task, found, {"train": torch.tensor([largest])}, name, known), ()
     items = {
         part: Objects(
             replace(
@@ -225,19 +257,28 @@ def read(
                 outputs=len(labels),
                 classes=encoded[part] if task == "classification" else None,
                 labelled=(found[part] != IGNORED).mean(1) if task == "sequence" else None,
+                unmatched=_unmatched(found, part, encoded[part]) if task == "classification" else None,
             ),
             np.arange(len(origin.samples)),
         )
         for part, origin in origins.items()
     }
-    return Source(items["train"], items.get("valid"), items.get("test"), labels, task)
+    details = describe_inputs(torch.cat([values.flatten() for values, _ in first]))
+    return Source(items["train"], items.get("valid"), items.get("test"), labels, task, notes, details)
+
+
+def _unmatched(targets: Mapping[PartName, Array], part: PartName, classes: Tensor) -> Tensor | None:
+    """Return the classes of a part as earlier versions numbered them, so that their runs recognize their samples."""
+    if targets["train"].dtype.kind == "U" or (classes == IGNORED).any() or (targets["train"] == IGNORED).any():
+        return None
+    return torch.from_numpy(np.searchsorted(np.unique(targets["train"]), targets[part].reshape(-1)).astype(np.int64))
 
 
 def _targets(origin: Origin, threads: int) -> tuple[Array, int]:
     """Return the targets of all samples, and the largest token among the inputs."""
     what = f"{origin.name}: the targets of {origin.part!r}"
     count = len(origin.samples)
-    known = _attribute(origin.samples)
+    known = stored_targets(origin.samples)
     if known is not None and len(known) == count:
         values, ends = array(known, what), [(number, *origin.read(number)) for number in (0, count - 1)]
         sequences = values.ndim > 1 and ends[0][1].dtype == torch.int64  # the largest token may be an input
@@ -251,14 +292,6 @@ def _targets(origin: Origin, threads: int) -> tuple[Array, int]:
     with ThreadPoolExecutor(threads) as pool:
         read = list(pool.map(one, range(count)))
     return array([target for target, _ in read], what), max(largest for _, largest in read)
-
-
-def _attribute(samples: Any) -> Any:
-    """Return the targets that an object has as an attribute, also behind torch's Subset; None: it has none."""
-    if hasattr(samples, "dataset") and hasattr(samples, "indices"):
-        inner = _attribute(samples.dataset)
-        return None if inner is None else np.asarray(inner)[np.asarray(samples.indices)]
-    return getattr(samples, "targets", None)
 
 
 def _row(value: Any) -> Any:

@@ -1,15 +1,18 @@
 """Samples that a function of the user's own returns."""
 
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 from typing import Any, Final
 
 from torch import Tensor
 from torch.utils.data import TensorDataset
 
 from structlearn.hpc.config.data import CustomData
-from structlearn.hpc.data.arrays import Array, array, check_alike, inputs, is_array
+from structlearn.hpc.data.arrays import Array, array, check_alike, column_names, inputs, is_array, select_columns
 from structlearn.hpc.data.chance import seeded
+from structlearn.hpc.data.class_names import encode_classes
 from structlearn.hpc.data.dataset import Part, PartName, Source
+from structlearn.hpc.data.input_types import describe_inputs
 from structlearn.hpc.data.objects import ByIndex
 from structlearn.hpc.data.objects import read as read_objects
 from structlearn.hpc.data.targets import encode, task_of
@@ -27,13 +30,16 @@ FORMS: Final = (
 )
 
 
-def read(config: CustomData, seed: int, known: Collection[str] = ()) -> Source:
+def read(
+    config: CustomData, seed: int, known: Collection[str] = (), *, about: Mapping[str, Any] | None = None
+) -> Source:
     """Call the user's function, and return its samples.
 
     Args:
         config: the section ``data``.
         seed: the master seed; numbers that the function draws from global generators follow from it.
         known: the classes of a run that has begun.
+        about: facts about the data that a model was trained on, if the samples are to be scored by it.
 
     Raises:
         ConfigError: the function cannot be called, or returns what no network can be trained on.
@@ -41,27 +47,42 @@ def read(config: CustomData, seed: int, known: Collection[str] = ()) -> Source:
     with seeded(seed_for(seed, "data")):
         made = call("data", config, {})
     name = f"data.name: {config.name}"
-    forms = {part: _form(each, f"{name} returned", part) for part, each in _parts(made, name).items()}
+    if about:
+        config, known = replace(config, task=about["task"]) if config.task == "auto" else config, about["labels"]
+    parts = _parts(made, name)
+    forms = {part: _form(each, f"{name} returned", part) for part, each in parts.items()}
     pairs = {part: each for part, each in forms.items() if isinstance(each, tuple)}
     objects = {part: each for part, each in forms.items() if not isinstance(each, tuple)}
     if pairs and objects:
         raise ConfigError(
             f"{name} returned arrays for {next(iter(pairs))!r}, but an object for {next(iter(objects))!r}; {FORMS}"
         )
-    return _in_memory(config, pairs, name, known) if pairs else read_objects(config, objects, name, seed, known)
-
-
-def _in_memory(
-    config: CustomData, pairs: Mapping[PartName, tuple[Any, Any]], name: str, known: Collection[str]
-) -> Source:
-    """Return the samples of pairs of arrays."""
-    found = {part: inputs(pair[0], f"{name}: the inputs of {part!r}") for part, pair in pairs.items()}
-    targets = {part: array(pair[1], f"{name}: the targets of {part!r}") for part, pair in pairs.items()}
-    _check(found, targets, name)
+    if not pairs:
+        return read_objects(config, objects, name, seed, known, scoring=bool(about))
+    found, targets, details = _arrays(pairs, name, about or {})
     task = task_of(config.task, targets["train"], found["train"], f"the targets of {config.name}")
-    encoded, labels = encode(task, targets, found, name, known)
-    parts = {part: Part(found[part], encoded[part]) for part in found}
-    return Source(parts["train"], parts.get("valid"), parts.get("test"), labels, task)
+    if task == "classification":
+        (encoded, labels), notes = encode_classes(parts, targets, name, known, scoring=bool(about))
+    else:
+        (encoded, labels), notes = encode(task, targets, found, name, known), ()
+    samples = {part: Part(found[part], encoded[part]) for part in found}
+    return Source(samples["train"], samples.get("valid"), samples.get("test"), labels, task, notes, details)
+
+
+def _arrays(
+    pairs: Mapping[PartName, tuple[Any, Any]], name: str, about: Mapping[str, Any]
+) -> tuple[dict[PartName, Tensor], dict[PartName, Array], dict[str, Any]]:
+    """Return inputs, targets and facts about them. Data frames get the column order of the training."""
+    input_names = about.get("input_names") or column_names(pairs["train"][0])
+    target_names = about.get("target_names") or column_names(pairs["train"][1])
+    found, targets = {}, {}
+    for part, (given, wanted) in pairs.items():
+        of_inputs, of_targets = (f"{name}: the {kind} of {part!r}" for kind in ("inputs", "targets"))
+        found[part] = inputs(select_columns(given, input_names, of_inputs), of_inputs)
+        targets[part] = array(select_columns(wanted, target_names, of_targets), of_targets)
+    _check(found, targets, name)
+    names = {key: each for key, each in (("input_names", input_names), ("target_names", target_names)) if each}
+    return found, targets, names | describe_inputs(found["train"])
 
 
 def _parts(made: Any, name: str) -> dict[PartName, Any]:

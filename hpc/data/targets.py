@@ -65,6 +65,8 @@ def encode(
     inputs: Mapping[PartName, Tensor],
     name: str,
     known: Collection[str] = (),
+    *,
+    scoring: bool = False,
 ) -> Encoded:
     """Return targets as the loss of a task takes them.
 
@@ -80,6 +82,7 @@ def encode(
         inputs: those of each part.
         name: name of the function, for errors.
         known: the classes of a run that has begun. Earlier versions took -100 for one, and their runs keep it.
+        scoring: the samples are for a trained model, so the classes are those of all parts, however few.
 
     Raises:
         ConfigError: a target is none of this task, or a class does not occur in training.
@@ -88,7 +91,7 @@ def encode(
     match task:
         case "classification":
             columns = {part: _column(values, what[part]) for part, values in targets.items()}
-            return _classes(columns, what, ignore=str(IGNORED) not in known)
+            return _classes(columns, what, ignore=str(IGNORED) not in known, scoring=scoring)
         case "sequence":
             places = {part: tokens(values, what[part]) for part, values in targets.items()}
             if (places["train"] == IGNORED).all():
@@ -108,6 +111,7 @@ def _column(values: Array, what: str) -> Array:
             f"{_MULTI_LABEL}"
         )
     if values.dtype.kind == "f":
+        finite(tensor(values), what)
         if not _whole(values):
             odd = values.flat[int(np.argmax(values.ravel() != np.floor(values.ravel())))]
             raise ConfigError(
@@ -117,15 +121,19 @@ def _column(values: Array, what: str) -> Array:
     return values.reshape(-1)
 
 
-def _classes(columns: Mapping[PartName, Array], what: Mapping[PartName, str], *, ignore: bool) -> Encoded:
+def _classes(
+    columns: Mapping[PartName, Array], what: Mapping[PartName, str], *, ignore: bool, scoring: bool
+) -> Encoded:
     ignored = {
         part: column == IGNORED if ignore and column.dtype.kind == "i" else np.zeros(len(column), np.bool_)
         for part, column in columns.items()
     }
     known = np.unique(columns["train"][~ignored["train"]])
-    if len(known) < 2 and ignored["train"].any():
+    if scoring:
+        known = np.unique(np.concatenate([column[~ignored[part]] for part, column in columns.items()]))
+    elif len(known) < 2 and ignored["train"].any():
         raise ConfigError(f"{what['train']} have {len(known)} class(es) beside {IGNORED}, which is ignored; give two")
-    if len(known) < 2:
+    elif len(known) < 2:
         raise ConfigError(f"{what['train']} are {known[0]!s} for every sample; give two classes or more")
     parts: dict[PartName, Tensor] = {}
     for part, column in columns.items():
@@ -157,10 +165,11 @@ def tokens(values: Array, what: str) -> Tensor:
     return tensor(values).long()
 
 
-def numbers(values: Array, what: str) -> Tensor:
+def numbers(values: Array, what: str, *, single: bool = False) -> Tensor:
     """Return the targets of a regression as they are given, single ones as (N, 1).
 
     All types but float32 become float64, so that large numbers with small differences, such as years, keep them.
+    With `single`, the values are those of one sample, which `what` names.
 
     Raises:
         ConfigError: they are no numbers, or not finite as float32.
@@ -170,7 +179,7 @@ def numbers(values: Array, what: str) -> Tensor:
             f"{what} are text, but a regression needs numbers; convert them, or set data.task: classification"
         )
     given = tensor(values)
-    finite(given, what)
+    finite(given, what, single=single)
     numbers = given if given.dtype == torch.float32 else given.double()
     return numbers[:, None] if numbers.dim() == 1 else numbers
 

@@ -1,0 +1,148 @@
+"""Class names of a user's datasets, and the matching of parts that number their classes differently."""
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+from torch.utils.data import ConcatDataset
+
+from structlearn.hpc.data.arrays import Array
+from structlearn.hpc.data.dataset import PartName
+from structlearn.hpc.data.targets import Encoded, encode
+from structlearn.hpc.errors import ConfigError
+
+Names = dict[int, str]
+"""The name of each class number."""
+
+
+class Named(NamedTuple):
+    """Class numbers and their names; no names if the dataset gives none for them."""
+
+    numbers: Array
+    names: Names
+
+
+def stored_targets(dataset: Any) -> Any:
+    """Return the attribute ``targets`` of a dataset, also behind torch's Subset; None if it has none."""
+    if is_subset(dataset):
+        inner = stored_targets(dataset.dataset)
+        return None if inner is None else np.asarray(inner)[np.asarray(dataset.indices)]
+    return getattr(dataset, "targets", None)
+
+
+def encode_classes(
+    datasets: Mapping[PartName, Any],
+    targets: Mapping[PartName, Array],
+    name: str,
+    known: Collection[str],
+    *,
+    scoring: bool,
+) -> tuple[Encoded, tuple[str, ...]]:
+    """Return the targets of a classification, matched by name, and notes for the user.
+
+    Args:
+        datasets: the object of each part.
+        targets: the classes that their samples have.
+        name: name of the function that made them, for errors.
+        known: the classes of a run that has begun, or of a trained model.
+        scoring: the samples are for a trained model.
+
+    Raises:
+        ConfigError: the targets are no classes, or cannot be matched.
+    """
+    matched, names = _matched(datasets, targets, name, new_classes=scoring)
+    encoded = encode("classification", matched, {}, name, known, scoring=scoring)
+    labels = tuple(names.get(int(label), "") for label in encoded.labels) if names else ("",)
+    if not all(labels):
+        return encoded, ()
+    if known and all(map(str.isdecimal, known)) and set(labels).isdisjoint(known):
+        return encoded, (f"{name}: the run knows its classes by number only, so their names are not compared",)
+    return encoded._replace(labels=labels), ()
+
+
+def is_subset(dataset: Any) -> bool:
+    """Return whether a dataset is torch's Subset, or like one."""
+    return hasattr(dataset, "dataset") and hasattr(dataset, "indices")
+
+
+def _matched(
+    datasets: Mapping[PartName, Any], targets: Mapping[PartName, Array], name: str, *, new_classes: bool
+) -> tuple[dict[PartName, Array], Names]:
+    """Return the targets of all parts in the numbering of the training part, and the names of these numbers.
+
+    A part without names is taken to be numbered like the training part. With `new_classes`, a part may have classes
+    that no training sample has.
+    """
+    if any(values.dtype.kind not in "iuf" or values.size != len(values) for values in targets.values()):
+        return dict(targets), {}
+    matched: dict[PartName, Array] = {}
+    names: Names = {}
+    for part in sorted(targets, key=lambda part: part != "train"):
+        own = _named(datasets[part], targets[part].reshape(-1), np.arange(len(targets[part])), name)
+        matched[part], names = own if part == "train" else _renumbered(own, names, name)
+        unknown = [names[each] for each in np.setdiff1d(matched[part], matched["train"]).tolist() if each in names]
+        if unknown and not new_classes:
+            raise ConfigError(
+                f"{name}: the targets of {part!r} have the class {unknown[0]!r}, which does not occur in 'train'; "
+                f"leave its samples out, or give some of them to training"
+            )
+    return matched, names
+
+
+def _named(dataset: Any, numbers: Array, rows: Array, name: str) -> Named:
+    """Return the class numbers of the samples `rows` of a dataset in one numbering, with their names."""
+    if names := _declared(dataset, numbers, rows):
+        return Named(numbers, names)
+    if is_subset(dataset):
+        return _named(dataset.dataset, numbers, np.asarray(dataset.indices)[rows], name)
+    if isinstance(dataset, ConcatDataset):
+        starts = [0, *dataset.cumulative_sizes]
+        joined, rows = numbers.astype(np.result_type(numbers, np.int64)), rows % len(dataset)
+        for member, start, stop in zip(dataset.datasets, starts, starts[1:], strict=False):
+            inside = (start <= rows) & (rows < stop)
+            own = _named(member, numbers[inside], rows[inside] - start, name)
+            joined[inside], names = _renumbered(own, names, name) if names else own
+        return Named(joined, names)
+    for inner in (getattr(dataset, key, None) for key in ("dataset", "subset")):  # a wrapper that transforms inputs
+        if (stored := stored_targets(inner)) is not None and np.shape(stored) == (len(dataset),):
+            return _named(inner, numbers, rows, name)
+    return Named(numbers, {})
+
+
+def _declared(dataset: Any, numbers: Array, rows: Array) -> Names:
+    """Return the names that ``class_to_idx`` or ``classes`` gives to the numbers that a dataset returns."""
+    tables: list[Names] = []
+    mapping, classes = getattr(dataset, "class_to_idx", None), getattr(dataset, "classes", None)
+    if isinstance(mapping, Mapping) and len(set(mapping.values())) == len(mapping):
+        tables.append({number: str(label) for label, number in mapping.items()})
+    if isinstance(classes, Sequence | np.ndarray) or hasattr(classes, "tolist"):
+        tables.append(dict(enumerate(map(str, classes))))  # type: ignore[arg-type]
+    stored = stored_targets(dataset) if tables else None
+    stored = np.asarray(stored)[rows] if stored is not None and np.shape(stored) == (len(dataset),) else numbers
+    for names in tables:
+        if not np.array_equal(stored, numbers) and set(stored.tolist()) <= names.keys():  # a target_transform
+            pairs = set(zip(numbers.tolist(), stored.tolist(), strict=True))
+            moved = {number: names[before] for number, before in pairs if number >= 0}
+            return moved if len(moved) == sum(number >= 0 for number, _ in pairs) else {}
+        if set(np.unique(numbers[numbers >= 0]).tolist()) <= names.keys():
+            return names
+    return {}
+
+
+def _renumbered(own: Named, names: Names, name: str) -> Named:
+    """Return class numbers as `names` has them; classes that it lacks get new numbers."""
+    if not names or own.names.items() <= names.items():
+        return Named(own.numbers, names)
+    position = {label: number for number, label in names.items()}
+    if len(position) < len(names) or len(set(own.names.values())) < len(own.names):
+        raise ConfigError(
+            f"{name}: the datasets number their classes differently, and two classes have the same name, so that they "
+            f"cannot be matched; give each class a name of its own"
+        )
+    first = int(max(names)) + 1
+    position |= {
+        label: first + i for i, label in enumerate(each for each in own.names.values() if each not in position)
+    }
+    values, inverse = np.unique(own.numbers, return_inverse=True)
+    numbers = np.array([position[own.names[each]] if each in own.names else each for each in values.tolist()])
+    return Named(numbers[inverse], {number: label for label, number in position.items()})
