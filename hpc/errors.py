@@ -1,5 +1,6 @@
 """The errors a user is meant to read: one message, no traceback, an exit code."""
 
+import errno
 from collections.abc import Sequence
 from typing import Final
 
@@ -7,6 +8,13 @@ STOPPED: Final = 75
 """Exit code of a run that stopped early and can go on (EX_TEMPFAIL)."""
 LOST: Final = "another rank, or the network to it, is gone"
 """Start of the message when MPI reports a lost rank; MPI does not say which one."""
+DISK_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+"""Error numbers of a full disk, an exceeded quota, and a limit on the size of files."""
+IF_OUT_OF_MEMORY: Final = (
+    "If it ran out of memory (dmesg or sacct shows that), lower data.batch_size, evaluation.batch_size, the model's "
+    "size or the ranks per machine, or give it more memory (in a sweep: resources.mem_gb)"
+)
+"""Advice for a rank that was killed: the kernel's OOM killer leaves it no time for a message."""
 
 
 class RunError(Exception):

@@ -28,6 +28,7 @@ from structlearn.hpc.files.lock import alone_in
 from structlearn.hpc.files.seal import inputs_of, seal
 from structlearn.hpc.process import set_up
 from structlearn.hpc.recovery.failure import end_all, end_alone
+from structlearn.hpc.recovery.stack_sampler import sampling_stack
 from structlearn.hpc.signals import StopRequest, end_with_parent
 
 if TYPE_CHECKING:
@@ -50,15 +51,16 @@ def take_part(config: Config, stop: StopRequest, *, progress: str = "auto", as_j
     holding, began = False, time.time()
     try:
         comm = connect(config.compute.deadline_s, kind=_kind(config))
-        with alone_in(Path(config.run_dir), comm):
+        run_dir = Path(config.run_dir)
+        with alone_in(run_dir, comm), sampling_stack(run_dir, comm, config.compute.deadline_s):
             holding = True
             set_up()
             from structlearn.hpc.run import DONE, run
 
             inputs = inputs_of(config) if comm.rank == 0 else ""
             code = run(config, comm, stop, progress=progress, as_json=as_json)
-            if code == DONE and inputs and not paused_at(read_status(Path(config.run_dir))):
-                seal(Path(config.run_dir), inputs)
+            if code == DONE and inputs and not paused_at(read_status(run_dir)):
+                seal(run_dir, inputs)
         comm.leave()
         return code
     except BaseException as error:  # noqa: BLE001 - any error that ends one rank must end all ranks

@@ -31,7 +31,7 @@ from structlearn.hpc.config.root import Config
 from structlearn.hpc.config.run_files import CHECKPOINTS as CHECKPOINTS  # noqa: PLC0414 - offered here, too
 from structlearn.hpc.config.run_files import CONFIG as CONFIG  # noqa: PLC0414 - offered here, too
 from structlearn.hpc.config.run_files import MANIFEST as MANIFEST  # noqa: PLC0414 - offered here, too
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.errors import DISK_FULL, ConfigError, RunError
 
 STATUS: Final = "status.json"
 RECORD: Final = "record.h5"
@@ -64,8 +64,10 @@ def open_atomically(path: Path, *, durable: bool = True) -> Iterator[BinaryIO]:
                 os.fsync(file.fileno())
         confirm()
         temporary.replace(path)
-    except BaseException:
+    except BaseException as error:
         temporary.unlink(missing_ok=True)
+        if isinstance(error, OSError) and error.errno in DISK_FULL:
+            error.filename = error.filename or str(path)  # the error of a write names no file
         raise
     if durable:
         sync_folder(path.parent)
@@ -286,7 +288,8 @@ def freeze(config: Config) -> Path:
                 write_atomically(run_dir / CHECKPOINTS / f"{identifier}.yaml", to_yaml(before))
             write_atomically(run_dir / CONFIG, to_yaml(config))
     except OSError as error:
-        raise RunError(f"run_dir: {run_dir} cannot be written to ({error.strerror}); choose another run_dir") from error
+        remedy = "make room there, or choose another run_dir" if error.errno in DISK_FULL else "choose another run_dir"
+        raise RunError(f"run_dir: {run_dir} cannot be written to ({error.strerror}); {remedy}") from error
     return run_dir
 
 

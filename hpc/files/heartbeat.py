@@ -1,12 +1,15 @@
 """Signs of life: ``status.json`` for the run, ``logs/rank-0000.json`` for each rank.
 
-A rank that has waited too long for another reads the files of all ranks, and reports what each did last.
+A rank that has waited too long for another reads the files of all ranks, and reports what each did last. While a rank
+writes no heartbeat, a thread adds samples of its stack to its file: they tell a rank that hangs from those that wait.
 """
 
 import contextlib
 import json
+import math
 import os
 import socket
+import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -20,6 +23,8 @@ SPACING_S: Final = 0.5
 BURST: Final = 8
 """The status is written once in SPACING_S on average, and BURST times in a row at most: the pauses of an epoch."""
 GONE: Final = "that process is gone"
+_WRITING: Final = threading.Lock()
+"""Keeps a stack sample from replacing a newer heartbeat."""
 
 
 class Heartbeat:
@@ -66,7 +71,8 @@ class Heartbeat:
         mine = {"rank": self._rank, "pid": self._facts["pid"], "host": self._facts["host"], **now}
         # A disk that is full this moment must not end the training; the next checkpoint will say so if it still is.
         with contextlib.suppress(OSError):
-            write_atomically(rank_file(self._run_dir, self._rank), json.dumps(mine), durable=False)
+            with _WRITING:
+                _write_sign(self._run_dir, mine)
             if self._rank == 0 and not spared:
                 self.status(state, **now)
 
@@ -91,6 +97,48 @@ def forget(run_dir: Path, rank: int, size: int) -> None:
         forget_from(run_dir, size)
 
 
+def announce(run_dir: Path, rank: int, size: int) -> None:
+    """Replace this rank's heartbeat of an earlier start; rank 0 also removes those of ranks that are gone."""
+    (run_dir / LOGS).mkdir(exist_ok=True)
+    process = {"rank": rank, "pid": os.getpid(), "host": socket.gethostname()}
+    _write_sign(run_dir, {**process, "heartbeat": time.time(), "doing": "setting up"})
+    if rank == 0:
+        forget_from(run_dir, size)
+
+
+def add_sample(run_dir: Path, rank: int, silent_s: float, describe: Callable[[], tuple[str, bool]]) -> None:
+    """Add what this process is doing to its heartbeat file, if its last heartbeat is older than `silent_s`.
+
+    Args:
+        run_dir: the run's folder.
+        rank: the rank that this process started as. It has another after the loss of a rank.
+        silent_s: in seconds.
+        describe: returns what the process is doing, and whether it is waiting for other ranks.
+    """
+    with _WRITING, contextlib.suppress(OSError):
+        sign = _read_sign(rank_file(run_dir, rank))
+        if sign is None or not _is_own(sign):
+            sign = next(filter(_is_own, signs(run_dir)), None)
+        if sign is not None and time.time() - sign["heartbeat"] > silent_s:
+            text, waiting = describe()
+            _write_sign(run_dir, sign | {"sample": {"time": time.time(), "doing": text, "waiting": waiting}})
+
+
+def _write_sign(run_dir: Path, sign: dict[str, Any]) -> None:
+    write_atomically(rank_file(run_dir, sign["rank"]), json.dumps(sign), durable=False)
+
+
+def _read_sign(path: Path) -> dict[str, Any] | None:
+    try:
+        return dict(json.loads(path.read_text()))
+    except (OSError, ValueError):  # being replaced, or gone: the other files still help
+        return None
+
+
+def _is_own(sign: dict[str, Any]) -> bool:
+    return (sign["host"], sign["pid"]) == (socket.gethostname(), os.getpid())
+
+
 def forget_from(run_dir: Path, size: int) -> None:
     """Remove the signs of life of ranks from number ``size`` on: there are fewer now."""
     confirm()
@@ -101,13 +149,7 @@ def forget_from(run_dir: Path, size: int) -> None:
 
 def signs(run_dir: Path) -> list[dict[str, Any]]:
     """Return the last sign of life of every rank, in the order of ranks."""
-    found = []
-    for path in sorted((run_dir / LOGS).glob("rank-*.json")):
-        try:
-            found.append(json.loads(path.read_text()))
-        except (OSError, ValueError):  # being replaced, or gone: the other files still help
-            continue
-    return found
+    return [sign for path in sorted((run_dir / LOGS).glob("rank-*.json")) if (sign := _read_sign(path))]
 
 
 def doing(sign: dict[str, Any]) -> str:
@@ -116,19 +158,43 @@ def doing(sign: dict[str, Any]) -> str:
     return f"{sign['doing']} at {place}"
 
 
-def last_seen(run_dir: Path, clock: Callable[[], float] = time.time) -> str:
+def unresponsive(run_dir: Path, rank: int, size: int, deadline_s: float) -> list[int]:
+    """Return the ranks that a rank has waited for until its deadline: the silent ones that are not waiting themselves.
+
+    If none of them has been silent for long, those that are still working are too slow.
+    """
+    now, found = time.time(), {sign["rank"]: sign for sign in signs(run_dir)}
+    silence = {
+        other: now - found[other]["heartbeat"] if other in found else math.inf
+        for other in range(size)
+        if other != rank and not _sample(found.get(other, {}), now, deadline_s).get("waiting")
+    }
+    return [other for other, seconds in silence.items() if seconds > deadline_s / 2] or list(silence)
+
+
+def _sample(sign: dict[str, Any], now: float, deadline_s: float) -> dict[str, Any]:
+    """Return a rank's stack sample if it is recent. A process that is stopped, or holds the GIL, writes no more."""
+    sample: dict[str, Any] = sign.get("sample", {})
+    return sample if sample and now - sample["time"] < deadline_s / 2 else {}
+
+
+def last_seen(run_dir: Path, clock: Callable[[], float] = time.time, *, deadline_s: float = math.inf) -> str:
     """Describe what every rank did last, for the error of a rank that has waited too long.
 
-    Ranks that this machine knows to be stopped or gone come first, then those that have been silent for longest.
+    Ranks that this machine knows to be stopped or gone come first, and those that wait for others last. Among equals,
+    the one that has been silent for longest comes first.
     """
     seen, found = [], signs(run_dir)
-    begun = any((sign["host"], sign["pid"]) == (socket.gethostname(), os.getpid()) for sign in found)
+    begun = any(map(_is_own, found))
     for sign in found:
         ago, trouble = clock() - sign["heartbeat"], _trouble(sign) if begun else ""  # else signs of an earlier start
         text = f"rank {sign['rank']} ({sign['host']}, pid {sign['pid']}): {doing(sign)}, {ago:.0f} s ago"
-        seen.append((bool(trouble), ago, f"{text}; {trouble}" if trouble else text))
+        sample = _sample(sign, clock(), deadline_s)
+        if trouble or sample:
+            text += f"; {trouble}" if trouble else f"; now {sample['doing']}"
+        seen.append((bool(trouble), not sample.get("waiting"), ago, text))
     seen.sort(reverse=True)
-    return "\n  ".join(text for _, _, text in seen)
+    return "\n  ".join(text for *_, text in seen)
 
 
 def _trouble(sign: dict[str, Any]) -> str:

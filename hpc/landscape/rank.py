@@ -28,6 +28,7 @@ from structlearn.hpc.landscape.request import Request
 from structlearn.hpc.landscape.result import FILE, Result
 from structlearn.hpc.output import say, stream
 from structlearn.hpc.process import set_up
+from structlearn.hpc.resource_errors import explain_memory
 from structlearn.hpc.signals import StopRequest, end_with_parent
 
 PATIENCE_S = 5.0
@@ -133,6 +134,7 @@ def _held(folder: Path) -> Iterator[None]:
 def _end_all(error: Exception, comm: Communicator) -> int:
     """Report an error of this rank, and end all ranks."""
     code, message = 1, "".join(traceback.format_exception(error))
+    error = explain_memory(error) or error
     if isinstance(error, RunError):
         code, message = error.exit_code, str(error)
     elif comm.lost(error):

@@ -16,11 +16,13 @@ from structlearn.hpc.config.folder import LOGS, ended, read_status, resumable, t
 from structlearn.hpc.config.launcher import BrokenPromiseError, Promise, promise
 from structlearn.hpc.config.root import Config
 from structlearn.hpc.errors import LOST, STOPPED, ConfigError, RankTimeoutError, RunError
-from structlearn.hpc.files.heartbeat import GONE, last_seen
+from structlearn.hpc.files.heartbeat import GONE, last_seen, unresponsive
 from structlearn.hpc.output import say
+from structlearn.hpc.resource_errors import explain_disk, explain_memory
 
 GONE_S: Final = 0.3
 """Longest wait, in seconds, for the process of a lost rank to disappear."""
+MAX_NAMED: Final = 8
 
 
 def end_all(error: BaseException, config: Config, comm: Communicator, *, holding: bool, began: float = math.inf) -> int:
@@ -39,13 +41,15 @@ def end_all(error: BaseException, config: Config, comm: Communicator, *, holding
     """
     run_dir = Path(config.run_dir)
     rank = _rank(comm)
+    original, no_memory = error, explain_memory(error, config)
+    error = no_memory or explain_disk(error, config.run_dir) or error
     code = error.exit_code if isinstance(error, RunError) else 1
     message = str(error) if isinstance(error, RunError) else f"{type(error).__name__}: {error}"
     if lost := comm.lost(error):
         message = f"{LOST} ({message.strip()})"
     if left := isinstance(error, RankTimeoutError) or lost:
         code = STOPPED if resumable(run_dir) else 1
-        message += f". Last signs of life:\n  {_last_seen(run_dir, lost=lost)}"
+        message += _other_ranks(config, comm, lost=lost, holding=holding)
         message += "\nRun the same command again to go on from the last checkpoint." if code == STOPPED else ""
     if isinstance(error, RunError) and rank > 0:
         time.sleep(0.5)  # an error of all ranks is reported by rank 0, which ends this one meanwhile
@@ -54,10 +58,13 @@ def end_all(error: BaseException, config: Config, comm: Communicator, *, holding
         if not isinstance(error, RunError):  # unexpected: the traceback is needed to find the reason
             where = f" (traceback in {_keep_traceback(error, run_dir, rank)})" if holding else f"\n{_traceback(error)}"
             message += where
+        elif no_memory and holding:
+            message += f" (details in {_keep_traceback(original, run_dir, rank)})"
         if holding and not _leaves_run_alone(error, run_dir) and not (left and _reported(run_dir, began)):
             ended(run_dir, "stopped" if code == STOPPED else "failed", f"{prefix}{message}", code)
     except OSError as trouble:  # a full disk, perhaps
-        message += f"\n(and {run_dir} could not be written to: {trouble})"
+        if "cannot be written" not in message:
+            message += f"\n(and {run_dir} could not be written to: {trouble})"
     finally:
         if not isinstance(error, BrokenPromiseError) or rank == 0:  # all ranks have this error: one message is enough
             say(f"structlearn: {prefix}{message}", sys.stderr)
@@ -85,10 +92,21 @@ def _of_device(error: BaseException) -> bool:
     return type(error).__name__ in {"OutOfMemoryError", "AcceleratorError"} or isinstance(error, MemoryError)
 
 
-def _last_seen(run_dir: Path, *, lost: bool) -> str:
+def _other_ranks(config: Config, comm: Communicator, *, lost: bool, holding: bool) -> str:
+    """Return the end of the message about a rank that is lost or hangs: which one it is, and what each did last."""
+    run_dir, deadline_s = Path(config.run_dir), config.compute.deadline_s
+    if not holding:  # the files are those of another start
+        return ""
+    late = [] if lost else unresponsive(run_dir, comm.rank, comm.size, deadline_s)
+    named = ", ".join(f"rank {rank}" for rank in late[:MAX_NAMED]) + ", ..." * (len(late) > MAX_NAMED)
+    seen = _last_seen(run_dir, deadline_s, lost=lost)
+    return (f". No response from {named}" if late else "") + (f". Last signs of life:\n  {seen}" if seen else "")
+
+
+def _last_seen(run_dir: Path, deadline_s: float, *, lost: bool) -> str:
     """Return the last signs of life. MPI reports a killed rank before the kernel does, which first frees its memory."""
     until = time.monotonic() + GONE_S
-    while GONE not in (seen := last_seen(run_dir)) and lost and time.monotonic() < until:
+    while GONE not in (seen := last_seen(run_dir, deadline_s=deadline_s)) and lost and time.monotonic() < until:
         time.sleep(0.005)
     return seen
 

@@ -9,6 +9,7 @@ from structlearn import __version__
 from structlearn.hpc.config.launcher import promise
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.output import lead_nowhere, say
+from structlearn.hpc.resource_errors import explain_disk, explain_memory
 from structlearn.jobs.cli import results, runs, sweeps
 from structlearn.jobs.cli.datasets import data, data_info, data_pack, data_sets, data_verify
 from structlearn.jobs.cli.shared import Cluster, Progress
@@ -86,14 +87,21 @@ def main() -> None:
         _say(f"{message.rstrip('.')} (see {where} --help)")
         sys.exit(2)
     except RunError as error:
-        _say(str(error))
+        _say(str(explain_memory(error) or error))
         sys.exit(error.exit_code)
     except OSError as error:  # for example, no process reads the output any more; training does not stop for that
-        if error.filename is None:
+        if full := explain_disk(error, "a file or the output"):
+            _say(str(full))
+        elif error.filename is None:
             _say(f"the output cannot be written ({error.strerror}); send it elsewhere")
         else:
             _say(f"{error.filename}: {error.strerror}; see that the disk has room, and that you may use it")
         lead_nowhere(sys.stdout)
+        sys.exit(1)
+    except (MemoryError, RuntimeError, ValueError) as error:
+        if (no_memory := explain_memory(error)) is None:
+            raise
+        _say(str(no_memory))
         sys.exit(1)
 
 

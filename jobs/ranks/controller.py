@@ -2,6 +2,7 @@
 
 import math
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -12,7 +13,7 @@ from typing import Final
 
 from structlearn.hpc.config.folder import LOGS, complete, ended, locked, read_status, resumable
 from structlearn.hpc.config.rung import VARIABLE, paused_at
-from structlearn.hpc.errors import STOPPED, RunError
+from structlearn.hpc.errors import IF_OUT_OF_MEMORY, STOPPED, RunError
 from structlearn.hpc.signals import StopRequest
 from structlearn.jobs.ranks import worker
 from structlearn.jobs.sweep.attempts import Attempt, cancelled, given_up, history, note
@@ -237,6 +238,8 @@ def outcome(run_dir: Path, began: float, code: int, *, asked: bool, said: str = 
             ended(run_dir, "stopped", "stopped while the ranks were starting", STOPPED)
         return "stopped", ""
     reason = f"the ranks ended with code {code}: {said or 'they were killed, or had no memory left'}"
+    if code == 128 + signal.SIGKILL or re.search(r"oom.kill|out.of.memory", said, re.IGNORECASE):
+        reason += f". {IF_OUT_OF_MEMORY}"
     if not taken:
         ended(run_dir, "stopped" if resumable(run_dir) else "failed", reason, code or FAILED)
     return "failed", reason

@@ -23,7 +23,7 @@ from structlearn.hpc.config.launcher import OUR_LAUNCHER, promise
 from structlearn.hpc.config.paths import expanded
 from structlearn.hpc.config.read import put, values_in
 from structlearn.hpc.config.root import Progress
-from structlearn.hpc.errors import STOPPED, ConfigError, RunError
+from structlearn.hpc.errors import IF_OUT_OF_MEMORY, STOPPED, ConfigError, RunError
 from structlearn.hpc.output import say
 from structlearn.hpc.signals import end_with_parent
 from structlearn.jobs.ranks.launch import outside
@@ -146,6 +146,7 @@ def _run(run_dir: Path, ranks: int, progress: str) -> dict[str, Any]:
         message = status["error"]
     elif not known:
         message = f"{run_dir}: the run has ended with exit code {code}, and did not say why; see its output"
+        message += f". {IF_OUT_OF_MEMORY}" if code == -signal.SIGKILL else ""
     raise (ConfigError if code == ConfigError.exit_code else RunError)(message.strip())
 
 

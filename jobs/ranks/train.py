@@ -26,7 +26,7 @@ from structlearn.hpc.config.launcher import Promise, promise
 from structlearn.hpc.config.read import read, schema, to_yaml, values_in
 from structlearn.hpc.config.root import Config
 from structlearn.hpc.config.rung import paused_at
-from structlearn.hpc.errors import LOST, STOPPED, ConfigError, RunError
+from structlearn.hpc.errors import IF_OUT_OF_MEMORY, LOST, STOPPED, ConfigError, RunError
 from structlearn.hpc.files.seal import sealed
 from structlearn.hpc.output import say, stream
 from structlearn.hpc.signals import StopRequest
@@ -186,7 +186,7 @@ def _say_again(run_dir: Path, status: dict[str, Any], said: str, first: str) -> 
     if error.partition("\n")[0] not in said:  # MPICH's mpiexec drops what it has not read when a rank ends it
         say(f"structlearn: {error}", sys.stderr)
     if LOST in error and first.startswith("rank"):
-        told = f"{first} was the first to end"
+        told = f"{first} was the first to end. {IF_OUT_OF_MEMORY}"
         say(f"structlearn: {told}", sys.stderr)
         ended(run_dir, status["state"], f"{error}\n{told}", code)
 
@@ -234,5 +234,5 @@ def _launch(ranks: int, program: Sequence[str], run_dir: Path, stop: StopRequest
     code = STOPPED if goes_on or asked else 1
     if status.get("state") != "done":  # a run that is done stays done, whatever becomes of a second start
         _note_end(run_dir, "stopped" if code == STOPPED else "failed", message, code)
-    say(f"structlearn: {message}; {remedy}", sys.stderr)
+    say(f"structlearn: {message}; {remedy}{'' if asked else f'. {IF_OUT_OF_MEMORY}'}", sys.stderr)
     return code

@@ -11,7 +11,7 @@ import time
 import pytest
 
 from structlearn.hpc.files import heartbeat as module
-from structlearn.hpc.files.heartbeat import EVERY_S, Heartbeat, forget, last_seen, rank_file
+from structlearn.hpc.files.heartbeat import EVERY_S, Heartbeat, add_sample, announce, last_seen, rank_file, unresponsive
 
 
 @pytest.fixture
@@ -181,13 +181,14 @@ def test_nothing_is_said_about_the_processes_of_other_machines(run_dir):
     assert last_seen(run_dir, lambda: 6000.0).split("\n")[0].endswith("2 s ago")
 
 
-@pytest.mark.parametrize(("rank", "kept"), [(0, [1]), (1, [0, 2])])
+@pytest.mark.parametrize(("rank", "kept"), [(0, [0, 1]), (1, [0, 1, 2])])
 def test_signs_of_an_earlier_start_are_forgotten(run_dir, rank, kept):
-    """Each rank forgets its own, and the first those of ranks that there are no more."""
+    """Each rank replaces its own, and the first removes those of ranks that there are no more."""
     for number in range(3):
         beating(run_dir, number, 3).beat("running", "training")
     (run_dir / "logs" / "rank-0001.err").write_text("kept")
-    forget(run_dir, rank, 2)
+    announce(run_dir, rank, 2)
+    assert json.loads(rank_file(run_dir, rank).read_text())["doing"] == "setting up"
     assert sorted(path.name for path in (run_dir / "logs").iterdir()) == sorted(
         ["rank-0001.err", *(f"rank-{number:04d}.json" for number in kept)]
     )
@@ -209,3 +210,33 @@ def test_a_flood_of_beats_spares_the_status_but_not_the_sign_that_other_ranks_re
     clock.now += module.SPACING_S
     heart.beat("running", "training", step=21)
     assert status(run_dir)["step"] == 21
+
+
+def test_a_sample_is_added_only_to_a_silent_rank_and_goes_with_its_next_heartbeat(run_dir, clock):
+    announce(run_dir, 1, 2)
+    for silent_s, shown in ((3, False), (8, True)):
+        clock.now += silent_s
+        add_sample(run_dir, 1, 10, lambda: ("reading the data", False))
+        assert last_seen(run_dir, clock.time).endswith("; now reading the data") == shown
+    beating(run_dir, 1, 2).beat("running", "training")
+    assert "now" not in last_seen(run_dir, clock.time)
+
+
+@pytest.mark.parametrize(
+    ("others", "named"),
+    [
+        ([(70, 1), (60, None)], [2]),
+        ([(70, 50), (60, 1)], [1]),  # stopped while it was waiting
+        ([(2, None), (60, None)], [2]),  # one trains on, asynchronously
+        ([(2, None), (60, 1)], [1]),  # only slow
+        ([(60, 1)], [2]),  # has never written a heartbeat
+    ],
+)
+def test_the_rank_that_does_not_wait_is_unresponsive(others, named, run_dir, clock):
+    """Each of the other ranks: seconds since its heartbeat, and since it was last seen waiting."""
+    for rank, (silent_s, waiting_s) in enumerate(others, 1):
+        sign = {"rank": rank, "heartbeat": clock.time() - silent_s}
+        if waiting_s is not None:
+            sign["sample"] = {"time": clock.time() - waiting_s, "waiting": True}
+        rank_file(run_dir, rank).write_text(json.dumps(sign))
+    assert unresponsive(run_dir, 0, 3, 60) == named

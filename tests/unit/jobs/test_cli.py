@@ -15,7 +15,7 @@ from structlearn.hpc.config.folder import ended
 from structlearn.hpc.config.launcher import promise
 from structlearn.hpc.config.read import schema, to_yaml, validate
 from structlearn.hpc.config.root import Config
-from structlearn.hpc.errors import LOST, ConfigError, RunError
+from structlearn.hpc.errors import IF_OUT_OF_MEMORY, LOST, ConfigError, RunError
 from structlearn.hpc.signals import StopRequest
 from structlearn.jobs import cli
 from structlearn.jobs.ranks import train
@@ -359,10 +359,10 @@ def test_who_was_lost_is_said_where_the_others_could_not_know(
     code, _, err = structlearn("train", "--ranks", "2", "--run_dir", "r")
     assert code == 75, err
     assert err.startswith("structlearn: rank 1 (")
-    assert err.endswith("last seen training at step 7, was the first to end\n")
+    assert err.endswith(f"last seen training at step 7, was the first to end. {IF_OUT_OF_MEMORY}\n")
     status = json.loads((tmp_path / "r" / "status.json").read_text(encoding="utf-8"))
     assert (status["state"], status["exit_code"]) == ("stopped", 75)
-    assert status["error"].endswith("last seen training at step 7, was the first to end")
+    assert status["error"].endswith(f"last seen training at step 7, was the first to end. {IF_OUT_OF_MEMORY}")
 
 
 # --- export --------------------------------------------------------------------------------------------

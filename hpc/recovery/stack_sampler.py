@@ -1,0 +1,51 @@
+"""Record where a rank is while it writes no heartbeat, so that a rank that times out can name the one that hangs."""
+
+import sys
+import threading
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from structlearn.hpc.activity import Activity, Stack, activity_of, user_line
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.files.heartbeat import EVERY_S, add_sample, announce
+
+SAMPLES_PER_DEADLINE: Final = 8
+_READING: Final = frozenset({Activity.DATA, Activity.BATCH, Activity.EVALUATION})
+
+
+@contextmanager
+def sampling_stack(run_dir: Path, comm: Communicator, deadline_s: float) -> Iterator[None]:
+    """Write this rank's first heartbeat and, if there are other ranks, sample the calling thread's stack."""
+    announce(run_dir, comm.rank, comm.size)
+    if comm.size == 1:
+        yield
+        return
+    done, watched = threading.Event(), threading.get_ident()
+    interval_s = min(EVERY_S, deadline_s / SAMPLES_PER_DEADLINE)
+
+    def sample() -> None:
+        while not done.wait(interval_s):
+            add_sample(run_dir, comm.rank, 2 * interval_s, lambda: _describe(watched))
+
+    thread = threading.Thread(target=sample, name="stack sampler", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join(EVERY_S)
+
+
+def _describe(watched: int) -> tuple[str, bool]:
+    """Return what a thread is doing, and whether it is waiting for other ranks."""
+    frames = sys._current_frames()  # noqa: SLF001 - documented, in spite of its name
+    stacks: dict[int, Stack] = {thread: [*traceback.walk_stack(frame)][::-1] for thread, frame in frames.items()}
+    main = stacks.pop(watched)
+    # On a GPU, the gradients are exchanged in autograd's threads; samples are read in threads, too.
+    if any(activity_of(stack) is Activity.WAITING for stack in (main, *stacks.values())):
+        return Activity.WAITING, True
+    activity = activity_of(main)
+    return f"{activity}{user_line([main, *stacks.values()] if activity in _READING else [main])}", False
