@@ -18,7 +18,16 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.cautions import cautions
 from structlearn.hpc.config.changes import Change, told
 from structlearn.hpc.config.data import DataConfig
-from structlearn.hpc.config.folder import CHECKPOINTS, RECORD, check_goes_on, check_same, freeze, resumable, trained
+from structlearn.hpc.config.folder import (
+    CHECKPOINTS,
+    RECORD,
+    SAMPLES,
+    check_goes_on,
+    check_same,
+    freeze,
+    resumable,
+    trained,
+)
 from structlearn.hpc.config.images import ImageFolders
 from structlearn.hpc.config.read import flatten, run_id, to_values, to_yaml
 from structlearn.hpc.config.root import Config
@@ -26,6 +35,7 @@ from structlearn.hpc.config.rung import RUNG, asked_rung
 from structlearn.hpc.config.sources import sources
 from structlearn.hpc.config.training import Gossip, workers
 from structlearn.hpc.data import Batches, DataSet
+from structlearn.hpc.data.labelled import labelled_fraction
 from structlearn.hpc.data.typical import Chosen, for_scores
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.errors import STOPPED, ConfigError
@@ -42,11 +52,12 @@ from structlearn.hpc.methods.criterion import criterion
 from structlearn.hpc.methods.modes import describe_modes
 from structlearn.hpc.methods.noise import NoiseWatch
 from structlearn.hpc.methods.objective import Objective
+from structlearn.hpc.methods.objective_setup import adapted, constant_scores, loss_notes
 from structlearn.hpc.methods.probe import probe
 from structlearn.hpc.methods.smoothness import SmoothnessWatch
 from structlearn.hpc.methods.sparsity import Levels
 from structlearn.hpc.methods.start import start
-from structlearn.hpc.methods.trial import check_network
+from structlearn.hpc.methods.trial import check_network, example_output
 from structlearn.hpc.methods.watch import Watches
 from structlearn.hpc.output import say, stream
 from structlearn.hpc.parts import Parts, Stop
@@ -57,6 +68,7 @@ from structlearn.hpc.reporting.outcome import failure
 from structlearn.hpc.reporting.progress import Shown, Silent, show
 from structlearn.hpc.signals import StopRequest
 from structlearn.methods.sparsity import ticket
+from structlearn.regularizers.smoothing import IGNORED
 from structlearn.seeding import seed_for
 
 DONE: Final = 0
@@ -177,19 +189,22 @@ def assemble(config: Config, comm: Communicator, stop: Stop, tell: Callable[[str
     example = torch.zeros(2, *dataset.input_shape, dtype=getattr(torch, dataset.input_type))
     methods = assembly.chosen(config)
     probes: list[torch.Tensor | None] = []
+    outputs: list[torch.Tensor | None] = []
 
     def begin(network: nn.Module) -> None:
         check_network(config, network, example, dataset.task, dataset.outputs)
         for line in describe_modes(network):
             tell(line)
         probes.append(probe(config.model, network, example) if comm.rank == 0 else None)
+        outputs.append(None if config.loss is None else example_output(network, example))
         load(network)
         start(config, network, dataset, feed, comm)
 
     with assembly.telling(methods):
         load = weights.starting(config, comm, pretrained, dataset, tell)
         deviation = None if dataset.scaler is None else dataset.scaler.std
-        prepared = assembly.prepared(config, methods, dataset, example, dataset.task, dataset.answers, begin, deviation)
+        answers = max(1, round(dataset.answers * labelled_fraction(dataset.train)))
+        prepared = assembly.prepared(config, methods, dataset, example, dataset.task, answers, begin, deviation)
         model = prepared.model.to(here)
         device.check_deterministic(config.compute, model, here)
         if channels_last:
@@ -197,7 +212,6 @@ def assemble(config: Config, comm: Communicator, stop: Stop, tell: Callable[[str
         torch.manual_seed(seed_for(config.seed, "forward", comm.rank))  # dropout differs from rank to rank
         stepper = prepared.begin(optimizer.build(config.optimizer, model, config.seed, comm.rank), feed.some)
     mixture = model if isinstance(model, Alrao) else None
-    about = dataset.about()
     objective = Objective(
         dataset.task,
         here,
@@ -205,9 +219,14 @@ def assemble(config: Config, comm: Communicator, stop: Stop, tell: Callable[[str
         dataset.outputs,
         mixture,
         prepared.regularizers,
-        None if deviation is None or config.loss is not None else deviation.to(here),
-        criterion(config.loss, here),
+        None if deviation is None else deviation.to(here),
+        criterion(config.loss, here, dataset.task),
     )
+    objective = adapted(objective, config, dataset, feed, outputs[0], comm)
+    for note in loss_notes(objective, config, dataset, comm.size):
+        tell(note)
+    about = dataset.about()
+    about["constant"] = constant_scores(objective, dataset, about["constant"])
     pruning = cutting.build(prepared, feed.some)
     if config.sparsity is not None:
         samples = Chosen(feed, for_scores(dataset, config.data.batch_size, config.seed))
@@ -250,9 +269,11 @@ def _data_and_weights(
     resumes = comm.gather(resumable(run_dir), "look for a checkpoint")[0]
     pretrained = None if resumes else weights.pretrained_of(config, tell)
     inherited = inheritance.load(run_dir) if resumes else inheritance.inherit(pretrained, staged)
+    earlier_version = resumes and not (run_dir / SAMPLES).exists()  # those took a target of -100 for a class
     dataset = data.load(
-        staged, config.seed, look=comm.rank == 0, begun=trained(run_dir), comm=comm, report=tell, inherited=inherited
-    )
+        staged, config.seed, look=comm.rank == 0, begun=trained(run_dir), comm=comm, report=tell, inherited=inherited,
+        known=[str(IGNORED)] if earlier_version else (),
+    )  # fmt: skip
     if comm.rank == 0 and not resumes:
         inheritance.save(run_dir, dataset, inherited)
     return dataset, pretrained

@@ -55,19 +55,19 @@ class Trained:
         Args:
             criterion: the run's own loss, if it has one.
         """
-        scaler = self.scaler if criterion is None else None  # a loss of the user's own is of standardised targets
         return Objective(
             self.about["task"],
             self.device,
             getattr(torch, self.config.compute.precision),
             self.about["outputs"],
-            deviation=None if scaler is None else scaler.std.to(self.device),
+            deviation=None if self.scaler is None else self.scaler.std.to(self.device),
             criterion=criterion,
         )
 
     def data(self, config: DataConfig) -> DataSet | None:
         """Return the samples of the run, split as they were; None if a configuration names others."""
-        found = data.load(config, self.config.seed, look=False, begun=True, inherited=inheritance.load(self._run_dir))
+        inherited, labels = inheritance.load(self._run_dir), self.about["labels"]
+        found = data.load(config, self.config.seed, look=False, begun=True, inherited=inherited, known=labels)
         return found if same_samples(found.fingerprint(), self.fingerprint) else None
 
     def batches(self, samples: Samples, config: DataConfig, scaler: Scaler | None = None) -> Iterator[Batch]:

@@ -3,7 +3,7 @@
 ``load`` makes a ``DataSet`` of what the configuration names; a ``Feed`` hands out its batches on a device.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -45,6 +45,7 @@ def load(
     comm: Communicator | None = None,
     report: Callable[[str], None] = lambda _: None,
     inherited: Inherited | None = None,
+    known: Collection[str] = (),
 ) -> DataSet:
     """Read the data set a configuration names, verify it, and split it from the seed.
 
@@ -59,13 +60,14 @@ def load(
         comm: ranks that all call this, and share the hashing of image files.
         report: called with the progress of that.
         inherited: the data of the weights that the run starts from, whose split, columns and scaling are kept.
+        known: classes that the run has. If -100 is among them, custom data keep it as a class.
 
     Raises:
         ConfigError: files are missing, or the data have fewer samples than are asked for.
         RunError: a file is damaged, or of another form than expected.
     """
     data_seed, earlier = (inherited.data_seed(config, seed), inherited.about) if inherited else (seed, None)
-    source = read(config, data_seed, look=look, begun=begun, comm=comm, report=report, earlier=earlier)
+    source = read(config, data_seed, look=look, begun=begun, comm=comm, report=report, earlier=earlier, known=known)
     scaler: Scaler | None = None
     content = ""
     (train, valid, test), split, split_notes = partition(source, config, seed, inherited)
@@ -115,6 +117,7 @@ def read(
     comm: Communicator | None = None,
     report: Callable[[str], None] = lambda _: None,
     earlier: Mapping[str, Any] | None = None,
+    known: Collection[str] = (),
 ) -> Source:
     """Read the samples that a configuration names, before any split. Other arguments and errors are as for `load`.
 
@@ -129,6 +132,7 @@ def read(
         comm: ranks that all call this, and share the hashing of image files.
         report: called with the progress of that.
         earlier: like ``about``, for the weights that a run starts from: a table with other columns is read as it is.
+        known: classes that the run has, where ``about`` is not given.
     """
     files = locate(config)
     match config:
@@ -151,7 +155,7 @@ def read(
         case CustomData():
             from structlearn.hpc.data import own
 
-            return own.read(config, seed)
+            return own.read(config, seed, about["labels"] if about else known)
         case ImageFiles():
             return _read_images(config.name, files)
 

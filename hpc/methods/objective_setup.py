@@ -1,7 +1,7 @@
 """The objective of a run, adapted to its custom loss and to targets that are ignored."""
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
@@ -79,13 +79,13 @@ def _targets(config: Config, dataset: DataSet, feed: Batches) -> Tensor:
     return torch.cat([targets for _, targets in feed.chosen(batches)])
 
 
-def constant_scores(objective: Objective, dataset: DataSet) -> dict[str, dict[str, Any]]:
-    """Return the result of ``DataSet.constant``, adapted to a custom loss of classes.
+def constant_scores(objective: Objective, dataset: DataSet, plain: Mapping[str, Any]) -> dict[str, Any]:
+    """Return ``plain``, the result of ``DataSet.constant``, adapted to a custom loss of classes.
 
     The class that the loss ignores is left out, and ``custom_loss`` is its lowest value for a constant output. With
     class weights, a model that has learned may be less accurate than the most frequent class: only its loss shows it.
     """
-    found = dataset.constant()
+    found = dict(plain)
     if objective.reduction is None or dataset.task == "regression":
         return found
     for name, part in (("valid", dataset.valid), ("test", dataset.test)):

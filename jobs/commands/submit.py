@@ -6,7 +6,7 @@ import json
 import shlex
 import sys
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -24,6 +24,7 @@ from structlearn.jobs.sweep.attempts import revive
 from structlearn.jobs.sweep.code import edited
 from structlearn.jobs.sweep.expansion import Expanded, Run
 from structlearn.jobs.sweep.folder import Planned, Submission, SweepFolder
+from structlearn.jobs.sweep.halving import LOSSES_DIFFER, losses_differ
 from structlearn.jobs.sweep.ladder import Ladder, plan
 from structlearn.jobs.sweep.origin import origin
 from structlearn.jobs.sweep.resources import Resources
@@ -54,11 +55,14 @@ def submit(path: Path, overrides: Sequence[str], cluster: Name, *, dry_run: bool
             _say(f"site preset: {preset}")
     if expanded.earlier:
         say("structlearn: this sweep keeps the earlier defaults of its runs; a new run_dir has today's", sys.stderr)
+    if expanded.halving and losses_differ([run.config for run in expanded.runs]):
+        say(f"structlearn: {LOSSES_DIFFER}", sys.stderr)
     if dry_run:
         _, missing, states = _missing(folder, expanded)
+        preview = list(_preview(folder, missing, cluster))  # also for --json: it finds what the cluster refuses
         _tell(_about(folder, expanded, missing, states, cluster), as_json=as_json)
-        if not as_json:
-            _preview(folder, missing, cluster)
+        for text in () if as_json else preview:
+            _say(text)
         return 0
     with folder.locked():
         folder.add(expanded.runs)
@@ -237,10 +241,10 @@ def _tell(about: dict[str, Any], *, as_json: bool) -> None:
         _say(f"to be submitted: {about['submitted']} run(s), {needs}")
 
 
-def _preview(folder: SweepFolder, missing: Sequence[Planned], cluster: Name) -> None:
+def _preview(folder: SweepFolder, missing: Sequence[Planned], cluster: Name) -> Iterator[str]:
     for run in missing:
-        _say(f"  {run.id}  {run.label}  ({folder.run_dir(run.id)})")
+        yield f"  {run.id}  {run.label}  ({folder.run_dir(run.id)})"
     for resources, group in groups([(run.id, run.resources) for run in missing]):
         count = -(-len(group) // resources.pack)
-        _say(f"\n--- {count} job(s) of {min(resources.pack, len(group))} run(s), {resources.ranks} rank(s) each")
-        _say(CLUSTERS[cluster].preview(resources, folder.logs.absolute(), folder.path.name, count))
+        yield f"\n--- {count} job(s) of {min(resources.pack, len(group))} run(s), {resources.ranks} rank(s) each"
+        yield CLUSTERS[cluster].preview(resources, folder.logs.absolute(), folder.path.name, count)
