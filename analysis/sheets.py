@@ -8,7 +8,7 @@ from typing import Any, Final
 import pandas as pd
 
 _FORMULA: Final = re.compile(r"(?![-+](?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?\Z)(?:\s*[=+\-@]|[\t\r])", re.ASCII)
-"""Start of a text that is no number, and that spreadsheets take for a formula. `hpc/predictions.py` has the same."""
+"""Start of a text that is no number, and that spreadsheets take for a formula. As in `hpc/prediction_files.py`."""
 
 
 def csv_text(frame: pd.DataFrame, float_format: str | None = "%.10g") -> str:

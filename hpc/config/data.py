@@ -90,8 +90,9 @@ class Columns:
 
 @section
 class Tabular(Common):
-    """Rows of text files (.csv, .tsv, .txt, .data, also with .gz), .parquet or .npz, to predict one or more columns.
+    """Rows of a table, to predict one or more columns.
 
+    Files are text (.csv, .tsv, .txt, .data) or JSON (.jsonl, .ndjson, .json), also with .gz; .xlsx, .parquet or .npz.
     Separator, decimal mark, encoding and the names of columns are found in the file. Numbers are inputs as they are;
     texts with few values become an input for each value, dates days. For a missing cell stands the median, and another
     input says so. The first line of a run says what was understood. In an npz file, the array x may also hold samples
