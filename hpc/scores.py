@@ -13,6 +13,7 @@ from torch import Tensor
 from structlearn.hpc import data as datasets
 from structlearn.hpc.comm.alone import Alone
 from structlearn.hpc.config.data import CustomData, DataConfig, TextFiles
+from structlearn.hpc.config.images import ImageFolders
 from structlearn.hpc.config.paths import expanded
 from structlearn.hpc.config.read import put, to_values, validate
 from structlearn.hpc.config.typed import meant
@@ -85,7 +86,7 @@ def _parts(network: Trained, config: DataConfig, *, given: bool) -> dict[PartNam
             f"not known; put the data back, or name others to score, for example with --data.root"
         )
     source = datasets.read(config, network.config.seed, about=network.about)
-    for note in source.notes if isinstance(config, CustomData) else ():
+    for note in source.notes if isinstance(config, CustomData | ImageFolders) else ():
         say(f"structlearn: {note}", sys.stderr)
     published: dict[PartName, Samples | None] = {"valid": source.valid, "test": source.test}
     parts = {name: part for name, part in published.items() if part} or {"test": source.train}

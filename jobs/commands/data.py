@@ -129,7 +129,7 @@ def _open(path: Path, *, imagenet: bool, as_json: bool, summary: bool = True) ->
         raise RunError(f"data: {error.name} is not installed; pip install 'structlearn[train]'") from None
     source = open_images(path, imagenet=imagenet)
     if summary:
-        say(f"{path}: {describe(source.listing)}", stream(as_json))
+        say(f"{path}: {describe(source.listing)}", sys.stderr)
     for note in source.listing.notes:
         say(note, stream(as_json))
     return source

@@ -119,3 +119,14 @@ def test_progress_on_a_terminal_is_a_bar_that_goes_away(monkeypatch: pytest.Monk
         shown.show(500)
     assert "verified" in out.getvalue()
     assert "500/1000" in out.getvalue()
+
+
+@pytest.mark.parametrize("command", ["verify", "pack"])
+def test_classes_splits_and_skipped_files_are_reported(images: Path, tmp_path: Path, command: str) -> None:
+    (images / "train" / "a" / "photo.heic").write_text("?")
+    out = ["--out", str(tmp_path / "x.h5")] if command == "pack" else []
+    done = CliRunner().invoke(app, ["data", command, str(images), *out])
+    assert "2 classes (a, b); training: 8 images in train/, validation: 4 images in val/" in done.output
+    assert "1 file(s) are left out, which are not read as images: 1 .heic" in done.output
+    found = json.loads(CliRunner().invoke(app, ["data", command, str(images), *out, "--json"]).stdout)
+    assert (found["names"], found["parts"], found["skipped"]) == (["a", "b"], {"train": 8, "valid": 4}, {".heic": 1})
