@@ -26,10 +26,13 @@ class Parcels:
         like: tensors like those to be packed, all on one device.
         ranks: the number of ranks.
         direct: whether MPI reads the memory of their device.
+        dtype: the type in which they are sent; None: what :func:`precision` gives.
     """
 
-    def __init__(self, like: Sequence[torch.Tensor], ranks: int, *, direct: bool) -> None:
-        dtype = precision(like)
+    def __init__(
+        self, like: Sequence[torch.Tensor], ranks: int, *, direct: bool, dtype: torch.dtype | None = None
+    ) -> None:
+        dtype = dtype or precision(like)
         self.numbers = sum(tensor.numel() for tensor in like)
         self.nbytes = self.numbers * dtype.itemsize
         """Bytes of all values, as they are sent."""

@@ -2,7 +2,7 @@
 
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final
@@ -11,11 +11,15 @@ import torch
 from torch import nn
 
 from structlearn.hpc.comm.communicator import Communicator, Pending
-from structlearn.hpc.comm.flat import copy_all
+from structlearn.hpc.comm.flat import FlatBuffer, copy_all
 from structlearn.hpc.comm.parcels import Parcels
 from structlearn.hpc.exchange.messages.agenda import Agenda, Pause
 from structlearn.hpc.exchange.messages.carry import Carry
-from structlearn.hpc.exchange.messages.contents import float_buffers, weights_and_buffers
+from structlearn.hpc.exchange.messages.constants import Untrained, same_on_all_ranks
+from structlearn.hpc.exchange.messages.contents import float_buffers, message_dtype, weights_and_buffers
+from structlearn.structure.averaging import real_view
+from structlearn.structure.spectral_norm import spectral_norms
+from structlearn.structure.wide import wide
 
 # Steps between two agreements on whether to stop. The question is asked at one of these steps and answered at the next.
 # So a rank that is less than 4 steps ahead does not wait for the answer, as it would with a collective in every step.
@@ -65,6 +69,7 @@ class Exchange(ABC):
         self.consensus_errors: list[tuple[int, float]] = []
         """(step, estimate of sum_m ||w_m - mean(w)||^2) since the engine last took them; the same on every rank."""
         self._question: Pending | None = None
+        self._spectral_norms = spectral_norms(model)
 
     def before_backward(self, *, last: bool) -> None:
         """Prepare for a backward pass; after the last one of a step, the gradients are complete."""
@@ -127,26 +132,58 @@ class Exchange(ABC):
         if self.comm.size == 1:
             yield
             return
-        values = float_buffers(self.model) if self.replicated else weights_and_buffers(self.model)
-        own = [value.clone() for value in values]
+        values = self.differing()
+        changed = values + self._vectors()
+        own = [value.clone() for value in changed]
         try:  # also if a rank is lost halfway: the others go on with their own networks
-            if values:
-                self._agree(values)
+            self._merge(values, self._agree)
             yield
         finally:
-            copy_all(values, own)
-
-    def _agree(self, values: list[torch.Tensor]) -> None:
-        """Replace values by those of the consensus network."""
-        self._average(self._parcels(values), values, "evaluate the mean of all ranks")
+            copy_all(changed, own)
 
     def unite(self, values: list[torch.Tensor]) -> None:
         """Replace values by what represents all ranks. Collective.
 
         Args:
-            values: each rank's, in the shapes of its network: a running average of it, say. They are means over time,
-                which no strategy exchanges.
+            values: the :meth:`differing` ones, after each rank has loaded a running average into its model. That is a
+                mean over time, which no strategy exchanges.
         """
+        self._merge(values, self._unite)
+
+    def differing(self) -> list[torch.Tensor]:
+        """Return the model's values that may differ between ranks."""
+        return float_buffers(self.model) if self.replicated else weights_and_buffers(self.model)
+
+    def _vectors(self) -> list[torch.Tensor]:
+        return [real_view(vector) for norm in self._spectral_norms for vector in norm.vectors]
+
+    def _merge(self, values: list[torch.Tensor], merge: Callable[[list[torch.Tensor]], None]) -> None:
+        """Merge the ranks' values by the rule of :mod:`structlearn.structure.averaging`. Collective."""
+        if not values:
+            return
+        untrained, vectors = Untrained(self.model), self._vectors()
+        same = same_on_all_ranks([*(each for each in values if each in untrained), *vectors], self.comm)
+        constants = [each.clone() for each in same]
+        precise = [wide(each) for each in values]
+        merge(precise)
+        for value, merged in zip(values, precise, strict=True):
+            if merged is not value:
+                value.copy_(merged)
+        copy_all(same, constants)
+        self._merge_vectors({each.data_ptr() for each in same})
+
+    def _merge_vectors(self, same: set[int]) -> None:
+        """Fit the vectors of spectral norm to the merged weights, but for those at the addresses `same`. Collective."""
+        for norm in self._spectral_norms:
+            if not all(vector.data_ptr() in same for vector in norm.vectors):
+                norm.refit()
+
+    def _agree(self, values: list[torch.Tensor]) -> None:
+        """Replace values by those of the consensus network."""
+        self._average(self._parcels(values), values, "evaluate the mean of all ranks")
+
+    def _unite(self, values: list[torch.Tensor]) -> None:
+        """Replace the values of each rank's running average by those that represent all ranks."""
         self._agree(values)
 
     def _mean_of_workers(self, values: list[torch.Tensor]) -> None:
@@ -228,7 +265,17 @@ class Exchange(ABC):
 
     def _parcels(self, values: list[torch.Tensor]) -> Parcels:
         """Return parcels for means of values over the ranks."""
-        return Parcels(values, self.comm.size, direct=self.comm.takes(values[0].device))
+        direct = self.comm.takes(values[0].device)
+        return Parcels(values, self.comm.size, direct=direct, dtype=message_dtype(self.model, values))
+
+    def _flat_buffer(self, values: list[torch.Tensor]) -> FlatBuffer:
+        """Return a buffer on the host for a broadcast or a sum of values."""
+        return FlatBuffer(values, dtype=message_dtype(self.model, values))
+
+    def _follow_weights(self) -> None:
+        """Let the vectors of spectral norm catch up with weights that were just mixed."""
+        for norm in self._spectral_norms:
+            norm.iterate()
 
     def _average(self, parcels: Parcels, values: list[torch.Tensor], what: str) -> None:
         """Replace values by their means over the ranks."""

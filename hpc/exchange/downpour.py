@@ -11,7 +11,7 @@ from torch import nn
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.flat import copy_all
 from structlearn.hpc.config.training import Downpour as DownpourConfig
-from structlearn.hpc.exchange.master import WithMaster, split
+from structlearn.hpc.exchange.master import WithMaster, replace_non_finite, split
 from structlearn.hpc.exchange.messages.agenda import Agenda
 from structlearn.hpc.exchange.messages.carry import Carry
 from structlearn.hpc.exchange.messages.desk import Floats
@@ -77,6 +77,7 @@ class Downpour(WithMaster):
         weights += accumulated * self._factor
         accumulated[:] = weights
         statistics += (measured - statistics) / self.workers
+        replace_non_finite(statistics, measured)
         measured[:] = statistics
 
     def _take(self, weights: list[torch.Tensor], statistics: list[torch.Tensor]) -> None:
@@ -95,4 +96,4 @@ class Downpour(WithMaster):
         """Restore the state that :meth:`state_dict` returned. Called before the first :meth:`resume`."""
         super().load_state_dict(state)
         if state["base"] is not None:
-            self._bottom = state["base"].to(self._weights[0].device, copy=True)
+            self._bottom = state["base"].to(self._weights[0].device, self._dtype, copy=True)

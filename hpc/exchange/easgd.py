@@ -9,15 +9,18 @@ import torch
 from torch import nn
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.comm.flat import FlatBuffer, copy_all
+from structlearn.hpc.comm.flat import copy_all
 from structlearn.hpc.config.training import Easgd as EasgdConfig
 from structlearn.hpc.exchange.instep import InStep
-from structlearn.hpc.exchange.master import WithMaster
+from structlearn.hpc.exchange.master import WithMaster, replace_non_finite
 from structlearn.hpc.exchange.messages.agenda import Agenda
 from structlearn.hpc.exchange.messages.carry import Carry
+from structlearn.hpc.exchange.messages.constants import Untrained
 from structlearn.hpc.exchange.messages.contents import weights_and_buffers
 from structlearn.hpc.exchange.messages.desk import Floats
 from structlearn.hpc.exchange.messages.form import keyed
+from structlearn.structure.averaging import is_constant
+from structlearn.structure.wide import wide, wide_type
 
 if TYPE_CHECKING:
     from structlearn.hpc.comm.parcels import Parcels
@@ -31,7 +34,7 @@ class SyncEasgd(InStep):
     ``d_m = a (w_m - w_0)`` themselves. So what a worker loses is what it gives into the sum (to the rounding of their
     mean, times their number), and rounding affects small numbers instead of weights.
 
-    The centre starts as rank 0's weights. Float buffers are treated like the weights; momentum stays as it is, as in
+    The centre starts as rank 0's weights. Buffers are treated like the weights; momentum stays as it is, as in
     Blot 2018. A single rank trains by itself.
 
     Args:
@@ -59,15 +62,21 @@ class SyncEasgd(InStep):
             return
         self._make_room()
         if not self._centre:
-            self._centre = [value.clone() for value in self._values]
-            start = FlatBuffer(self._centre)  # through the host: only sums and means take device memory
+            self._centre = [wide(value).clone() for value in self._values]
+            start = self._flat_buffer(self._centre)  # through the host: only sums and means take device memory
             flat = start.pack(self._centre)
             with self._blocked():
                 self.comm.broadcast_(flat, "agree on the centre")
             start.unpack(self._centre)
+            for centre, value in zip(
+                self._centre, self._values, strict=True
+            ):  # a float64 table may have come as float32
+                if is_constant(value, centre.to(flat.dtype)):
+                    centre.copy_(value)
 
     def _make_room(self) -> None:
-        self._pulls = [torch.empty_like(value) for value in self._values]
+        self._pulls = [torch.empty_like(value, dtype=wide_type(value)) for value in self._values]
+        self._untrained = Untrained(self.model)
         self._buffer = self._parcels(self._pulls)
 
     def restructure(self, carry: Carry) -> None:
@@ -95,9 +104,13 @@ class SyncEasgd(InStep):
             copy_all(pulls, self._values)
             torch._foreach_sub_(pulls, self._centre)
             torch._foreach_mul_(pulls, self._alpha)
+            for value, pull in zip(self._values, pulls, strict=True):
+                if value in self._untrained:
+                    pull.nan_to_num_(0.0, 0.0, 0.0).add_(0.0)  # infinite entries stay, and so does -0.0
             torch._foreach_sub_(self._values, pulls)
             self._average(buffer, pulls, "draw the centre to all ranks")
             torch._foreach_add_(self._centre, pulls, alpha=self.comm.size)
+        self._follow_weights()
         self.counters.sent += 1
         self.counters.received += 1
         self.counters.bytes_sent += buffer.nbytes
@@ -106,14 +119,15 @@ class SyncEasgd(InStep):
         """Replace values by the centre, which every rank holds once it has begun to train."""
         self.put_centre(self.state_dict(), values)
 
-    def unite(self, values: list[torch.Tensor]) -> None:
+    def _unite(self, values: list[torch.Tensor]) -> None:
         """Replace values by their mean over the ranks that train: the centre has none."""
         self._mean_of_workers(values)
 
     def put_centre(self, state: dict[str, Any], values: list[torch.Tensor]) -> None:
         """Copy the centre into values; a single rank has none."""
         if state["centre"]:
-            copy_all(values, state["centre"])
+            with Untrained(self.model).keeping_constants(values, state["centre"]):
+                copy_all(values, state["centre"])
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state with the centre."""
@@ -123,7 +137,8 @@ class SyncEasgd(InStep):
         """Restore the state that :meth:`state_dict` returned. Called before the first :meth:`resume`."""
         super().load_state_dict(state)
         self._centre = [
-            torch.empty_like(value).copy_(saved) for value, saved in zip(self._values, state["centre"], strict=False)
+            torch.empty_like(value, dtype=wide_type(value)).copy_(saved)
+            for value, saved in zip(self._values, state["centre"], strict=False)
         ]
 
 
@@ -157,6 +172,7 @@ class AsyncEasgd(WithMaster):
         weights += asked
         old = statistics.copy()
         statistics += self._alpha * (measured - old)
+        replace_non_finite(statistics, measured)
         measured[:] = old
 
     def _take(self, weights: list[torch.Tensor], statistics: list[torch.Tensor]) -> None:

@@ -11,17 +11,24 @@ from torch import nn
 from torch.optim import Optimizer
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.comm.flat import FlatBuffer
 from structlearn.hpc.config.training import Gossip as GossipConfig
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.exchange import mass, peers
 from structlearn.hpc.exchange.messages.agenda import Agenda
 from structlearn.hpc.exchange.messages.carry import Carry
-from structlearn.hpc.exchange.messages.contents import averages_by_parameter, forget, prepare, weights_and_buffers
+from structlearn.hpc.exchange.messages.constants import Untrained
+from structlearn.hpc.exchange.messages.contents import (
+    averages_by_parameter,
+    forget,
+    message_dtype,
+    prepare,
+    running_averages,
+    weights_and_buffers,
+)
 from structlearn.hpc.exchange.messages.form import Form, in_slices, keyed
 from structlearn.hpc.exchange.messages.post import Post
 from structlearn.hpc.exchange.messages.slices import borders, slices_of
-from structlearn.hpc.exchange.messages.wire import Letter, Message, now_ns
+from structlearn.hpc.exchange.messages.wire import Layout, Letter, Message, Payload, now_ns
 from structlearn.hpc.exchange.pace import OwnPace
 from structlearn.hpc.exchange.study.replay import Kind
 
@@ -71,13 +78,15 @@ class Gossip(OwnPace):
         super().__init__(comm, model, agenda, comm.size, seed=seed, consensus_every=config.consensus_every)
         self._ends = borders(weights_and_buffers(model), config.slices) if shrinks else config.slices
         self._at_rest = True
-        self._older: dict[int, tuple[list[Form], Carry]] = {}
+        self._older: dict[int, tuple[list[Form], Carry, list[Layout]]] = {}
         """Forms to read messages from before a cut, and the way over it, by version of the structure."""
         self._forms: list[Form] = []
         self._inboxes: list[Message] = []
         self._early: list[Message] = []
         """Messages from after a cut that this rank has not made yet."""
         self._optimizer, self._config, self._deadline_s = optimizer, config, deadline_s
+        double = config.payload == "float32" and message_dtype(model, []) == torch.float64
+        self._payload: Payload = "float64" if double else config.payload
         self.masses = [mass.UNITS] * config.slices
         self._draws = peers.Draws(seed, comm.rank)
         self._peers = peers.build(config, comm.rank, comm.size) if comm.size > 1 else None
@@ -152,6 +161,7 @@ class Gossip(OwnPace):
                 message.mix(part, share)
             else:
                 self._mix_older(message, letter, share)
+            self._follow_weights()
             self._note(Kind.RECEIVE, letter.sender, self.masses[part], letter.mass)
             self.masses[part] += letter.mass
             if self._config.momentum == "reset":
@@ -170,13 +180,14 @@ class Gossip(OwnPace):
         """
         if letter.structure not in self._older:
             letter.check(self.structure)
-        forms, _ = self._older[letter.structure]
-        came = forms[letter.slice].named(message.numbers())
+        forms, _, layouts = self._older[letter.structure]
+        came = forms[letter.slice].named(message.numbers(layouts[letter.slice]))
         for structure in range(letter.structure, self.structure):
             came = self._older[structure][1](came)
         tensors = keyed(self.model, self._mixed)
-        for key, value in came.items():
-            tensors[key].lerp_(value.to(tensors[key].dtype), share)
+        with self._untrained().keeping_constants([tensors[key] for key in came], list(came.values())):
+            for key, value in came.items():
+                tensors[key].lerp_(value.to(tensors[key].dtype), share)
 
     def _weigh(self) -> None:
         self.counters.mass = sum(self.masses) / (mass.UNITS * len(self.masses) * self.comm.size)
@@ -197,12 +208,15 @@ class Gossip(OwnPace):
         averages = averages_by_parameter(self._optimizer) if self._mixed is not None else {}
         return slices_of(weights_and_buffers(self.model), self._ends, averages)
 
+    def _untrained(self) -> Untrained:
+        return Untrained(self.model, running_averages(self._optimizer))
+
     def _open(self) -> Post:
         if self._mixed is not None:
             prepare(self._optimizer)
         self._forms = self._read_off()
-        slices = self._views()
-        outbox, *self._inboxes = [Message(slices, self._config.payload) for _ in range(1 + INBOXES)]
+        slices, untrained = self._views(), self._untrained()
+        outbox, *self._inboxes = [Message(slices, self._payload, untrained) for _ in range(1 + INBOXES)]
         threaded = self._config.progress == "thread"
         assert self._channel is not None
         return Post(
@@ -219,15 +233,15 @@ class Gossip(OwnPace):
     def restructure(self, carry: Carry) -> None:
         """Read and write messages of the cut network; remember how to read older ones that are under way."""
         if not self._at_rest:
-            self._older[self.structure] = self._forms, carry
+            self._older[self.structure] = self._forms, carry, self._inboxes[0].layouts if self._inboxes else []
         super().restructure(carry)
         post = self._traffic
         if post is None:
             return
-        self._forms, slices = self._read_off(), self._views()
-        post.outbox = Message(slices, self._config.payload)  # the old one may be on its way
+        self._forms, slices, untrained = self._read_off(), self._views(), self._untrained()
+        post.outbox = Message(slices, self._payload, untrained)  # the old one may be on its way
         for message in self._inboxes:
-            message.fit(slices)
+            message.fit(slices, untrained)
         post.arrived.extendleft(reversed(self._early))
         self._early.clear()
 
@@ -243,7 +257,7 @@ class Gossip(OwnPace):
         for part, own in zip(self.slices(values), self.masses, strict=True):
             if part:
                 torch._foreach_mul_(part, own / whole)
-        buffer = FlatBuffer(values)
+        buffer = self._flat_buffer(values)
         flat = buffer.pack(values)
         with self._blocked():
             self.comm.sum_(flat, "evaluate the weighted mean of all ranks")

@@ -3,15 +3,17 @@
 from abc import abstractmethod
 from typing import Any, ClassVar, Final, Literal
 
+import numpy as np
 import torch
 from torch import nn
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.comm.flat import FlatBuffer, copy_all, precision
+from structlearn.hpc.comm.flat import copy_all
 from structlearn.hpc.config.training import Downpour, Easgd, workers
 from structlearn.hpc.exchange.messages.agenda import Agenda
 from structlearn.hpc.exchange.messages.carry import Carry
-from structlearn.hpc.exchange.messages.contents import float_buffers
+from structlearn.hpc.exchange.messages.constants import Untrained
+from structlearn.hpc.exchange.messages.contents import float_buffers, message_dtype, named_weights
 from structlearn.hpc.exchange.messages.desk import Desk, Floats
 from structlearn.hpc.exchange.messages.form import OWN, Form, flat_of, keyed
 from structlearn.hpc.exchange.messages.slices import slices_of
@@ -67,7 +69,7 @@ class WithMaster(OwnPace):
         self._traffic: Star | None = None
         self._channel = comm.channel(threaded=config.progress == "thread") if comm.size > 1 else None
         self._look()
-        self._dtype = precision(self._weights + self._statistics)
+        self._dtype = message_dtype(model, self._weights + self._statistics)
         self._payload: Literal["float32", "float64"] = "float64" if self._dtype == torch.float64 else "float32"
         self._centre: torch.Tensor | None = None
         """w_0, flat, in host memory; only on rank 0."""
@@ -76,11 +78,13 @@ class WithMaster(OwnPace):
 
     def _look(self) -> None:
         """Read the layout of the network as it is now."""
-        self._weights = slices_of([parameter.detach() for parameter in self.model.parameters()], 1)[0]
+        weights = named_weights(self.model)
+        self._weights = slices_of(list(weights.values()), 1)[0]
+        self._untrained = Untrained(self.model)
         self._statistics = slices_of(float_buffers(self.model), 1)[0]
         self._numbers = sum(view.numel() for view in self._weights)
         self._form = Form(keyed(self.model))
-        self._weights_form = Form({(name, OWN): weight for name, weight in self.model.named_parameters()})
+        self._weights_form = Form({(name, OWN): weight for name, weight in weights.items()})
 
     # --- what a strategy defines -----------------------------------------------------------------------
 
@@ -143,8 +147,9 @@ class WithMaster(OwnPace):
             return
         star.box.open().check(self.structure)
         came = star.box.take(0)
-        with torch.no_grad():
+        with torch.no_grad(), self._untrained.keeping_constants(self._weights + self._statistics, came):
             self._take(came[: len(self._weights)], came[len(self._weights) :])
+        self._follow_weights()
         star.release()
         self.counters.received += 1
         self._note("take", self._step)
@@ -207,13 +212,13 @@ class WithMaster(OwnPace):
     def _agree(self, values: list[torch.Tensor]) -> None:
         """Replace values by the centre."""
         self.put_centre(self.state_dict(), values)
-        buffer = FlatBuffer(values)
+        buffer = self._flat_buffer(values)
         flat = buffer.pack(values)
         with self._blocked():
             self.comm.broadcast_(flat, "evaluate the master's network", MASTER)
         buffer.unpack(values)
 
-    def unite(self, values: list[torch.Tensor]) -> None:
+    def _unite(self, values: list[torch.Tensor]) -> None:
         """Replace values by their mean over the ranks that train: the centre has none."""
         self._mean_of_workers(values)
 
@@ -221,7 +226,9 @@ class WithMaster(OwnPace):
         """Copy the centre into values; a single rank has none. Updates that workers have not sent yet are not in it."""
         if state["centre"] is not None:
             views = slices_of(values, 1)[0]
-            copy_all(views, split(state["centre"], views))
+            centre = split(state["centre"], views)
+            with Untrained(self.model).keeping_constants(views, centre):
+                copy_all(views, centre)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state, with the centre on rank 0. Called after :meth:`quiesce`, with no message under way."""
@@ -232,7 +239,12 @@ class WithMaster(OwnPace):
         super().load_state_dict(state)
         assert self._traffic is None
         if state["centre"] is not None:
-            self._centre = state["centre"].cpu().clone()
+            self._centre = state["centre"].to("cpu", self._dtype, copy=True)
+
+
+def replace_non_finite(statistics: Floats, measured: Floats) -> None:
+    """Take a worker's statistics where the centre's are not finite: masks, and minima that start at inf."""
+    np.copyto(statistics, measured, where=~np.isfinite(statistics))
 
 
 def split(flat: torch.Tensor, like: list[torch.Tensor]) -> list[torch.Tensor]:

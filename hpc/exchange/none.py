@@ -4,7 +4,6 @@ from typing import Any, ClassVar
 
 import torch
 
-from structlearn.hpc.comm.flat import FlatBuffer
 from structlearn.hpc.exchange.instep import InStep
 
 
@@ -20,11 +19,16 @@ class NoExchange(InStep):
         """Exchange nothing."""
 
     def _agree(self, values: list[torch.Tensor]) -> None:
-        buffer = FlatBuffer(values)
+        buffer = self._flat_buffer(values)
         flat = buffer.pack(values)
         with self._blocked():
             self.comm.broadcast_(flat, "evaluate the network of rank 0")
         buffer.unpack(values)
+
+    def _merge_vectors(self, same: set[int]) -> None:
+        """Take rank 0's vectors of spectral norm, which belong to its weights."""
+        if vectors := self._vectors():
+            self._agree(vectors)
 
     def shares(self, state: dict[str, Any], rank: int, ranks: int) -> list[float]:
         """Return 1 for rank 0, and 0 for all others."""

@@ -3,16 +3,19 @@
 from fractions import Fraction
 from typing import TYPE_CHECKING, ClassVar
 
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.flat import copy_all
 from structlearn.hpc.config.training import PerSyn as PerSynConfig
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.exchange.instep import InStep
 from structlearn.hpc.exchange.messages.agenda import Agenda
 from structlearn.hpc.exchange.messages.carry import Carry
+from structlearn.hpc.exchange.messages.constants import Untrained, same_on_all_ranks
 from structlearn.hpc.exchange.messages.contents import forget, running_averages, weights_and_buffers
+from structlearn.structure.statistics import batch_norms
 
 if TYPE_CHECKING:
     from structlearn.hpc.comm.parcels import Parcels
@@ -64,6 +67,8 @@ class PerSyn(InStep):
         if int(step * self._rate) == int((step - 1) * self._rate) or self.comm.size == 1:
             return
         values = weights_and_buffers(self.model)
+        same = self._constants(values)
+        constants = [each.clone() for each in same]
         if self._momentum == "mix":
             values += running_averages(self._optimizer)
         elif self._momentum == "reset":
@@ -72,9 +77,17 @@ class PerSyn(InStep):
             self._buffer = self._parcels(values)
             self._compare(self._buffer.numbers)
         self._average(self._buffer, values, "average weights")
+        copy_all(same, constants)
+        self._follow_weights()
         self.counters.sent += 1
         self.counters.received += 1
         self.counters.bytes_sent += self._buffer.nbytes
+
+    def _constants(self, values: list[Tensor]) -> list[Tensor]:
+        """Return the constants among values. BatchNorms that train are skipped, which saves most models a round."""
+        norms = [norm for norm in batch_norms(self.model).values() if norm.training]
+        untrained = Untrained(self.model, (each for norm in norms for each in (norm.running_mean, norm.running_var)))
+        return same_on_all_ranks([each for each in values if each in untrained], self.comm)
 
     def _compare(self, numbers: int) -> None:
         """Verify that all ranks average the same state: a parameter unused on one rank has no momentum there."""

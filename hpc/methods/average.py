@@ -15,14 +15,15 @@ from torch import Tensor, nn
 from structlearn.hpc.comm.alone import Alone
 from structlearn.hpc.comm.flat import copy_all
 from structlearn.hpc.comm.ranks import Ranks
-from structlearn.hpc.config.root import Config
+from structlearn.hpc.config.images import ImageFolders
+from structlearn.hpc.config.root import Config, Swa
 from structlearn.hpc.data.batches import Batches
-from structlearn.hpc.exchange import Exchange, weights_and_buffers
-from structlearn.hpc.exchange.messages.contents import float_buffers
+from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.methods.state import split
 from structlearn.methods.ema import Average
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.swa import Mean
+from structlearn.structure.averaging import averaged_tensors, real_view
 from structlearn.structure.statistics import measure_statistics
 from structlearn.training import Training
 
@@ -51,11 +52,23 @@ class RunSwa(Method):
         return RunMean(model, 0)
 
 
-def for_statistics(config: Config, feed: Batches, exchange: Exchange) -> Iterator[Tensor]:
-    """Yield this rank's inputs on which BatchNorms are measured for ``swa``: its first ones of the run, augmented."""
-    if config.swa is not None and exchange.trains:
-        count = -(-config.swa.samples // (config.data.batch_size * exchange.workers))
-        yield from (inputs for inputs, _ in islice(feed.epoch(0), count))
+def for_statistics(config: Config, feed: Batches, exchange: Exchange) -> Iterator[Tensor] | None:
+    """Return this rank's inputs on which BatchNorms are measured for the average; None if they are averaged, too.
+
+    They are measured for ``swa``, and for ``ema`` under ``data.grow``, whose average remembers smaller images. The
+    inputs are the run's first ones. Image files are read as in evaluation: in full size, and neither zoomed nor mixed.
+    """
+    data = config.data
+    if config.swa is None and (config.ema is None or not isinstance(data, ImageFolders) or data.grow is None):
+        return None
+    count = -(-(config.swa or Swa()).samples // (data.batch_size * exchange.workers))
+
+    def inputs() -> Iterator[Tensor]:
+        if exchange.trains:
+            batches = feed.unaugmented(count) if isinstance(data, ImageFolders) else islice(feed.epoch(0), count)
+            yield from (each for each, _ in batches)
+
+    return inputs()
 
 
 def average_of(training: Training) -> Average | None:
@@ -65,7 +78,7 @@ def average_of(training: Training) -> Average | None:
 
 @contextmanager
 def result(
-    training: Training, exchange: Exchange, inputs: Iterable[Tensor] = (), *, own: bool = False
+    training: Training, exchange: Exchange, inputs: Iterable[Tensor] | None = None, *, own: bool = False
 ) -> Iterator[None]:
     """Put the network that represents all ranks into the model, inside this context. Collective.
 
@@ -86,14 +99,13 @@ def result(
         with exchange.consensus():
             yield
         return
-    values = weights_and_buffers(model)
+    values = [real_view(each) for each in averaged_tensors(model).values()]
     before = [value.clone() for value in values]
     try:
         average.answer(model)
-        different = float_buffers(model) if exchange.replicated else values
-        if different and not own and exchange.comm.size > 1:
-            exchange.unite(different)
-        if isinstance(average, RunMean):
+        if not own and exchange.comm.size > 1:
+            exchange.unite(exchange.differing())
+        if inputs is not None:
             ranks = Ranks(Alone() if own else exchange.comm, "measure the statistics of the mean weights")
             measure_statistics(model, inputs, frozen=average.frozen, total=ranks.total)
         yield

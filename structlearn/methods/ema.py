@@ -32,14 +32,25 @@ class ema(Method):
 
 
 class Average(Acting):
-    """The average of a network's floating-point parameters and buffers.
+    """The average of a network's parameters and buffers, by the rule of :mod:`structlearn.structure.averaging`.
 
     torch's AveragedModel holds a second network, and fails once the first one is cut.
+
+    Attributes:
+        values: The averages by name, in float32 or wider. Those of constants may be NaN: :meth:`answer` skips them, so
+            that a step need not tell them from statistics.
+        frozen: Names of the BatchNorms that were in evaluation mode in the last step: their statistics are never
+            measured again.
     """
 
     def __init__(self, model: "nn.Module", decay: float) -> None:
+        from structlearn.structure.averaging import averaged_tensors
+        from structlearn.structure.statistics import batch_norms
+
         self._model, self._decay, self.steps = model, decay, 0
-        self.values = {name: value.detach().clone() for name, value in self._present(model).items()}
+        self.values = {name: _wide_copy(value) for name, value in averaged_tensors(model).items()}
+        self.frozen: list[str] = []
+        self._norms = batch_norms(model)
         self._places: list[tuple[nn.Module, str]] = []
 
     def after_step(self, optimizer: "Optimizer") -> None:
@@ -50,8 +61,14 @@ class Average(Acting):
             split = [name.rpartition(".") for name in self.values]
             self._places = [(self._model.get_submodule(layer), name) for layer, _, name in split]
         self.steps += 1
+        self.frozen = [name for name, norm in self._norms.items() if not norm.training]
         with torch.no_grad():
             present = [getattr(module, name) for module, name in self._places]
+            for index, ((name, average), value) in enumerate(zip(self.values.items(), present, strict=True)):
+                if average.shape != value.shape:  # a cache that has grown, say
+                    self.values[name] = _wide_copy(value)
+                if average.dtype != value.dtype:
+                    present[index] = value.to(self.values[name].dtype)
             torch._foreach_lerp_(list(self.values.values()), present, self._present_share())
 
     def _present_share(self) -> float:
@@ -65,9 +82,10 @@ class Average(Acting):
 
     def restart(self, steps: int) -> None:
         """Take the network's present values for the average of so many steps."""
-        for name, value in self._present(self._model).items():
-            self.values[name].copy_(value.detach())
-        self.steps = steps
+        from structlearn.structure.averaging import averaged_tensors
+
+        self.values = {name: _wide_copy(value) for name, value in averaged_tensors(self._model).items()}
+        self.steps, self._places = steps, []
 
     def start_again(self) -> None:
         """Begin the average anew, with the network's present values."""
@@ -79,22 +97,25 @@ class Average(Acting):
         self._places = []
 
     def answer(self, model: "nn.Module") -> None:
-        """Load the average into a copy of the network."""
-        model.load_state_dict(self.values, strict=False)
+        """Load the average into the network or a copy of it, which holds the present values."""
+        from structlearn.structure.averaging import load_average
+
+        load_average(model, self.values)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the average and the number of steps in it."""
-        return {"values": dict(self.values), "steps": self.steps}
+        """Return the average, the number of steps in it, and the frozen BatchNorms."""
+        return {"values": dict(self.values), "steps": self.steps, "frozen": list(self.frozen)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load the result of :meth:`state_dict`."""
-        for name, value in state["values"].items():
-            self.values[name].copy_(value)
-        self.steps = int(state["steps"])
+        """Load the result of :meth:`state_dict`. A state of an earlier version has tied weights under each name."""
+        for name in self.values.keys() & state["values"].keys():
+            saved, average = state["values"][name], self.values[name]
+            self.values[name] = average.copy_(saved) if average.shape == saved.shape else saved.to(average, copy=True)
+        self.steps, self.frozen = int(state["steps"]), list(state.get("frozen", ()))
 
-    @staticmethod
-    def _present(model: "nn.Module") -> "dict[str, Tensor]":
-        from torch.nn.modules.module import _EXTRA_STATE_KEY_SUFFIX as EXTRA  # any object, or a tensor of any size
 
-        state = {name: value for name, value in model.state_dict(keep_vars=True).items() if not name.endswith(EXTRA)}
-        return {name: value for name, value in state.items() if value.is_floating_point()}
+def _wide_copy(value: "Tensor") -> "Tensor":
+    """Return a copy in float32 or wider: in bfloat16, an average with the decay 0.999 would never move."""
+    from structlearn.structure.wide import wide_type
+
+    return value.detach().to(wide_type(value), copy=True).resolve_conj()

@@ -59,21 +59,17 @@ class Mean(Average):
     def __init__(self, model: "nn.Module", wait: int, batches: "Batches | None" = None) -> None:
         super().__init__(model, 0.0)
         self._first, self.wait, self._batches = wait, wait, batches
-        self.frozen: list[str] = []
-        """Names of the BatchNorms that are trained in evaluation mode: they keep their statistics."""
 
     def _present_share(self) -> float:
         return 1 / self.steps
 
     def after_step(self, optimizer: "Optimizer") -> None:
         """Add the present values to the mean, if its time has come."""
-        from structlearn.structure.statistics import batch_norms
-
         if self.wait:
             self.wait -= 1
             return
-        if not self._places:
-            self.frozen = [name for name, norm in batch_norms(self._model).items() if not norm.training]
+        if not self.steps:  # the mean begins here: nothing of the values at the start may remain, not even an inf
+            self.restart(0)
         super().after_step(optimizer)
 
     def start_again(self) -> None:
@@ -92,9 +88,9 @@ class Mean(Average):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the mean, the number of steps in it, and that of the steps until it begins."""
-        return {**super().state_dict(), "wait": self.wait, "frozen": list(self.frozen)}
+        return {**super().state_dict(), "wait": self.wait}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
         super().load_state_dict(state)
-        self.wait, self.frozen = int(state["wait"]), list(state["frozen"])
+        self.wait = int(state["wait"])

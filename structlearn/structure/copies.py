@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from copy import deepcopy
+from typing import TYPE_CHECKING, TypeVar
 
 import torch
 
@@ -15,6 +16,18 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
     from structlearn.structure.cut import Cut
+
+T = TypeVar("T")
+
+
+def deep_copy(holder: T, model: nn.Module) -> T:
+    """Return a deep copy of a model, or of an object that holds it.
+
+    torch refuses to copy a weight that a hook has computed (``nn.utils.spectral_norm``, ``nn.utils.prune``): it is
+    detached.
+    """
+    tensors = (each for module in model.modules() for each in vars(module).values() if isinstance(each, torch.Tensor))
+    return deepcopy(holder, {id(each): each.detach().clone() for each in tensors if not each.is_leaf})
 
 
 @torch.no_grad()

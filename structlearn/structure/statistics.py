@@ -45,6 +45,14 @@ def measure_statistics(
         return
     device = next(iter(norms.values())).running_mean.device
     before = {name: (norm.momentum, [each.clone() for each in _buffers(norm)]) for name, norm in norms.items()}
+    sums = {norm: torch.zeros(1 + 2 * len(norm.running_mean), dtype=torch.float64) for norm in norms.values()}
+
+    def collect(norm: Any, *_: Any) -> None:
+        sums[norm] += _sums(norm)
+        norm.num_batches_tracked.zero_()
+
+    # A running mean in 16 bits stops moving after a few hundred batches: those are collected after each call.
+    hooks = [norm.register_forward_hook(collect) for norm in sums if norm.running_mean.element_size() < 4]
     with evaluating(model), torch.random.fork_rng([device] if device.type == "cuda" else []):
         try:
             for name, norm in norms.items():
@@ -52,12 +60,16 @@ def measure_statistics(
                 norm.num_batches_tracked.zero_()
             for batch in inputs:
                 call(model, moved(arguments_of(model, batch), device))
-            sums = [_sums(norm) for norm in norms.values()]
+            for norm in sums:
+                collect(norm)
         finally:
+            for hook in hooks:
+                hook.remove()
             for name, norm in norms.items():
                 norm.training, (norm.momentum, buffers) = False, before[name]
                 torch._foreach_copy_(_buffers(norm), buffers)
-    for norm, found in zip(norms.values(), total(torch.cat(sums)).split(list(map(len, sums))), strict=True):
+    totals = total(torch.cat(list(sums.values()))).split(list(map(len, sums.values())))
+    for norm, found in zip(sums, totals, strict=True):
         if found[0]:
             torch._foreach_copy_([norm.running_mean, norm.running_var], (found[1:] / found[0]).chunk(2))
 

@@ -11,6 +11,7 @@ import torch
 
 from structlearn.hpc.comm.communicator import Communicator, Mean
 from structlearn.hpc.comm.flat import copy_all
+from structlearn.structure.averaging import real_view
 
 # A gradient of at least so many bytes has a bucket of its own, and is sent without a copy. Copying 256 KiB takes 11 us,
 # as long as the smallest message (12 us; MPICH 5.0 on shared memory).
@@ -125,14 +126,14 @@ class Buckets:
     def __init__(
         self, comm: Communicator, parameters: Sequence[torch.Tensor], limit: int, payload: torch.dtype
     ) -> None:
-        if payload == torch.float32 and any(parameter.dtype == torch.float64 for parameter in parameters):
+        self._like = [torch.empty_like(real_view(parameter), device="meta") for parameter in parameters]
+        if payload == torch.float32 and any(like.dtype == torch.float64 for like in self._like):
             payload = torch.float64
         self._comm, self._parameters, self._payload = comm, list(parameters), payload
         self._same_kind = all(parameter.dtype == payload for parameter in parameters)
         self._device = parameters[0].device if parameters else torch.device("cpu")
         self._direct = comm.takes(self._device)
         self._side = torch.cuda.Stream(self._device) if self._device.type == "cuda" else None
-        self._like = [torch.empty_like(parameter, device="meta") for parameter in parameters]
         sizes = [like.numel() * payload.itemsize for like in self._like]
         self.nbytes = sum(sizes)
         """Bytes of all gradients, as they are sent."""
@@ -154,7 +155,7 @@ class Buckets:
     def _lay_out(self, bucket: Bucket) -> None:
         """Allocate a bucket's memory, if it needs any."""
         like = [self._like[place] for place in bucket.places]
-        if bucket.alone and self._direct and like[0].dtype == self._payload:
+        if bucket.alone and self._direct and self._parameters[bucket.places[0]].dtype == self._payload:
             return
         count = sum(each.numel() for each in like) + (bucket is self._buckets[-1])  # and the flag for late gradients
         bucket.work = torch.zeros(count, dtype=self._payload, device=self._device)
@@ -203,14 +204,14 @@ class Buckets:
         self._waiting.extend((bucket, piece) for piece in values.split(self._piece))
 
     def _take(self, place: int) -> torch.Tensor:
-        """Return a parameter's gradient, laid out as on every rank; zeros if the parameter took no part."""
+        """Return a parameter's gradient as real numbers, laid out as on every rank; zeros if it took no part."""
         parameter, like = self._parameters[place], self._like[place]
         gradient, parameter.grad = parameter.grad, None
         if gradient is None:
-            return torch.zeros_like(parameter)
-        gradient = gradient.detach()
+            return torch.zeros_like(real_view(parameter))
+        gradient = real_view(gradient.detach().resolve_conj())
         if gradient.layout != like.layout or gradient.stride() != like.stride():
-            return torch.empty_like(parameter).copy_(gradient.to_dense())
+            return torch.empty_like(real_view(parameter)).copy_(gradient.to_dense())
         written = self._bucket[place].sent is None or not self._same_kind
         return gradient.clone(memory_format=torch.preserve_format) if written and _shared(gradient) else gradient
 
@@ -259,7 +260,7 @@ class Buckets:
             for mean, more in zip(means, self._round(late=False), strict=True):
                 mean.add_(more)
         for parameter, mean in zip(self._parameters, means, strict=True):
-            parameter.grad = mean
+            parameter.grad = torch.view_as_complex(mean) if parameter.is_complex() else mean
         self._restart()
         return rounds
 

@@ -4,25 +4,44 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from structlearn.hpc.comm.flat import precision
+from structlearn.structure.averaging import averaged_buffers, is_averaged, real_view
+from structlearn.structure.spectral_norm import spectral_norms
+
 
 def weights_and_buffers(model: nn.Module) -> list[torch.Tensor]:
-    """Return the tensors that are sent: parameters and floating-point buffers (BatchNorm's running statistics)."""
-    return [parameter.detach() for parameter in model.parameters()] + float_buffers(model)
+    """Return the tensors that are sent, as real numbers: parameters and buffers (BatchNorm's running statistics)."""
+    return [*named_weights(model).values(), *float_buffers(model)]
+
+
+def named_weights(model: nn.Module) -> dict[str, torch.Tensor]:
+    """Return the parameters that are sent, as real numbers, by name."""
+    return {name: real_view(each) for name, each in model.named_parameters() if is_averaged(each)}
 
 
 def float_buffers(model: nn.Module) -> list[torch.Tensor]:
-    """Return the floating-point buffers (BatchNorm's running statistics), which each rank measures by itself."""
+    """Return the buffers that are sent (BatchNorm's running statistics), which each rank measures by itself."""
     return list(named_float_buffers(model).values())
 
 
 def named_float_buffers(model: nn.Module) -> dict[str, torch.Tensor]:
-    """Return the floating-point buffers by name, without those that are not in the model's state_dict."""
-    return {
-        f"{prefix}.{name}".strip("."): buffer
-        for prefix, module in model.named_modules()
-        for name, buffer in module.named_buffers(recurse=False)
-        if buffer.is_floating_point() and name not in module._non_persistent_buffers_set  # noqa: SLF001
-    }
+    """Return the buffers that are sent, as real numbers, by name.
+
+    The vectors of spectral norm must not be mixed, nor a tied buffer twice. Copies stand in for them, because the
+    centres in checkpoints have a place for each.
+    """
+    unmixed = {vector for norm in spectral_norms(model) for vector in norm.vectors}
+    found = {}
+    for name, buffer in averaged_buffers(model).items():
+        found[name] = real_view(buffer).clone() if buffer in unmixed else real_view(buffer)
+        unmixed.add(buffer)
+    return found
+
+
+def message_dtype(model: nn.Module, values: list[torch.Tensor]) -> torch.dtype:
+    """Return the dtype in which values of a model are sent; float64 if it trains any weight in that precision."""
+    double = any(each.requires_grad and each.dtype.to_real() == torch.float64 for each in model.parameters())
+    return torch.float64 if double else precision(values)
 
 
 def running_averages(optimizer: Optimizer) -> list[torch.Tensor]:
@@ -43,7 +62,7 @@ def averages_of(optimizer: Optimizer, parameter: torch.Tensor) -> list[torch.Ten
     """Return the running averages of one parameter."""
     state = optimizer.state.get(parameter, {}).values()
     averages = [value for value in state if isinstance(value, torch.Tensor) and value.shape == parameter.shape]
-    return [value for value in averages if value.is_floating_point() and value.dim() > 0]
+    return [real_view(value) for value in averages if is_averaged(value) and value.dim() > 0]
 
 
 def prepare(optimizer: Optimizer) -> None:

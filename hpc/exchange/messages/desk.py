@@ -36,7 +36,8 @@ class Desk:
         letter = envelope.open()
         letter.check(self._structure)
         numbers = envelope.payload.numpy().view(self.centre.dtype)
-        self._rule(self.centre, numbers)
+        with np.errstate(invalid="ignore"):  # inf - inf, in masks
+            self._rule(self.centre, numbers)
         envelope.seal(Letter(0, letter.step, 0, now_ns(), structure=self._structure), len(envelope.bytes))
         if self.events is not None:
             self.events.append((letter.sender, letter.step))

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from structlearn.hpc.exchange.messages.contents import averages_of, named_float_buffers
+from structlearn.hpc.exchange.messages.contents import averages_of, named_float_buffers, named_weights
 
 Key = tuple[str, int]
 """The name of a tensor of a network, and 0; or 1, 2, ... for its running averages, in the optimiser's order."""
@@ -18,9 +18,10 @@ OWN: Final = 0
 def keyed(model: nn.Module, optimizer: Optimizer | None = None) -> dict[Key, torch.Tensor]:
     """Return weights, each followed by its running averages, and float buffers, by their keys."""
     found: dict[Key, torch.Tensor] = {}
-    for name, parameter in model.named_parameters():
-        found[name, OWN] = parameter.detach()
-        averages = [] if optimizer is None else averages_of(optimizer, parameter)
+    parameters = dict(model.named_parameters())
+    for name, weight in named_weights(model).items():
+        found[name, OWN] = weight
+        averages = [] if optimizer is None else averages_of(optimizer, parameters[name])
         found |= {(name, place): average for place, average in enumerate(averages, 1)}
     return found | {(name, OWN): buffer for name, buffer in named_float_buffers(model).items()}
 

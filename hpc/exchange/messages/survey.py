@@ -2,9 +2,9 @@
 
 from typing import Self
 
-import torch
 from torch import nn
 
+from structlearn.hpc.exchange.messages.contents import named_weights
 from structlearn.hpc.exchange.messages.sketch import Sketch, Sums, estimate, nothing
 from structlearn.hpc.exchange.messages.slices import slices_of
 from structlearn.seeding import seed_for
@@ -38,7 +38,7 @@ class Survey:
     def _new_sketch(self) -> Sketch | None:
         if self._model is None:
             return None
-        weights: list[torch.Tensor] = [parameter.detach() for parameter in self._model.parameters()]
+        weights = list(named_weights(self._model).values())
         return Sketch(slices_of(weights, 1)[0], seed_for(self._seed, "exchange"))
 
     def restructure(self) -> Sums | None:

@@ -9,7 +9,7 @@ small network. This detects messages that were overwritten while they were read,
 import math
 import time
 import zlib
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
@@ -18,9 +18,13 @@ import torch
 
 from structlearn.hpc.comm.flat import copy_all
 from structlearn.hpc.errors import RunError
+from structlearn.structure.averaging import keeping_constants
+from structlearn.structure.wide import wide, wide_type
 
 Bytes = np.ndarray[Any, np.dtype[np.uint8]]
 Payload = Literal["float32", "bfloat16", "int8", "float64"]
+Layout = Sequence[tuple[int, bool]]
+"""For each view of a slice: its length, and whether it is untrained."""
 
 _MARK: Final = 0x5354_5255_4354_0002  # "STRUCT", version 2
 _FIELDS: Final = 10
@@ -122,14 +126,24 @@ class Message:
     Args:
         slices: the views of every slice (see ``slices_of``), on one device.
         payload: the type in which the numbers are sent.
+        untrained: the views that may be constants. :meth:`mix` keeps those. In an int8 message they follow the others
+            as float32: a mask would take the scale of its neighbours, and a table would not be recognized.
     """
 
-    def __init__(self, slices: Sequence[Sequence[torch.Tensor]], payload: Payload) -> None:
+    def __init__(
+        self,
+        slices: Sequence[Sequence[torch.Tensor]],
+        payload: Payload,
+        untrained: Container[torch.Tensor] = frozenset(),
+    ) -> None:
         self._device = next(view.device for part in slices for view in part)  # a slice may be empty
         cuda = self._device.type == "cuda"
         self._quantised, self._dtype = payload == "int8", getattr(torch, payload)
-        most = max(sum(view.numel() for view in part) for part in slices)
-        size = math.ceil(most / _BLOCK) * (4 + _BLOCK) if self._quantised else most * self._dtype.itemsize
+        layouts = _layouts(slices, untrained)
+        if self._quantised:
+            size = _most_blocks(layouts) * (4 + _BLOCK) + 4 * max(_count(each, untrained=True) for each in layouts)
+        else:
+            size = max(sum(view.numel() for view in part) for part in slices) * self._dtype.itemsize
         self.envelope = Envelope(size, pinned=cuda)
         self._host = self.envelope.payload
         self._staging = torch.empty_like(self._host, device=self._device) if cuda else self._host
@@ -139,23 +153,26 @@ class Message:
         self._landed = False
         self.arrived_ns = 0
         """Time at which a received message was complete, on this rank's clock."""
-        self.fit(slices)
+        self.fit(slices, untrained)
 
-    def fit(self, slices: Sequence[Sequence[torch.Tensor]]) -> None:
+    def fit(self, slices: Sequence[Sequence[torch.Tensor]], untrained: Container[torch.Tensor] = frozenset()) -> None:
         """Hold messages of these slices from now on. None may be longer than the longest so far.
 
         A message of other slices that arrived before stays there for :meth:`numbers`.
         """
         self._slices = slices
-        self._numbers = [sum(view.numel() for view in part) for part in slices]
-        most = max(self._numbers)
+        self.layouts = _layouts(slices, untrained)
+        """The layout of each slice."""
         if self._quantised:  # gathered and scattered as float32, in a buffer beside the message
-            blocks = math.ceil(most / _BLOCK)
+            self._numbers = [_count(each, untrained=False) for each in self.layouts]
+            blocks = _most_blocks(self.layouts)
             self._plain = torch.zeros(blocks * _BLOCK, device=self._device)
             self._scales, self._small = self._blocks(blocks)
+            self._views = [_interleave(self._plain, self._after(blocks), each) for each in self.layouts]
         else:
-            self._plain = self._staging[: most * self._dtype.itemsize].view(self._dtype)
-        self._views = [_split(self._plain, part) for part in slices]
+            self._numbers = [sum(view.numel() for view in part) for part in slices]
+            self._plain = self._staging[: max(self._numbers) * self._dtype.itemsize].view(self._dtype)
+            self._views = [_split(self._plain, part) for part in slices]
 
     @property
     def bytes(self) -> Bytes:
@@ -164,8 +181,9 @@ class Message:
 
     def size(self, part: int) -> int:
         """Return the bytes of the message that carries a slice."""
-        if self._quantised:  # scales and numbers lie apart: one length for all slices
-            return message_size(self._scales.nbytes + self._small.numel())
+        if self._quantised:  # scales and numbers lie apart: as many blocks for all slices
+            exact = 4 * _count(self.layouts[part], untrained=True)
+            return message_size(self._scales.nbytes + self._small.numel() + exact)
         return message_size(self._numbers[part] * self._plain.element_size())
 
     def pack(self, letter: Letter, base: torch.Tensor | None = None) -> None:
@@ -212,23 +230,33 @@ class Message:
             torch.mul(self._small, self._scales[:, None], out=self._plain.view(-1, _BLOCK))
         return self._views[part]
 
-    def numbers(self) -> torch.Tensor:
-        """Return all received numbers, flat, whatever slices they belong to. There may be padding at the end."""
+    def numbers(self, layout: Layout = ()) -> torch.Tensor:
+        """Return all received numbers, flat, whatever slices they belong to. There may be padding at the end.
+
+        Args:
+            layout: that of the sender's slice, if it has untrained views.
+        """
         self._bring()
         length = self.envelope.size - _HEADER
         if not self._quantised:
             return self._staging[:length].view(self._dtype)
-        scales, small = self._blocks(length // (4 + _BLOCK))
-        return (small * scales[:, None]).flatten()
+        blocks = (length - 4 * _count(layout, untrained=True)) // (4 + _BLOCK)
+        scales, small = self._blocks(blocks)
+        rounded = (small * scales[:, None]).flatten()
+        return torch.cat(_interleave(rounded, self._after(blocks), layout)) if layout else rounded
 
     def mix(self, part: int, share: float) -> None:
         """Move the weights towards the message's: ``w <- (1 - share) w + share w_s``."""
         own, came = list(self._slices[part]), self.take(part)
         if not own:  # torch refuses to mix nothing
             return
-        with torch.no_grad():
+        kept = [index for index, (_, untrained) in enumerate(self.layouts[part]) if untrained]
+        with torch.no_grad(), keeping_constants([own[index] for index in kept], [came[index] for index in kept]):
             if all(view.dtype == self._plain.dtype for view in own):
                 torch._foreach_lerp_(own, came, share)
+            elif any(view.element_size() < 4 for view in own):  # rounded once, not twice
+                for view, received in zip(own, came, strict=True):
+                    view.copy_(wide(view).lerp(received.to(wide_type(view)), share))
             else:
                 torch._foreach_mul_(own, 1.0 - share)
                 torch._foreach_add_(own, came, alpha=share)
@@ -269,6 +297,31 @@ class Message:
         """Return (scales [blocks], numbers [blocks, _BLOCK]) of a message with so many blocks."""
         small = self._staging[4 * blocks : (4 + _BLOCK) * blocks]
         return self._staging[: 4 * blocks].view(torch.float32), small.view(torch.int8).view(blocks, _BLOCK)
+
+    def _after(self, blocks: int) -> torch.Tensor:
+        """Return the float32 numbers that follow so many blocks."""
+        return self._staging[(4 + _BLOCK) * blocks :].view(torch.float32)
+
+
+def _count(layout: Layout, *, untrained: bool) -> int:
+    return sum(length for length, kind in layout if kind == untrained)
+
+
+def _most_blocks(layouts: Sequence[Layout]) -> int:
+    return math.ceil(max(_count(each, untrained=False) for each in layouts) / _BLOCK)
+
+
+def _layouts(slices: Sequence[Sequence[torch.Tensor]], untrained: Container[torch.Tensor]) -> list[Layout]:
+    return [[(view.numel(), view in untrained) for view in part] for part in slices]
+
+
+def _interleave(trained: torch.Tensor, untrained: torch.Tensor, layout: Layout) -> list[torch.Tensor]:
+    """Return the views of a slice, whose numbers lie in two flat tensors."""
+    rest, views = {False: trained, True: untrained}, []
+    for length, kind in layout:
+        views.append(rest[kind][:length])
+        rest[kind] = rest[kind][length:]
+    return views
 
 
 def now_ns() -> int:

@@ -326,7 +326,7 @@ def test_sums_of_values_that_mpi_takes_need_no_copy_and_have_the_same_bits(name,
 def test_a_master_has_no_part_in_the_mean_of_what_workers_hold(by_itself):
     def body(comm: Rank) -> torch.Tensor:
         strategy = Downpour.__new__(Downpour)
-        strategy.comm, strategy.counters = comm, Counters()
+        exchange.Exchange.__init__(strategy, comm, nn.Identity(), Agenda(1, None, 1))
         strategy.workers, strategy.trains = 3 - by_itself, comm.rank >= by_itself
         held = [torch.tensor([1.0 + comm.rank, 4.0])]
         strategy.unite(held)

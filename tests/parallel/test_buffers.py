@@ -1,0 +1,80 @@
+"""Constants, statistics and spectral norm under every exchange, with and without ``ema``, and after a resize."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+CASES = {
+    "sync": {"exchange": {"name": "sync"}, "swa": {"start": 0.25}},
+    "none": {"exchange": {"name": "none"}, "ema": {}},
+    "persyn": {"exchange": {"name": "persyn", "tau": 3}},
+    "easgd in step": {"exchange": {"name": "easgd", "tau": 2, "mode": "sync"}},
+    "easgd": {"exchange": {"name": "easgd", "tau": 2, "master": "own"}},
+    "downpour": {"exchange": {"name": "downpour", "tau": 2}},
+    "downpour and ema": {"exchange": {"name": "downpour", "tau": 2, "master": "own"}, "ema": {}},
+    "gossip": {"exchange": {"name": "gossip", "rho": 1.0, "slices": 2}, "ema": {}},
+    "gossip in bfloat16": {"exchange": {"name": "gossip", "rho": 1.0, "payload": "bfloat16"}},
+    "gossip in int8": {"exchange": {"name": "gossip", "rho": 1.0, "payload": "int8", "slices": 3}},
+}
+
+
+@pytest.mark.parallel
+@pytest.mark.slow
+def test_three_ranks_keep_constants_and_spectral_norms_and_one_rank_resumes_with_them(ranks, tmp_path):
+    done = ranks(3, __file__, str(tmp_path))
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.splitlines() == list(CASES)
+
+
+def restored(comm, run_dir, sections, epochs):
+    from structlearn.hpc.config.folder import freeze
+    from structlearn.hpc.config.read import validate
+    from structlearn.hpc.engine import Engine
+    from structlearn.hpc.recovery.resume import restore
+    from structlearn.hpc.run import assemble
+    from structlearn.hpc.signals import StopRequest
+
+    data = {"name": "digits", "train_size": 384, "batch_size": 16}
+    model = {"name": "buffered:Buffered"}
+    config = validate({"run_dir": str(run_dir), "epochs": epochs, "data": data, "model": model, **sections})
+    if comm.rank == 0:
+        freeze(config)
+    comm.barrier("make the folder")
+    engine = Engine(assemble(config, comm, StopRequest(), print))
+    if (loaded := engine.parts.checkpoints.load()) is not None:
+        restore(engine, loaded)
+    return engine
+
+
+def live(folder):
+    sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
+    from buffered import assert_constants, assert_normalized
+
+    from structlearn.hpc.comm.alone import Alone
+    from structlearn.hpc.comm.world import connect
+    from structlearn.hpc.methods.average import result
+    from structlearn.hpc.reporting.progress import Silent
+
+    comm = connect(60.0)
+    for name, sections in CASES.items():
+        engine = restored(comm, folder / name, sections, 1)
+        assert engine.run(Silent()) == "done"
+        assert engine.state.place.ended_by == "epochs", name
+        if engine.parts.exchange.trains:
+            assert_constants(engine.parts.model.state_dict())
+        comm.barrier("end the run")
+        if comm.rank == 0:
+            assert_constants(engine.state.answer)
+            assert_normalized(engine.state.answer)
+            alone = restored(Alone(), folder / name, sections | {"exchange": {"name": "sync"}}, 2).parts
+            assert_constants(alone.model.state_dict())
+            with result(alone.training, alone.exchange):
+                assert_constants(alone.model.state_dict())
+                if "swa" not in sections:  # its mean starts again for more epochs
+                    assert_normalized(alone.model.state_dict())
+            print(name)
+
+
+if __name__ == "__main__":
+    live(Path(sys.argv[1]))
