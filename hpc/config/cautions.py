@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from typing import Final
 
+from structlearn.hpc.config.check_options import ignored_options
 from structlearn.hpc.config.model import AlexNet, Cnn, Mlp, norm_of, small_form
 from structlearn.hpc.config.root import Config
 from structlearn.hpc.config.start import is_scaled
@@ -24,6 +25,7 @@ def cautions(config: Config, ranks: int, steps: int) -> Iterator[str]:
     """Yield a sentence for each choice that is known to be weak in a run of so many steps, with what is better."""
     optimizer, exchange, training = config.optimizer, config.exchange, workers(config.exchange, ranks)
     yield from _start(config)
+    yield from ignored_options(config)
     if isinstance(optimizer, AlraoAdam):
         yield "optimizer.name: alrao-adam is less reliable than alrao, and mostly less accurate"
     if isinstance(config.pruning, Scaled) and isinstance(optimizer, Sgd):

@@ -127,13 +127,9 @@ class Levels(Restructuring):
         if left < self._units:
             text += f"; {left:,} of {self._units:,} units are left"
         told = [text, *filter(None, [level.note])]
-        if guarded := [name for name, count in level.guarded.items() if count]:
-            listed = ", ".join(guarded[:3]) + (f" and {len(guarded) - 3} more" if len(guarded) > 3 else "")
-            remedy = ", or set sparsity.scope: layer" * (getattr(self._config.sparsity, "scope", "") == "global")
-            told.append(
-                f"no path was left through every layer, so one is kept in {listed}; such a layer learns little: keep "
-                f"more weights{remedy}"
-            )
+        if warning := level.guard_warning():
+            is_global = getattr(self._config.sparsity, "scope", "") == "global"
+            told.append(warning + ", or set sparsity.scope: layer" * is_global)
         return told
 
     def state_dict(self) -> dict[str, Any]:

@@ -8,6 +8,8 @@ from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Count, Flag, Fraction, NonNegative, Positive, Text, section
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
     from torch import nn
 
     from structlearn.alrao import PerUnit
@@ -50,6 +52,12 @@ class AllRates(Method):
     key = "optimizer"
     stream = "heads"
     last = True  # it wraps the whole network
+
+    def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":
+        """Yield the options that weigh the copies of the output layer, if there is only one."""
+        for option in ("theta", "per") if self.heads == 1 else ():
+            if getattr(self, option) != getattr(AllRates, option):
+                yield option, "it has no effect with heads: 1, where no copies are weighted; leave it out"
 
     def convert(self, model: "nn.Module", setting: Setting) -> "nn.Module":
         """Give the network one output layer for each of many learning rates."""

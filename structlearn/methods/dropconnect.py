@@ -6,6 +6,8 @@ from structlearn.methods.method import Method, Setting, present
 from structlearn.methods.options import Flag, Fraction, Layers, section
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from torch import nn
 
     from structlearn.regularizers import Regularizer
@@ -25,6 +27,11 @@ class dropconnect(Method):
     """Names of the layers, linear or convolutions; null: all linear layers."""
     first_layer: Flag = False
     """With `layers: null`, act on the first linear layer, too, if there are others."""
+
+    def overridden_options(self) -> "Iterator[tuple[str, str]]":
+        """Yield `first_layer` if `layers` are named, too."""
+        if self.first_layer and self.layers is not None:
+            yield "first_layer", "got true beside layers, which overrides it; name the first layer in layers instead"
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach it to a network."""

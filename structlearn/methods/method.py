@@ -1,10 +1,10 @@
 """The interface of methods: what each may do to a network, and around the steps of its training."""
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from torch import Tensor, nn
     from torch.optim import Optimizer
@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from structlearn.structure import Example, Structure
 
 Task = Literal["classification", "regression", "sequence"]
+DEFAULT_SHARE: Final = 0.1
+"""Strength of a penalty as a share of that of a prior."""
 
 
 @dataclass(frozen=True)
@@ -93,6 +95,18 @@ class Method:
         if not option and not hasattr(cls, "name"):
             cls.name = cls.__name__
 
+    def overridden_options(self) -> "Iterator[tuple[str, str]]":
+        """Yield (option, reason) for each option whose value another option overrides. New trainings refuse them."""
+        yield from ()
+
+    def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":
+        """Yield (option, reason) for each option that was changed and has nothing to act on. They cause a warning.
+
+        Args:
+            trained: Returns whether the network was trained before.
+        """
+        yield from ()
+
     def convert(self, model: "nn.Module", setting: Setting) -> "nn.Module":
         """Return the network with layers that the method needs; it may be changed in place."""
         return model
@@ -108,6 +122,18 @@ class Method:
     def prune(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "Pruner | None":
         """Return what removes units of the network."""
         return None
+
+
+def share_beside_strength(method: Any) -> "Iterator[tuple[str, str]]":
+    """Yield the option `share` of a method if it was changed beside a `strength`: see :meth:`Setting.share`."""
+    if method.strength is not None and method.share != DEFAULT_SHARE:
+        yield (
+            "share",
+            (
+                f"got {method.share:g} beside strength: {method.strength:g}, which overrides it; share is for a "
+                f"strength that follows from the number of samples: leave one of them out"
+            ),
+        )
 
 
 def inner(model: "nn.Module") -> "nn.Module":

@@ -4,10 +4,12 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field
 
-from structlearn.methods.method import Method, Setting, inner
+from structlearn.methods.method import DEFAULT_SHARE, Method, Setting, inner, share_beside_strength
 from structlearn.methods.options import Flag, Fraction, NonNegative, Positive, Text, section
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from torch import nn
 
     from structlearn.penalties import NetworkPenalty
@@ -22,7 +24,7 @@ class LayerPenalty(Method):
     strength: NonNegative | None = None
     """Factor of the whole penalty in the loss of a mini-batch; null: `share` over the number of training samples (of a
     text: of characters)."""
-    share: Positive = 0.1
+    share: Positive = DEFAULT_SHARE
     """With `strength: null`, the share of what a prior would have, which is 1. The best is usually 0.01 to 0.1
     (``experiments/penalty_factors``)."""
     factors: Factors = "bayesian"
@@ -32,6 +34,10 @@ class LayerPenalty(Method):
     a scaling (scala) and for embeddings. When units are pruned, the factors follow."""
 
     key = "penalties"
+
+    def overridden_options(self) -> "Iterator[tuple[str, str]]":
+        """Yield `share` if `strength` is given, too."""
+        return share_beside_strength(self)
 
     def act(self, model: "nn.Module", setting: Setting) -> "NetworkPenalty":
         """Penalise a network's weights."""

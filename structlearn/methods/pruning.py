@@ -48,6 +48,11 @@ class UnitPruning(Method):
         if self.fine_tuning:
             if self.min_lr is not None:
                 raise ValueError("min_lr is for fine_tuning=False; leave it out")
+            if self.until_epoch is not None and self.until_epoch < self.every_epochs:
+                raise ValueError(
+                    f"until_epoch is {self.until_epoch}, but units are first removed after epoch {self.every_epochs} "
+                    f"(every_epochs); give that or more"
+                )
             return {"patience": self.patience}
         if self.until_epoch is not None:
             raise ValueError("until_epoch is where fine-tuning begins, and fine_tuning is False; leave it out")

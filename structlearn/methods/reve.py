@@ -6,6 +6,8 @@ from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Count, NonNegative, OneOrTwo, Positive, section
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
     from torch import nn
 
     from structlearn.regularizers import Regularizer
@@ -28,6 +30,11 @@ class reve(Method):
     """z: only the part of the input that affects the output layer; y: all of the input."""
     modes: OneOrTwo = 2
     """Number of Gaussians in the density of each coordinate: a mixture of two, or one."""
+
+    def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":
+        """Yield `refresh` if no weights are decomposed."""
+        if self.on == "y" and self.refresh != 1:
+            yield "refresh", "it has no effect with on: y, which decomposes no weights; leave it out"
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach it to a network."""

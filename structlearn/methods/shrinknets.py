@@ -7,6 +7,8 @@ from structlearn.methods.options import Fraction, NonNegative, OneOrTwo, Positiv
 from structlearn.methods.pruning import UnitPruning
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
     from torch import nn
     from torch.optim import Optimizer
 
@@ -37,6 +39,11 @@ class shrinknets(UnitPruning):
     """Distribution from which switches are drawn at the start: U(0, 1], U(-1, 1) or N(0, 1)."""
 
     undecayed = "switches"
+
+    def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":
+        """Yield `init` if no switches are drawn."""
+        if self.init != "positive" and trained():
+            yield "init", "it has no effect on a trained network, whose switches start at 1; leave it out"
 
     def convert(self, model: "nn.Module", setting: Setting) -> "nn.Module":
         """Put a switch behind each unit."""

@@ -2,10 +2,12 @@
 
 from typing import TYPE_CHECKING, Literal
 
-from structlearn.methods.method import Method, Setting, present
+from structlearn.methods.method import DEFAULT_SHARE, Method, Setting, present, share_beside_strength
 from structlearn.methods.options import Count, Layers, NonNegative, Positive, section
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from torch import nn
 
     from structlearn.regularizers import Regularizer
@@ -23,7 +25,7 @@ class variational(Method):
     strength: NonNegative | None = None
     """Factor of the divergence in the loss of a mini-batch; null: `share` over the number of training samples (of a
     text: of characters)."""
-    share: Positive = 0.1
+    share: Positive = DEFAULT_SHARE
     """With `strength: null`, the share of the divergence that counts. 1 is variational inference for a classification,
     and for a regression with a likelihood of variance 1/2, where the run standardises targets in units of their
     variance. Less trains better where samples are few."""
@@ -41,6 +43,10 @@ class variational(Method):
 
     undecayed = "the deviations of weights"
     first = True  # it draws weights, and others that change weights for a pass must change the drawn ones
+
+    def overridden_options(self) -> "Iterator[tuple[str, str]]":
+        """Yield `share` if `strength` is given, too."""
+        return share_beside_strength(self)
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach it to a network."""

@@ -46,6 +46,22 @@ class Level:
     note: str = ""
     """Why dead units were not removed; empty if they were, or if that is not wanted."""
 
+    @property
+    def emptied(self) -> list[str]:
+        """Names of the layers in which only the guard has kept weights."""
+        return [name for name, count in self.guarded.items() if count and count == self.kept[name]]
+
+    def guard_warning(self) -> str:
+        """Return a sentence on the layers that made the guard act; empty if it has not.
+
+        These are the emptied ones, if there are any: the guard's path adds a weight to healthy layers, too.
+        """
+        names = self.emptied or [name for name, count in self.guarded.items() if count]
+        listed = ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+        cause = "pruning left no other weight there, and such a layer" if self.emptied else "such a layer"
+        text = f"no path was left through every layer, so one is kept in {listed}; {cause} learns little"
+        return f"{text}: keep more weights" if names else ""
+
 
 class Sparsifier(Acting, ABC):
     """Prunes single weights of a network, and holds them at zero around the steps of its optimiser.

@@ -3,23 +3,23 @@
 from __future__ import annotations
 
 import re
-import weakref
+import warnings
 from contextlib import contextmanager
 from itertools import combinations
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from torch.optim import LBFGS, SGD, Optimizer
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from structlearn.alrao import Alrao, PerUnit
 from structlearn.methods.alrao import AllRates
 from structlearn.methods.bn_lasso import bn_lasso
 from structlearn.methods.ema import ema
-from structlearn.methods.method import Method, MissingError
+from structlearn.methods.method import Method, MissingError, Setting
 from structlearn.methods.penalties import KinkedPenalty, bn_lasso_penalty
 from structlearn.methods.pruning import UnitPruning
 from structlearn.methods.sparsity import Sparsity
 from structlearn.methods.swa import swa
+from structlearn.regularizers import Regularizer, Regularizers
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -84,6 +84,30 @@ def check_methods(methods: Sequence[Method], *, criterion: bool) -> None:
         raise ValueError("alrao mixes the likelihoods of its output layers, so it has its own loss; give task instead")
 
 
+def check_options(methods: Sequence[Method], model: nn.Module, setting: Setting) -> None:
+    """Raise ValueError if one option of a method overrides another; warn of options that have no effect."""
+    for each in methods:
+        for option, reason in each.overridden_options():
+            raise ValueError(f"{each.name}: {option}: {reason}")
+        for option, reason in each.unused_options(lambda: setting.keeps(model)):
+            warnings.warn(f"{each.name}: {option}: {reason}", stacklevel=3)
+
+
+def needing_optimizer(methods: Sequence[Method], regularizers: Regularizers) -> str:
+    """Return the names of the methods that act in steps, or through ``run.loss``, which only a step can verify."""
+    acting = [
+        each.name
+        for each in methods
+        if isinstance(each, UnitPruning | Sparsity | AllRates) or _overrides(each, Method, "act")
+    ]
+    in_loss = [type(each).__name__ for each in regularizers.each if _overrides(each, Regularizer, "loss", "targets")]
+    return ", ".join(acting + in_loss)
+
+
+def _overrides(instance: object, base: type, *names: str) -> bool:
+    return any(getattr(type(instance), name) is not getattr(base, name) for name in names)
+
+
 def check_optimizer(optimizer: Optimizer, model: nn.Module, methods: Sequence[Method]) -> None:
     """Raise ValueError if an optimiser does not train the network, or does not suit its methods."""
     if isinstance(optimizer, LBFGS):
@@ -135,28 +159,3 @@ def _check_proximal(methods: Sequence[Method]) -> None:
 def _on_scales(method: Method) -> bool:
     """Return whether a penalty is on the scales of BatchNorms, and not on the weights of layers."""
     return isinstance(method, bn_lasso | bn_lasso_penalty)
-
-
-_ENDED: Final[list[Any]] = []
-"""Hooks of optimisers that are gone. They are removed when another is made: amid a step, torch's loop would fail."""
-
-
-def refuse_others(mine: Optimizer) -> None:
-    """Refuse steps of other optimisers on the parameters of one, as long as it is there: methods would miss them."""
-    while _ENDED:
-        _ENDED.pop().remove()
-    known = weakref.ref(mine)
-    trained = {id(each) for group in mine.param_groups for each in group["params"]}
-    seen: weakref.WeakSet[Optimizer] = weakref.WeakSet()
-
-    def look(optimizer: Optimizer, _args: Any, _named: Any) -> None:
-        if known() in {None, optimizer} or optimizer in seen:
-            return
-        if any(id(each) in trained for group in optimizer.param_groups for each in group["params"]):
-            raise RuntimeError(
-                f"another optimiser ({type(optimizer).__name__}) trains this network, and its methods know nothing of "
-                f"it; step with the one that run.optimizer(...) returned"
-            )
-        seen.add(optimizer)
-
-    weakref.finalize(mine, _ENDED.append, register_optimizer_step_pre_hook(look))

@@ -27,3 +27,55 @@ LOSSES: Final[Mapping[str, Criterion]] = {
     "sequence": _sequence,
     "regression": _regression,
 }
+
+
+class UnstatedTask:
+    """The cross-entropy where no task was given, over the axis that has the classes.
+
+    torch takes axis 1 for them, and a sequence model has them last. Where shapes fit both, the last batch that fit only
+    one decides; without one it is an error. Float targets must be probabilities, or this is a regression; only the
+    first ones are read, because that waits for the device.
+    """
+
+    def __init__(self) -> None:
+        self._task: str | None = None
+        self._probabilities_seen = False
+
+    def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the loss of a batch."""
+        return self.criterion(outputs, targets)(outputs, targets)
+
+    def criterion(self, outputs: Tensor, targets: Tensor) -> Criterion:
+        """Return the loss that suits outputs and their targets. Raises ValueError if it is not known which."""
+        if outputs.dim() > 1 and not targets.is_floating_point():
+            fitting = [task for task, axis in _axes(outputs) if outputs.select(axis, 0).shape == targets.shape]
+        elif outputs.dim() > 1 and targets.shape == outputs.shape and not (self._probabilities_seen or targets.is_meta):
+            fitting = [task for task, axis in _axes(outputs) if _are_probabilities(targets, axis)]
+            if not fitting:
+                raise ValueError(
+                    f"no task was given, so this is taken for a classification, but the {targets.dtype} targets of the "
+                    f"shape {tuple(targets.shape)} are not probabilities of classes; give "
+                    f'prepare(..., task="regression"), a criterion, or task="classification" if cross-entropy is meant'
+                )
+            self._probabilities_seen = True
+        else:
+            fitting = []
+        if len(fitting) == 1:
+            self._task = fitting[0]
+        elif fitting and self._task is None:
+            raise ValueError(
+                f"outputs of the shape {tuple(outputs.shape)} could have their classes on axis 1 or on the last axis; "
+                f'give prepare(..., task="sequence") for the last one, or task="classification" for axis 1'
+            )
+        return LOSSES[self._task or "classification"]
+
+
+def _axes(outputs: Tensor) -> list[tuple[str, int]]:
+    """Return the tasks that outputs may be of, each with its axis of classes."""
+    return [("classification", 1), ("sequence", -1)][: 1 if outputs.dim() == 2 else 2]
+
+
+def _are_probabilities(targets: Tensor, axis: int) -> bool:
+    """Return whether targets add up to 1 over an axis of two or more classes, or to 0 where they are padding."""
+    sums = targets.float().sum(axis)
+    return targets.shape[axis] > 1 and bool((targets >= 0).all() & ((sums == 0) | ((sums - 1).abs() < 0.02)).all())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import warnings
 import weakref
 from contextlib import contextmanager
 from math import inf
@@ -26,12 +27,21 @@ from structlearn.seeding import seed_for
 from structlearn.sparse.optimizers import forget
 from structlearn.sparse.scores import checked_samples
 from structlearn.structure import Plan, Structure, verify
+from structlearn.structure.copies import deep_copy
 from structlearn.structure.example import Example, arguments_of, moved
 from structlearn.structure.plan import further
 from structlearn.training.agreement import Evidence, agree
+from structlearn.training.bypass import UnseenSteps, await_optimizer, refuse_others
 from structlearn.training.copies import Copies
-from structlearn.training.fit import blaming, check_methods, check_optimizer, is_scaled, refuse_others
-from structlearn.training.losses import LOSSES, Criterion
+from structlearn.training.fit import (
+    blaming,
+    check_methods,
+    check_optimizer,
+    check_options,
+    is_scaled,
+    needing_optimizer,
+)
+from structlearn.training.losses import LOSSES, Criterion, UnstatedTask
 from structlearn.training.plain import plain
 from structlearn.training.steps import Steps
 
@@ -65,7 +75,7 @@ def prepare(
     *methods: Method,
     example: Example | None = None,
     batches: Batches = (),
-    task: Task = "classification",
+    task: Task | None = None,
     criterion: Criterion | None = None,
     samples: int | None = None,
     trained: bool | None = None,
@@ -95,7 +105,8 @@ def prepare(
         batches: Pairs of inputs and targets, by which `snip` and `obd` score weights, and on which `swa` measures
             the statistics of BatchNorms. The first inputs stand in for `example`.
         task: What the network is trained for. It decides the loss: cross-entropy, or the mean squared error. In a
-            "sequence", each place has a class.
+            "sequence", each position has a class, on the last axis. By default it is a classification or a sequence, as
+            the shapes show; where they do not, or the targets are no classes, the loss raises an error.
         criterion: Another loss, called with the network's answer and the targets.
         samples: Number of training samples, for strengths that stand for a prior.
         trained: Whether the network was trained before, so that methods keep what it has learnt; by default its weights
@@ -107,13 +118,20 @@ def prepare(
     Raises:
         ValueError: a method does not suit the network, or another method.
     """
-    check_choice("task", task, LOSSES)
+    if task is not None:
+        check_choice("task", task, LOSSES)
     batches, example = checked_samples(batches, example)
     inputs = tuple(example) if isinstance(example, list) else example
-    setting = Setting(task, samples, inputs, trained, batches=None if batches in ((), []) else batches)
-    run = Training(model if inplace else copy.deepcopy(model), methods, setting, criterion=criterion, seed=seed)
+    setting = Setting(
+        task or "classification", samples, inputs, trained, batches=None if batches in ((), []) else batches
+    )
+    check_methods(methods, criterion=criterion is not None)
+    check_options(methods, model, setting)
+    loss = UnstatedTask() if task is None and criterion is None else criterion
+    run = Training(model if inplace else deep_copy(model, model), methods, setting, criterion=loss, seed=seed)
     if run.sparsifier is not None and not resuming:
         run.next_level(batches)
+    run.refuse_bypass()
     return run
 
 
@@ -153,7 +171,8 @@ class Training:
         criterion: Criterion | None = None,
         seed: int | None = None,
     ) -> None:
-        check_methods(methods, criterion=criterion is not None)
+        self._custom_loss = criterion is not None and not isinstance(criterion, UnstatedTask)
+        check_methods(methods, criterion=self._custom_loss)
         self.methods = sorted(methods, key=lambda each: each.last - each.first)
         self.setting, self._seed = setting, seed
         self._criterion = criterion or LOSSES[setting.task]
@@ -166,6 +185,7 @@ class Training:
         self.acting: list[Acting] = []
         self._copies = Copies(model)
         self._optimizer: Optimizer | None = None
+        self._unseen = UnseenSteps(model, "")
         self._last: weakref.ref[Tensor] | None = None
         self._epochs, self._best = 0, -inf
         self._first_rates: list[dict[str, Any]] = []
@@ -189,6 +209,12 @@ class Training:
             yield
 
     # --- the optimiser ---------------------------------------------------------------------------------
+
+    def refuse_bypass(self) -> None:
+        """Make it an error to train the model without :meth:`optimizer` or :meth:`begin`, if methods need them."""
+        if methods := needing_optimizer(self.methods, self.regularizers):
+            await_optimizer(self.model, methods)
+            self._unseen = UnseenSteps(self.model, methods)
 
     def optimizer(
         self, make: Callable[..., Optimizer] | None = None, *, decay: Decay = "all", **options: Any
@@ -255,6 +281,7 @@ class Training:
         self._optimizer = optimizer
         self._first_rates = [{"lr": copy.copy(each["lr"])} if "lr" in each else {} for each in optimizer.param_groups]
         Steps(optimizer, self.regularizers, self.pruner, early + late)
+        optimizer.register_step_post_hook(self._unseen.stop)
         refuse_others(optimizer)
         return optimizer
 
@@ -277,7 +304,7 @@ class Training:
             targets: The right answers: values of a regression, or classes; or the probabilities of all classes, shaped
                 as the network's answer.
         """
-        if not isinstance(outputs, Tensor) and self._criterion is LOSSES[self.setting.task]:
+        if not isinstance(outputs, Tensor) and not self._custom_loss:
             raise TypeError(
                 f"the loss of a {self.setting.task} takes one tensor of answers, and got an object of the type "
                 f"{type(outputs).__name__}; give it that tensor alone, or your own loss: prepare(..., criterion=...)"
@@ -293,9 +320,15 @@ class Training:
             if self._last is not None and self._last() is outputs:
                 raise RuntimeError("loss was called twice for one answer of the network; keep its result")
             self._last = weakref.ref(outputs)
-        targets = self.regularizers.targets(targets)
         task: Criterion = self.model.loss if isinstance(self.model, Alrao) else self._criterion
-        return self.regularizers.added(task(outputs, targets), targets)
+        if isinstance(task, UnstatedTask):  # by the targets as given, before they are smoothed
+            task = task.criterion(outputs, targets)
+        targets, heard = self.regularizers.targets(targets), self.regularizers.heard
+        loss = self.regularizers.added(task(outputs, targets), targets)
+        if self.regularizers.each and loss.requires_grad:  # a loss that is only logged does not count for the step
+            self.regularizers.heard = heard
+            loss.register_hook(lambda _: setattr(self.regularizers, "heard", True))
+        return loss
 
     def _check_begun(self) -> None:
         """Raise RuntimeError if there are methods, and no optimiser that calls them."""
@@ -318,6 +351,7 @@ class Training:
             score: Accuracy of the present network on validation samples; for a regression, minus its loss.
         """
         self._check_begun()
+        self._unseen.check()
         if self.pruner is None:
             score = agree(float(score), self._here())
             best, self._best = score > self._best, max(self._best, score)
@@ -352,10 +386,13 @@ class Training:
             raise ValueError("only a ticket has levels; prepare the network with methods.ticket()")
         if len(self.sparsifier.levels) == self.sparsifier.planned:
             return False
+        self._unseen.check()
         processes = Processes(self._here())
         choice = self.sparsifier.choose(batches, self._criterion, processes)
         self.follow(self.sparsifier.apply(choice, self._example(), processes))
         self.start_again()
+        if self.sparsifier.levels[-1].emptied:
+            warnings.warn(self.sparsifier.levels[-1].guard_warning(), stacklevel=2)
         return True
 
     def start_again(self) -> None:
@@ -432,7 +469,8 @@ class Training:
 
     def plain(self) -> nn.Module:
         """Return the trained network as a copy of plain layers, in evaluation mode: averaged, folded, without Alrao."""
-        model, regularizers = copy.deepcopy((self.model, self.regularizers))
+        self._unseen.check()
+        model, regularizers = deep_copy((self.model, self.regularizers), self.model)
         for each in self._following():
             each.answer(model)
         regularizers.remove()
@@ -471,6 +509,7 @@ class Training:
             raise ValueError("this state needs an optimiser: call run.optimizer(...) as before, then load it")
         if self.structure is not None and (plan := further(self.structure.plan, Plan.from_dict(state["plan"]))):
             self.follow(Decision(plan))
+        self._unseen.stop()
         self._keep_as(state.get("head"))
         self.model.load_state_dict(state["model"])
         if self._optimizer is not None:

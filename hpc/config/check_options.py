@@ -1,0 +1,39 @@
+"""Options of a run's methods that would be ignored: the methods themselves say which."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from structlearn.hpc.config.folder import CONFIG
+from structlearn.hpc.config.root import Config
+from structlearn.methods.method import Method
+
+
+def problems(config: Config) -> Iterator[str]:
+    """Yield a message for each option that another one overrides, unless the run has a folder and must resume."""
+    found = [
+        f"{key}.{option}: {reason}"
+        for key, method in _methods(config)
+        for option, reason in method.overridden_options()
+    ]
+    if found and not (Path(config.run_dir) / CONFIG).exists():
+        yield from found
+
+
+def ignored_options(config: Config) -> Iterator[str]:
+    """Yield a warning for each option that has no effect."""
+    trained = getattr(config.model, "weights", None) is not None
+    for key, method in _methods(config):
+        for option, reason in (*method.overridden_options(), *method.unused_options(lambda: trained)):
+            yield f"{key}.{option}: {reason}"
+
+
+def _methods(config: Config) -> list[tuple[str, Method]]:
+    """Return the sections that are methods, with their keys."""
+    sections: dict[str, object] = {
+        "optimizer": config.optimizer,
+        "pruning": config.pruning,
+        "sparsity": config.sparsity,
+    }
+    sections |= {f"regularizers.{number}": each for number, each in enumerate(config.regularizers)}
+    sections |= {f"penalties.{number}": each for number, each in enumerate(config.penalties)}
+    return [(key, each) for key, each in sections.items() if isinstance(each, Method)]

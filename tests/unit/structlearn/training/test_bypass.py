@@ -1,0 +1,135 @@
+"""What would bypass the methods of a prepared model, or one of their options, is an error or a warning."""
+
+import gc
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy, one_hot
+
+import structlearn
+from structlearn import methods as m
+
+INPUTS, CLASSES = torch.randn(12, 6, generator=torch.Generator().manual_seed(0)), torch.arange(12) % 3
+
+
+def prepared(*methods, model=None, **options):
+    torch.manual_seed(0)
+    model = model or nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 3))
+    return structlearn.prepare(model, *methods, example=INPUTS[:2], **options)
+
+
+def step(model, optimizer):
+    outputs = model(INPUTS)
+    (cross_entropy(outputs, CLASSES) if outputs.dim() == 2 else outputs.sum()).backward()
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+NEEDING = [
+    m.magnitude(share=0.3), m.ticket(), m.l2_penalty(strength=0.1), m.norm(), m.shrinknets(), m.ema(), m.swa(steps=3),
+    m.clip(), m.alrao(), m.shade(), m.reve(), m.variational(strength=0.1), m.label_smoothing(), m.label_noise(),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize("method", NEEDING, ids=lambda each: each.name)
+def test_a_foreign_optimizer_is_refused_even_if_only_the_model_is_kept(method):
+    model = prepared(method).model
+    gc.collect(0)
+    with pytest.raises(RuntimeError, match=r"this optimizer \(AdamW\) did not come from run\.optimizer"):
+        step(model, torch.optim.AdamW(model.parameters()))
+
+
+@pytest.mark.parametrize("method", [m.dropout(), m.weight_noise(), m.scala(), m.maxmin()], ids=lambda each: each.name)
+def test_methods_that_act_in_the_forward_pass_take_any_optimizer(method):
+    run = prepared(method)
+    before = next(run.model.parameters()).clone()
+    step(run.model, torch.optim.AdamW(run.model.parameters()))
+    assert not next(run.model.parameters()).equal(before)
+    assert run.plain()(INPUTS).shape == (12, 3)
+
+
+def test_begin_takes_an_optimizer_and_others_may_train_other_parameters_only():
+    run, scale = prepared(m.magnitude(share=0.5, scope="layer")), nn.Parameter(torch.ones(()))
+    other = torch.optim.SGD([scale], lr=0.1)
+    other.step()
+    step(run.model, run.begin(torch.optim.AdamW(run.model.parameters())))
+    other.step()
+    assert int(run.plain()[0].weight.count_nonzero()) <= 24
+    other.add_param_group({"params": [run.model[0].weight]})
+    with pytest.raises(RuntimeError, match=r"another optimiser \(SGD\)"):
+        other.step()
+
+
+def test_updates_by_hand_are_refused_by_plain_and_a_gradient_alone_is_not():
+    run = prepared(m.magnitude(share=0.5))
+    cross_entropy(run.model(INPUTS), CLASSES).backward()
+    run.plain()
+    for each in run.model.parameters():
+        each.data -= 0.1 * each.grad
+    with pytest.raises(RuntimeError, match=r"updated without a step of the optimizer .* bypassed magnitude"):
+        run.plain()
+
+
+def test_a_loss_that_is_only_logged_does_not_count():
+    run = prepared(m.shade())
+    optimizer, outputs = run.optimizer(), run.model(INPUTS)
+    run.loss(outputs, CLASSES)
+    cross_entropy(outputs, CLASSES).backward()
+    with pytest.raises(RuntimeError, match=r"did not come from run\.loss"):
+        optimizer.step()
+
+
+def test_without_a_task_the_shapes_tell_a_sequence_and_an_ambiguous_one_is_refused():
+    run = prepared(model=nn.Linear(6, 3))
+    square, longer = run.model(INPUTS.view(4, 3, 6)), run.model(INPUTS.view(3, 4, 6))
+    with pytest.raises(ValueError, match=r'give prepare\(\.\.\., task="sequence"\)'):
+        run.loss(square, CLASSES.view(4, 3))
+    expected = cross_entropy(run.model(INPUTS), CLASSES)
+    torch.testing.assert_close(run.loss(longer, CLASSES.view(3, 4)), expected)
+    torch.testing.assert_close(run.loss(square + 0, CLASSES.view(4, 3)), expected)
+    soft = one_hot(CLASSES).view(3, 4, 3).float()
+    torch.testing.assert_close(prepared(model=nn.Linear(6, 3)).loss(longer, soft), expected)
+    torch.testing.assert_close(prepared(model=nn.Linear(6, 3)).loss(longer.mT, CLASSES.view(3, 4)), expected)
+
+
+@pytest.mark.parametrize("outputs", [1, 3])
+def test_a_regression_without_a_task_is_refused(outputs):
+    run = prepared(model=nn.Linear(6, outputs))
+    with pytest.raises(ValueError, match=r'not probabilities of classes; give prepare\(\.\.\., task="regression"\)'):
+        run.loss(run.model(INPUTS), INPUTS[:, :outputs].abs())
+
+
+@pytest.mark.parametrize(
+    ("method", "message"),
+    [
+        (m.l1_penalty(strength=0.01, share=1.0), "l1: share: got 1 beside strength: 0.01"),
+        (m.variational(strength=0.01, share=0.5), "variational: share: got 0.5 beside strength"),
+        (m.dropconnect(layers=("2",), first_layer=True), "dropconnect: first_layer: got true beside layers"),
+        (m.norm(until_epoch=1, every_epochs=2), "until_epoch is 1, but units are first removed after epoch 2"),
+    ],
+)
+def test_an_option_that_another_overrides_is_refused(method, message):
+    with pytest.raises(ValueError, match=message):
+        prepared(method).optimizer()
+
+
+@pytest.mark.parametrize(
+    ("method", "option"),
+    [
+        (m.reve(on="y", refresh=5), "refresh"),
+        (m.alrao(heads=1, theta=0.9), "theta"),
+        (m.shrinknets(init="normal"), "init"),
+    ],
+)
+def test_an_option_without_effect_causes_a_warning(method, option):
+    with pytest.warns(UserWarning, match=f"{method.name}: {option}: it has no effect"):
+        prepared(method, trained=True)
+
+
+def test_the_warning_names_the_layer_that_pruning_has_emptied():
+    torch.manual_seed(0)
+    model = nn.Sequential(*(nn.Linear(6, 6) for _ in range(5)), nn.Linear(6, 3))
+    model[5].weight.data *= 1e-4
+    with pytest.warns(UserWarning, match="so one is kept in 5; pruning left no other weight there"):
+        prepared(m.magnitude(share=0.8), model=model)
