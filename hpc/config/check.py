@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from structlearn import methods
-from structlearn.hpc.config import check_record, check_sparsity
+from structlearn.hpc.config import check_options, check_record, check_sparsity
 from structlearn.hpc.config.data import CustomData, Images, Tabular, TextFiles
 from structlearn.hpc.config.devices import cuda_devices
 from structlearn.hpc.config.files import locate
@@ -68,6 +68,7 @@ def check(config: Config, local_ranks: int | None, world_size: int) -> None:
         *_master(config, world_size),
         *_pruning(config, world_size),
         *check_sparsity.problems(config),
+        *check_options.problems(config),
         *check_record.problems(config, world_size),
         *_penalties(config),
         *_regularizers(config),

@@ -282,6 +282,7 @@ def _as_earlier(values: Mapping[str, Any], begun: Config | None = None) -> dict[
         entries = values.get(key)
         for number, entry in enumerate(entries if isinstance(entries, list) else ()):
             newer = NEWER_IN_LISTS.get(str(entry.get("name")), {}) if isinstance(entry, dict) else {}
+            newer = {key: value for key, value in newer.items() if entry.get(INSTEAD.get(key, "")) is None}
             if begun is not None:
                 own = there[number] if number < len(there) and there[number]["name"] == entry["name"] else {}
                 newer = {key: value for key, value in newer.items() if own.get(key, ...) == value}

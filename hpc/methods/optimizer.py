@@ -29,7 +29,7 @@ def build(config: OptimizerConfig, model: nn.Module, seed: int = 0, rank: int = 
         raise RunError("model: it has no parameter that can be trained; give one that has")
     decay, device = config.weight_decay, trained[0].device
     groups = grouped(trained, spared(model, config.decay))
-    kernel: dict[str, Any] = {"foreach": True} if any(each.is_complex() for each in trained) else {"fused": True}
+    kernel: dict[str, Any] = {"fused": True} if all(_can_fuse(config, each) for each in trained) else {"foreach": True}
     match config:
         case Sgd():
             return torch.optim.SGD(
@@ -49,3 +49,9 @@ def build(config: OptimizerConfig, model: nn.Module, seed: int = 0, rank: int = 
             )  # fmt: skip
         case Alrao() | AlraoAdam():
             return config.optimizer(model, seed_for(seed, "rates", *([rank] if config.rates == "per_rank" else [])))
+
+
+def _can_fuse(config: OptimizerConfig, parameter: torch.Tensor) -> bool:
+    """Return whether a fused kernel updates a parameter. On a CPU, torch 2.13's for SGD skips most 16-bit weights."""
+    skipped = isinstance(config, Sgd) and parameter.is_cpu and parameter.element_size() == 2
+    return not (skipped or parameter.is_complex())

@@ -226,3 +226,12 @@ def test_a_long_gradient_is_clipped_over_all_parameters_together(tmp_path):
     assert free > 10
     assert change_of_one_step(tmp_path, 0.5) == pytest.approx(0.5, rel=1e-5)
     assert change_of_one_step(tmp_path, 2 * free) == pytest.approx(free)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
+def test_sgd_updates_all_weights_of_16_bits(dtype: torch.dtype) -> None:
+    model = nn.Linear(70, 1, bias=False, dtype=dtype)
+    nn.init.ones_(model.weight)
+    model.weight.grad = torch.ones_like(model.weight)
+    build(Sgd(lr=0.25), model).step()
+    assert model.weight.tolist() == [[0.75] * 70]
