@@ -85,13 +85,20 @@ def _parts(network: Trained, config: DataConfig, *, given: bool) -> dict[PartNam
             f"data: the samples of {config.name} are not those that the run was trained on, so its test samples are "
             f"not known; put the data back, or name others to score, for example with --data.root"
         )
-    source = datasets.read(config, network.config.seed, about=network.about)
+    source = datasets.read(config, network.about["split"]["data_seed"], about=network.about)
     for note in source.notes if isinstance(config, CustomData | ImageFolders) else ():
         say(f"structlearn: {note}", sys.stderr)
     published: dict[PartName, Samples | None] = {"valid": source.valid, "test": source.test}
     parts = {name: part for name, part in published.items() if part} or {"test": source.train}
     numbers = _numbers(source, parts.values(), config, network.about)
     parts = {name: _converted(part, name, network, source, numbers) for name, part in parts.items()}
+    for name, part in parts.items():
+        if count := network.count_trained_on(part):
+            say(
+                f"structlearn: {count:,} of these {len(part):,} {name} samples were trained on, so the score is too "
+                f"good; without other data, evaluate scores the run's own held-out samples",
+                sys.stderr,
+            )
     classes = None if source.task == "regression" else numbers.to(network.device)
     return {
         name: (len(part), _renumbered(network.batches(part, config, network.scaler), classes, config))

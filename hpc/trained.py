@@ -13,6 +13,7 @@ from structlearn.hpc.config.data import DataConfig
 from structlearn.hpc.config.devices import cpu_cores
 from structlearn.hpc.data.batches import Batch
 from structlearn.hpc.data.dataset import DataSet, Samples, same_samples
+from structlearn.hpc.data.sample_keys import Role, sample_keys
 from structlearn.hpc.data.scaling import Scaler
 from structlearn.hpc.methods import inheritance
 from structlearn.hpc.methods.answer import read
@@ -69,6 +70,13 @@ class Trained:
         inherited, labels = inheritance.load(self._run_dir), self.about["labels"]
         found = data.load(config, self.config.seed, look=False, begun=True, inherited=inherited, known=labels)
         return found if same_samples(found.fingerprint(), self.fingerprint) else None
+
+    def count_trained_on(self, samples: Samples) -> int:
+        """Return how many of these samples the weights were trained on; 0 if that cannot be known."""
+        history = inheritance.sample_history(self._run_dir, self.about, self.config, self.config.data)
+        if history is None or not history.identifies_samples:
+            return 0
+        return int((history.roles_of(sample_keys(samples)) == Role.TRAIN).sum())
 
     def batches(self, samples: Samples, config: DataConfig, scaler: Scaler | None = None) -> Iterator[Batch]:
         """Yield samples in order as the network takes them, normalised as in training.

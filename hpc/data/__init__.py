@@ -78,21 +78,22 @@ def load(
         from structlearn.hpc.data import images
 
         shape: tuple[int, ...] = (3, config.size, config.size)
-        mean, std = images.statistics(train, config)
+        measured = mean, std = images.statistics(train, config)
         kind: InputType = "float32"
         content = images.content_checksum(train, valid, test)
     else:
         standardise = source.task == "regression" and _standardised(config)
-        inputs, targets = _measured(train, config, targets=standardise)
+        inputs, targets = _measured(train, config, many=standardise or inherited is not None)
         scaler = Scaler.of(targets) if standardise else None
         shape = tuple(inputs.shape[1:])
         if isinstance(config, Images):
             check_padding(config, *shape[1:])
         mean, std = _statistics(inputs, config)
+        measured = statistics(inputs) if inherited and inputs.dtype != torch.int64 and not mean.dim() else (mean, std)
         kind = "int64" if inputs.dtype == torch.int64 else "float32"
     notes += split_notes
     if inherited is not None:
-        mean, std, scaling_notes = inherited.input_scaling(config, mean, std, details.get("columns", []))
+        mean, std, scaling_notes = inherited.input_scaling(config, (mean, std), measured, details.get("columns", []))
         scaler, notes = inherited.target_scaling(scaler, source.labels), notes + scaling_notes
     if scaler is None:  # float64 is for the difference from the mean
         train, valid, test = (
@@ -246,19 +247,19 @@ def _standardised(config: DataConfig) -> bool:
     return isinstance(config, Tabular | CustomData) and config.standardize_targets
 
 
-def _measured(train: Samples, config: DataConfig, *, targets: bool) -> tuple[Tensor, Tensor]:
+def _measured(train: Samples, config: DataConfig, *, many: bool) -> tuple[Tensor, Tensor]:
     """Return the training samples, or as many as are needed, whose shape, type and statistics those of all are.
 
     Args:
         train: the training samples.
         config: the section ``data``.
-        targets: whether statistics of the targets are needed, too.
+        many: whether statistics are needed even if ``data.normalize`` needs none.
     """
     if isinstance(train, Part):
         return train.inputs, train.targets
     assert isinstance(train, Objects)
     assert isinstance(config, CustomData)
-    read = train.some(1 if config.normalize != "channel" and not targets else MEASURED)
+    read = train.some(1 if config.normalize != "channel" and not many else MEASURED)
     return read.inputs, read.targets
 
 

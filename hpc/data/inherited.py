@@ -11,6 +11,8 @@ from structlearn.hpc.config.data import CustomData, DataConfig
 from structlearn.hpc.data.sample_keys import SampleHistory
 from structlearn.hpc.data.scaling import Scaler
 
+Scaling = tuple[Tensor, Tensor]
+"""Mean and standard deviation."""
 MAX_SCALE_RATIO: Final = 20.0
 """Unnamed inputs that are typically this many times larger or smaller than the earlier ones are other quantities."""
 
@@ -37,16 +39,17 @@ class Inherited:
         return int(self.about.get("split", {}).get("data_seed", seed)) if same_function else seed
 
     def input_scaling(
-        self, config: DataConfig, mean: Tensor, std: Tensor, columns: list[str]
+        self, config: DataConfig, own: Scaling, measured: Scaling, columns: list[str]
     ) -> tuple[Tensor, Tensor, tuple[str, ...]]:
         """Return the mean and standard deviation that scale the new run's inputs, and notes for the user.
 
         Args:
             config: the section ``data`` of the new run.
-            mean: what that section alone would subtract.
-            std: what it would divide by.
+            own: the scaling by that section alone.
+            measured: mean and standard deviation of the inputs.
             columns: names of the inputs, if the data are a table.
         """
+        mean, std = own
         if not self.about.get("input_type", "float32").startswith("float"):  # tokens
             return mean, std, ()
         old_mean, old_std = torch.tensor(self.about["mean"]).float(), torch.tensor(self.about["std"]).float()
@@ -56,7 +59,7 @@ class Inherited:
             return mean, std, ()
         if _is_unscaled(mean, std) and _is_unscaled(old_mean, old_std):  # bytes in one run, 0 to 1 in the other
             return mean, std, ()
-        if obstacle := self._obstacle(config, mean, std, old_mean, old_std, columns):
+        if obstacle := self._obstacle(config, *measured, old_mean, old_std, columns):
             return mean, std, (f"model.weights: inputs are not scaled as in {self.source}: {obstacle}",)
         if renamed:
             same = torch.tensor([new == old for new, old in zip(columns, old_columns, strict=True)])
@@ -85,7 +88,7 @@ class Inherited:
             return "data.normalize asks for another scaling; leave it out to keep that of the weights"
         if mean.dim() and old_mean.dim() and mean.shape != old_mean.shape:
             return f"its samples have the shape {tuple(self.about['input_shape'])}"
-        if normalize == "channel" and not (_named(columns) and _named(self.about.get("columns", []))):
+        if not (_named(columns) and _named(self.about.get("columns", []))):
             spread, offset = float((std / old_std).median()), float(((mean - old_mean) / old_std).abs().median())
             if _is_unscaled(old_mean, old_std):
                 return "" if max(spread, offset) < MAX_SCALE_RATIO else "it did not scale them, and these are large"

@@ -33,38 +33,42 @@ def inherit(pretrained: Pretrained | None, config: DataConfig) -> Inherited | No
     """
     if pretrained is None or pretrained.about is None:
         return None
-    about, source = dict(pretrained.about), pretrained.source
-    if pretrained.config is not None and (path := Path(source) / SAMPLES).exists():
-        with _opened(path) as arrays:
-            history = _history(arrays)
-    else:
-        about, history = _repeat_split(about, pretrained.config, config)
-    return Inherited(source, about, history, pretrained.output_scaler)
+    history = sample_history(Path(pretrained.source), pretrained.about, pretrained.config, config)
+    count = {} if history is None else {"samples": history.count}
+    about = {**pretrained.about, "split": {**pretrained.about.get("split", {}), **count}}
+    return Inherited(pretrained.source, about, history, pretrained.output_scaler)
 
 
-def _repeat_split(
-    about: dict[str, Any], old: Config | None, new: DataConfig
-) -> tuple[dict[str, Any], SampleHistory | None]:
-    """Find the samples of weights that have no list of them: an exported file, or a run of an earlier version.
+def sample_history(source: Path, about: Mapping[str, Any], old: Config | None, new: DataConfig) -> SampleHistory | None:
+    """Return the samples that trained weights have met; None if they cannot be known.
 
-    The earlier split is drawn again, from the earlier data or from the new run's. Its checksum shows whether that
-    worked.
+    An exported file and a run of an earlier version have no list of them. Their split is drawn again, from the earlier
+    data or from the new ones, and its checksum shows whether that worked.
+
+    Args:
+        source: the run's folder, or the exported file.
+        about: facts about the data of the weights.
+        old: the configuration of their run, if there is a folder.
+        new: the data that the weights are now used on.
     """
+    if old is not None and (source / SAMPLES).exists():
+        with _opened(source / SAMPLES) as arrays:
+            return _history(arrays)
     split = about.get("split", {})
     if "checksum" not in split:  # exported by an earlier version
-        return about, None
+        return None
     settings = {key: value for key, value in split["settings"].items() if hasattr(new, key)}
     candidates = [] if old is None else [old.data]
     if new.name == about["name"]:
         candidates.append(replace(new, **settings))
     for candidate in candidates:
         try:
-            dataset = data.load(candidate, split["seed"], look=False, begun=True)
+            dataset = data.load(candidate, split["seed"], look=False, begun=True, known=about["labels"])
         except (ConfigError, RunError):  # the files have been moved or changed
             continue
         if same_samples(split["checksum"], dataset.fingerprint()):
-            return about | {"split": split | dataset.about()["split"]}, SampleHistory.of(dataset)
-    return about, None
+            return SampleHistory.of(dataset)
+    return None
 
 
 def save(run_dir: Path, dataset: DataSet, inherited: Inherited | None) -> None:

@@ -147,7 +147,10 @@ def test_an_output_layer_for_other_classes_starts_anew_and_is_named(trained, tmp
     np.savez(tmp_path / "x.npz", x=np.random.default_rng(0).normal(size=(90, 64)), y=np.arange(90) % 3)
     mlp = trained(model=MLP)
     parts = begun(tmp_path / "new", told, data=data, model={**MLP, "weights": str(mlp)})
-    assert told[1:] == [f"{mlp}: all layers start from it but head, with new weights"]
+    assert told[1:] == [
+        f"model.weights: inputs are not scaled as in {mlp}: its samples have the shape (1, 8, 8)",
+        f"{mlp}: all layers start from it but head, with new weights",
+    ]
     new = build(configured(tmp_path, model=MLP).model, SimpleNamespace(input_shape=(64,), outputs=3), 0)
     assert torch.equal(parts.model.head.weight, new.head.weight)
     assert torch.equal(parts.model.features[1].weight, read(mlp).model.features[1].weight)

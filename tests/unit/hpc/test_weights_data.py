@@ -174,6 +174,17 @@ def test_equal_inputs_are_no_leak(fit):
     assert predict("second")["target"].tolist() == predict("first")["target"].tolist()
 
 
+@pytest.mark.parametrize("listed", [True, False])
+def test_evaluate_says_how_many_of_other_samples_were_trained_on(listed, fit, capsys, tmp_path):
+    fit("first", table("rows.csv", rows(200)))
+    if not listed:
+        (tmp_path / "first" / SAMPLES).unlink()
+    evaluate("first", table("new.csv", rows(50, 1000)))
+    assert "trained on" not in capsys.readouterr().err
+    evaluate("first", {"test": 0.5})
+    assert "144 of these 200 test samples were trained on" in capsys.readouterr().err
+
+
 class Numbered(Dataset):
     def __len__(self):
         return 200
@@ -292,6 +303,7 @@ def arrays(scale=1.0, shift=0.0, count=100):
         ({"normalize": "channel", "shift": 5}, {"shift": 5}, True),
         ({}, {"normalize": "channel", "shift": 2}, True),
         ({"normalize": "channel"}, {"normalize": "channel", "scale": 1000}, False),
+        ({"normalize": "channel", "scale": 60, "shift": 120}, {"scale": 0.2}, False),
     ],
 )
 def test_arrays_keep_the_scaling_unless_they_are_of_another_magnitude(first, second, kept, fit):
