@@ -36,8 +36,8 @@ class Network:
     other networks for images. Not for `lstm`; layer not with `pruning` that removes units."""
     weights: Place | None = None
     """Trained weights to start from: the folder of a run that has ended, or a file in the format safetensors, of
-    ``structlearn export``, torchvision or timm. An output layer for another number of classes starts anew. null: all
-    weights are drawn."""
+    ``structlearn export``, torchvision or timm. The output layer for other classes gets new weights. The split,
+    input scaling, columns and class names of an earlier run are kept. null: all weights are drawn."""
     initialisation: Start = "he"
     """How hidden linear layers and convolutions are drawn. he: so that the activation keeps the variance; edge: at the
     edge of chaos, where gradients keep their size, too; glorot: uniform, by the numbers of inputs and outputs;
