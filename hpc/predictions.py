@@ -16,6 +16,7 @@ from structlearn.hpc.data.inputs import read
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.prediction_files import Arrays, Batched, write_batches
 from structlearn.hpc.trained import Trained
+from structlearn.regularizers.smoothing import IGNORED
 
 
 def predict(run_dir: Path | str, inputs: Any = None, *, probabilities: bool = False) -> Arrays:
@@ -31,8 +32,8 @@ def predict(run_dir: Path | str, inputs: Any = None, *, probabilities: bool = Fa
     Returns:
         Arrays with a row for each sample. `sample`: its number from 0, or the path of an image. For classes: `class`,
         by its name, and its `probability`; `probabilities` (samples, classes). For a regression: `prediction`, in the
-        units of the targets. `target`: the right answer, for the run's own samples. And `outputs`: names of the classes
-        or targets.
+        units of the targets. `target`: the right answer, for the run's own samples; empty where it is ignored (-100).
+        And `outputs`: names of the classes or targets.
 
     Raises:
         RunError: the run has not ended, its data have changed, or a file is damaged.
@@ -75,7 +76,8 @@ def predict_batches(run_dir: Path | str, inputs: Any = None, *, probabilities: b
                 found |= {"class": labels[best.numpy()], "probability": probability.numpy()}
                 if probabilities:
                     found["probabilities"] = shares.numpy()
-                known = labels[targets.cpu().numpy()]
+                classes = targets.cpu().numpy()
+                known = np.where(classes == IGNORED, "", labels[classes.clip(min=0)])
             yield found | {"target": known} if inputs is None else found
 
     return Batched(len(samples), labels, batches())

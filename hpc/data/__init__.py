@@ -148,7 +148,7 @@ def read(
         case TextFiles():
             from structlearn.hpc.data import text
 
-            return text.read(files, config.length)
+            return text.read(files, config.length, all_characters=bool(about))
         case Tabular():
             from structlearn.hpc.data import tabular
 
@@ -156,7 +156,7 @@ def read(
         case CustomData():
             from structlearn.hpc.data import own
 
-            return own.read(config, seed, about["labels"] if about else known)
+            return own.read(config, seed, known, about=about)
         case ImageFiles():
             return _read_images(config.name, files)
 

@@ -67,7 +67,7 @@ def _cell_text(cell: Any, decimal: Mark) -> str:
     """Return a cell as a csv file has it."""
     match cell:
         case str():
-            return cell
+            return cell.encode(errors="replace").decode()  # JSON can hold half of a surrogate pair
         case None:
             return ""
         case float():
@@ -75,6 +75,6 @@ def _cell_text(cell: Any, decimal: Mark) -> str:
         case datetime() if cell.time() == time():
             return cell.date().isoformat()
         case list() | dict():
-            return json.dumps(cell, ensure_ascii=False)
+            return json.dumps(cell)
         case _:
             return str(cell)

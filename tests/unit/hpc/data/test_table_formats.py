@@ -143,6 +143,7 @@ def predicted(training: str, given: Any, **keys: Any) -> list[list[float]]:
         (SHOPS, ",\nnorth,1\n", [EMPTY, NORTH]),
         (SHOPS, "north,\nsouth,3\n", [[1, 0, 2], SOUTH]),
         (SHOPS, '{"shop": "north", "amount": 1}\n{}\n{"amount": 3, "shop": "south"}', [NORTH, EMPTY, SOUTH]),
+        (SHOPS, '{"shop": "north", "amount": 1, "note": "cut \\ud83d"}', [NORTH]),
         (SHOPS.replace("\n", "\nname,kilograms,word\n", 1), "shop,amount\nname,kilograms\nnorth,1\n", [NORTH]),
         (AMOUNTS, 'amount\n\n1\n\n""\nNA\n3\n\n', [[2], [1], [2], [2], [2], [3], [2]]),
         (AMOUNTS, "\r\n1\r\n\r\n3\r\n", [[2], [1], [2], [3]]),
