@@ -1,29 +1,32 @@
-"""Export of a run's trained network, as one file that does not need this package.
+"""Export of a run's trained network, as a file that does not need this package.
 
 Scaling layers, switches, heads, factors of residual branches and BatchNorms are folded away first. The file holds plain
-torch layers, as small as the run has made them.
+torch layers, as small as the run has made them. It is put in place only if it gives the outputs of the run's model.
 """
 
-import io
-import json
-import logging
-import warnings
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from tempfile import TemporaryDirectory
+from typing import Final, NamedTuple
 
-import torch
-from torch import Tensor, nn
+from torch import nn
 
 from structlearn import __version__
-from structlearn.hpc.config.folder import write_atomically
+from structlearn.alrao import Alrao
+from structlearn.equivalence import Reference
+from structlearn.hpc.config.folder import sync_folder
 from structlearn.hpc.config.read import run_id
 from structlearn.hpc.errors import RunError
+from structlearn.hpc.export_formats import FORMATS, Exportable, exporting
 from structlearn.hpc.methods.answer import read
 from structlearn.hpc.methods.network import described
-from structlearn.hpc.methods.weights import BATCH_NORMS, METADATA, describe
 from structlearn.merge import Merged, merge_batch_norms
+from structlearn.rescale import rescale, rescale_by_hook
+from structlearn.structure.precision import exact
+from structlearn.training import plain
+
+_SOLE_HEAD: Final = 0.999
+"""Posterior from which Alrao's best head stands for the mixture of all."""
 
 
 class Exported(NamedTuple):
@@ -31,52 +34,104 @@ class Exported(NamedTuple):
 
     bytes: int
     parameters: int
-    passed_over: tuple[str, ...]
-    """Damaged checkpoints that were skipped for an older one, one sentence each."""
-
-
-class Answer(NamedTuple):
-    """The trained network of a run: plain layers, on the CPU, in evaluation mode."""
-
-    model: nn.Module
-    example: Tensor
-    """A batch of zeros, (2, *input_shape)."""
-    about: dict[str, Any]
-    """Metadata about the model and the data."""
-    passed_over: tuple[str, ...]
-    merged: Mapping[str, Merged]
-    """BatchNorms that were merged into the layers before them."""
+    notes: tuple[str, ...]
+    """What the user should know, such as damaged checkpoints that were skipped, one sentence each."""
 
 
 def export(run_dir: Path, kind: str, out: Path) -> Exported:
-    """Write the trained network of a run to a file.
+    """Write the trained network of a run to a file, once that is seen to give the outputs of the run's model.
 
     Args:
         run_dir: the run's folder; nothing in it is changed.
-        kind: the file format, a key of WRITERS.
+        kind: the file format, a key of FORMATS.
         out: the file; an existing one is replaced.
 
     Raises:
-        RunError: the run has not ended, its checkpoints are damaged, or the file cannot be written.
+        RunError: the run has not ended, its checkpoints are damaged, the format cannot hold the network, or the file
+            cannot be written.
         ConfigError: there is no run.
     """
-    answer = load(run_dir)
-    with quiet():
-        content = WRITERS[kind](answer, json.dumps(answer.about))
+    network = load(run_dir)
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
-        write_atomically(out, content)
+        with TemporaryDirectory(".tmp", f".{out.name}.", out.parent) as folder:
+            staged = Path(folder, out.name)
+            notes = [*network.notes, *_write_checked(network, kind, staged)]
+            size = sum(each.stat().st_size for each in staged.parent.iterdir())
+            for weights in set(staged.parent.iterdir()) - {staged}:
+                out.unlink(missing_ok=True)  # an earlier graph must never meet these weights
+                weights.replace(out.with_name(weights.name))
+                notes.append(f"the weights are in {out.with_name(weights.name)}; keep that file beside {out.name}")
+            staged.replace(out)
+        sync_folder(out.parent)
     except OSError as error:
         raise RunError(f"{out} cannot be written ({error.strerror or error}); choose another --out") from None
-    parameters = sum(parameter.numel() for parameter in answer.model.parameters())
-    return Exported(len(content), parameters, answer.passed_over)
+    return Exported(size, sum(parameter.numel() for parameter in network.model.parameters()), tuple(notes))
 
 
-def load(run_dir: Path) -> Answer:
+def _write_checked(network: Exportable, kind: str, path: Path) -> list[str]:
+    """Write a file, run it, and return any notes. Raises RunError unless it gives the outputs of the run's model."""
+    others, reference = " or ".join(name for name in FORMATS if name != kind), network.reference
+    try:
+        with exporting():
+            FORMATS[kind].write(network, path)
+        with exporting(), exact():
+            difference = reference.error(FORMATS[kind].run(network, path))
+    except (RunError, OSError):
+        raise
+    except Exception as error:
+        raise RunError(
+            f"this network cannot be written as {kind} and run again ({_reason(error)}); take --format {others}"
+        ) from error
+    if difference <= reference.tolerance:
+        return []
+    if reference.is_random and kind == "onnx":
+        return ["the network draws random numbers in evaluation mode, so the file's outputs could not be compared"]
+    raise RunError(
+        f"as {kind} this network gives other outputs than the run's model (by {difference:.2g} of the largest output; "
+        f"rounding explains {reference.tolerance:.2g}), so no file is written; take --format {others}"
+    )
+
+
+def _reason(error: BaseException) -> str:
+    """Return the first line of the error that has caused an error."""
+    while error.__cause__ is not None:
+        error = error.__cause__
+    return f"{type(error).__name__}: {str(error).strip()}".partition("\n")[0][:300]
+
+
+def load(run_dir: Path) -> Exportable:
     """Load the trained network from a run's newest intact checkpoint, as plain layers. Raises as :func:`export`."""
-    ended = read(run_dir)
+    ended = read(run_dir, plain=False)
+    trained, scaler, notes = ended.model, ended.scaler, ended.passed_over
+    if isinstance(trained, Alrao):
+        if (posterior := float(trained.switch.posterior().max())) < _SOLE_HEAD:
+            notes += (
+                f"the file has Alrao's best head (posterior {posterior:.3f}); evaluate and predict mix all heads",
+            )
+        trained = trained.best()
     merged: dict[str, Merged] = {}
-    model = merge_batch_norms(ended.model, ended.example, merged)
+    with exact():
+        try:
+            reference = Reference(trained, ended.example)
+        except Exception as error:
+            raise RunError(
+                f"{run_dir}: the network fails on the CPU ({_reason(error)}), where an export is compared with it; let "
+                f"its forward pass take the device from its inputs"
+            ) from error
+        model = trained
+        with suppress(ValueError):  # a switch behind a layer with shared weights
+            model = plain(trained)
+        if scaler is not None:
+            reference.rescale(scaler.std, scaler.mean)
+            if model is not trained:
+                rescale(model, scaler.std, scaler.mean)
+        if is_plain := model is not trained and reference.matches(model):
+            merge_batch_norms(model, ended.example, merged)
+        else:
+            model = trained
+            if scaler is not None:
+                rescale_by_hook(model, scaler.std, scaler.mean)
     about = {
         "version": __version__,
         "run_id": run_id(ended.config),
@@ -84,7 +139,7 @@ def load(run_dir: Path) -> Answer:
         "widths": widths(model),
         "data": ended.data,
     }
-    return Answer(model, ended.example, about, ended.passed_over, merged)
+    return Exportable(model, ended.example, about, notes, merged, reference, is_plain)
 
 
 def widths(model: nn.Module) -> dict[str, int]:
@@ -96,84 +151,3 @@ def widths(model: nn.Module) -> dict[str, int]:
         for size in sizes
         if isinstance(getattr(module, size, None), int)
     }
-
-
-# --- formats -------------------------------------------------------------------------------------------
-
-
-def pt2(answer: Answer, about: str) -> bytes:
-    """Return a torch.export program for batches of any size; use it as `torch.export.load(FILE).module()(x)`."""
-    file = io.BytesIO()
-    torch.export.save(_program(answer), file, extra_files={f"{METADATA}.json": about})
-    return file.getvalue()
-
-
-def onnx(answer: Answer, about: str) -> bytes:
-    """Return an ONNX model with `input` (batch, ...) and `output` (batch, ...)."""
-    program = torch.onnx.export(
-        _program(answer),
-        (),
-        dynamo=True,
-        input_names=["input"],
-        output_names=["output"],
-        dynamic_shapes=({0: "batch"},),
-        verbose=False,
-    )
-    assert program is not None
-    program.model.metadata_props[METADATA] = about
-    model = program.model_proto
-    batch = model.graph.input[0].type.tensor_type.shape.dim[0].dim_param  # torch 2.6 keeps a name of its own
-    for value in (*model.graph.input, *model.graph.output, *model.graph.value_info):
-        for axis in value.type.tensor_type.shape.dim:
-            if batch and axis.dim_param == batch:
-                axis.dim_param = "batch"
-    content: bytes = model.SerializeToString()
-    return content
-
-
-def safetensors(answer: Answer, about: str) -> bytes:
-    """Return parameters and buffers by their names; the metadata describes the network that they belong to.
-
-    They also hold what a run that starts from the file needs to get the BatchNorms back.
-    """
-    from safetensors.torch import save
-
-    tensors = {name: value.detach().clone().contiguous() for name, value in answer.model.state_dict().items()}
-    return save(tensors, {METADATA: about} | ({BATCH_NORMS: describe(answer.merged)} if answer.merged else {}))
-
-
-WRITERS: Final[Mapping[str, Callable[[Answer, str], bytes]]] = {
-    "pt2": pt2,
-    "onnx": onnx,
-    "safetensors": safetensors,
-}
-
-
-def _program(answer: Answer) -> torch.export.ExportedProgram:
-    """Return the program for batches of any size from which both pt2 and ONNX are made.
-
-    So the network is traced in one way for both. TorchScript, and ONNX by tracing, are deprecated.
-    """
-    try:
-        shapes = ({0: torch.export.Dim("batch")},)
-        return torch.export.export(answer.model, (answer.example,), dynamic_shapes=shapes, strict=False)
-    except Exception as error:
-        reason = str(error).strip().partition("\n")[0]
-        raise RunError(
-            f"torch.export cannot follow this network's forward pass for batches of any size ({reason}); "
-            f"take --format safetensors, which holds the weights alone"
-        ) from error
-
-
-@contextmanager
-def quiet() -> Iterator[None]:
-    """Silence torch's log messages and warnings during an export."""
-    log = logging.getLogger("torch.onnx")
-    level = log.level
-    log.setLevel(logging.ERROR)
-    try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")
-            yield
-    finally:
-        log.setLevel(level)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import operator
+from collections import Counter
 from threading import Lock
 from typing import TYPE_CHECKING, Any, Final
 
@@ -33,6 +34,18 @@ def graph_of(model: nn.Module) -> fx.Graph | None:
             return _Tracer().trace(model)
     except Exception:  # noqa: BLE001  a forward pass may raise any error when it is given a proxy
         return None
+
+
+def used_once(model: nn.Module, graph: fx.Graph) -> set[str]:
+    """Return the names of the modules that a graph calls once, and whose tensors are neither shared nor read by it."""
+    calls = Counter(str(node.target) for node in graph.nodes if node.op == "call_module")
+    read = {str(node.target).rpartition(".")[0] for node in graph.nodes if node.op == "get_attr"}
+    owners = Counter(each for _, each in model.named_parameters(remove_duplicate=False))
+    return {
+        name
+        for name, count in calls.items()
+        if count == 1 and name not in read and all(owners[each] == 1 for each in model.get_submodule(name).parameters())
+    }
 
 
 def chain_of(model: nn.Module) -> fx.Graph:

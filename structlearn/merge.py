@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.utils.fusion import fuse_conv_bn_weights, fuse_linear_bn_weights
+from torch.nn.utils.parametrize import is_parametrized
 
-from structlearn.flow import graph_of
+from structlearn.equivalence import FULL_PRECISION, Reference, is_unmodified, preserved
+from structlearn.flow import graph_of, used_once
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
 CONVOLUTIONS: Final = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
+BATCH_NORMS: Final = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
+TOLERANCE: Final = 1e-4
+"""Largest change that merging may make, relative to the largest output."""
 
 
 class Merged(NamedTuple):
@@ -37,8 +42,9 @@ def merge_batch_norms(model: nn.Module, example: Tensor, merged: dict[str, Merge
     In evaluation a BatchNorm scales and shifts each channel; the weight and the bias of the layer before it can do the
     same. The BatchNorm becomes an nn.Identity, so names stay. The layer gets a bias if it had none. A BatchNorm is kept
     if it comes first, if it follows an activation, a sum or a concatenation, if it has no running statistics, or if its
-    layer's output has other uses. All of them are kept if the forward pass depends on values, since the network's graph
-    is then unknown.
+    layer's output or weights have other uses; if either has a hook, a parametrization, its own forward pass or weights
+    in 16 bits; and if merging it changes the outputs for random inputs. All of them are kept if the forward pass
+    depends on values, since the network's graph is then unknown.
 
     Args:
         model: The network, in evaluation mode. Its output stays the same up to rounding; it is no longer suited to
@@ -46,33 +52,65 @@ def merge_batch_norms(model: nn.Module, example: Tensor, merged: dict[str, Merge
         example: A batch that the network can be called with.
         merged: Gets what was merged, by the BatchNorms' names; see :func:`unmerged`.
     """
-    modules = dict(model.named_modules())
-    graph = graph_of(model)
-    if graph is None:
+    pairs = _pairs(model, example)
+    if not pairs:
         return model
-    calls = Counter(str(node.target) for node in graph.nodes if node.op == "call_module")
-    users = Counter(parameter for module in modules.values() for parameter in module.parameters(recurse=False))
-    flat = _takes_a_matrix(model, modules, example)
+    reference = Reference(model, example)
+    if not _try_merging(model, pairs, reference, merged):
+        for name, layer in pairs.items():
+            _try_merging(model, {name: layer}, reference, merged)
+    return model
+
+
+def _pairs(model: nn.Module, example: Tensor) -> dict[str, str]:
+    """Return the name of the layer before each BatchNorm that the graph allows to merge, by the BatchNorm's name."""
+    modules = dict(model.named_modules())
+    if not any(isinstance(each, BATCH_NORMS) for each in modules.values()):
+        return {}
+    with preserved(model):
+        graph = graph_of(model)
+    if graph is None:
+        return {}
+    once, flat, pairs = used_once(model, graph), _takes_a_matrix(model, modules, example), {}
     for node in graph.nodes:
         if node.op != "call_module" or not node.args or getattr(node.args[0], "op", "") != "call_module":
             continue
         before: Any = node.args[0]
-        name = str(node.target)
-        layer, norm = modules[str(before.target)], modules[name]
-        alone = calls[name] == calls[str(before.target)] == 1 == len(before.users)
-        own = all(users[parameter] == 1 for each in (layer, norm) for parameter in each.parameters())
-        if alone and own and _fit(layer, norm) and (not isinstance(layer, nn.Linear) or name in flat):
-            found = _merge(str(before.target), layer, norm)
-            if merged is not None:
-                merged[name] = found
+        name, layer = str(node.target), modules[str(before.target)]
+        alone = {name, before.target} <= once and len(before.users) == 1
+        if alone and _fit(layer, modules[name]) and (not isinstance(layer, nn.Linear) or name in flat):
+            pairs[name] = str(before.target)
+    return pairs
+
+
+def _fit(layer: Any, norm: Any) -> bool:
+    """Return whether both modules compute just what torch's own do, with running statistics and in full precision."""
+    if type(layer) not in (nn.Linear, *CONVOLUTIONS) or not isinstance(norm, BATCH_NORMS):
+        return False
+    plain = type(norm).forward in {each.forward for each in BATCH_NORMS} and not is_parametrized(norm)
+    fixed = norm.running_mean is not None and not norm.training
+    return plain and fixed and is_unmodified(layer) and is_unmodified(norm) and layer.weight.dtype in FULL_PRECISION
+
+
+def _try_merging(
+    model: nn.Module, pairs: Mapping[str, str], reference: Reference, merged: dict[str, Merged] | None
+) -> bool:
+    """Merge BatchNorms into their layers and return True; or undo it and return False if the outputs change."""
+    found = {}
+    with ExitStack() as undo:
+        for name, layer_name in pairs.items():
+            layer, norm = model.get_submodule(layer_name), model.get_submodule(name)
             parent, _, leaf = name.rpartition(".")
-            setattr(model.get_submodule(parent), leaf, nn.Identity())
-    return model
-
-
-def _fit(layer: nn.Module, norm: nn.Module) -> bool:
-    statistics = isinstance(norm, _BatchNorm) and norm.running_mean is not None
-    return statistics and type(layer) in (nn.Linear, *CONVOLUTIONS)
+            for owner, key in ((layer, "weight"), (layer, "bias"), (model.get_submodule(parent), leaf)):
+                undo.callback(setattr, owner, key, getattr(owner, key))
+            found[name] = _merge(layer_name, layer, norm)
+            setattr(model.get_submodule(parent), leaf, nn.Identity().eval())
+        if not reference.matches(model, TOLERANCE):
+            return False
+        undo.pop_all()
+    if merged is not None:
+        merged.update(found)
+    return True
 
 
 def _takes_a_matrix(model: nn.Module, modules: Mapping[str, nn.Module], example: Tensor) -> set[str]:
@@ -80,7 +118,7 @@ def _takes_a_matrix(model: nn.Module, modules: Mapping[str, nn.Module], example:
     found: set[str] = set()
 
     def look(name: str, given: tuple[Any, ...]) -> None:
-        if given[0].dim() == 2:
+        if given and given[0].dim() == 2:
             found.add(name)
 
     hooks = [
@@ -88,7 +126,8 @@ def _takes_a_matrix(model: nn.Module, modules: Mapping[str, nn.Module], example:
         for name, module in modules.items()
         if isinstance(module, _BatchNorm)
     ]
-    model(example)
+    with preserved(model):
+        model(example.clone())
     for hook in hooks:
         hook.remove()
     return found

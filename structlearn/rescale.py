@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 from torch import Tensor, nn
 
-from structlearn.flow import graph_of
+from structlearn.equivalence import FULL_PRECISION, is_unmodified, preserved
+from structlearn.flow import graph_of, used_once
 
 if TYPE_CHECKING:
     from torch import fx
@@ -27,11 +28,16 @@ def rescale(model: nn.Module, scale: Tensor, shift: Tensor) -> None:
             channel of a map, (C, 1, 1), or of one number for all.
         shift: Added to it, of the same shape.
     """
-    if fold(model, scale, shift):
-        return
+    if not fold(model, scale, shift):
+        rescale_by_hook(model, scale, shift)
+
+
+def rescale_by_hook(model: nn.Module, scale: Tensor, shift: Tensor) -> None:
+    """Do as :func:`rescale` without changing a layer: by a hook and two buffers, in float32 at least."""
     like = next(model.parameters(), torch.zeros(()))
-    model.register_buffer("answer_scale", scale.to(like))
-    model.register_buffer("answer_shift", shift.to(like))
+    dtype = torch.promote_types(like.dtype.to_real(), torch.float32)
+    model.register_buffer("answer_scale", scale.to(like.device, dtype))
+    model.register_buffer("answer_shift", shift.to(like.device, dtype))
     model.register_forward_hook(_scaled)
 
 
@@ -48,7 +54,7 @@ def fold(model: nn.Module, scale: Tensor, shift: Tensor) -> bool:
         return False
     layer: Any = model.get_submodule(name)
     elsewhere = scale.numel() > 1 and scale.dim() != layer.weight.dim() - 1  # the numbers are for another axis
-    if elsewhere or layer.bias is None:
+    if elsewhere or layer.bias is None or layer.weight.dtype not in FULL_PRECISION:
         return False
     scale, shift = (each.to(layer.weight.device).double().flatten() for each in (scale, shift))
     layer.weight.copy_(layer.weight * scale.view(-1, *[1] * (layer.weight.dim() - 1)))
@@ -57,23 +63,24 @@ def fold(model: nn.Module, scale: Tensor, shift: Tensor) -> bool:
 
 
 def last_linear(model: nn.Module) -> str | None:
-    """Return the name of the linear layer or convolution whose output is the network's answer, or None."""
-    graph, modules = graph_of(model), dict(model.named_modules())
-    if graph is None:
+    """Return the name of the linear layer or convolution whose output is the network's answer, or None.
+
+    It is one of torch's own without hooks, and its weights serve nothing else.
+    """
+    with preserved(model):
+        graph, modules = graph_of(model), dict(model.named_modules())
+    if graph is None or not is_unmodified(model):
         return None
     (node,) = [node for node in graph.nodes if node.op == "output"]
     answer: Any = node.args[0]
-    while _calls(answer, modules, (nn.Identity,)):
+    while _calls(answer, modules, (nn.Identity,)) and len(answer.users) == 1 and answer.args:
         answer = answer.args[0]
     if not _calls(answer, modules, KINDS) or len(answer.users) > 1:
         return None
-    name = str(answer.target)
-    held = [id(each) for _, each in model.named_parameters(remove_duplicate=False)]
-    shared = any(held.count(id(each)) > 1 for each in modules[name].parameters())
-    calls = sum(each.op == "call_module" and each.target == name for each in graph.nodes)
-    return None if shared or calls > 1 else name
+    return str(answer.target) if answer.target in used_once(model, graph) else None
 
 
 def _calls(node: fx.Node | Any, modules: dict[str, nn.Module], kinds: tuple[type[nn.Module], ...]) -> bool:
-    """Return whether a node of the graph is the call of a module of exactly these kinds."""
-    return getattr(node, "op", "") == "call_module" and type(modules[str(node.target)]) in kinds
+    """Return whether a node of the graph is the call of a module of exactly these kinds, without hooks."""
+    module = modules[str(node.target)] if getattr(node, "op", "") == "call_module" else None
+    return module is not None and type(module) in kinds and is_unmodified(module)

@@ -21,7 +21,7 @@ from structlearn.hpc.methods.probe import differs, probe
 from structlearn.rescale import rescale
 from structlearn.structure import Plan, Structure
 from structlearn.structure.modes import eval_modules, evaluating
-from structlearn.training import plain as plain_of
+from structlearn.training.plain import verified_plain
 
 
 class Ended(NamedTuple):
@@ -93,7 +93,7 @@ def read(run_dir: Path, edited: Callable[[str], None] = _refuse, *, plain: bool 
     model = built(config, shared, look)
     keep_eval = eval_modules(model.model if isinstance(model, Alrao) else model)
     model.eval()
-    model = _folded(model) if plain else model
+    model = _folded(model, _example(data), run_dir) if plain else model
     scaler = None
     if standard := data.pop("targets", None):
         scaler = Scaler(*(torch.tensor(standard[key], dtype=torch.float64) for key in ("mean", "std")))
@@ -109,17 +109,12 @@ def _split_of(config: Config, shared: Mapping[str, Any]) -> dict[str, Any]:
     return {**seeds, **shared["data"].get("split", {}), "settings": settings, "checksum": shared["samples"]}
 
 
-def _folded(model: nn.Module) -> nn.Module:
-    """Return an equivalent network of plain torch layers."""
-    model = plain_of(model)
-    ours = [
-        f"{name} ({type(module).__name__})"
-        for name, module in model.named_modules()
-        if type(module).__module__.startswith("structlearn.")
-        and next(iter([*module.parameters(recurse=False), *module.buffers(recurse=False)]), None) is not None
-    ]
-    assert not ours, f"not folded: {ours}"
-    return model
+def _folded(model: nn.Module, example: Tensor, run_dir: Path) -> nn.Module:
+    """Return an equivalent network of plain torch layers. Raises RunError if there is none."""
+    try:
+        return verified_plain(model, example)
+    except ValueError as error:
+        raise RunError(f"{run_dir}: its network has no plain weights: {error}") from error
 
 
 def built(config: Config, shared: Mapping[str, Any], look: Callable[[nn.Module], None] = lambda _: None) -> nn.Module:

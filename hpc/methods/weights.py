@@ -17,6 +17,7 @@ from structlearn.hpc.config.weights import check_weights
 from structlearn.hpc.data.dataset import DataSet
 from structlearn.hpc.data.scaling import Scaler
 from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.files.flat_state import from_flat_state
 from structlearn.hpc.methods.answer import read
 from structlearn.hpc.methods.class_rows import OutputMatcher
 from structlearn.hpc.methods.network import weights_of
@@ -146,9 +147,10 @@ def fill(
     Raises:
         ConfigError: these are not the weights of such a network.
     """
-    own, (trained, merged) = model.state_dict(), weights
+    state, extra = model.state_dict(), weights[0]
+    own, trained, merged = map(_without_extra_state, (state, *weights))
     if name in MODELS:
-        trained = _for_norms(model, given, weights)
+        trained = _for_norms(model, given, (trained, merged))
     forms = (trained, merged, _without_norms(own, merged), from_published(name, model, trained))
     matched = (matcher.match(form) if matcher else (form, "") for form in forms)
     best, note = max(
@@ -168,9 +170,15 @@ def fill(
             f"model.weights: {given} fits in no hidden layer of {name}: its layers are {there}, ..., and those of the "
             f"network {here}, ...; give weights of the same network"
         )
-    model.load_state_dict({**own, **best.taken})
+    loaded = [key for key in state if key not in own and key in extra and key.rpartition(".")[0] not in best.fresh]
+    model.load_state_dict({**state, **best.taken, **{key: extra[key] for key in loaded}})
     fresh = f"all layers start from it but {', '.join(best.fresh)}, with new weights" if best.fresh else ""
     return f"{given}: {'; '.join(filter(None, (fresh, note)))}" if fresh or note else "", best.fresh
+
+
+def _without_extra_state(state: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Return parameters and buffers alone: what `get_extra_state` returns has no shape that must fit."""
+    return {key: value for key, value in state.items() if key.rpartition(".")[2] != "_extra_state"}
 
 
 def _for_norms(model: nn.Module, given: str, weights: Trained) -> dict[str, Tensor]:
@@ -214,7 +222,9 @@ def _fit(own: Mapping[str, Tensor], given: Mapping[str, Tensor], outputs: int) -
         )
         names = here.keys() - {f"{layer}.{COUNT}"}
         if names == there.keys() - {f"{layer}.{COUNT}"} and all(_same(here[key], there[key]) for key in names):
-            fit.taken.update({key: each.reshape(here[key].shape) for key, each in there.items() if key in here})
+            for key in (key for key in there if key in here):  # a sparse tensor cannot be reshaped
+                same = there[key].shape == here[key].shape
+                fit.taken[key] = there[key] if same else there[key].reshape(here[key].shape)
             continue
         fit.fresh.append(layer)
         for key in (key for key in names & there.keys() if here[key].dim() > 1):
@@ -272,6 +282,7 @@ def _of_file(given: str) -> Pretrained:
             about = file.metadata() or {}
     except (SafetensorError, OSError) as error:
         raise ConfigError(f"model.weights: {given} cannot be read ({error}); make the file again") from None
+    tensors = from_flat_state(tensors, about)
     scaler = _take_scaler(tensors)
     trained = unmerged(tensors, described(about[BATCH_NORMS])) if BATCH_NORMS in about else tensors
     data = json.loads(about[METADATA])["data"] if METADATA in about else None

@@ -55,7 +55,7 @@ def export(run_dir: Path, kind: Format | None, out: Path) -> str:
     from structlearn.hpc.inference import note
 
     done = write(run_dir, kind, out)
-    said = [f"structlearn: {text}" for text in done.passed_over]
+    said = [f"structlearn: {text}" for text in done.notes]
     said.append(f"export: {out} ({kind}, {done.parameters:,} parameters, {done.bytes:,} bytes)")
     if timed := note(run_dir, again=False):
         said.append(told(timed))

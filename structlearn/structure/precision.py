@@ -42,3 +42,19 @@ def exact() -> Iterator[None]:
         stack.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
         torch.set_float32_matmul_precision("highest")  # torch requires the older switch to agree
         yield
+
+
+@contextmanager
+def consistent_cudnn_switches() -> Iterator[None]:
+    """Make cuDNN's `fp32_precision` switches agree with `allow_tf32`: torch.export reads that, and fails otherwise."""
+    backends: Any = torch.backends
+    with ExitStack() as stack:
+        parents, leaves = (backends, backends.cudnn), [getattr(backends.cudnn, name, None) for name in ("conv", "rnn")]
+        for switches, precision in ((parents, "none"), (leaves, "tf32"), (leaves, "ieee")):
+            try:
+                _ = backends.cudnn.allow_tf32
+            except RuntimeError:
+                for switch in switches:
+                    if switch.fp32_precision != precision:
+                        stack.enter_context(overridden(switch, "fp32_precision", precision))
+        yield

@@ -4,15 +4,47 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from torch import Tensor
+
 from structlearn.alrao import Alrao
+from structlearn.equivalence import Reference
 from structlearn.initialisation import fold_residuals
-from structlearn.scala import unscaled
-from structlearn.shrinknets import fold
+from structlearn.scala import Scaled, unscaled
+from structlearn.shrinknets import Switch, fold
+from structlearn.structure.example import Example, arguments_of, call
+from structlearn.structure.precision import exact
 
 if TYPE_CHECKING:
     from torch import nn
 
 
 def plain(model: nn.Module) -> nn.Module:
-    """Return an equivalent network of plain torch layers. An Alrao network keeps its best head only."""
-    return fold_residuals(unscaled(fold(model.best() if isinstance(model, Alrao) else model)))
+    """Return an equivalent copy of plain torch layers. An Alrao network keeps its best head only."""
+    return fold_residuals(fold(unscaled(model.best() if isinstance(model, Alrao) else model)))
+
+
+def verified_plain(model: nn.Module, example: Example | None) -> nn.Module:
+    """Return :func:`plain` of a network in evaluation mode, after comparing the outputs of both.
+
+    Args:
+        model: The network; it is not changed.
+        example: A batch for it, on its device; None: nothing is compared.
+
+    Raises:
+        ValueError: what methods have added cannot be folded into the network's layers.
+    """
+    model = model.best() if isinstance(model, Alrao) else model
+    folded = plain(model)
+    if example is None or not any(isinstance(each, Switch | Scaled) for each in model.modules()):
+        return folded
+    with exact():
+        if isinstance(example, Tensor):
+            reference = Reference(model, example)
+        else:
+            reference = Reference(model, arguments_of(model, example), call)
+        if not reference.matches(folded):
+            raise ValueError(
+                "folding switches and scales into the weights changes this network's outputs: a layer has a hook, a "
+                "parametrization or a forward pass that is not linear in its weights, or these are used elsewhere"
+            )
+    return folded

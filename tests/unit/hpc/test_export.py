@@ -19,7 +19,8 @@ from structlearn.alrao import Alrao
 from structlearn.hpc.config.folder import frozen
 from structlearn.hpc.config.read import validate
 from structlearn.hpc.errors import ConfigError, RunError
-from structlearn.hpc.export import WRITERS, Exported, export, load, widths
+from structlearn.hpc.export import Exported, export, load, widths
+from structlearn.hpc.export_formats import FORMATS
 from structlearn.hpc.rank import take_part
 from structlearn.hpc.signals import StopRequest
 from structlearn.models import build
@@ -317,7 +318,7 @@ def test_a_run_is_left_as_it_was(run_of, tmp_path) -> None:
 # --- what can go wrong ---------------------------------------------------------------------------------
 
 
-def test_a_network_that_looks_at_its_values_is_told(run_of) -> None:
+def test_a_network_that_looks_at_its_values_is_told(run_of, tmp_path) -> None:
     class Moody(nn.Module):
         def forward(self, x: torch.Tensor) -> torch.Tensor:
             return x if x.sum() > 0 else -x
@@ -325,7 +326,7 @@ def test_a_network_that_looks_at_its_values_is_told(run_of) -> None:
     answer = load(run_of("mlp"))._replace(model=Moody())
     for kind in ("pt2", "onnx"):
         with pytest.raises(RunError, match="take --format safetensors"):
-            WRITERS[kind](answer, "{}")
+            FORMATS[kind].write(answer, tmp_path / "x")
 
 
 def test_no_run(tmp_path) -> None:
@@ -337,7 +338,7 @@ def test_a_disk_that_is_full(run_of, tmp_path, monkeypatch) -> None:
     def full(*_: object, **__: object) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr("structlearn.hpc.export.write_atomically", full)
+    monkeypatch.setattr("structlearn.hpc.export_formats.write_atomically", full)
     with pytest.raises(RunError, match=r"cannot be written \(No space left on device\)"):
         export(run_of("mlp"), "safetensors", tmp_path / "x")
 

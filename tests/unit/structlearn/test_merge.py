@@ -118,3 +118,74 @@ def test_a_network_whose_flow_depends_on_values_is_left_alone() -> None:
             return self.norm(self.layer(x)) if x.sum() > 0 else x
 
     assert norms(merge_batch_norms(trained(Looks()), torch.ones(2, 3, dtype=torch.float64))) == ["norm"]
+
+
+class Activated(nn.BatchNorm1d):
+    def forward(self, x: Tensor) -> Tensor:
+        return super().forward(x).relu()
+
+
+class Squashed(nn.Linear):
+    def forward(self, x: Tensor) -> Tensor:
+        return super().forward(x).tanh()
+
+
+class TwoPairs(nn.Module):
+    """A layer and a BatchNorm that a test changes, and a pair that can always be merged."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layer, self.norm, self.other = nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 4)
+        self.sound = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
+        self.more = lambda _net, _x: 0
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.sound(self.norm(self.layer(x)) + self.other(x) + self.more(self, x))
+
+
+CHANGES = {
+    "norm with an activation": lambda net: setattr(net, "norm", Activated(4)),
+    "layer with an activation": lambda net: setattr(net, "layer", Squashed(4, 4)),
+    "hook on the layer": lambda net: net.layer.register_forward_hook(lambda _, __, y: y.clamp(max=1e3)),
+    "hook before the norm": lambda net: net.norm.register_forward_pre_hook(lambda _, x: 2 * x[0]),
+    "hook on the norm": lambda net: net.norm.register_forward_hook(lambda _, __, y: y.relu()),
+    "replaced forward": lambda net: setattr(net.norm, "forward", torch.tanh),
+    "weight norm": lambda net: nn.utils.parametrizations.weight_norm(net.layer),
+    "spectral norm by a hook": lambda net: nn.utils.spectral_norm(net.layer),
+    "weight that is read": lambda net: setattr(net, "more", lambda net, x: x @ net.layer.weight),
+    "statistics that are read": lambda net: setattr(net, "more", lambda net, _: net.norm.running_mean.sum()),
+    "size that is read": lambda net: setattr(net, "more", lambda net, _: net.norm.num_features),
+    "hook on the model": lambda net: net.register_forward_hook(lambda net, _, y: y + net.layer.weight.sum()),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_merge_that_would_change_the_outputs_is_left_out(change) -> None:
+    model, x = TwoPairs(), torch.randn(5, 4, dtype=torch.float64)
+    CHANGES[change](model)
+    wanted, merged = trained(model)(x), {}
+    merge_batch_norms(model, torch.zeros_like(x), merged)
+    torch.testing.assert_close(model(x), wanted, rtol=1e-9, atol=1e-9)
+    assert (norms(model), list(merged)) == (["norm"], ["sound.1"])
+
+
+def test_weights_in_16_bits_are_not_rounded_again() -> None:
+    model = trained(TwoPairs()).bfloat16()
+    assert norms(merge_batch_norms(model, torch.zeros(2, 4).bfloat16())) == ["norm", "sound.1"]
+
+
+def test_checking_leaves_buffers_caches_and_the_random_state_alone() -> None:
+    def count(net: nn.Module, x: Tensor) -> Tensor:
+        net.calls.add_(1)
+        net.cache = x
+        return torch.rand(4)
+
+    model = TwoPairs()
+    model.more = count
+    model.register_buffer("calls", torch.zeros(()))
+    trained(model)
+    random_state = torch.get_rng_state()
+    assert norms(merge_batch_norms(model, torch.zeros(2, 4, dtype=torch.float64))) == []
+    assert model.calls == 0
+    assert not hasattr(model, "cache")
+    assert torch.equal(torch.get_rng_state(), random_state)

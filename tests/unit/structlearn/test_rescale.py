@@ -62,3 +62,23 @@ def test_numbers_for_another_axis_than_the_layers_outputs_are_applied_after_it()
     expected = model(x) * scale
     rescale(model, scale, torch.zeros_like(scale))
     torch.testing.assert_close(model(x), expected.float())
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda net: net[1].register_forward_hook(lambda _, __, y: y.tanh()),
+        lambda net: net[2].register_forward_hook(lambda _, __, y: y.tanh()),
+        lambda net: net.register_forward_hook(lambda _, __, y: y.tanh()),
+        lambda net: nn.utils.spectral_norm(net[1]),
+        lambda net: nn.utils.parametrizations.weight_norm(net[1]),
+        lambda net: net.bfloat16(),
+    ],
+)
+def test_a_last_layer_that_is_hooked_parametrized_or_in_16_bits_is_left_alone(change) -> None:
+    net = nn.Sequential(nn.Linear(3, 4), nn.Linear(4, 2), nn.Identity()).eval()
+    change(net)
+    x, scale, shift = torch.randn(5, 3).to(net[0].weight), torch.tensor([3.0, 0.1]), torch.tensor([1001.0, -2.0])
+    wanted = net(x) * scale + shift
+    rescale(net, scale, shift)
+    torch.testing.assert_close(net(x), wanted)

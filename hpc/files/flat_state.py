@@ -1,0 +1,45 @@
+"""A model's state as safetensors holds it: dense tensors by name, and text."""
+
+import json
+from collections.abc import Mapping
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from structlearn.hpc.files.tree import flatten, unflatten
+
+NESTED: Final = "structlearn.nested"
+"""Name of the metadata that describes complex and sparse tensors and extra state, as a checkpoint's skeleton does."""
+
+
+def to_flat_state(state: Mapping[str, Any]) -> tuple[dict[str, Tensor], dict[str, str]]:
+    """Return the tensors and the metadata for a `state_dict`. What safetensors cannot hold is split into parts."""
+    nested = {name: value for name, value in state.items() if not _is_supported(value)}
+    skeleton, parts = flatten(nested)
+    tensors = {name: value for name, value in state.items() if name not in nested} | parts
+    copies = {name: each.detach().clone(memory_format=torch.contiguous_format) for name, each in tensors.items()}
+    return copies, {NESTED: json.dumps({"skeleton": skeleton, "parts": list(parts)})} if nested else {}
+
+
+def from_flat_state(tensors: dict[str, Tensor], metadata: Mapping[str, str]) -> dict[str, Any]:
+    """Return the `state_dict` that :func:`to_flat_state` was given."""
+    if NESTED not in metadata:
+        return tensors
+    about = json.loads(metadata[NESTED])
+    nested: dict[str, Any] = unflatten(about["skeleton"], tensors)
+    return {name: each for name, each in tensors.items() if name not in about["parts"]} | nested
+
+
+def _is_supported(value: Any) -> bool:
+    """Return whether the installed safetensors holds a value as it is; newer versions know complex64."""
+    from safetensors.torch import save
+
+    if not isinstance(value, Tensor) or value.layout != torch.strided:
+        return False
+    if value.is_complex():
+        try:
+            save({"trial": value.new_zeros(1)})
+        except (KeyError, ValueError):
+            return False
+    return True
