@@ -42,7 +42,7 @@ from structlearn.training.fit import (
     needing_optimizer,
 )
 from structlearn.training.losses import LOSSES, Criterion, UnstatedTask
-from structlearn.training.plain import plain
+from structlearn.training.plain import verified_plain
 from structlearn.training.steps import Steps
 
 if TYPE_CHECKING:
@@ -476,7 +476,14 @@ class Training:
         regularizers.remove()
         if not self._has_forward:  # accelerate has put one over it, which would still call the network itself
             vars(model).pop("forward", None)
-        return plain(model).eval()
+        model.eval()
+        try:
+            model = verified_plain(model, None if self.setting.example is None else self._example())
+        except ValueError as error:
+            warnings.warn(f"{error}; they stay in the network that is returned", stacklevel=2)
+            model = model.best() if isinstance(model, Alrao) else model
+        model.eval()
+        return model
 
     def state_dict(self) -> dict[str, Any]:
         """Return all state, as plain values and tensors: of the network, the optimiser and the methods."""
