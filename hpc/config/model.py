@@ -95,7 +95,8 @@ class AlexNet(Network):
 
     name: Literal["alexnet"] = "alexnet"
     stem: Stem = "auto"
-    """The form for small images (cifar) or the published one (imagenet); auto: by the size of the images."""
+    """The form for small images (cifar) or the published one (imagenet); auto: that of `weights`, else by the size of
+    the images."""
     kernel: Count = 3
     """Side of the filters, in the form for small images."""
     pool: Count = 3
@@ -110,7 +111,8 @@ class Vgg(Network):
 
     name: Literal["vgg11", "vgg16", "vgg19"]
     stem: Stem = "auto"
-    """One linear layer for small images (cifar), or the published head (imagenet); auto: by the image size."""
+    """One linear layer for small images (cifar), or the published head (imagenet); auto: that of `weights`, else by
+    the image size."""
     hidden: Widths | None = None
     """Width of each hidden linear layer; null: as in the form that `stem` chooses."""
 
@@ -139,7 +141,8 @@ class Convolutional(Pooled):
 
     name: Literal["googlenet", "mobilenet_v1", "mobilenet_v2", "resnet18", "resnet50", "densenet121"]
     stem: Stem = "auto"
-    """First layers for small images (cifar) or large ones (imagenet); auto: by the size of the images."""
+    """First layers for small images (cifar) or large ones (imagenet); auto: those of `weights`, else by the size of the
+    images."""
 
 
 @section
