@@ -7,13 +7,14 @@ from dataclasses import dataclass
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
 
+from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.weak import WeakIdKeyDictionary
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from torch import Tensor, nn
+    from torch import Tensor
     from torch.optim import Optimizer
 
 
@@ -99,6 +100,10 @@ class UnseenSteps:
         trained = [each for each in model.parameters() if methods and each.requires_grad]
         note = partial(_note_first, weakref.ref(self))
         self._hooks = [each.register_post_accumulate_grad_hook(note) for each in trained]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Let a copy watch nothing: the copies of parameters have no hooks."""
+        return UnseenSteps, (nn.Identity(), "")
 
     def note(self, parameter: Tensor) -> None:
         """Copy a parameter before any update, if it is the first one with a gradient."""

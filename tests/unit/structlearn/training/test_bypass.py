@@ -1,6 +1,7 @@
 """What would bypass the methods of a prepared model, or one of their options, is an error or a warning."""
 
 import gc
+import pickle
 
 import pytest
 import torch
@@ -69,6 +70,10 @@ def test_updates_by_hand_are_refused_by_plain_and_a_gradient_alone_is_not():
         each.data -= 0.1 * each.grad
     with pytest.raises(RuntimeError, match=r"updated without a step of the optimizer .* bypassed magnitude"):
         run.plain()
+
+
+def test_a_training_can_be_sent_to_a_spawned_process():
+    assert pickle.dumps(prepared(m.ema()))
 
 
 def test_a_loss_that_is_only_logged_does_not_count():
