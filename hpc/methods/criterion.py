@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from structlearn.hpc.config.root import Loss
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.own import call, load, place
+from structlearn.regularizers.smoothing import IGNORED
 
 _TENSOR_OPTIONS: Final = ("weight", "pos_weight")
 """Options of torch's losses that must be tensors, and that a configuration gives as lists."""
@@ -47,8 +48,10 @@ class Criterion:
             if isinstance(error, RuntimeError) and type(error) is not RuntimeError:  # a device that is full, say
                 raise
             shapes = f"answers {tuple(answer.shape)} and {targets.dtype} targets {tuple(targets.shape)}"
+            padded = not targets.is_floating_point() and targets.is_cpu and bool((targets == IGNORED).any())
+            advice = f"; targets of {IGNORED} mark padding or a missing label: mask them out in the loss" * padded
             raise RunError(
-                f"loss.name: {self._name} failed with {shapes}: {type(error).__name__}: {error}{place(error)}"
+                f"loss.name: {self._name} failed with {shapes}: {type(error).__name__}: {error}{place(error)}{advice}"
             ) from error
         if not isinstance(loss, Tensor) or loss.dim():
             got = f"a tensor {tuple(loss.shape)}" if isinstance(loss, Tensor) else type(loss).__name__

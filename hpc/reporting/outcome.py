@@ -46,11 +46,19 @@ def failure(data: Mapping[str, Any], answer: Mapping[str, Any], ended_by: str, *
         return "chance" if loss >= least * (1 - 4 / samples) and not own_loss else ""
     share = constant["accuracy"]
     error = math.sqrt(share * (1 - share) / samples)
-    margin = 2 / samples
-    if own_loss:  # the same relative margin
-        custom = constant.get("custom_loss", -math.inf)
-        least, margin = custom, margin * abs(custom) / least
-    return "chance" if accuracy <= share + 2 * error and loss >= least - margin else ""
+    if own_loss:  # it may hang on a few samples of a rare class, so that one part is too little to fail a run
+        learned = any(_beats_constant(answer[f"{name}_loss"], each) for name, each in known.items())
+    else:
+        learned = loss < least - 2 / samples
+    return "chance" if accuracy <= share + 2 * error and not learned else ""
+
+
+def _beats_constant(loss: float, constant: Mapping[str, Any]) -> bool:
+    """Return whether a custom loss is below the best constant's, by the relative margin of the cross-entropy."""
+    if "custom_loss" not in constant or not constant["loss"]:
+        return False
+    least: float = constant["custom_loss"]
+    return bool(loss < least - abs(least) * 2 / (constant["samples"] * constant["loss"]))
 
 
 def advice(failed: Failure, epochs: int, optimizer: OptimizerConfig) -> str:

@@ -23,7 +23,7 @@ from structlearn.hpc.config.folder import (
     starting_ranks,
 )
 from structlearn.hpc.config.launcher import Promise, promise
-from structlearn.hpc.config.read import read, schema, to_yaml, values_in
+from structlearn.hpc.config.read import schema, to_yaml, values_in
 from structlearn.hpc.config.root import Config
 from structlearn.hpc.config.rung import paused_at
 from structlearn.hpc.errors import IF_OUT_OF_MEMORY, LOST, STOPPED, ConfigError, RunError
@@ -52,7 +52,7 @@ def start(
         print(json.dumps(schema(), indent=2))  # noqa: T201 - the answer
         return 0
     if print_config:
-        print(to_yaml(read(path, overrides)), end="")  # noqa: T201 - the answer
+        _print_config(configured(values_in(path, overrides)), ranks)
         return 0
     with StopRequest(last=True) as stop:  # from now on a signal means: stop where the run can go on later
         launcher = promise()
@@ -68,6 +68,20 @@ def start(
             return refuse(error)
 
 
+def _print_config(config: Config, ranks: int | None) -> None:
+    """Print a configuration, then check it as ``submit`` does: the devices may be those of another machine."""
+    print(to_yaml(config), end="", flush=True)  # noqa: T201 - the answer
+    _check_ranks(ranks)
+    check(config, None, ranks or 1)
+    if not over(Path(config.run_dir)):
+        check_goes_on(config)
+
+
+def _check_ranks(ranks: int | None) -> None:
+    if ranks is not None and ranks < 1:
+        raise ConfigError(f"--ranks: got {ranks}; give 1 or more")
+
+
 def _start(
     path: Path | None,
     overrides: Sequence[str],
@@ -79,8 +93,7 @@ def _start(
     as_json: bool,
 ) -> int:
     config = configured(values_in(path, overrides))
-    if ranks is not None and ranks < 1:
-        raise ConfigError(f"--ranks: got {ranks}; give 1 or more")
+    _check_ranks(ranks)
     launched = launcher is not None and launcher.binding
     found = launcher.ranks if launcher else 1
     if launched and ranks not in {None, found}:

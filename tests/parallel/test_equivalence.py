@@ -74,6 +74,50 @@ def test_accumulated_gradients_are_exchanged_once_a_step(train, tmp_path):
         assert (file["exchange/bytes_sent"][()] == 80 * 4 * file["epochs/parameters"][-1]).all()
 
 
+UNEVEN = """
+import torch
+
+def partly_labelled():
+    x = torch.randn(400, 5)
+    return x, x[:, :3].argmax(1).masked_fill(torch.rand(400) < 0.6, -100)
+
+def root(outputs, targets):
+    return torch.nn.functional.cross_entropy(outputs, targets).sqrt()
+"""
+
+
+@pytest.mark.parallel
+@pytest.mark.parametrize(
+    "loss",
+    [
+        "null",
+        "{name: 'torch.nn:CrossEntropyLoss', weight: [1, 0.1, 8]}",
+        "{name: 'torch.nn:CrossEntropyLoss', reduction: sum}",
+    ],
+    ids=["unlabelled", "class weights", "sum"],
+)
+def test_ranks_that_accumulate_follow_the_large_batch_of_a_loss_that_is_no_plain_mean(loss, train, tmp_path):
+    (tmp_path / "uneven.py").write_text(UNEVEN)
+    options = ("--data.name", "uneven:partly_labelled", "--loss", loss, "--epochs", "1", "--record.every_steps", "1")
+    options += ("--model.widths", "[8]", "--optimizer.lr", "0.01")
+    assert train(*options, "--run_dir", "one", "--data.batch_size", "16").returncode == 0
+    split = ("--data.batch_size", "2", "--accumulate", "4", "--ranks", "2", "--evaluation.batch_size", "3")
+    assert train(*options, "--run_dir", "two", *split).returncode == 0
+    one, two = tmp_path / "one", tmp_path / "two"
+    np.testing.assert_allclose(losses(one), losses(two), rtol=1e-4)
+    np.testing.assert_allclose(epochs(one, "test_loss"), epochs(two, "test_loss"), rtol=1e-5)
+
+
+@pytest.mark.parallel
+def test_ranks_warn_of_a_loss_that_does_not_decompose_and_evaluate_it_on_all_samples(train, tmp_path):
+    (tmp_path / "uneven.py").write_text(UNEVEN)
+    done = train(*MODEL, "--loss.name", "uneven:root", "--epochs", "1", "--ranks", "2", "--run_dir", "two")
+    assert "uneven:root is no mean or sum over samples: with 2 ranks" in done.stderr
+    np.testing.assert_allclose(
+        epochs(tmp_path / "two", "test_loss") ** 2, epochs(tmp_path / "two", "test_task_loss"), rtol=1e-5
+    )
+
+
 @pytest.mark.parallel
 @pytest.mark.parametrize("per", ["batch", "example"])
 def test_alrao_in_sync_follows_one_rank_with_twice_the_batch_posterior_and_all(train, tmp_path, per):

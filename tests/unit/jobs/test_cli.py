@@ -57,6 +57,29 @@ def test_without_a_file_the_first_override_is_no_file(arguments: list[str], stru
     assert structlearn("train", *arguments, "--print_config") == (0, to_yaml(Config()), "")
 
 
+@pytest.mark.parametrize(
+    ("keys", "problem"),
+    [
+        (("--model.name", "lstm"), "model.name: lstm does not take the data set digits"),
+        (("--swa.start", "0.5", "--ema.decay", "0.9"), "swa and ema"),
+        (("--data.batch_size", "500", "--ranks", "4"), "batch_size"),
+        (("--loss.name", "nowhere:loss"), "loss.name: no module 'nowhere'"),
+    ],
+)
+def test_a_printed_configuration_that_would_be_refused_is_an_error(
+    keys: tuple[str, ...], problem: str, structlearn: Called
+) -> None:
+    code, out, err = structlearn("train", *keys, "--print-config")
+    assert (code, yaml.safe_load(out)["epochs"]) == (2, 10)
+    assert problem in err
+
+
+def test_a_dry_run_refuses_what_this_machine_lacks_also_as_json(structlearn: Called, tmp_path: Path) -> None:
+    (tmp_path / "s.yaml").write_text("run_dir: s\nresources: {cpus_per_rank: 1000}", encoding="utf-8")
+    code, _, err = structlearn("submit", "s.yaml", "--cluster", "local", "--dry-run", "--json")
+    assert (code, "resources.cpus_per_rank: got 1000, but this machine has" in err) == (2, True)
+
+
 def test_options_may_stand_anywhere(structlearn: Called, tmp_path: Path) -> None:
     (tmp_path / "c.yaml").write_text("seed: 3", encoding="utf-8")
     for arguments in (
@@ -105,6 +128,7 @@ def test_every_command_has_a_short_option_for_help(command: list[str], structlea
 
 def test_hyphens_and_underscores_are_alike(structlearn: Called, tmp_path: Path) -> None:
     (tmp_path / "c.yaml").write_text("data: {name: 'my:data', a-b: 1, c_d: 1}", encoding="utf-8")
+    (tmp_path / "my.py").touch()
     keys = ("--run-dir", "r", "--early-stopping.patience", "4", "--data.a-b", "2", "--data.c-d", "2")
     code, out, _ = structlearn("train", "c.yaml", "--print-config", *keys)
     found = yaml.safe_load(out)
