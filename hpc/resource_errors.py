@@ -102,10 +102,10 @@ def explain_disk(error: BaseException, folder: str) -> RunError | None:
         error: any error.
         folder: what to name if the error has no file name, as that of a write to an open file.
     """
+    if "No usable temporary directory" in str(error):  # also where it is quoted as the reason of another error
+        return RunError("no temporary file can be written; make room in /tmp, or set TMPDIR to another folder")
     if not isinstance(error, OSError):
         return None
-    if "No usable temporary directory" in str(error):
-        return RunError(f"{error.strerror}; make room in one of them, or set TMPDIR to another folder")
     if error.errno in DISK_FULL:
         remedy = "make room there (check your quota, too), or choose another folder"
     elif error.errno == errno.EROFS:

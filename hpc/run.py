@@ -43,7 +43,7 @@ from structlearn.hpc.exchange import Agenda
 from structlearn.hpc.exchange.peers import digest
 from structlearn.hpc.exchange.sync import Sync
 from structlearn.hpc.files.checkpoint import Checkpoints, Loaded
-from structlearn.hpc.files.heartbeat import Heartbeat, forget, forget_from
+from structlearn.hpc.files.heartbeat import Heartbeat, forget_from
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.files.recordfile import RecordFile
 from structlearn.hpc.files.versions import versions
@@ -126,7 +126,6 @@ def _start(config: Config, comm: Communicator, stop: StopRequest, progress: str,
             tell(text)
     else:
         engine.between()  # before a rank may be lost, and before the network's size is told
-    forget(Path(config.run_dir), comm.rank, comm.size)
     shown = _shown(engine, progress, as_json)
     if comm.rank == 0:
         shown.tell(_opening(config, comm, parts, engine, loaded))

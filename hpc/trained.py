@@ -17,6 +17,7 @@ from structlearn.hpc.data.sample_keys import Role, sample_keys
 from structlearn.hpc.data.scaling import Scaler
 from structlearn.hpc.methods import inheritance
 from structlearn.hpc.methods.answer import read
+from structlearn.hpc.methods.gpu_check import default_device
 from structlearn.hpc.methods.objective import Objective
 from structlearn.hpc.output import say
 
@@ -45,7 +46,7 @@ class Trained:
         for text in ended.passed_over:
             say(f"structlearn: {text}", sys.stderr)
         self.config, self.about, self.scaler = ended.config, ended.data, ended.scaler
-        self.device = device or torch.device("cuda" if torch.cuda.is_available() else "cpu")
+        self.device = device or default_device()
         self.model = ended.model.to(self.device)
         self.fingerprint, self.keep_eval = ended.fingerprint, ended.keep_eval
         self._run_dir = run_dir

@@ -89,14 +89,6 @@ def rank_file(run_dir: Path, rank: int) -> Path:
     return run_dir / LOGS / f"rank-{rank:04d}.json"
 
 
-def forget(run_dir: Path, rank: int, size: int) -> None:
-    """Remove this rank's sign of life from an earlier start; rank 0 also removes those of ranks that are gone."""
-    confirm()
-    rank_file(run_dir, rank).unlink(missing_ok=True)
-    if rank == 0:
-        forget_from(run_dir, size)
-
-
 def announce(run_dir: Path, rank: int, size: int) -> None:
     """Replace this rank's heartbeat of an earlier start; rank 0 also removes those of ranks that are gone."""
     (run_dir / LOGS).mkdir(exist_ok=True)

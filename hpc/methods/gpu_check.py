@@ -5,6 +5,8 @@ from typing import Final, NamedTuple
 
 import torch
 
+from structlearn.hpc.errors import RunError
+
 _NO_KERNEL: Final = re.compile(r"no kernel image|invalid device function|NoBinaryForGpu|ARCH_MISMATCH", re.IGNORECASE)
 _BUSY: Final = re.compile(r"out of memory|ALLOC_FAILED|busy or unavailable", re.IGNORECASE)
 _SIDE: Final = 8
@@ -33,6 +35,15 @@ def check_gpu(index: int) -> KernelFailure | None:
 def check_all_gpus() -> list[KernelFailure]:
     """Return the failures of all visible GPUs."""
     return [failure for index in range(torch.cuda.device_count()) if (failure := check_gpu(index))]
+
+
+def default_device() -> torch.device:
+    """Return the first GPU, or the CPU if there is none. Raises RunError if that GPU cannot run a kernel."""
+    if not torch.cuda.is_available():
+        return torch.device("cpu")
+    if failure := check_gpu(0):
+        raise RunError(f"{failure.problem}; {failure.remedy}, or use the CPU with CUDA_VISIBLE_DEVICES=-1")
+    return torch.device("cuda")
 
 
 def _run_kernels(device: torch.device) -> float:

@@ -32,6 +32,7 @@ app = Group(
     },
 )
 
+_UNNAMED = "a file or the output"
 _OVERRIDES = {"allow_extra_args": True, "ignore_unknown_options": True}
 
 train = app.command(context_settings=_OVERRIDES)(runs.train)
@@ -87,10 +88,10 @@ def main() -> None:
         _say(f"{message.rstrip('.')} (see {where} --help)")
         sys.exit(2)
     except RunError as error:
-        _say(str(explain_memory(error) or error))
+        _say(str(explain_memory(error) or explain_disk(error, _UNNAMED) or error))
         sys.exit(error.exit_code)
     except OSError as error:  # for example, no process reads the output any more; training does not stop for that
-        if full := explain_disk(error, "a file or the output"):
+        if full := explain_disk(error, _UNNAMED):
             _say(str(full))
         elif error.filename is None:
             _say(f"the output cannot be written ({error.strerror}); send it elsewhere")

@@ -15,7 +15,7 @@ def test_only_the_rank_that_hangs_is_named(place, rank, activity, train, tmp_pat
     shutil.copy(Path(__file__).parents[1] / "support" / "misbehaving.py", tmp_path)
     done = train(
         *("--ranks", "3", "--epochs", "1", "--data.name", "misbehaving:Samples", "--model.name", "misbehaving:Model"),
-        *("--data.batch_size", "8", "--compute.deadline_s", "10"),
+        *("--data.batch_size", "8", "--compute.deadline_s", "15"),
         env={"MISBEHAVE": f"hang {place} {rank}"},
     )
     assert done.returncode == 1

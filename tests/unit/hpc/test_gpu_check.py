@@ -50,6 +50,14 @@ def test_a_run_refuses_a_gpu_that_torch_has_no_kernels_for(gpus):
     assert device.choose(Compute(device="cpu"), Alone()).type == "cpu"
 
 
+def test_evaluate_and_predict_try_their_gpu(gpus):
+    gpus(None)
+    assert gpu_check.default_device().type == "cuda"
+    gpus(NO_KERNEL)
+    with pytest.raises(RunError, match=r"no kernels for GPU 0.*CUDA_VISIBLE_DEVICES=-1"):
+        gpu_check.default_device()
+
+
 def test_a_gpu_that_is_too_new_is_not_sent_to_an_older_cuda(gpus):
     gpus(NO_KERNEL, capability=(12, 0))
     assert "cu126" not in gpu_check.check_gpu(0).remedy

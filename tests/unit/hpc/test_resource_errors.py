@@ -84,6 +84,7 @@ def test_a_killed_run_of_a_sweep_gets_advice_on_memory(tmp_path):
         (OSError(errno.EDQUOT, "Quota exceeded", "a/b"), "a/b cannot be written to (Quota exceeded); make room"),
         (OSError(errno.EROFS, "Read-only", "a"), "a cannot be written to (Read-only); choose another folder"),
         (FileNotFoundError(errno.ENOENT, "No usable temporary directory found"), "set TMPDIR"),
+        (RunError("torch.export has failed ([Errno 2] No usable temporary directory found)"), "set TMPDIR"),
     ],
 )
 def test_any_command_ends_with_one_message(error, message, monkeypatch, capsys):

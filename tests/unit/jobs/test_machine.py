@@ -192,6 +192,7 @@ def test_files(changes: dict[str, Any], what: str, words: str, answers: Any) -> 
         ({"PMI_SIZE": "1"}, 0, "PMI_SIZE"),
         ({"PMI_FD": "7", "PMI_RANK": "0"}, 0, "left behind by a launcher: PMI_FD, PMI_RANK"),
         ({"PMI_SIZE": "2", "PMI_RANK": "0"}, 0, "PMI_SIZE=2"),
+        ({"OMPI_MCA_pml": "ob1", "OMPI_MCA_btl": "tcp,self"}, 0, None),
         ({"PMI_SIZE": "x"}, 0, "PMI_SIZE: got 'x'"),
         ({"SLURM_NTASKS": "4"}, 0, "inside a SLURM job of 4 tasks"),
         ({"SLURM_NTASKS": "1", "SLURM_JOB_ID": "7"}, 0, None),
