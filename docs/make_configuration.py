@@ -54,7 +54,7 @@ exchange: {{name: persyn, tau: 8}}
   name or `false`. Keys that hold minutes or seconds take times, too: `1:00:00`.
 - A file has at most {megabytes} MB, {levels} levels and {values:,} values, where an alias counts as many as it
   stands for; a sweep has at most {runs:,} combinations.
-- `structlearn train run.yaml --print-config` prints the resolved configuration and trains nothing.
+- `structlearn train run.yaml --print-config` prints the resolved configuration, checks it, and trains nothing.
   `structlearn train --print-schema` prints the JSON schema, with which an editor completes and checks a file.
 - The resolved configuration is frozen into the run folder. `run_id` names it: a hash of all values but these, which
   change no result:

@@ -225,7 +225,7 @@ def assemble(config: Config, comm: Communicator, stop: Stop, tell: Callable[[str
     for note in loss_notes(objective, config, dataset, comm.size):
         tell(note)
     about = dataset.about()
-    about["constant"] = constant_scores(objective, dataset, about["constant"])
+    about["constant"] = constant_scores(objective, config, dataset, about["constant"])
     pruning = cutting.build(prepared, feed.some)
     if config.sparsity is not None:
         samples = Chosen(feed, for_scores(dataset, config.data.batch_size, config.seed))

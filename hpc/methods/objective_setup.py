@@ -17,6 +17,7 @@ from structlearn.hpc.data import Batches, DataSet, Part, constant
 from structlearn.hpc.data.labelled import labelled_fraction
 from structlearn.hpc.data.scaling import learnt
 from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.methods.criterion import criterion
 from structlearn.hpc.methods.objective import Objective
 from structlearn.hpc.methods.reduction import Reduction, detect_reduction, trial_targets, trying
 from structlearn.regularizers.smoothing import IGNORED
@@ -79,7 +80,7 @@ def _targets(config: Config, dataset: DataSet, feed: Batches) -> Tensor:
     return torch.cat([targets for _, targets in feed.chosen(batches)])
 
 
-def constant_scores(objective: Objective, dataset: DataSet, plain: Mapping[str, Any]) -> dict[str, Any]:
+def constant_scores(objective: Objective, config: Config, dataset: DataSet, plain: Mapping[str, Any]) -> dict[str, Any]:
     """Return ``plain``, the result of ``DataSet.constant``, adapted to a custom loss of classes.
 
     The class that the loss ignores is left out, and ``custom_loss`` is its lowest value for a constant output. With
@@ -92,21 +93,25 @@ def constant_scores(objective: Objective, dataset: DataSet, plain: Mapping[str, 
         if name in found:
             classes = np.asarray(part.targets.numpy() if isinstance(part, Part) else part.strata)
             found[name] = constant.of_classes(classes[classes != objective.reduction.ignored_class])
-            if math.isfinite(lowest := _constant_loss(objective, torch.from_numpy(classes).long())):
+            if math.isfinite(lowest := _constant_loss(objective, config, torch.from_numpy(classes).long())):
                 found[name]["custom_loss"] = lowest
     return found
 
 
-def _constant_loss(objective: Objective, targets: Tensor) -> float:
-    """Return the lowest custom loss for log-probabilities that are the same for all samples; nan if it is not found."""
-    assert objective.criterion is not None
+def _constant_loss(objective: Objective, config: Config, targets: Tensor) -> float:
+    """Return the lowest custom loss for log-probabilities that are the same for all samples; nan if it is not found.
+
+    It is found on the host: on a GPU, a loss that needs probabilities would end the process with an assertion.
+    """
     assert objective.reduction is not None
-    loss, samples = objective.criterion, len(targets)
+    host, samples = torch.device("cpu"), len(targets)
+    loss = objective.criterion if objective.device == host else criterion(config.loss, host, objective.task)
+    assert loss is not None
     most = max(2, _CONSTANT_VALUES // (targets[0].numel() * objective.outputs))
     if objective.is_joint and samples > min(most, objective.reduction.joint_samples):
         return math.nan
-    targets = targets[:: -(-samples // most)].to(objective.device)
-    logits = torch.zeros(objective.outputs, device=objective.device, requires_grad=True)
+    targets = targets[:: -(-samples // most)]
+    logits = torch.zeros(objective.outputs, requires_grad=True)
     optimizer = torch.optim.LBFGS([logits], max_iter=30, line_search_fn="strong_wolfe")
 
     def closure() -> Tensor:
@@ -114,7 +119,7 @@ def _constant_loss(objective: Objective, targets: Tensor) -> float:
         (logits.grad,) = torch.autograd.grad(value, logits)
         return value.detach()
 
-    with trying(loss, objective.device):
+    with trying(loss, host):
         try:
             if not closure().isfinite():  # the loss takes probabilities
                 return math.nan

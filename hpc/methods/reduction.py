@@ -6,7 +6,7 @@ pieces combine into that of the whole.
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Final, Literal, NamedTuple
@@ -115,7 +115,7 @@ def _detect(loss: LossFunction, output: Tensor, targets: Tensor) -> Reduction:
     found = _of_targets(loss, trials)
     reference = _reference(loss, trials)
     kinds = {"mean", "sum"} | ({"weighted"} if reference else set())
-    for trial in trials:
+    for trial in (*trials, *_widened(loss, trials[0])):
         pieces = [_tried(loss, trial.outputs[piece], trial.targets[piece]) for piece in _pieces(len(trial.targets))]
         shares = {
             "mean": trial.loss.new_tensor([len(each.targets) / len(trial.targets) for each in pieces]),
@@ -145,6 +145,19 @@ def _trials(loss: LossFunction, output: Tensor, targets: Tensor) -> Iterator[_Tr
     for number in range(count):
         outputs = torch.empty(size, *output.shape).uniform_(0.05, 0.95, generator=generator)
         yield _tried(loss, outputs.to(targets.device, output.dtype), targets[spread[number::count]])
+
+
+def _widened(loss: LossFunction, trial: _Trial) -> list[_Trial]:
+    """Return a trial with outputs of either sign, if the loss takes them: a threshold may leave easy samples out.
+
+    Not on a GPU, where a loss that needs probabilities would end the process with an assertion.
+    """
+    if trial.outputs.is_cpu:
+        with suppress(RunError, RuntimeError):
+            wide = _tried(loss, 8 * trial.outputs - 4, trial.targets)
+            if wide.loss.isfinite() and wide.gradient.isfinite().all():
+                return [wide]
+    return []
 
 
 def _tried(loss: LossFunction, outputs: Tensor, targets: Tensor) -> _Trial:

@@ -39,6 +39,11 @@ def masked_error(outputs, targets):
     return ((outputs - targets).square() * known).sum() / known.sum()
 
 
+def hard_examples(outputs, targets):
+    losses = functional.cross_entropy(outputs, targets, reduction="none")
+    return losses[losses > 0.3].mean()
+
+
 def dice(outputs, targets):
     shares, right = outputs.softmax(-1), functional.one_hot(targets, 3)
     return 1 - (2 * (shares * right).sum(0) / (shares + right).sum(0)).mean()
@@ -55,6 +60,8 @@ LOSSES = {
     "smoothed class weights": ("classification", nn.CrossEntropyLoss(WEIGHTS, label_smoothing=0.1), "weighted"),
     "ignore_index": ("classification", lambda x, y: functional.cross_entropy(x, y, ignore_index=0), "weighted"),
     "mask": ("regression", masked_error, "weighted"),
+    "hard examples": ("classification", hard_examples, "weighted"),
+    "probabilities": ("regression", lambda x, y: functional.binary_cross_entropy(x.sigmoid(), y.sigmoid()), "mean"),
     "sum": ("classification", nn.CrossEntropyLoss(WEIGHTS, reduction="sum"), "sum"),
     "dice": ("classification", dice, "joint"),
     "contrastive": ("classification", contrastive, "joint"),
