@@ -42,6 +42,13 @@ def predict(run_dir: Path | str, inputs: Any = None, *, probabilities: bool = Fa
     return predict_batches(run_dir, inputs, probabilities=probabilities).joined()
 
 
+def predict_to_file(run_dir: Path, inputs: Any, out: Path, *, probabilities: bool) -> int:
+    """Write the result of :func:`predict` batch by batch, as .csv or .npz, and return the number of samples."""
+    found = predict_batches(run_dir, inputs, probabilities=probabilities)
+    write_batches(found, out)
+    return found.samples
+
+
 def predict_batches(run_dir: Path | str, inputs: Any = None, *, probabilities: bool = False) -> Batched:
     """Return the result of :func:`predict` as batches that are computed when they are needed."""
     network = Trained(expanded(run_dir))

@@ -25,9 +25,7 @@ def predict(run_dir: Path, inputs: Path | None, out: Path, *, probabilities: boo
     check_trained(run_dir, "predict", "train")
     if out.suffix.lower() not in ENDINGS or out.is_dir():
         raise ConfigError(f"--out: got {out}; give a file that ends in {' or '.join(ENDINGS)}")
-    from structlearn.hpc.prediction_files import write_batches
-    from structlearn.hpc.predictions import predict_batches
+    from structlearn.hpc.predictions import predict_to_file
 
-    found = predict_batches(run_dir, inputs, probabilities=probabilities)
-    write_batches(found, out)
-    return f"predict: {out} ({found.samples:,} samples)"
+    samples = predict_to_file(run_dir, inputs, out, probabilities=probabilities)
+    return f"predict: {out} ({samples:,} samples)"
