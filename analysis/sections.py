@@ -154,11 +154,10 @@ def _effects(study: Study, task: Task) -> Iterator[Section]:
     caption = (
         f"{basis}. A key's share is the part of the variance of the ranks that it explains by itself, within the range"
         " that was searched. The rest is due to keys that act together, and to chance. Runs that failed to learn count."
+        " Shares are estimates without an interval; with a few dozen settings they can be off by 20 points or more."
     )
-    texts = table[["share", "low", "high"]].map("{:.0%}".format).replace("%", "", regex=True)
-    cells = {"explained": texts["share"], "between": texts["low"] + " to " + texts["high"]}
-    shown = table[["key"]].assign(**cells, verdict=table["verdict"])
-    shown.loc[table["share"].isna(), list(cells)] = formats.MISSING
+    percent = (100 * table["share"]).map("{:.0f}".format).where(table["share"].notna(), formats.MISSING)
+    shown = table[["key"]].assign(explained=percent, verdict=table["verdict"])
     yield Section(title, caption, partial(effect_figure, found, f"{title}; {basis}", study.width), table, shown)
 
 
@@ -264,6 +263,7 @@ def _sparsity(study: Study, task: Task) -> Iterator[Section]:
     caption = (
         f"{words(tested).capitalize()} at the epoch of the lowest validation loss, in each level of a sparse run;"
         f" the mean over {formats.seeds(table['seeds'])}. Runs that failed to learn count."
+        " Shares are estimates without an interval; with a few dozen settings they can be off by 20 points or more."
     )
     heading = title + (f"; the first {LINES} of {lines} settings" if lines > LINES else "")
     draw = (
@@ -288,7 +288,8 @@ def _smoothness(study: Study, task: Task) -> Iterator[Section]:
 def _noise(study: Study, task: Task) -> Iterator[Section]:
     if len(table := noise.noise_table(study.records.noise, task.runs[~groups.broken(task.runs)])):
         caption = (
-            "The noise scale of the gradient over the whole training, with its 95 % interval. Below it, twice the ranks"
+            "The noise scale of the gradient over the whole training, with a nominal 95 % interval."
+            " Below it, twice the ranks"
             " nearly halve the steps, if the learning rate follows the batch; at it, they save a quarter in theory."
             " Ranks that pay: the noise scale over the batch of one rank. It is a cautious estimate: with momentum,"
             " several times as many may pay."

@@ -1,9 +1,12 @@
 """Which key matters: the share of a score's variance over a search that each key explains by itself.
 
+The estimand is the first-order Sobol index, Var(E[score | key]) / Var(score), for keys that are drawn independently.
 The score is fitted by least squares as a sum of one function for each key: a constant for each value, or a polynomial
-in the rank of a number, so that its scale does not matter. A key's share is the adjusted R² that it adds to the
-other keys that improve the fit.
-With keys that are drawn independently, this estimates the first-order Sobol index. Its interval is the jackknife's.
+in the rank of a number, so that its scale does not matter, with a breakpoint wherever the score clearly jumps or bends.
+A key's share is the adjusted R² that it adds to the other keys that improve the fit.
+
+The jackknife's margin decides the verdict, but is not given as an interval: with cliffs and interactions it covers the
+truth far less often than its nominal 95 %. ``benchmarks/key_shares.py`` measures the errors of shares and verdicts.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 import pandas as pd
 
+from structlearn.analysis.compare.breakpoints import best_breakpoint
 from structlearn.analysis.compare.student import critical
 from structlearn.analysis.groups import identities, is_number, missing
 
@@ -28,6 +32,9 @@ LEVELS: Final = 5
 SPARE: Final = 8
 """Number of settings that are needed beyond the number of fitted coefficients."""
 _LITTLE: Final = 0.05
+_BREAKPOINT_LEVELS: Final = (0.5, 0.01, 0.01, 0.01)
+"""Significance levels of the first and of further breakpoints. A missed cliff costs more than one needless breakpoint,
+but several of these would fit interactions and noise."""
 _COEFFICIENTS: Final = 50  # of one key at most
 
 
@@ -60,7 +67,9 @@ def continuous(values: list[Any]) -> bool:
 
 
 def effects(values: pd.DataFrame, score: ArrayLike) -> pd.DataFrame:
-    """Return one row for each key, the largest first: its `share`, the 95 % interval `low` to `high`, and a `verdict`.
+    """Return one row for each key, the largest first: its `share` and a `verdict`.
+
+    The columns `low` and `high` are NaN: there is no interval.
 
     Args:
         values: A column for each key, and a row for each setting; NaN where a setting has no such key.
@@ -74,12 +83,9 @@ def effects(values: pd.DataFrame, score: ArrayLike) -> pd.DataFrame:
         _, first, draws = np.unique(_codes(identities(values, drawn)), return_index=True, return_inverse=True)
         means = np.bincount(draws, scores) / np.bincount(draws)
         scale = means[draws].var() / scores.var()
-        for name, (share, half, verdict) in _shares(values[drawn].iloc[first], means).items():
-            found[name] = (scale * share, scale * half, verdict)
-    rows = [
-        (name, *np.clip([share, share - half, max(share, 0) + half], 0, 1), verdict)
-        for name, (share, half, verdict) in found.items()
-    ]
+        for name, (share, verdict) in _shares(values[drawn].iloc[first], means).items():
+            found[name] = (scale * share, verdict)
+    rows = [(name, np.clip(share, 0, 1), math.nan, math.nan, verdict) for name, (share, verdict) in found.items()]
     table = pd.DataFrame(rows, columns=["key", "share", "low", "high", "verdict"])
     return table.sort_values("share", ascending=False, kind="stable", ignore_index=True)
 
@@ -90,30 +96,48 @@ def _crossed(values: pd.DataFrame, name: str) -> bool:
     return bool(others) and 1.5 * len(set(identities(values, others))) <= len(values)
 
 
-def _shares(values: pd.DataFrame, scores: np.ndarray) -> dict[str, tuple[float, float, str]]:
-    """Return the share of each key, half the width of its interval, and the verdict."""
+def _shares(values: pd.DataFrame, scores: np.ndarray) -> dict[str, tuple[float, str]]:
+    """Return the share of each key, and the verdict."""
     count = len(scores)
     degree = int(np.clip(count // (5 * values.shape[1]), 2, 8))
     bases = {name: _basis(values[name].tolist(), degree) for name in values.columns}
-    found = dict.fromkeys(bases, (math.nan, math.nan, "too few settings"))
+    found = dict.fromkeys(bases, (math.nan, "too few settings"))
     bases = {name: basis for name, basis in bases.items() if basis.shape[1] <= min(count / 2, _COEFFICIENTS)}
     total, rank = _residual([], scores)[0], _residual(list(bases.values()), scores)[1]
     if count - rank < SPARE or total.min() <= 1e-12 * total[0] or not np.ptp(scores):
         return found
+    tied = {name for name in bases if _residual([bases[key] for key in bases if key != name], scores)[1] == rank}
+    bases = _with_breakpoints(bases, values, scores)
     useful = _useful(bases, scores)
     for name, own in bases.items():
-        _, fewer = _residual([basis for other, basis in bases.items() if other != name], scores)
         others = [bases[other] for other in useful if other != name]
         (without, _), (full, fitted) = _residual(others, scores), _residual([*others, own], scores)
         shares = (without - full) / total
         half = critical(count - fitted) * math.sqrt((count - 1) * shares[1:].var())
         verdict = "little" if max(shares[0], 0) + half < _LITTLE else "matters" if shares[0] > half else "unclear"
-        found[name] = (shares[0], half, verdict) if fewer < rank else (math.nan, math.nan, "tied to other keys")
+        found[name] = (math.nan, "tied to other keys") if name in tied else (shares[0], verdict)
     return found
 
 
+def _with_breakpoints(bases: dict[str, np.ndarray], values: pd.DataFrame, scores: np.ndarray) -> dict[str, np.ndarray]:
+    """Return the keys' functions with the significant breakpoints added, the clearest first."""
+    ranks = {name: _ranks(own) for name in bases if continuous(own := values[name].tolist())}
+    for level in _BREAKPOINT_LEVELS if ranks else ():
+        span = _span(list(bases.values()), len(scores))
+        residuals = scores - span @ (span.T @ scores)
+        if residuals.var() <= 1e-12 * scores.var():
+            break
+        found = {name: best_breakpoint(own, span, residuals) for name, own in ranks.items()}
+        name = min(found, key=lambda key: found[key][0])
+        log_p, columns = found[name]
+        if log_p > math.log(level / len(ranks)):
+            break
+        bases = bases | {name: np.column_stack([bases[name], _centred(columns, ranks[name] > 0)])}
+    return bases
+
+
 def _useful(bases: dict[str, np.ndarray], scores: np.ndarray) -> list[str]:
-    """Return the keys that forward selection takes, with BIC's penalty. Idle keys would widen all intervals."""
+    """Return the keys that forward selection takes, with BIC's penalty. Idle keys would widen all margins."""
 
     def cost(names: list[str]) -> float:
         variances, rank = _residual([bases[name] for name in names], scores)
@@ -127,13 +151,19 @@ def _useful(bases: dict[str, np.ndarray], scores: np.ndarray) -> list[str]:
 
 def _residual(bases: list[np.ndarray], scores: np.ndarray) -> tuple[np.ndarray, int]:
     """Return the residual variance of a fit to all rows, then of each fit without one row; and the fit's rank."""
-    left, singular, _ = np.linalg.svd(np.column_stack([np.ones(len(scores)), *bases]), full_matrices=False)
-    left = left[:, singular > 1e-9 * singular[0]]
+    left = _span(bases, len(scores))
     count, rank = left.shape
     squares, free = (scores - left @ (left.T @ scores)) ** 2, 1 - (left**2).sum(axis=1)
     counts = free > 1e-9  # any other row has a coefficient to itself
     sums = squares.sum() - np.append(0, squares / np.where(counts, free, 1))
     return sums / np.maximum(count - rank - np.append(0, counts), 1), rank
+
+
+def _span(bases: list[np.ndarray], count: int) -> np.ndarray:
+    """Return orthonormal columns that span a constant and the given columns."""
+    left, singular, _ = np.linalg.svd(np.column_stack([np.ones(count), *bases]), full_matrices=False)
+    span: np.ndarray = left[:, singular > 1e-9 * singular[0]]
+    return span
 
 
 def _basis(values: list[Any], degree: int) -> np.ndarray:
@@ -149,8 +179,13 @@ def _basis(values: list[Any], degree: int) -> np.ndarray:
         places = 2 * _ranks(values) / (smooth.sum() + 1) - 1
         columns += list(np.polynomial.legendre.legvander(places, degree).T[1:] * smooth)
     basis = np.column_stack(columns).astype("float64")
-    centred: np.ndarray = (basis - basis[present].mean(axis=0)) * present[:, None]
+    centred = _centred(basis, present)
     return centred if centred.any() else basis  # one value, or none: whether a setting has the key
+
+
+def _centred(columns: np.ndarray, present: np.ndarray) -> np.ndarray:
+    centred: np.ndarray = (columns - columns[present].mean(axis=0)) * present[:, None]
+    return centred
 
 
 def _ranks(values: list[Any]) -> np.ndarray:

@@ -74,7 +74,7 @@ def search(task: Task, epochs: pd.DataFrame, names: Names) -> Search:
 
 def effect_figure(found: Search, title: str, width: float = WIDTH) -> Figure:
     """Draw the share of each key, and below it the score against each of the keys that matter most."""
-    table = found.effects.dropna()
+    table = found.effects.dropna(subset="share")
     keys = list(table["key"][table["verdict"] != "little"][:_PANELS]) or list(table["key"][:1])
     note = "dots: settings; line: their median"
     shown = found.scores * (100 if found.measure in HIGH else 1)
@@ -93,7 +93,7 @@ def effect_figure(found: Search, title: str, width: float = WIDTH) -> Figure:
         shares = 100 * table[["share", "low", "high"]].to_numpy()
         height = intervals(bars, list(table["key"]), shares, table["verdict"] == "matters", list(table["verdict"]))
         grow(figure, height)
-        bars.set(xlim=(-2, 102), xlabel="ranking explained (%), with 95 % interval")
+        bars.set(xlim=(-2, 102), xlabel="ranking explained (%), estimated")
         rows = grid(figure, len(keys), 3 if width > 5 else 2, 1.7, parts[1])
         parts.set_height_ratios([0.5 + height, 1.7 * len(rows)])
         for row in rows:

@@ -5,8 +5,10 @@ import pandas as pd
 import pytest
 from scipy import stats
 
-from structlearn.analysis.compare.effects import _basis, _residual, effects, factors
+from structlearn.analysis.compare.breakpoints import best_breakpoint
+from structlearn.analysis.compare.effects import _basis, _ranks, _residual, _span, effects, factors
 from structlearn.analysis.compare.paired import differences
+from structlearn.analysis.compare.search import Search
 from structlearn.analysis.compare.student import critical
 from structlearn.analysis.pareto import front
 
@@ -73,16 +75,56 @@ def test_shares_are_the_sobol_indices_of_the_ishigami_function(rng) -> None:
     assert found["verdict"].tolist() == ["matters", "matters", "little"]
 
 
-@pytest.mark.parametrize(("count", "least"), [(16, 0.77), (81, 0.85)])
-def test_intervals_cover_the_truth_and_an_idle_key_is_rarely_said_to_matter(rng, count, least) -> None:
-    """The bounds are three standard errors below the coverage in 400 searches, 0.87 and 0.93."""
+@pytest.mark.parametrize(("count", "error"), [(20, 0.2), (81, 0.08)])
+def test_shares_of_smooth_keys_are_near_the_truth(rng, count, error) -> None:
     truth = np.array([4 / 3, 16 / 45, 0]) / (4 / 3 + 16 / 45 + 0.25)
-    covered = []
-    for _ in range(100):
+    searches = [draws(rng, count) for _ in range(30)]
+    found = [by_key(x, 2 * x.a + 2 * x.b**2 + rng.normal(0, 0.5, count))["share"] for x in searches]
+    assert (np.mean(abs(np.array(found) - truth), axis=0) <= error).all()
+
+
+@pytest.mark.parametrize("edge", [-0.6, 0.6])
+@pytest.mark.parametrize("failed", [np.nan, -2.0])
+@pytest.mark.parametrize("count", [27, 81])
+def test_a_key_with_a_cliff_gets_its_whole_share(rng, count, failed, edge) -> None:
+    """The score rises towards the cliff, and the other keys have no effect: the true share is 1, but for the noise."""
+    shares = []
+    for _ in range(15):
         x = draws(rng, count)
-        found = by_key(x, 2 * x.a + 2 * x.b**2 + rng.normal(0, 0.5, count))
-        covered.append((found["low"] <= truth) & (truth <= found["high"]))
-    assert (np.mean(covered, axis=0) >= [least, least, 0.95]).all()
+        towards = np.sign(edge) * x.a
+        scores = np.where(towards < abs(edge), towards + rng.normal(0, 0.001, count), failed)
+        shares.append(Search(x, scores, "valid_accuracy", None).effects.set_index("key")["share"].sort_index())
+    assert np.median(shares, axis=0) == pytest.approx([1, 0, 0], abs=0.01)
+    assert (np.argmax(shares, axis=1) == 0).all()
+
+
+def test_a_cliff_and_a_categorical_key_get_their_sobol_indices(rng) -> None:
+    x = (draws(rng, 3000) + 1) / 2
+    score = x.a.where(x.a < 0.8, 0) + 0.3 * (x.b > 0.5) + rng.normal(0, 0.1, 3000)
+    variances = np.array([0.8**3 / 3 - 0.32**2, 0.15**2, 0, 0.1**2])
+    found = by_key(x.assign(b=np.where(x.b > 0.5, "adam", "sgd")), score)
+    assert found["share"].to_numpy() == pytest.approx(variances[:3] / variances.sum(), abs=0.02)
+
+
+def test_the_columns_of_the_interval_are_empty(rng) -> None:
+    x = draws(rng, 30)
+    found = effects(x, x.a + x.b)
+    assert list(found) == ["key", "share", "low", "high", "verdict"]
+    assert found[["low", "high"]].isna().all(axis=None)
+
+
+def test_the_breakpoint_is_the_best_of_all_least_squares_fits(rng) -> None:
+    values = [np.nan] * 5 + rng.integers(0, 25, 35).tolist()
+    ranks, base, score = _ranks(values), _basis(values, 2), rng.normal(size=40)
+
+    def unexplained(columns):
+        design = np.column_stack([np.ones(40), base, columns])
+        return ((score - design @ np.linalg.lstsq(design, score, rcond=1e-9)[0]) ** 2).sum()
+
+    span = _span([base], 40)
+    _, found = best_breakpoint(ranks, span, score - span @ (span.T @ score))
+    steps = [ranks > cut for cut in set(ranks) if 2 <= (ranks > cut).sum() <= 33]
+    assert unexplained(found) == pytest.approx(min(unexplained(np.column_stack([up, up * ranks])) for up in steps))
 
 
 def test_a_strong_key_is_found_among_many_idle_ones_in_a_small_search(rng) -> None:
