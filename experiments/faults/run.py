@@ -3,7 +3,7 @@
     python experiments/faults/run.py [--trials 400] [--minutes 60]
 
 A trial starts ``structlearn train``, and one of its ranks meets one fault (SIGKILL, SIGSTOP, SIGTERM, an exception) at
-one moment of one phase (training, mixing, checkpoint, drain); ``early/inject.py`` makes it from inside that rank. Every
+one moment of one phase (see PHASES); ``early/inject.py`` makes it from inside that rank. Every
 cell of kind and phase gets as many trials, in random order. The next trial resumes what the last one left, until the
 run is done; then another begins in a new folder. One row a trial in results/trials.csv, written as it goes: a second
 call goes on where the first one ended. What the columns say is in README.md.
@@ -44,9 +44,11 @@ import left  # noqa: E402
 ROOT = HERE.parent.parent
 RESULTS = HERE / "results" / "trials.csv"
 KINDS = ("SIGKILL", "SIGSTOP", "SIGTERM", "exception")
-PHASES = {"training": (2, 80), "mixing": (2, 80), "checkpoint": (2, 5), "drain": (2, 5)}
+PHASES = {"training": (2, 80), "mixing": (2, 80), "checkpoint": (2, 5), "writing": (2, 5), "drain": (2, 5)}
 """Between which entries of a phase the fault comes."""
 HANG_S = 180.0
+DATA_SUMMARY = re.compile(r"^structlearn: \S+digits\.csv: 1,797 rows.*\n", re.MULTILINE)
+"""The line about the table that every start prints to stderr; it is no error."""
 COLUMNS = (
     "run", "trial", "ranks", "kind", "phase", "victim", "moment", "detected", "seconds", "exit_code", "code_ok",
     "message", "told_ok", "orphans", "checkpoints", "checkpoint_ok", "resumed_at", "resumed_ok", "state", "end_ok",
@@ -152,6 +154,7 @@ def trial(run_dir: Path, ranks: int, fault: dict[str, Any], expected: int | None
     process = start(run_dir, ranks, fault)
     end = left.wait(process, run_dir, HANG_S, "FAULT_RUN")
     out, errors = ((run_dir.parent / name).read_text() for name in ("out", "err"))
+    errors = DATA_SUMMARY.sub("", errors)
     made = json.loads(note.read_text()) if note.exists() else None
     steps, wrong = good_checkpoints(run_dir)
     code, status = process.returncode, read_status(run_dir)

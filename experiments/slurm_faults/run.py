@@ -1,6 +1,6 @@
 """Disturb sweeps on a real SLURM of two nodes, each kind of fault in sweeps of its own; what became of their runs.
 
-    python experiments/slurm_faults/run.py [KIND ...] [--hits 10]
+    python experiments/slurm_faults/run.py [KIND ...] [--hits 10] [--seeds N]
 
 A sweep of ``small.yaml`` is handed over with ``structlearn submit`` to a cluster that is started for it
 (``tests/slurm/cluster.py``: two nodes on loopback). Faults of its kind come at random moments until as many starts of
@@ -241,12 +241,14 @@ def undisturbed(work: Path, run_dir: Path) -> Path:
     return alone
 
 
-def make(name: str, number: int, wanted: int, work: Path) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
+def make(
+    name: str, number: int, wanted: int, work: Path, seeds: int | None
+) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
     """One sweep of a kind: (rows of its runs, rows of its hits)."""
     kind, folder = KINDS[name], work / f"{name.replace(' ', '-')}-{number}"
     shutil.rmtree(folder, ignore_errors=True)
     values = yamls.load(HERE / "small.yaml")
-    for key, value in kind.values.items():
+    for key, value in (kind.values | ({"sweep.seeds": seeds} if seeds else {})).items():
         section = values
         *outer, last = key.split(".")
         for word in outer:
@@ -307,6 +309,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("kinds", nargs="*", help=f"of {', '.join(KINDS)}; left out: all")
     parser.add_argument("--hits", type=int, default=10, help="of each kind, at least")
+    parser.add_argument("--seeds", type=int, help="of each sweep, which has two runs a seed; left out: 3 or 5")
     parser.add_argument("--results", type=Path, default=HERE / "results")
     parser.add_argument("--work", type=Path, default=ROOT / "runs" / "slurm_faults")
     arguments = parser.parse_args()
@@ -320,7 +323,7 @@ def main() -> None:
         number = 0
         while (made := sum(row["kind"] == name for row in all_hits)) < arguments.hits:
             number = 1 + max((int(row["sweep"]) for row in all_runs if row["kind"] == name), default=-1)
-            runs, hits = make(name, number, arguments.hits - made, work)
+            runs, hits = make(name, number, arguments.hits - made, work, arguments.seeds)
             all_hits.append(*hits)
             all_runs.append(*runs)
             for row in (*runs, *hits):

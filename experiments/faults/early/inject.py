@@ -35,8 +35,14 @@ ENTERED_BY: Final = {
         ("structlearn.hpc.files.checkpoint", "Checkpoints.begin"),
         ("structlearn.hpc.files.checkpoint", "Checkpoints.save"),
     ),
+    "writing": (
+        ("structlearn.hpc.files.checkpoint", "Checkpoints._write_all"),
+        ("structlearn.hpc.files.checkpoint", "Checkpoints._commit"),
+    ),
     "drain": (("structlearn.hpc.exchange.gossip", "Gossip.quiesce"),),
 }
+BACKGROUND: Final = "writing"
+"""The phase that runs in the checkpoint writer's thread; all others run in the main thread."""
 OURS: Final = f"{Path(__file__).parents[3] / 'structlearn'}{os.sep}"
 
 
@@ -63,7 +69,8 @@ class Fault:
 
         @wraps(call)
         def watched(*arguments: Any, **more: Any) -> Any:
-            if self._made or threading.current_thread() is not threading.main_thread():
+            in_background = threading.current_thread() is not threading.main_thread()
+            if self._made or in_background != (self.phase == BACKGROUND):
                 return call(*arguments, **more)
             self._entered += 1
             before = self._entered < self._entry
