@@ -19,6 +19,7 @@ from typing import Any
 import h5py
 
 from structlearn.hpc.config import yamls
+from structlearn.hpc.config.read import flatten
 
 
 def expand(values: dict[str, Any], name: str) -> list[tuple[str, int, dict[str, Any]]]:
@@ -32,7 +33,7 @@ def expand(values: dict[str, Any], name: str) -> list[tuple[str, int, dict[str, 
         for index in range(len(next(iter(columns.values())))):
             chosen = {key: column[index] for key, column in columns.items() if column[index] is not None}
             ranks = int(chosen.pop("resources.ranks", values.get("resources", {}).get("ranks", 1)))
-            label = "-".join(str(value) for key, value in chosen.items() if key.endswith(".name"))
+            label = "-".join(str(value) for key, value in flatten(chosen).items() if key.endswith(".name"))
             runs.append((f"{name}-{index}-{label}-x{ranks}-seed{seed}", ranks, {**chosen, "seed": seed}))
     return runs
 

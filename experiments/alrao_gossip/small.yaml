@@ -1,8 +1,9 @@
-# Two cores, some 15 minutes: Blot's small CNN on 10,048 images of Fashion-MNIST (stratified) with Alrao-SGD as it is by
-# default. One rank with batch 16, four epochs: 2,512 steps. Four ranks with batch 16 each see as many images (four
+# Two cores, some 15 minutes: Blot's small CNN on 10,048 images of Fashion-MNIST (stratified) with Alrao-SGD as published
+# (no clipping). One rank with batch 16, four epochs: 2,512 steps. Four ranks with batch 16 each see as many images (four
 # epochs, 628 steps of every rank) or make as many steps (16 epochs). All sides of a seed see the same images, and start
 # with the same weights and rates.
 epochs: 4
+answer: last
 data: {name: fashion-mnist, batch_size: 16, train_size: 10048, validation: 0.0}
 model: {name: cnn, hidden: [128]}
 optimizer: {name: alrao, clip_units: null}

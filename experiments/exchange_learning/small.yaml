@@ -4,6 +4,7 @@
 # all four (their number of steps; what sync computes). The rate is the best one for the first of the two (see
 # README.md). Downpour adds up what four workers send, and has smaller ones.
 epochs: 4
+answer: last
 data: {name: fashion-mnist, batch_size: 16, train_size: 10048, validation: 0.0}
 model: {name: cnn, hidden: [128]}
 optimizer: {name: sgd, lr: 0.02, momentum: 0.0, weight_decay: 1.0e-4}

@@ -1,5 +1,6 @@
 # The same network with half of the training images: from the weights of the run with sync, and from new ones.
 epochs: 2
+answer: last
 data:
   name: images
   root: data/imagenette

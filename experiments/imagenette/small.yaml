@@ -1,5 +1,6 @@
 # ResNet-18 on Imagenette at 128 pixels, on two ranks of a core each. Imagenette in data/imagenette, as its archive unpacks.
 epochs: 6
+answer: last
 data:
   name: images
   root: data/imagenette
@@ -17,4 +18,4 @@ sweep:
   zip:
     exchange.name: [sync, gossip, sync]
     exchange.rho: [null, 0.1, null]
-    optimizer.name: [null, null, alrao]
+    optimizer: [null, null, {name: alrao, clip_units: null}]

@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 from matplotlib.colors import LinearSegmentedColormap
 from matplotlib.figure import Figure
-from run import ALONE, NEAR, NONE, PAIRS, REASON, RESULTS, choose
+from run import ALONE, DEFAULTS, NEAR, NONE, PAIRS, REASON, RESULTS, choose
 
 from structlearn.analysis.experiment import folders, publish
 from structlearn.analysis.rows import Rows
@@ -54,6 +54,22 @@ def singles(alone: pd.DataFrame) -> pd.DataFrame:
                 "test accuracy, %": f"{run.accuracy:.1f} ± {run.deviation:.1f}",
                 "minus none": "–" if name == NONE else f"{run.accuracy - alone.accuracy[NONE]:+.1f}",
                 "parameters left": f"{run.parameters:,.0f}",
+            }
+        )
+    return pd.DataFrame(rows)
+
+
+def by_name(results: Path) -> pd.DataFrame:
+    """Return a row for each method with its default options."""
+    runs, rows = pd.read_csv(results / "alone.csv"), []
+    for name, options in DEFAULTS.items():
+        own = runs[(runs.method == name) & (runs.options == json.dumps(options))]
+        accuracy = 100 * own.test_accuracy
+        rows.append(
+            {
+                "method": "none (SGD)" if name == NONE else name,
+                "test accuracy, %": f"{accuracy.mean():.1f} ± {accuracy.std():.1f}",
+                "parameters left": f"{own.parameters.mean():,.0f}",
             }
         )
     return pd.DataFrame(rows)
@@ -118,7 +134,7 @@ def main() -> None:
     results, out = folders(__doc__, HERE)
     alone, pairs = read(results)
     tables = {"table": singles(alone), "table-pairs": poor(pairs), "table-refused": refused(pairs)}
-    publish(tables, {"figure": matrix(alone, pairs)}, out)
+    publish(tables | {"table-defaults": by_name(results)}, {"figure": matrix(alone, pairs)}, out)
     no, bad = len(tables["table-refused"]), len(tables["table-pairs"])
     print(f"{len(pairs)} pairs: {len(pairs) - no - bad} near the better alone, {no} refused, {bad} neither")
 

@@ -25,7 +25,7 @@ from structlearn.analysis.rows import Rows
 from structlearn.methods.method import Method
 
 HERE = Path(__file__).parent
-EPOCHS, BATCH, SEEDS = 24, 32, 3
+EPOCHS, BATCH, SEEDS, TRAIN = 24, 32, 3, 1000
 NEAR: Final = 0.03
 """A pair is as good as the better of its methods alone if it loses at most this much accuracy."""
 NONE: Final = "none"
@@ -36,8 +36,8 @@ RESULTS, REASON = ["state", "valid_accuracy", "test_accuracy", "parameters", "se
 
 OPTIONS: Final[dict[str, list[dict[str, Any]]]] = {
     NONE: [{}],
-    "alrao": [{}],
-    "alrao_adam": [{}],
+    "alrao": [{"clip_units": None}],
+    "alrao_adam": [{"clip_units": None}],
     "clip": [{}],
     "ema": [{}],
     "maxmin": [{}],
@@ -47,13 +47,13 @@ OPTIONS: Final[dict[str, list[dict[str, Any]]]] = {
     "label_noise": [{}],
     "label_smoothing": [{}],
     "weight_noise": [{}],
-    "variational": [{}, {"strength": 1e-4}, {"strength": 1e-5}],
+    "variational": [{"share": 1.0}, {"strength": 1e-4}, {"strength": 1e-5}],
     "shade": [{}],
     "reve": [{}],
-    "l2_penalty": [{}, {"strength": 1e-4}, {"strength": 1e-5}],
-    "l1_penalty": [{}, {"strength": 1e-4}, {"strength": 1e-5}],
-    "group_lasso_penalty": [{}, {"strength": 1e-4}, {"strength": 1e-5}],
-    "bn_lasso_penalty": [{}],
+    "l2_penalty": [{"share": 1.0}, {"strength": 1e-4}, {"strength": 1e-5}],
+    "l1_penalty": [{"share": 1.0}, {"strength": 1e-4}, {"strength": 1e-5}],
+    "group_lasso_penalty": [{"share": 1.0}, {"strength": 1e-4}, {"strength": 1e-5}],
+    "bn_lasso_penalty": [{"share": 1.0}],
     "scala": [{}, {"scaling": "uniform"}],
     "scalp": [{"scaling": "uniform", "strength": strength} for strength in (0.02, 0.01, 0.007, 0.005)],
     "bn_lasso": [{"strength": strength} for strength in (0.05, 0.03, 0.02)],
@@ -62,8 +62,13 @@ OPTIONS: Final[dict[str, list[dict[str, Any]]]] = {
 }
 """Options of each method. The first whose validation accuracy is within a point of the best is taken, for all runs.
 
-The defaults are first, or for methods that prune the options that remove most: 744 steps are few for these.
+Alrao is as published, without clipping, and a penalty is first tried at the full strength of its prior. For methods
+that prune, the options that remove most are first: 744 steps are few for these.
 """
+DEFAULTS: Final[dict[str, dict[str, Any]]] = {name: {} for name in (*OPTIONS, "targeted_dropout", "norm_noise")} | {
+    "swa": {"steps": EPOCHS * (TRAIN // BATCH)}
+}
+"""Every method by its name alone, with only the options that have no default. The last three are in no pair."""
 
 
 class Samples(NamedTuple):
@@ -85,7 +90,7 @@ def digits() -> Digits:
     """Return scikit-learn's digits in a fixed split, with inputs standardised by the training samples."""
     x, y = load_digits(return_X_y=True)
     x, test_x, y, test_y = train_test_split(x, y, test_size=500, stratify=y, random_state=0)
-    x, valid_x, y, valid_y = train_test_split(x, y, test_size=297, stratify=y, random_state=0)
+    x, valid_x, y, valid_y = train_test_split(x, y, train_size=TRAIN, stratify=y, random_state=0)
     mean, deviation = x.mean(0), x.std(0)
     deviation[deviation == 0] = 1
     parts = ((x, y), (valid_x, valid_y), (test_x, test_y))
@@ -111,8 +116,9 @@ def train(chosen: Sequence[Method], data: Digits, seed: int) -> dict[str, Any]:
     """Train a network with some methods, and return a run's results, or the reason why they are refused."""
     torch.manual_seed(seed)
     start, train = time.perf_counter(), data.train
+    batches = list(zip(train.x.split(BATCH), train.y.split(BATCH), strict=True))  # for SWA's BatchNorm statistics
     try:
-        run = structlearn.prepare(network(), *chosen, example=train.x[:2], samples=len(train.x), seed=seed)
+        run = structlearn.prepare(network(), *chosen, example=train.x[:2], batches=batches, samples=TRAIN, seed=seed)
         optimizer = run.optimizer()
     except ValueError as error:
         return {"state": "refused", REASON: str(error)}
@@ -153,9 +159,9 @@ def choose(alone: Rows) -> dict[str, list[dict[str, str]]]:
 
 
 def run_alone(alone: Rows, data: Digits) -> None:
-    """Train with each method, with all of its options and seeds."""
-    for name, tried in OPTIONS.items():
-        for options in tried:
+    """Train with each method, with its defaults, all of its options, and all seeds."""
+    for name, defaults in DEFAULTS.items():
+        for options in (defaults, *OPTIONS.get(name, ())):
             for seed in range(SEEDS):
                 key = (name, json.dumps(options), seed)
                 if not alone.has(*key):

@@ -2,6 +2,7 @@
 # data are small (1,438 of the digits, 6,000 images of Fashion-MNIST), so that what is not training can be seen.
 run_dir: runs/slurm_sweep
 epochs: 12
+answer: last
 checkpoint: {every_epochs: 4}
 sweep:
   grid:
@@ -17,7 +18,7 @@ sweep:
     optimizer:
       - {name: sgd, lr: 0.02}
       - {name: sgd, lr: 0.02}
-      - {name: alrao}
+      - {name: alrao, clip_units: null}
       - {name: sgd, lr: 1.0, momentum: 0.0}
     pruning: [null, null, null, {name: scalp, patience: 3}]
     model:

@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 
 from structlearn.hpc.config.read import read
-from structlearn.hpc.rank import train
+from structlearn.hpc.rank import take_part
 from structlearn.hpc.signals import StopRequest
 
 RUN_DIR, VICTIM, STEP, DELAY_S = Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]), float(sys.argv[4])
@@ -55,4 +55,5 @@ def watched() -> None:
 if __name__ == "__main__":
     with Dying(last=True) as stop:
         watched()
-        sys.exit(train(read(Path(__file__).parent / "small.yaml", ["--run_dir", str(RUN_DIR)]), stop, progress="none"))
+        config = read(Path(__file__).parent / "small.yaml", ["--run_dir", str(RUN_DIR)])
+        sys.exit(take_part(config, stop, progress="none"))

@@ -1,0 +1,57 @@
+"""An experiment's files still run what its stored results were made with, whatever has become of the defaults."""
+
+import ast
+import json
+import runpy
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+
+import h5py
+import pytest
+import yaml
+
+from structlearn.hpc.config import yamls
+from structlearn.hpc.config.read import flatten, from_folder, read, to_values
+
+EXPERIMENTS = Path(__file__).parents[3] / "experiments"
+TRAINING = ("answer", "epochs", "exchange", "optimizer", "penalties", "pruning", "regularizers", "schedule")
+
+
+def training_settings(config):
+    return {key: value for key, value in flatten(to_values(config)).items() if key.split(".")[0] in TRAINING}
+
+
+@pytest.mark.parametrize(
+    "file",
+    [
+        "alrao_gossip/small.yaml",
+        "exchange_learning/small.yaml",
+        "exchange_lenet/small.yaml",
+        "imagenette/small.yaml",
+        "imagenette/half.yaml",
+        "scalp_ranks/small.yaml",
+    ],
+)
+def test_a_file_gives_the_training_settings_of_its_records(file, tmp_path):
+    path, base = EXPERIMENTS / file, tmp_path / "base.yaml"
+    values = yamls.load(path)
+    base.write_text(yamls.dump({key: value for key, value in values.items() if key not in {"sweep", "resources"}}))
+    for name, _, overrides in runpy.run_path(str(EXPERIMENTS / "run.py"))["expand"](values, path.stem):
+        today = read(base, [word for key, value in overrides.items() for word in (f"--{key}", json.dumps(value))])
+        with h5py.File(path.parent / "results" / name / "record.h5") as record:
+            stored = from_folder(yaml.safe_load(record.attrs["config"]))
+        assert training_settings(today) == training_settings(stored), name
+
+
+def test_what_the_scripts_import_from_the_package_exists():
+    missing = [
+        f"{script.relative_to(EXPERIMENTS)}: {node.module}.{each.name}"
+        for script in EXPERIMENTS.rglob("*.py")
+        for node in ast.walk(ast.parse(script.read_text()))
+        if isinstance(node, ast.ImportFrom) and node.module.startswith("structlearn")
+        for each in node.names
+        if not hasattr(module := import_module(node.module), each.name)
+        and not (hasattr(module, "__path__") and find_spec(f"{node.module}.{each.name}"))
+    ]
+    assert missing == []
