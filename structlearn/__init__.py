@@ -1,4 +1,4 @@
-"""Training methods that look after a network's structure, learning rates and regularisation.
+"""Training methods for pruning, learning rates and regularisation.
 
 :func:`prepare` puts any of them, combined, around any training loop. Each is plain PyTorch and can also be used alone:
 import the module that contains it. :func:`train` trains a whole run from a configuration, as the command

@@ -24,7 +24,7 @@ _UsageError: Any = typer.BadParameter.__bases__[0]
 
 app = Group(
     name="structlearn",
-    help="Train networks whose structure, learning rates and regularisation look after themselves.",
+    help="Train PyTorch models on MPI ranks and in SLURM sweeps.",
     pretty_exceptions_enable=False,
     context_settings={
         "help_option_names": ["--help", "-h"],
