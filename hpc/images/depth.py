@@ -51,7 +51,7 @@ def rescale(values: npt.NDArray[Any], ranges: Ranges) -> npt.NDArray[np.float32]
     black, white = ranges.get(values.dtype.name) or value_range(*extremes(values), values.dtype)
     if values.dtype.kind == "f":
         values = np.where(np.abs(values) < NO_DATA, values, black)
-    exact = values.astype(np.float32 if values.itemsize <= 2 else np.float64)
+    exact: npt.NDArray[Any] = values.astype(np.float32 if values.itemsize <= 2 else np.float64)
     exact -= black
     exact *= 255 / (white - black)
     return exact.astype(np.float32, copy=False)

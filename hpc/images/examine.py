@@ -8,6 +8,7 @@ from functools import partial
 from typing import Final
 
 import numpy as np
+import numpy.typing as npt
 
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.images.decode import ImageError, colours, damage, decode, deep_values, kind_of
@@ -98,11 +99,15 @@ def _problem(source: ImageSource, place: int) -> str:
 
 
 def measure_ranges(source: ImageSource) -> dict[str, list[float]]:
-    """Return black and white for each type of more than 8 bits, from training images that are spread evenly."""
-    listing = source.listing
-    train = np.asarray(listing.parts.get("train", range(len(listing))), np.int64)
-    last_but_one = listing.names.content[listing.names.offsets[train + 1] - 2]
-    candidates = train[~np.isin(last_but_one, list(b"pPeE"))]  # not .jpg and .jpeg, which have 8 bits
+    """Return black and white for each type of more than 8 bits, from the first split that has such images."""
+    splits = source.listing.parts.values() or [range(len(source.listing))]
+    return next(filter(None, (_ranges_of(source, np.arange(split.start, split.stop)) for split in splits)), {})
+
+
+def _ranges_of(source: ImageSource, places: npt.NDArray[np.int64]) -> dict[str, list[float]]:
+    names = source.listing.names
+    last_but_one = names.content[names.offsets[places + 1] - 2]
+    candidates = places[~np.isin(last_but_one, list(b"pPeE"))]  # not .jpg and .jpeg, which have 8 bits
     chosen = candidates[np.linspace(0, len(candidates) - 1, min(RANGE_SAMPLE, len(candidates))).astype(int)]
     seen: dict[str, tuple[float, float]] = {}
     for _, found in each(partial(_extremes, source), chosen.tolist()):

@@ -102,6 +102,13 @@ def test_later_images_are_scaled_as_in_training(tmp_path):
     assert "4095 as white, as in training" in notes[0]
 
 
+def test_deep_test_images_beside_training_images_of_8_bits_are_reported(tmp_path):
+    write(tmp_path, (RAMP * 4000).astype(np.uint16), "png")
+    for path in (tmp_path / "train").glob("*/*.png"):
+        cv2.imwrite(str(path), (RAMP * 255).astype(np.uint8))
+    assert "4095 as white" in data.load(settings(tmp_path), 0).notes[1]
+
+
 def test_the_legacy_reader_keeps_the_upper_byte(tmp_path):
     values = (RAMP * 4000).astype(np.uint16)
     assert (first_image(settings(write(tmp_path, values, "png"), legacy_reader=True)) == values >> 8).all()
