@@ -89,7 +89,8 @@ def _are_indices(labels: Sequence[str]) -> bool:
 def _layers_by_output(model: nn.Module, data: DataSet) -> set[str]:
     """Return the names of the layers with a row for each output: the last ones called, and embeddings of tokens."""
     outputs, example = data.outputs, torch.zeros(2, *data.input_shape, dtype=getattr(torch, data.input_type))
-    trial, called = deepcopy(model).eval(), list[tuple[str, nn.Module]]()
+    trial, called = deepcopy(model), list[tuple[str, nn.Module]]()
+    trial.eval()
     for name, module in trial.named_modules():
         if _own_tensors(module):
             module.register_forward_hook(lambda layer, *_, name=name: called.append((name, layer)))
