@@ -123,7 +123,7 @@ def _constant_loss(objective: Objective, config: Config, targets: Tensor) -> flo
         try:
             if not closure().isfinite():  # the loss takes probabilities
                 return math.nan
-            optimizer.step(closure)  # type: ignore[no-untyped-call]
+            optimizer.step(closure)
             return float(closure()) * (samples / len(targets) if objective.batch_reduction == "sum" else 1)
         except (RunError, RuntimeError):  # or outputs of another shape
             return math.nan

@@ -227,7 +227,7 @@ def _joint_samples(loss: LossFunction, trial: _Trial) -> int:
 
     with torch.autograd.graph.saved_tensors_hooks(note, lambda saved: saved):
         _tried(loss, trial.outputs, trial.targets)
-    most = min(
+    most: float = min(
         samples * (MAX_VALUES / max(1, math.prod(shape))) ** (1 / max(1, shape.count(samples))) for shape in shapes
     )
     return max(2, min(MAX_JOINT_SAMPLES, round(most)))
