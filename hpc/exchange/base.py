@@ -16,7 +16,7 @@ from structlearn.hpc.comm.parcels import Parcels
 from structlearn.hpc.exchange.messages.agenda import Agenda, Pause
 from structlearn.hpc.exchange.messages.carry import Carry
 from structlearn.hpc.exchange.messages.constants import Untrained, same_on_all_ranks
-from structlearn.hpc.exchange.messages.contents import float_buffers, message_dtype, weights_and_buffers
+from structlearn.hpc.exchange.messages.contents import BufferBindings, float_buffers, message_dtype, weights_and_buffers
 from structlearn.structure.averaging import real_view
 from structlearn.structure.spectral_norm import spectral_norms
 from structlearn.structure.wide import wide
@@ -70,6 +70,7 @@ class Exchange(ABC):
         """(step, estimate of sum_m ||w_m - mean(w)||^2) since the engine last took them; the same on every rank."""
         self._question: Pending | None = None
         self._spectral_norms = spectral_norms(model)
+        self._bindings = BufferBindings(model)
 
     def before_backward(self, *, last: bool) -> None:
         """Prepare for a backward pass; after the last one of a step, the gradients are complete."""
@@ -203,6 +204,7 @@ class Exchange(ABC):
             carry: applies the same cut to networks that are not the rank's own.
         """
         self.structure += 1
+        self._bindings = BufferBindings(self.model)
 
     def start_again(self) -> None:
         """Go on from the weights that all ranks have been given. Called right after :meth:`restructure`."""

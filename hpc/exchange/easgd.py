@@ -60,6 +60,7 @@ class SyncEasgd(InStep):
         super().resume(epoch, step)
         if self.comm.size == 1 or self._buffer is not None:
             return
+        self._bindings.restore()
         self._make_room()
         if not self._centre:
             self._centre = [wide(value).clone() for value in self._values]
@@ -100,6 +101,7 @@ class SyncEasgd(InStep):
             return
         buffer, pulls = self._buffer, self._pulls
         assert buffer is not None, "resume() comes before the first step"
+        self._bindings.restore()
         with torch.no_grad():
             copy_all(pulls, self._values)
             torch._foreach_sub_(pulls, self._centre)

@@ -138,6 +138,7 @@ class Gossip(OwnPace):
             self.counters.skipped += 1
             return
         self.masses[part], given = mass.halve(self.masses[part])
+        self._bindings.restore()
         post.outbox.pack(Letter(given, step, part, now_ns(), self.comm.rank, self.structure))
         size = post.outbox.size(part)
         post.push(to, size)
@@ -155,6 +156,7 @@ class Gossip(OwnPace):
             if letter.structure > self.structure:
                 self._early.append(message)
                 continue
+            self._bindings.restore()
             part = letter.slice
             share = mass.share(self.masses[part], letter.mass)
             if letter.structure == self.structure:
@@ -214,6 +216,7 @@ class Gossip(OwnPace):
     def _open(self) -> Post:
         if self._mixed is not None:
             prepare(self._optimizer)
+        self._bindings.restore()
         self._forms = self._read_off()
         slices, untrained = self._views(), self._untrained()
         outbox, *self._inboxes = [Message(slices, self._payload, untrained) for _ in range(1 + INBOXES)]

@@ -135,6 +135,7 @@ class WithMaster(OwnPace):
         if not star.free():
             self.counters.skipped += 1
             return
+        self._bindings.restore()
         star.box.pack(Letter(0, step, 0, now_ns(), self.comm.rank, self.structure), self._base())
         star.ask()
         self.counters.sent += 1
@@ -146,6 +147,7 @@ class WithMaster(OwnPace):
         if star.box is None or not star.answered():
             return
         star.box.open().check(self.structure)
+        self._bindings.restore()
         came = star.box.take(0)
         with torch.no_grad(), self._untrained.keeping_constants(self._weights + self._statistics, came):
             self._take(came[: len(self._weights)], came[len(self._weights) :])
@@ -185,6 +187,7 @@ class WithMaster(OwnPace):
         self._centre = None
 
     def _open(self) -> Star:
+        self._bindings.restore()
         views = self._weights + self._statistics
         box = Message([views], self._payload) if self.trains else None
         desk, slots = None, list[Envelope]()

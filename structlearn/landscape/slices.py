@@ -12,6 +12,7 @@ from structlearn.checks import check_count, check_positive
 from structlearn.landscape.directions import random_direction
 from structlearn.landscape.weights import differing, tensors_of
 from structlearn.structure.modes import eval_modules
+from structlearn.structure.spectral_norm import spectral_norms
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -73,7 +74,8 @@ class Slice:
     def move(self, *point: float) -> None:
         """Put the network at a point, and leave it there.
 
-        Buffers are mixed only between the networks and not beyond them, where a variance could become negative.
+        Buffers are mixed only between the networks and not beyond them, where a variance could become negative. The
+        vectors of spectral norm are fitted to the mixed weights.
         """
         factors = self.factors(*point)
         inside = np.maximum(factors, 0.0)
@@ -84,6 +86,11 @@ class Slice:
             for term, factor in zip(self.terms, inside if name in buffers else factors, strict=True):
                 if factor:
                     tensors[name].add_(term[name], alpha=factor)
+        if np.count_nonzero(factors) > 1:  # at one of the networks themselves, its own vectors stay
+            mixed = {buffers[name] for name in self.terms[0] if name in buffers}
+            for norm in spectral_norms(self.network):
+                if not mixed.isdisjoint(norm.vectors):
+                    norm.refit()
 
 
 def random_plane(network: nn.Module, seed: int = 0) -> Slice:

@@ -392,7 +392,8 @@ class Training:
         self.follow(self.sparsifier.apply(choice, self._example(), processes))
         self.start_again()
         if self.sparsifier.levels[-1].emptied:
-            warnings.warn(self.sparsifier.levels[-1].guard_warning(), stacklevel=2)
+            remedy = ', or give scope="layer"' * any(getattr(each, "scope", "") == "global" for each in self.methods)
+            warnings.warn(self.sparsifier.levels[-1].guard_warning() + remedy, stacklevel=2)
         return True
 
     def start_again(self) -> None:

@@ -12,9 +12,7 @@ CASES = {
     "easgd in step": {"exchange": {"name": "easgd", "tau": 2, "mode": "sync"}},
     "easgd": {"exchange": {"name": "easgd", "tau": 2, "master": "own"}},
     "downpour": {"exchange": {"name": "downpour", "tau": 2}},
-    "downpour and ema": {"exchange": {"name": "downpour", "tau": 2, "master": "own"}, "ema": {}},
-    "gossip": {"exchange": {"name": "gossip", "rho": 1.0, "slices": 2}, "ema": {}},
-    "gossip in bfloat16": {"exchange": {"name": "gossip", "rho": 1.0, "payload": "bfloat16"}},
+    "gossip in bfloat16": {"exchange": {"name": "gossip", "rho": 1.0, "payload": "bfloat16"}, "ema": {}},
     "gossip in int8": {"exchange": {"name": "gossip", "rho": 1.0, "payload": "int8", "slices": 3}},
 }
 

@@ -20,7 +20,7 @@ def constants() -> dict[str, torch.Tensor]:
 
 
 class Buffered(nn.Module):
-    """Constants, a frozen weight, statistics of its own (one tied, one that starts at inf), and both spectral norms."""
+    """Constants, a frozen weight, statistics of its own (tied, from inf, assigned), and both spectral norms."""
 
     def __init__(self, input_shape=(64,), outputs=10):
         super().__init__()
@@ -33,11 +33,13 @@ class Buffered(nn.Module):
         self.register_buffer("level", torch.ones(16))
         self.head.register_buffer("level", self.level)
         self.register_buffer("least", torch.tensor(torch.inf))
+        self.register_buffer("assigned", torch.zeros(16))
 
     def forward(self, inputs):
         hidden = self.second(self.first(inputs.flatten(1)).relu())
         if self.training:
             self.level.lerp_(1 + 0.1 * hidden.detach().mean(0).tanh(), 0.5)
+            self.assigned = self.assigned.lerp(self.level, 0.5)
             self.least.copy_(self.least.minimum(hidden.detach().min()))
         return self.head(self.norm(hidden).relu())
 
@@ -51,6 +53,7 @@ def assert_constants(state):
         assert _bits(state[name]) == _bits(value), name
     assert state["least"].isfinite()
     assert (state["level"] - 1).abs().max() <= 0.1
+    assert state["assigned"].min() > 0.1
 
 
 def assert_normalized(state, tolerance=1e-5):

@@ -1,5 +1,7 @@
 """The tensors that ranks exchange: those of a network, and its optimiser's running averages of them."""
 
+from collections import Counter
+
 import torch
 from torch import nn
 from torch.optim import Optimizer
@@ -36,6 +38,27 @@ def named_float_buffers(model: nn.Module) -> dict[str, torch.Tensor]:
         found[name] = real_view(buffer).clone() if buffer in unmixed else real_view(buffer)
         unmixed.add(buffer)
     return found
+
+
+class BufferBindings:
+    """Keeps a model's buffers in the memory of which a strategy holds views.
+
+    A module may update a statistic by assignment, ``self.mean = 0.9 * self.mean + ...``, which makes a new tensor.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        buffers, modules = averaged_buffers(model), dict(model.named_modules())
+        owners = Counter(buffers.values())
+        untied = [(*name.rpartition("."), buffer) for name, buffer in buffers.items() if owners[buffer] == 1]
+        self._bindings = [(modules[path], name, buffer) for path, _, name, buffer in untied]
+
+    @torch.no_grad()
+    def restore(self) -> None:
+        """Copy each buffer that was replaced into its earlier tensor, and give that back to the module."""
+        for module, name, earlier in self._bindings:
+            now = getattr(module, name, None)
+            if now is not earlier and now is not None and (now.shape, now.dtype) == (earlier.shape, earlier.dtype):
+                setattr(module, name, earlier.copy_(now))
 
 
 def message_dtype(model: nn.Module, values: list[torch.Tensor]) -> torch.dtype:

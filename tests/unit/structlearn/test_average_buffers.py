@@ -9,6 +9,7 @@ from torch import nn
 
 import structlearn
 from structlearn import methods as m
+from structlearn.landscape import line
 from structlearn.structure.statistics import measure_statistics
 
 SUPPORT = runpy.run_path(str(Path(__file__).parents[2] / "support" / "buffered.py"))
@@ -30,6 +31,13 @@ def test_constants_keep_their_bits_and_spectral_norms_fit_the_averaged_weights(m
     assert_normalized(averaged.state_dict())
     torch.testing.assert_close(torch.linalg.matrix_norm(averaged.second.weight, 2), torch.tensor(1.0))
     assert not averaged.level.equal(run.model.level), "a statistic is averaged"
+
+
+def test_spectral_norms_fit_the_weights_between_two_models():
+    first, second = Buffered(), Buffered()
+    first.fixed = second.fixed = None  # a landscape takes finite weights only
+    line(first, second).move(0.5)
+    assert_normalized(first.state_dict())
 
 
 class Drifting(nn.Module):
