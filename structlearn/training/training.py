@@ -479,7 +479,7 @@ class Training:
             vars(model).pop("forward", None)
         model.eval()
         try:
-            model = verified_plain(model, None if self.setting.example is None else self._example())
+            model = verified_plain(model, None if self.setting.inputs is None else self._example())
         except ValueError as error:
             warnings.warn(f"{error}; they stay in the network that is returned", stacklevel=2)
             model = model.best() if isinstance(model, Alrao) else model
