@@ -25,7 +25,7 @@ _STANDARDIZED = "config.data.standardize_targets"
 _OWN = {  # settings that may differ between repetitions of a run: the seed, and those that change nothing in training
     SEED,
     *(f"config.{key}" for key in ("run_dir", "answer")),
-    *(f"config.data.{key}" for key in ("placement", "prefetch", "stage", "threads")),
+    *(f"config.data.{key}" for key in ("legacy_reader", "placement", "prefetch", "stage", "threads")),
     *(f"config.checkpoint.{key}" for key in ("every_epochs", "every_steps", "keep")),
     *(f"config.compute.{key}" for key in ("share_devices", "deadline_s", "device_pointers")),
 }
