@@ -48,14 +48,10 @@ def task_of(asked: Literal["auto"] | Task, targets: Array, inputs: Tensor, what:
         return "classification"
     if targets.dtype.kind != "f" and inputs.dtype == torch.int64 and tuple(targets.shape) == tuple(inputs.shape):
         return "sequence"
-    if not single and np.isin(targets, (0, 1)).all():
-        raise ConfigError(
-            f"data.task: {what} are 0 or 1 ({targets.dtype} {_shape(targets)}); {_MULTI_LABEL}; for a class at each "
-            f"position set data.task: sequence"
-        )
+    advice = f"; {_MULTI_LABEL}" if not single and np.isin(targets, (0, 1)).all() else ""
     raise ConfigError(
         f"data.task: {what} are whole numbers ({targets.dtype} {_shape(targets)}), which may be classes or "
-        f"quantities; set data.task: {'classification' if single else 'sequence'}, or regression"
+        f"quantities; set data.task: {'classification' if single else 'sequence'}, or regression{advice}"
     )
 
 
