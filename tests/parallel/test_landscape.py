@@ -29,7 +29,7 @@ def build(input_shape, outputs):
 
 def loss(answers, targets):
     global calls
-    calls += 1
+    calls += not answers.requires_grad  # evaluations only, not the trial batches that show its reduction
     rank = os.environ.get("PMI_RANK") or os.environ.get("OMPI_COMM_WORLD_RANK", "0")
     pathlib.Path(f"calls-{rank}").write_text(str(calls))
     who, when, what = os.environ.get("TROUBLE", "- - -").split()
