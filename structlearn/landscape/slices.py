@@ -7,6 +7,7 @@ from math import sqrt
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
+import torch
 
 from structlearn.checks import check_count, check_positive
 from structlearn.landscape.directions import random_direction
@@ -124,7 +125,8 @@ def plane(first: nn.Module, second: nn.Module, third: nn.Module) -> Slice:
     products = np.zeros((2, 2))
     for name, _ in first.named_parameters():
         if name in terms[0]:
-            origin, *others = (term[name].cpu().double().numpy().ravel() for term in terms)
+            real = (torch.view_as_real(term[name]) if term[name].is_complex() else term[name] for term in terms)
+            origin, *others = (each.cpu().double().numpy().ravel() for each in real)
             sides = [each - origin for each in others]
             products += [[(a * b).sum() for a in sides] for b in sides]  # not BLAS, whose threads change the order
     along, square = (products[1] / products[0, 0]).tolist()

@@ -22,7 +22,7 @@ def tensors_of(network: nn.Module) -> Weights:
 
 
 def differing(networks: Sequence[nn.Module]) -> list[Weights]:
-    """Return copies of each network's floating-point tensors, on the first one's device, but those that all share.
+    """Return copies of each network's real and complex tensors, on the first one's device, but those they share.
 
     Raises:
         ValueError: the networks have other tensors or shapes, or two of them have the same parameters.
@@ -36,7 +36,7 @@ def differing(networks: Sequence[nn.Module]) -> list[Weights]:
                     f"the networks do not fit each other: {name} is {ours} in network 1 and {theirs} in network "
                     f"{number}; take networks with the same layers, of the same sizes"
                 )
-    floats = [name for name, values in first.items() if values.is_floating_point()]
+    floats = [name for name, values in first.items() if values.is_floating_point() or values.is_complex()]
     copies = [{name: each[name].to(first[name], copy=True) for name in floats} for each in (first, *others)]
     parameters = [name for name, _ in networks[0].named_parameters() if name in copies[0]]
     for number, each in enumerate(copies):

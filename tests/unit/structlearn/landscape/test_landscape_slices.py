@@ -234,3 +234,11 @@ def bent(data, *loss, **options):
 def test_bad_input_is_refused(call, said):
     with pytest.raises(ValueError, match=said):
         call()
+
+
+def test_complex_parameters_move_with_the_others():
+    networks = [nn.ParameterList([torch.tensor([value])]) for value in (0j, 2 + 0j, 2j)]
+    section = landscape.plane(*networks)
+    assert section.marks[2] == (0.0, 1.0)
+    section.move(0.5, 0.5)
+    assert networks[0][0].item() == 1 + 1j
