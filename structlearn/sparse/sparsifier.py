@@ -57,7 +57,8 @@ class Level:
         These are the emptied ones, if there are any: the guard's path adds a weight to healthy layers, too.
         """
         names = self.emptied or [name for name, count in self.guarded.items() if count]
-        listed = ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+        shown = names if len(names) <= 4 else [*names[:2], f"{len(names) - 3} more", names[-1]]  # the head is last
+        listed = ", ".join(shown)
         cause = "pruning left no other weight there, and such a layer" if self.emptied else "such a layer"
         text = f"no path was left through every layer, so one is kept in {listed}; {cause} learns little"
         return f"{text}: keep more weights" if names else ""

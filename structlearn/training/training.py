@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import logging
 import warnings
 import weakref
 from contextlib import contextmanager
@@ -393,7 +394,7 @@ class Training:
         self.start_again()
         if self.sparsifier.levels[-1].emptied:
             remedy = ', or give scope="layer"' * any(getattr(each, "scope", "") == "global" for each in self.methods)
-            warnings.warn(self.sparsifier.levels[-1].guard_warning() + remedy, stacklevel=2)
+            logging.getLogger(__name__).warning("%s%s", self.sparsifier.levels[-1].guard_warning(), remedy)
         return True
 
     def start_again(self) -> None:

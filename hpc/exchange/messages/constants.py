@@ -23,8 +23,8 @@ class Untrained:
         trained = [each for each in model.parameters() if each.requires_grad]
         self._changing = {_memory(each) for each in (*trained, *changing)}
 
-    def __contains__(self, tensor: torch.Tensor) -> bool:
-        return _memory(tensor) not in self._changing
+    def __contains__(self, tensor: object) -> bool:
+        return isinstance(tensor, torch.Tensor) and _memory(tensor) not in self._changing
 
     def keeping_constants(
         self, tensors: Sequence[torch.Tensor], others: Sequence[torch.Tensor]

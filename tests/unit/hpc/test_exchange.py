@@ -748,3 +748,17 @@ def test_nothing_is_measured_where_nobody_asks():
         return comm.whats
 
     assert together(2, body) == [[], []]
+
+
+@pytest.mark.parametrize(("dtype", "unit"), [(torch.float64, 1 + 2**-40), (torch.complex64, 1 + 2j)], ids=str)
+def test_a_few_weights_of_another_dtype_lose_nothing_in_means_of_gradients_and_of_weights(dtype, unit):
+    def body(comm: Rank) -> list[Any]:
+        value = torch.full((1,), unit * (1 + 2 * comm.rank), dtype=dtype)
+        model = nn.ParameterList([torch.ones(9), value.clone()])
+        sync = SyncStrategy(comm, model, Agenda(1, None, 1))
+        model[1].backward(value)
+        sync.after_backward()
+        PerSynStrategy(comm, model, torch.optim.SGD(model), PerSyn(tau=1), Agenda(1, None, 1), seed=0).meet(1)
+        return [model[1].grad.item(), model[1].item()]
+
+    assert together(2, body) == [[2 * unit] * 2] * 2

@@ -197,7 +197,7 @@ def test_the_signal_report_is_of_the_pruned_network(tmp_path):
 
 def test_the_guard_is_told_and_recorded(tmp_path, capsys):
     _, shown, records = train(tmp_path / "run", capsys, sparsity={"name": "random", "share": 0.998}, epochs=1)
-    assert "no path was left through every layer, so one is kept in features.1" in shown
+    assert "no path was left through every layer, so one is kept in features.3, head; pruning left no" in shown
     assert records.sparsity["guarded"].sum() > 0
     assert (records.sparsity["live"] > 0).all()
 

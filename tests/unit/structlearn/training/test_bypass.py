@@ -132,9 +132,9 @@ def test_an_option_without_effect_causes_a_warning(method, option):
         prepared(method, trained=True)
 
 
-def test_the_warning_names_the_layer_that_pruning_has_emptied():
+def test_the_warning_names_the_layer_that_pruning_has_emptied(caplog):
     torch.manual_seed(0)
     model = nn.Sequential(*(nn.Linear(6, 6) for _ in range(5)), nn.Linear(6, 3))
     model[5].weight.data *= 1e-4
-    with pytest.warns(UserWarning, match="so one is kept in 5; pruning left no other weight there"):
-        prepared(m.magnitude(share=0.8), model=model)
+    prepared(m.magnitude(share=0.8), model=model)
+    assert "so one is kept in 5; pruning left no other weight there" in caplog.text
