@@ -85,7 +85,9 @@ class _Splitter:
         _, self.valid_size, self.test_size = divide(config, len(source.train), *sizes[1:])
         ends = np.cumsum([size or 0 for size in sizes])
         self.samples = int(ends[-1])
-        self.published = [(part, end - len(part)) for part, end in zip(published, ends, strict=True) if part]
+        self.published: list[tuple[Samples, int]] = [
+            (part, int(end) - len(part)) for part, end in zip(published, ends, strict=True) if part
+        ]
         self.pool = np.arange(ends[0])
         self.valid = None if source.valid is None or config.validation == 0 else np.arange(ends[0], ends[1])
         self.test = None if source.test is None else np.arange(ends[1], ends[2])

@@ -89,7 +89,8 @@ def starting(
     def load(model: nn.Module) -> None:
         matcher = None if pretrained.about is None else OutputMatcher(model, pretrained.about, dataset)
         note, fresh = fill(model, given, pretrained.tensors, config.model.name, dataset.outputs, matcher)
-        notes = [note, _match_target_units(model, pretrained, dataset.scaler, fresh, matcher and matcher.known)]
+        known = None if matcher is None else matcher.known
+        notes = [note, _match_target_units(model, pretrained, dataset.scaler, fresh, known)]
         sums = comm.gather(checksum(pretrained.tensors[1].values()), "compare the weights to start from")
         if others := [rank for rank, each in enumerate(sums) if each != sums[0]]:
             raise ConfigError(

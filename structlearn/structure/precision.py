@@ -49,7 +49,8 @@ def consistent_cudnn_switches() -> Iterator[None]:
     """Make cuDNN's `fp32_precision` switches agree with `allow_tf32`: torch.export reads that, and fails otherwise."""
     backends: Any = torch.backends
     with ExitStack() as stack:
-        parents, leaves = (backends, backends.cudnn), [getattr(backends.cudnn, name, None) for name in ("conv", "rnn")]
+        parents = [backends, backends.cudnn]
+        leaves: list[Any] = [getattr(backends.cudnn, name, None) for name in ("conv", "rnn")]
         for switches, precision in ((parents, "none"), (leaves, "tf32"), (leaves, "ieee")):
             try:
                 _ = backends.cudnn.allow_tf32
