@@ -8,6 +8,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
 
 from torch import nn
+from torch.nn.parameter import is_lazy
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.weak import WeakIdKeyDictionary
 
@@ -97,7 +98,7 @@ class UnseenSteps:
     def __init__(self, model: nn.Module, methods: str) -> None:
         self._methods = methods
         self._first: list[tuple[Tensor, Tensor]] = []
-        trained = [each for each in model.parameters() if methods and each.requires_grad]
+        trained = [each for each in model.parameters() if methods and each.requires_grad and not is_lazy(each)]
         note = partial(_note_first, weakref.ref(self))
         self._hooks = [each.register_post_accumulate_grad_hook(note) for each in trained]
 

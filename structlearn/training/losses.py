@@ -49,7 +49,7 @@ class UnstatedTask:
         """Return the loss that suits outputs and their targets. Raises ValueError if it is not known which."""
         if outputs.dim() > 1 and not targets.is_floating_point():
             fitting = [task for task, axis in _axes(outputs) if outputs.select(axis, 0).shape == targets.shape]
-        elif outputs.dim() > 1 and targets.shape == outputs.shape and not (self._probabilities_seen or targets.is_meta):
+        elif outputs.dim() and targets.shape == outputs.shape and not (self._probabilities_seen or targets.is_meta):
             fitting = [task for task, axis in _axes(outputs) if _are_probabilities(targets, axis)]
             if not fitting:
                 raise ValueError(
@@ -72,7 +72,7 @@ class UnstatedTask:
 
 def _axes(outputs: Tensor) -> list[tuple[str, int]]:
     """Return the tasks that outputs may be of, each with its axis of classes."""
-    return [("classification", 1), ("sequence", -1)][: 1 if outputs.dim() == 2 else 2]
+    return [("classification", 1), ("sequence", -1)] if outputs.dim() > 2 else [("classification", -1)]
 
 
 def _are_probabilities(targets: Tensor, axis: int) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from typing import TYPE_CHECKING
 
 from torch import Tensor
@@ -38,13 +39,23 @@ def verified_plain(model: nn.Module, example: Example | None) -> nn.Module:
     if example is None or not any(isinstance(each, Switch | Scaled) for each in model.modules()):
         return folded
     with exact():
-        if isinstance(example, Tensor):
-            reference = Reference(model, example)
-        else:
-            reference = Reference(model, arguments_of(model, example), call)
+        try:
+            if isinstance(example, Tensor):
+                reference = Reference(model, _in_dtype_of(model, example))
+            else:
+                reference = Reference(model, arguments_of(model, example), call)
+        except RuntimeError as error:  # it needs a GPU, or other dtypes of several arguments
+            warnings.warn(f"the folded network is not checked: the model fails on the example ({error})", stacklevel=3)
+            return folded
         if not reference.matches(folded):
             raise ValueError(
                 "folding switches and scales into the weights changes this network's outputs: a layer has a hook, a "
                 "parametrization or a forward pass that is not linear in its weights, or these are used elsewhere"
             )
     return folded
+
+
+def _in_dtype_of(model: nn.Module, example: Tensor) -> Tensor:
+    """Return floating-point inputs in the dtype of all of a model's weights, which may have been cast since."""
+    dtypes = {each.dtype for each in model.parameters()}
+    return example.to(dtypes.pop()) if example.is_floating_point() and len(dtypes) == 1 else example

@@ -324,9 +324,12 @@ class Training:
         task: Criterion = self.model.loss if isinstance(self.model, Alrao) else self._criterion
         if isinstance(task, UnstatedTask):  # by the targets as given, before they are smoothed
             task = task.criterion(outputs, targets)
+        elif isinstance(self._criterion, UnstatedTask) and targets.is_floating_point():
+            self._criterion.criterion(targets, targets)  # refuses a regression; each of Alrao's heads has this shape
         targets, heard = self.regularizers.targets(targets), self.regularizers.heard
         loss = self.regularizers.added(task(outputs, targets), targets)
-        if self.regularizers.each and loss.requires_grad:  # a loss that is only logged does not count for the step
+        # A loss that is only logged does not count for the step. torch.compile cannot trace the hook that shows it.
+        if self.regularizers.each and loss.requires_grad and not torch.compiler.is_compiling():
             self.regularizers.heard = heard
             loss.register_hook(lambda _: setattr(self.regularizers, "heard", True))
         return loss

@@ -85,6 +85,36 @@ def test_a_loss_that_is_only_logged_does_not_count():
         optimizer.step()
 
 
+def test_a_step_with_a_regularizer_compiles_to_one_graph():
+    run = prepared(m.label_smoothing())
+    optimizer, expected = run.optimizer(), run.loss(run.model(INPUTS), CLASSES)
+    loss = torch.compile(lambda: run.loss(run.model(INPUTS), CLASSES), backend="eager", fullgraph=True)()
+    loss.backward()
+    optimizer.step()
+    torch.testing.assert_close(loss, expected)
+
+
+def test_lazy_layers_are_prepared_and_guarded():
+    model = prepared(m.ema(), model=nn.LazyLinear(3)).model
+    with pytest.raises(RuntimeError, match=r"did not come from run\.optimizer"):
+        step(model, torch.optim.SGD(model.parameters()))
+
+
+@pytest.mark.parametrize("dtype", [torch.float64, torch.bfloat16])
+def test_a_model_that_was_cast_after_prepare_is_folded(dtype):
+    run = prepared(m.scala())
+    expected, folded = run.model.to(dtype).eval()(INPUTS.to(dtype)), run.plain()
+    assert all(type(each).__module__.startswith("torch.nn") for each in folded.modules())
+    torch.testing.assert_close(folded(INPUTS.to(dtype)), expected, rtol=0, atol=16 * torch.finfo(dtype).eps)
+
+
+def test_a_model_that_fails_on_its_example_is_folded_with_a_warning():
+    run = structlearn.prepare(prepared().model, m.shrinknets(), example=(INPUTS,))
+    run.model.double()
+    with pytest.warns(UserWarning, match="the folded network is not checked"):
+        assert run.plain()(INPUTS.double()).shape == (12, 3)
+
+
 def test_without_a_task_the_shapes_tell_a_sequence_and_an_ambiguous_one_is_refused():
     run = prepared(model=nn.Linear(6, 3))
     square, longer = run.model(INPUTS.view(4, 3, 6)), run.model(INPUTS.view(3, 4, 6))
@@ -103,6 +133,17 @@ def test_a_regression_without_a_task_is_refused(outputs):
     run = prepared(model=nn.Linear(6, outputs))
     with pytest.raises(ValueError, match=r'not probabilities of classes; give prepare\(\.\.\., task="regression"\)'):
         run.loss(run.model(INPUTS), INPUTS[:, :outputs].abs())
+
+
+def test_a_regression_without_a_task_is_refused_with_squeezed_outputs_and_with_alrao():
+    squeezed, mixture = prepared(model=nn.Linear(6, 1)), prepared(m.alrao())
+    with pytest.raises(ValueError, match="not probabilities of classes"):
+        squeezed.loss(squeezed.model(INPUTS).squeeze(), INPUTS[:, 0])
+    mixture.optimizer()
+    with pytest.raises(ValueError, match="not probabilities of classes"):
+        mixture.loss(mixture.model(INPUTS), INPUTS[:, :3])
+    soft = mixture.loss(mixture.model(INPUTS), one_hot(CLASSES).float())
+    torch.testing.assert_close(soft, mixture.loss(mixture.model(INPUTS), CLASSES))
 
 
 @pytest.mark.parametrize(
