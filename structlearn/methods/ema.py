@@ -107,11 +107,20 @@ class Average(Acting):
         return {"values": dict(self.values), "steps": self.steps, "frozen": list(self.frozen)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load the result of :meth:`state_dict`. A state of an earlier version has tied weights under each name."""
-        for name in self.values.keys() & state["values"].keys():
-            saved, average = state["values"][name], self.values[name]
+        """Load the result of :meth:`state_dict`."""
+        values = state["values"] if self.values.keys() <= state["values"].keys() else self._renamed(state["values"])
+        for name in self.values.keys() & values.keys():
+            saved, average = values[name], self.values[name]
             self.values[name] = average.copy_(saved) if average.shape == saved.shape else saved.to(average, copy=True)
         self.steps, self.frozen = int(state["steps"]), list(state.get("frozen", ()))
+
+    def _renamed(self, values: "dict[str, Tensor]") -> "dict[str, Tensor]":
+        """Return averages by their tensors' names. Earlier versions used state_dict's keys, which wrappers change."""
+        from structlearn.structure.averaging import averaged_tensors
+
+        names = {id(tensor): name for name, tensor in averaged_tensors(self._model).items()}
+        present = self._model.state_dict(keep_vars=True)
+        return {names.get(id(present.get(key)), key): value for key, value in values.items()}
 
 
 def _wide_copy(value: "Tensor") -> "Tensor":

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 import structlearn
 from structlearn import methods as m
@@ -102,3 +103,12 @@ def test_swa_leaves_a_batch_norm_alone_that_is_frozen_after_the_mean_has_begun()
         optimizer.step()
         run.model[1].eval()
     assert run.plain()[1].running_mean.equal(run.model[1].running_mean)
+
+
+def test_an_average_that_was_stored_under_the_keys_of_a_wrapped_state_dict_is_loaded():
+    run = structlearn.prepare(nn.Sequential(checkpoint_wrapper(nn.Linear(64, 10))), m.ema())
+    run.optimizer()
+    state = run.state_dict()
+    state["acting"][0] = {"values": {key: value + 1 for key, value in state["model"].items()}, "steps": 5}
+    run.load_state_dict(state)
+    torch.testing.assert_close(run.plain()[0].weight, run.model[0].weight + 1)
