@@ -27,12 +27,11 @@ class Criterion:
         flatten: whether to pass the positions of sequences as samples.
 
     Attributes:
-        module: the loss if it is a module, which may have a state; else an empty one.
+        function: the user's function or object, which may have a state.
     """
 
     def __init__(self, name: str, function: Callable[[Tensor, Tensor], Any], *, flatten: bool = False) -> None:
-        self._name, self._function, self._flatten = name, function, flatten
-        self.module = function if isinstance(function, nn.Module) else nn.Module()
+        self._name, self.function, self._flatten = name, function, flatten
 
     def __call__(self, answer: Tensor, targets: Tensor) -> Tensor:
         """Return the loss, a scalar. Nothing here waits for a device.
@@ -43,7 +42,7 @@ class Criterion:
         if self._flatten and answer.dim() == 3 and targets.shape[:2] == answer.shape[:2]:
             answer, targets = answer.flatten(0, 1), targets.flatten(0, 1)
         try:
-            loss = self._function(answer, targets)
+            loss = self.function(answer, targets)
         except Exception as error:
             if isinstance(error, RuntimeError) and type(error) is not RuntimeError:  # a device that is full, say
                 raise

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
@@ -11,6 +12,7 @@ from torch import Tensor
 from torch.nn.functional import one_hot
 
 from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.config.folder import SAMPLES, resumable
 from structlearn.hpc.config.root import Config
 from structlearn.hpc.config.training import Sync
 from structlearn.hpc.data import Batches, DataSet, Part, constant
@@ -60,12 +62,23 @@ def adapted(
     found = detect_reduction(objective.criterion, output, targets)
     if len(set(comm.gather(found.kind, "compare the reductions of the loss"))) > 1:  # a loss that draws at random
         found = Reduction("unknown")
+    if found.kind in {"sum", "joint"} and comm.gather(_began_as_mean(config), "look for a checkpoint")[0]:
+        found = replace(found, kind="unknown")
     soft = None
     if found.kind == "weighted" and not targets.is_floating_point() and output.dim() == targets.dim():
         some = targets[targets.reshape(len(targets), -1).amax(1) >= 0].clamp(min=0)
         some = some[:: 1 + len(some) * output.numel() // 2**22]
         soft = detect_reduction(objective.criterion, output, one_hot(some, output.shape[-1]).float())
     return replace(objective, reduction=found, soft_reduction=soft)
+
+
+def _began_as_mean(config: Config) -> bool:
+    """Return whether a run resumes from a version that averaged any loss over batches.
+
+    It keeps that: a sum over all samples would never beat its best validation loss, and would change its step size.
+    """
+    run_dir = Path(config.run_dir)
+    return resumable(run_dir) and not (run_dir / SAMPLES).exists()
 
 
 def _targets(config: Config, dataset: DataSet, feed: Batches) -> Tensor:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Final, Literal, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -19,6 +20,7 @@ from structlearn.hpc.errors import RunError
 from structlearn.hpc.methods.criterion import Criterion
 from structlearn.regularizers.smoothing import IGNORED
 from structlearn.seeding import seed_for
+from structlearn.structure.wide import wide_type
 
 LossFunction = Callable[[Tensor, Tensor], Tensor]
 
@@ -59,8 +61,8 @@ class Reduction:
 
     Attributes:
         kind: ``mean`` over the samples; ``weighted``: a mean whose denominator depends on the batch (class weights,
-            masks); ``sum``; ``joint``: none of these, such as Dice, RMSE or a contrastive loss; ``unknown``: the loss
-            failed on the trial batches, and is treated as a mean.
+            masks); ``sum``; ``joint``: none of these, such as Dice, RMSE or a contrastive loss; ``unknown``: treated as
+            a mean, because the loss failed on the trial batches, or the run has begun so.
         reference: weighs the batches of a weighted mean.
         joint_samples: number of samples that a joint loss is evaluated on at once.
         ignored_class: the class that the loss leaves out, as with ``ignore_index``.
@@ -103,9 +105,24 @@ def detect_reduction(loss: LossFunction, output: Tensor, targets: Tensor) -> Red
 @contextmanager
 def trying(loss: LossFunction, device: torch.device) -> Iterator[None]:
     """Compute with gradients in this context, and restore the state of a loss and of the random generators after it."""
-    module = loss.module if isinstance(loss, Criterion) else nn.Module()
-    with undisturbed(module), torch.random.fork_rng([device] if device.type == "cuda" else []):
+    function = loss.function if isinstance(loss, Criterion) else loss
+    module = function if isinstance(function, nn.Module) else nn.Module()
+    with undisturbed(module), torch.random.fork_rng([device] if device.type == "cuda" else []), _on_copies(function):
         yield
+
+
+@contextmanager
+def _on_copies(function: object) -> Iterator[None]:
+    """Let an object work on copies of its tensors, arrays and lists in this context, and restore all its attributes."""
+    attributes = getattr(function, "__dict__", {})
+    before = dict(attributes)
+    attributes.update({name: each.clone() for name, each in before.items() if isinstance(each, Tensor)})
+    attributes.update({name: each.copy() for name, each in before.items() if isinstance(each, list | np.ndarray)})
+    try:
+        yield
+    finally:
+        attributes.clear()
+        attributes.update(before)
 
 
 def _detect(loss: LossFunction, output: Tensor, targets: Tensor) -> Reduction:
@@ -136,6 +153,7 @@ def _trials(loss: LossFunction, output: Tensor, targets: Tensor) -> Iterator[_Tr
     """Yield batches that each range from the lowest targets to the highest, in order, so that their pieces differ.
 
     Outputs are random numbers between 0 and 1, which pass for logits, probabilities, rates and plain values alike.
+    They have 32 bits or more: the rounding in 16 would hide that pieces combine.
     """
     size = max(4, min(_TRIAL_BATCH, MAX_VALUES // 16 // output.numel()))
     count = max(1, min(-(-len(targets) // size), MAX_VALUES // 4 // (size * output.numel())))
@@ -144,7 +162,7 @@ def _trials(loss: LossFunction, output: Tensor, targets: Tensor) -> Iterator[_Tr
     generator = torch.Generator().manual_seed(seed_for(0, "probe", 1))
     for number in range(count):
         outputs = torch.empty(size, *output.shape).uniform_(0.05, 0.95, generator=generator)
-        yield _tried(loss, outputs.to(targets.device, output.dtype), targets[spread[number::count]])
+        yield _tried(loss, outputs.to(targets.device, wide_type(output)), targets[spread[number::count]])
 
 
 def _widened(loss: LossFunction, trial: _Trial) -> list[_Trial]:

@@ -103,6 +103,28 @@ def test_the_reduction_is_detected_and_the_random_state_is_kept(name):
     assert torch.equal(torch.get_rng_state(), before)
 
 
+@pytest.mark.parametrize(("name", "kind"), [("focal", "mean"), ("class weights", "weighted")])
+def test_the_reduction_is_detected_for_outputs_in_16_bits(name, kind):
+    output, targets = torch.empty(3, dtype=torch.bfloat16), trial_targets(problem("classification")[2], 3)
+    assert detect_reduction(lambda x, y: LOSSES[name][1](x.float(), y), output, targets).kind == kind
+
+
+def test_the_trials_leave_the_state_of_a_plain_object():
+    class Counting:
+        def __init__(self):
+            self.calls, self.counts, self.history = 0, torch.zeros(3), []
+
+        def __call__(self, outputs, targets):
+            self.calls += 1
+            self.counts += targets.bincount(minlength=3)
+            self.history.append(len(targets))
+            return functional.cross_entropy(outputs, targets)
+
+    loss = Counting()
+    assert objective_for("classification", loss, problem("classification")[2]).reduction.kind == "mean"
+    assert (loss.calls, loss.counts.tolist(), loss.history) == (0, [0, 0, 0], [])
+
+
 def test_a_single_missing_target_among_many_is_found():
     targets = torch.rand(50_000, 3)
     targets[12_345, 1] = -1
@@ -277,6 +299,18 @@ def test_a_run_warns_of_a_loss_that_does_not_decompose_and_records_its_squared_e
     with h5py.File("a/record.h5") as file:
         assert file["epochs/test_task_loss"][()] == pytest.approx(file["epochs/test_loss"][()] ** 2, rel=1e-5)
     assert summary["test_loss"] < 0.45
+
+
+def test_a_run_of_an_earlier_version_keeps_averaging_a_sum_over_its_batches(train, tmp_path):
+    sections = {"loss": {"name": "torch.nn:CrossEntropyLoss", "reduction": "sum"}, "evaluation": {"batch_size": 10}}
+    sections["data"] = {"name": "reduced:rare", "validation": 0.25}
+    train("a", epochs=1, **sections)
+    (tmp_path / "a" / "samples.npz").unlink()
+    train("a", epochs=2, **sections)
+    with h5py.File("a/record.h5") as file:
+        per_sample = file["epochs/valid_loss"][()] / file["epochs/valid_task_loss"][()]
+    assert per_sample[0] > 200
+    assert per_sample[1] == pytest.approx(10, rel=0.02)
 
 
 def test_binary_cross_entropy_gets_the_labels_as_given(train):
