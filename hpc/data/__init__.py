@@ -94,7 +94,8 @@ def load(
     notes += split_notes
     if inherited is not None:
         mean, std, scaling_notes = inherited.input_scaling(config, (mean, std), measured, details.get("columns", []))
-        scaler, notes = inherited.target_scaling(scaler, source.labels), notes + scaling_notes
+        scaler = inherited.target_scaling(scaler, details.get("target_names", source.labels))
+        notes += scaling_notes
     if scaler is None:  # float64 is for the difference from the mean
         train, valid, test = (
             Part(each.inputs, learnt(each.targets)) if isinstance(each, Part) else each for each in (train, valid, test)
@@ -156,7 +157,7 @@ def read(
         case CustomData():
             from structlearn.hpc.data import own
 
-            return own.read(config, seed, known, about=about)
+            return own.read(config, seed, known, about=about, earlier=earlier)
         case ImageFiles():
             return _read_images(config.name, files)
 

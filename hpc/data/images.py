@@ -314,9 +314,13 @@ def _ranges(
         trained = {name: old for name, old in trained.items() if name in measured and suits(old, measured[name])}
     ranges = measured | trained
     used = describe_ranges({name: ranges[name] for name in measured})
-    return ranges, [f"{config.root}: {used}{', as in training' if measured.keys() <= trained.keys() else ''}"] * bool(
-        used
-    )
+    if measured.keys() <= trained.keys():
+        remark = ", as in training"
+    else:  # earlier versions took the upper 8 of 16 bits
+        before = {"uint16": [0, 65535]} | about.get("pixel_ranges", {})
+        changed = retraining and about and any(ranges[name] != before.get(name) for name in measured)
+        remark = "; model.weights was not trained with this range" if changed else ""
+    return ranges, [f"{config.root}: {used}{remark}"] * bool(used)
 
 
 def _look_through(folder: Folder, config: ImageFolders) -> None:

@@ -7,7 +7,8 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from structlearn.hpc.config.data import CustomData, DataConfig
+from structlearn.hpc.config.data import CustomData, DataConfig, Images
+from structlearn.hpc.config.images import ImageFolders
 from structlearn.hpc.data.sample_keys import SampleHistory
 from structlearn.hpc.data.scaling import Scaler
 
@@ -35,8 +36,8 @@ class Inherited:
 
     def data_seed(self, config: DataConfig, seed: int) -> int:
         """Return the seed for reading the data. A custom function may draw samples, or its own split, from it."""
-        same_function = isinstance(config, CustomData) and config.name == self.about["name"]
-        return int(self.about.get("split", {}).get("data_seed", seed)) if same_function else seed
+        both_custom = isinstance(config, CustomData) and ":" in self.about["name"]
+        return int(self.about.get("split", {}).get("data_seed", seed)) if both_custom else seed
 
     def input_scaling(
         self, config: DataConfig, own: Scaling, measured: Scaling, columns: list[str]
@@ -57,8 +58,14 @@ class Inherited:
         renamed = _named(columns) and _named(old_columns) and columns != old_columns
         if _same(mean, old_mean) and _same(std, old_std) and not renamed:
             return mean, std, ()
-        if _is_unscaled(mean, std) and _is_unscaled(old_mean, old_std):  # bytes in one run, 0 to 1 in the other
-            return mean, std, ()
+        if _is_unscaled(mean, std) and _is_unscaled(old_mean, old_std):  # bytes in one run, floats in the other
+            now_bytes = float(std) == 255
+            if now_bytes or float(torch.maximum(*measured).median()) < 255 / MAX_SCALE_RATIO:  # or from 0 to 1
+                note = (
+                    f"model.weights: bytes are divided by 255, but {self.source} took its inputs as they were; if "
+                    f"those were from 0 to 255, return float32"
+                )
+                return mean, std, (note,) if now_bytes and "input_range" not in self.about else ()
         if obstacle := self._obstacle(config, *measured, old_mean, old_std, columns):
             return mean, std, (f"model.weights: inputs are not scaled as in {self.source}: {obstacle}",)
         if renamed:
@@ -74,7 +81,11 @@ class Inherited:
 
     def target_scaling(self, scaler: Scaler | None, labels: Sequence[str]) -> Scaler | None:
         """Return the standardization of the new run's targets: its own, unless the weights cannot be adapted to it."""
-        if scaler is None or self.scaler is None or list(labels) != self.about["labels"]:
+        if (
+            scaler is None
+            or self.scaler is None
+            or list(labels) != self.about.get("target_names", self.about["labels"])
+        ):
             return scaler
         return self.scaler if self.scaler.mean.shape == scaler.mean.shape else scaler
 
@@ -88,6 +99,8 @@ class Inherited:
             return "data.normalize asks for another scaling; leave it out to keep that of the weights"
         if mean.dim() and old_mean.dim() and mean.shape != old_mean.shape:
             return f"its samples have the shape {tuple(self.about['input_shape'])}"
+        if isinstance(config, Images | ImageFolders) and config.name == self.about["name"]:  # pixels in the same units
+            return ""
         if not (_named(columns) and _named(self.about.get("columns", []))):
             spread, offset = float((std / old_std).median()), float(((mean - old_mean) / old_std).abs().median())
             if _is_unscaled(old_mean, old_std):

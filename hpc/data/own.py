@@ -31,7 +31,12 @@ FORMS: Final = (
 
 
 def read(
-    config: CustomData, seed: int, known: Collection[str] = (), *, about: Mapping[str, Any] | None = None
+    config: CustomData,
+    seed: int,
+    known: Collection[str] = (),
+    *,
+    about: Mapping[str, Any] | None = None,
+    earlier: Mapping[str, Any] | None = None,
 ) -> Source:
     """Call the user's function, and return its samples.
 
@@ -40,6 +45,7 @@ def read(
         seed: the master seed; numbers that the function draws from global generators follow from it.
         known: the classes of a run that has begun.
         about: facts about the data that a model was trained on, if the samples are to be scored by it.
+        earlier: the same for the weights that a run starts from: a data frame of their columns gets their order.
 
     Raises:
         ConfigError: the function cannot be called, or returns what no network can be trained on.
@@ -59,14 +65,28 @@ def read(
         )
     if not pairs:
         return read_objects(config, objects, name, seed, known, scoring=bool(about))
-    found, targets, details = _arrays(pairs, name, about or {})
+    order, order_notes = _inherited_order(column_names(pairs["train"][0]), earlier or {})
+    found, targets, details = _arrays(pairs, name, about or {"input_names": order})
     task = task_of(config.task, targets["train"], found["train"], f"the targets of {config.name}")
     if task == "classification":
         (encoded, labels), notes = encode_classes(parts, targets, name, known, scoring=bool(about))
     else:
         (encoded, labels), notes = encode(task, targets, found, name, known), ()
     samples = {part: Part(found[part], encoded[part]) for part in found}
-    return Source(samples["train"], samples.get("valid"), samples.get("test"), labels, task, notes, details)
+    return Source(
+        samples["train"], samples.get("valid"), samples.get("test"), labels, task, notes + order_notes, details
+    )
+
+
+def _inherited_order(names: list[str], earlier: Mapping[str, Any]) -> tuple[list[str], tuple[str, ...]]:
+    """Return the input columns in the order in which trained weights take them, and a note if it is another."""
+    before = list(earlier.get("input_names") or earlier.get("columns", ()))
+    if names == before or len(names) != len(before):
+        return names, ()
+    if set(names) == set(before):
+        return before, (f"model.weights: the columns are put in the order of its training, {before[0]!r} first",)
+    new, old = next(pair for pair in zip(names, before, strict=True) if pair[0] != pair[1])
+    return names, (f"model.weights: has other columns, which are matched by position ({new!r} for {old!r})",)
 
 
 def _arrays(

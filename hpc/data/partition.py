@@ -11,7 +11,7 @@ from structlearn.hpc.config.data import DataConfig, TextFiles
 from structlearn.hpc.config.sizes import divide
 from structlearn.hpc.data.dataset import Part, Samples, Source, Task
 from structlearn.hpc.data.inherited import Inherited
-from structlearn.hpc.data.sample_keys import Role, Roles, sample_keys
+from structlearn.hpc.data.sample_keys import Keys, Role, Roles, SampleHistory, sample_keys
 from structlearn.hpc.data.splits import Indices, Split, hold_out
 from structlearn.seeding import generator
 
@@ -79,7 +79,7 @@ class _Splitter:
     """Draws splits of a source, as indices into its published training, validation and test samples in a row."""
 
     def __init__(self, source: Source, config: DataConfig) -> None:
-        self.config = config
+        self.config, self.labels = config, list(source.labels)
         published = (source.train, source.valid, source.test)
         sizes = [None if part is None else len(part) for part in published]
         _, self.valid_size, self.test_size = divide(config, len(source.train), *sizes[1:])
@@ -149,9 +149,10 @@ def _inherit_split(
 ) -> tuple[tuple[Indices, Indices, Indices], int, list[str]]:
     """Return the split of a run that starts from trained weights, the seed it was drawn from, and warnings."""
     earlier, history = inherited.about.get("split", {}), inherited.history
-    roles = np.zeros(splitter.samples, np.uint8)
+    keys, roles = np.empty(0, np.uint64), np.zeros(splitter.samples, np.uint8)
     if history is not None:
-        roles = history.roles_of(np.concatenate([sample_keys(part) for part, _ in splitter.published]))
+        keys = np.concatenate([sample_keys(part) for part, _ in splitter.published])
+        roles = history.roles_of(keys)
     # As many samples as before are probably the same ones, even if their values are not: rescaled, or rounded.
     if roles.any() or earlier.get("samples") == splitter.samples:
         seed = earlier.get("seed", seed)
@@ -161,10 +162,31 @@ def _inherit_split(
             f"among the validation or test samples of this split, the scores are too good"
         )
         return splitter.by_seed(seed), seed, [warning]
+    related = bool(roles.any()) or splitter.labels == inherited.about["labels"]
+    edited = _edited(history, keys, roles, splitter.pool) if related else splitter.pool[:0]
+    roles[edited] = history.roles[edited]
     train, *held = splitter.by_roles(roles, seed) if roles[splitter.pool].any() else splitter.by_seed(seed)
     removable = history.identifies_samples and not _is_continuous(splitter.config)
     (valid, test), warnings = _without_trained(held, roles, inherited.source, removable=removable)
+    unknown = int((roles[np.concatenate([valid, test])] == Role.UNUSED).sum())
+    if len(edited):
+        warnings.append(
+            f"model.weights: {len(edited):,} samples have other values than in {inherited.source} and are matched by "
+            f"position. If they were also reordered, the scores may be too good"
+        )
+    elif related and unknown and (history.roles[: history.count][history.lacking_in(keys)] == Role.TRAIN).any():
+        warnings.append(
+            f"model.weights: {unknown:,} validation and test samples are taken to be new to {inherited.source}. If "
+            f"they are edited, rounded or resized copies of its training samples, the scores are too good"
+        )
     return (train, valid, test), seed, warnings
+
+
+def _edited(history: SampleHistory, keys: Keys, roles: Roles, pool: Indices) -> Indices:
+    """Return the unknown samples that stand where an earlier sample is lacking: cleaned rows, or resized images."""
+    if not history.has_order_of(keys):
+        return pool[:0]
+    return pool[((roles == Role.UNUSED) & history.lacking_in(keys))[pool]]
 
 
 def _without_trained(

@@ -84,6 +84,17 @@ class SampleHistory:
         roles[order[found]] = self.roles[known[first[found] + occurrence[found] % copies[found]]]
         return roles
 
+    def lacking_in(self, keys: Keys) -> npt.NDArray[np.bool_]:
+        """Return whether each sample of the last run was used, and is not among these."""
+        return (self.roles[: self.count] != Role.UNUSED) & ~np.isin(self.keys[: self.count], keys)
+
+    def has_order_of(self, keys: Keys) -> bool:
+        """Return whether these are as many samples as in the last run, and most of the known ones are in place."""
+        if len(keys) != self.count:
+            return False
+        known = np.isin(keys, self.keys[: self.count])
+        return 2 * int((keys == self.keys[: self.count]).sum()) >= int(known.sum())
+
     @property
     def identifies_samples(self) -> bool:
         """Whether nearly all inputs are distinct, so that an equal input means the same sample."""

@@ -95,9 +95,17 @@ def read(
         parts = {part: Part(torch.from_numpy(rows), parts[part].targets) for part, (rows, _) in made.items()}
         if unknown := sum((Counter(each) for _, each in made.values()), Counter[str]()):
             notes.append(f"model.weights has no inputs for some categories in {_where(unknown)}")
+        notes += _unused_columns(main.layout, reading)
     path = main.path if first == "all" else main.path.parent
     finish = partial(_finish, path, main.layout, labels, notes, learn=not inherited)
     return Source(parts[first], parts.get("valid"), parts.get("test"), labels, config.task, finish=finish)
+
+
+def _unused_columns(layout: Layout, reading: Reading) -> list[str]:
+    """Return a note on the columns that are left out because the weights were trained without them."""
+    named = set(map(folded, (*(column.name for column in layout.columns), *layout.targets, *reading.ignore)))
+    unused = [name for name in layout.names if folded(name) not in named]
+    return [f"left out {_some(unused)} (model.weights has no inputs for them)"] if unused else []
 
 
 def as_inputs(table: Table) -> npt.NDArray[Any]:

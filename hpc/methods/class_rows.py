@@ -70,6 +70,8 @@ def _old_rows(old: Mapping[str, Any], new: DataSet) -> tuple[list[int], bool]:
     before, now = list(old["labels"]), list(new.labels)
     if (old["task"] == "regression") != (new.task == "regression"):
         return [-1] * len(now), False
+    if new.task == "regression" and "target_names" in old and "target_names" in new.details:  # of data frames
+        before, now = list(old["target_names"]), list(new.details["target_names"])
     if before == now:
         return list(range(len(now))), False
     if _are_indices(before) and _are_indices(now) and old["name"] != new.name:  # class 0 of two data sets

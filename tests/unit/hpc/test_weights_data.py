@@ -165,6 +165,83 @@ def test_unrelated_samples_are_split_by_the_seed(fit):
     assert "split" not in said
 
 
+def numbers_of(run):
+    """The samples of each part, by their place in the data."""
+    trained = Trained(Path(run))
+    return [set(index.tolist()) for index in trained.data(trained.config.data).split.indices]
+
+
+@pytest.mark.parametrize(
+    ("edit", "keys"),
+    [
+        (lambda frame: frame.assign(x=frame["x"].clip(-0.7, 0.7)), {}),
+        (lambda frame: frame.round(2), {"test": 0.3}),
+        (lambda frame: frame.round(2).assign(label=frame["label"].to_numpy()[::-1]), {}),
+    ],
+    ids=["some values", "another fraction", "other labels"],
+)
+def test_edited_samples_keep_their_parts(edit, keys, fit):
+    fit("first", table("rows.csv", rows(200)))
+    said = fit("second", table("edited.csv", edit(rows(200)), **keys), "first")
+    assert numbers_of("second")[2] == numbers_of("first")[2]
+    assert numbers_of("second")[1] <= numbers_of("first")[1]
+    assert "matched by position" in said
+
+
+@pytest.mark.parametrize("rounded", [True, False])
+def test_it_is_said_if_new_samples_may_be_edited_ones(rounded, fit):
+    fit("first", table("rows.csv", rows(200)))
+    grown = pd.concat([rows(200), rows(50, 200)])
+    said = fit("second", table("grown.csv", grown.round(2) if rounded else grown), "first")
+    assert ("are taken to be new to first" in said) == rounded
+
+
+def test_another_function_draws_its_split_from_the_same_seed(fit):
+    def parts(scale):
+        whole = [(inputs * scale, target) for inputs, target in map(Numbered().__getitem__, range(200))]
+        return dict(zip(("train", "test"), random_split(whole, [150, 50]), strict=True))
+
+    sys.modules["custom"].plain, sys.modules["custom"].doubled = lambda: parts(1), lambda: parts(2)
+    fit("first", {"name": "custom:plain"})
+    fit("second", {"name": "custom:doubled"}, "first")
+    assert split_of("second").test == {2 * value for value in split_of("first").test}
+
+
+def test_the_columns_of_a_custom_frame_are_matched_by_name(fit):
+    inputs = pd.DataFrame(np.random.default_rng(0).normal(size=(100, 2)), columns=["a", "b"])
+    targets = pd.DataFrame({"p": inputs["a"], "q": 100 + inputs["b"]})
+    sys.modules["custom"].frames = lambda step: (inputs.iloc[:, ::step], targets.iloc[:, ::step])
+    rate = {"optimizer": {"name": "sgd", "lr": 0.01}}
+    fit("first", {"name": "custom:frames", "step": 1}, **rate)
+    fit("second", {"name": "custom:frames", "step": -1}, "first")
+    first, second = (predict(run, inputs)["prediction"] for run in ("first", "second"))
+    np.testing.assert_allclose(second[:, ::-1], first, atol=1e-4)
+
+
+def test_pixels_as_floats_are_scaled_as_the_bytes_were(fit):
+    pixels = np.random.default_rng(0).integers(0, 256, (60, 1, 2, 2), np.uint8)
+    sys.modules["custom"].pixels = lambda kind: (pixels.astype(kind), np.arange(60) % 2)
+    fit("first", {"name": "custom:pixels", "kind": "uint8"})
+    fit("second", {"name": "custom:pixels", "kind": "float32"}, "first")
+    assert evaluate("second")["test_loss"] == pytest.approx(evaluate("first")["test_loss"])
+
+
+def test_images_that_were_not_normalized_stay_so(fit, tmp_path):
+    for number in range(30):
+        (tmp_path / "images" / str(number % 2)).mkdir(parents=True, exist_ok=True)
+        cv2.imwrite(f"images/{number % 2}/{number}.png", np.full((8, 8, 3), 8 * number, np.uint8))
+    data = {"name": "images", "root": "images", "size": 8}
+    fit("first", data | {"normalize": "none"}, optimizer={"name": "sgd", "lr": 1e-6})
+    fit("second", data, "first")
+    assert evaluate("second")["test_loss"] == pytest.approx(evaluate("first")["test_loss"])
+
+
+def test_a_column_that_the_weights_lack_is_named(fit):
+    data = table("rows.csv", rows(100))
+    fit("first", data | {"columns": {"ignore": ["id"]}})
+    assert "left out id (model.weights has no inputs" in fit("second", data, "first")
+
+
 def test_equal_inputs_are_no_leak(fit):
     """Four distinct rows: every test sample has the inputs of a training sample."""
     frame = rows(200).assign(id=np.arange(200) % 2, x=np.arange(200) // 2 % 2)
