@@ -99,6 +99,12 @@ def _parts(network: Trained, config: DataConfig, *, given: bool) -> dict[PartNam
                 f"good; without other data, evaluate scores the run's own held-out samples",
                 sys.stderr,
             )
+        elif len(part) == network.about["split"].get("samples"):
+            say(
+                f"structlearn: these {len(part):,} {name} samples are as many as the run had in all. If they are "
+                f"edited or resized copies of those, the score includes training samples and is too good",
+                sys.stderr,
+            )
     classes = None if source.task == "regression" else numbers.to(network.device)
     return {
         name: (len(part), _renumbered(network.batches(part, config, network.scaler), classes, config))

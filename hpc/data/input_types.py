@@ -65,6 +65,20 @@ def input_converter(
     always_bytes = isinstance(config, Images | ImageFolders) or about["std"] == 255  # earlier runs have no range
     trained = about.get("input_range", "bytes" if always_bytes else None)
     given = trained and value_range(examples)
+    if ranges := about.get("pixel_ranges"):
+        black, white = min(ranges.values(), key=lambda each: abs(each[1] - float(examples.max())))
+        if examples.dtype != torch.uint8 and (white <= 1 or given not in {"unit", "bytes/255"}):
+            say(
+                f"structlearn: {what} are scaled with {black:g} as black and {white:g} as white, as in training",
+                sys.stderr,
+            )
+            return lambda inputs: ((inputs.double() - black) * (255 / (white - black))).float()
+    if trained == "bytes" and examples.numel() and (examples.min() < 0 or examples.max() > 255):
+        say(
+            f"structlearn: {what} are from {float(examples.min()):g} to {float(examples.max()):g}, but the training "
+            f"inputs were from 0 to 255; they are used as they are, so give them on that scale, not normalized",
+            sys.stderr,
+        )
     if given and (trained == "bytes") != (given == "bytes"):
         ours, theirs = ("0 to 1", "0 to 255") if trained == "bytes" else ("0 to 255", "0 to 1")
         differ = f"structlearn: {what} are from {ours}, but the training inputs were from {theirs}"

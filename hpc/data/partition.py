@@ -186,7 +186,7 @@ def _edited(history: SampleHistory, keys: Keys, roles: Roles, pool: Indices) -> 
     """Return the unknown samples that stand where an earlier sample is lacking: cleaned rows, or resized images."""
     if not history.has_order_of(keys):
         return pool[:0]
-    return pool[((roles == Role.UNUSED) & history.lacking_in(keys))[pool]]
+    return np.intersect1d(pool, np.flatnonzero((roles == Role.UNUSED) & history.lacking_in(keys)))
 
 
 def _without_trained(

@@ -86,7 +86,7 @@ class SampleHistory:
 
     def lacking_in(self, keys: Keys) -> npt.NDArray[np.bool_]:
         """Return whether each sample of the last run was used, and is not among these."""
-        return (self.roles[: self.count] != Role.UNUSED) & ~np.isin(self.keys[: self.count], keys)
+        return np.isin(self.keys[: self.count], keys, invert=True) & self.roles[: self.count].astype(np.bool_)
 
     def has_order_of(self, keys: Keys) -> bool:
         """Return whether these are as many samples as in the last run, and most of the known ones are in place."""

@@ -218,12 +218,14 @@ def test_the_columns_of_a_custom_frame_are_matched_by_name(fit):
     np.testing.assert_allclose(second[:, ::-1], first, atol=1e-4)
 
 
-def test_pixels_as_floats_are_scaled_as_the_bytes_were(fit):
+def test_pixels_as_floats_are_scaled_as_the_bytes_were(fit, capsys):
     pixels = np.random.default_rng(0).integers(0, 256, (60, 1, 2, 2), np.uint8)
     sys.modules["custom"].pixels = lambda kind: (pixels.astype(kind), np.arange(60) % 2)
     fit("first", {"name": "custom:pixels", "kind": "uint8"})
     fit("second", {"name": "custom:pixels", "kind": "float32"}, "first")
     assert evaluate("second")["test_loss"] == pytest.approx(evaluate("first")["test_loss"])
+    predict("first", (pixels - 128.0) / 64)
+    assert "give them on that scale, not normalized" in capsys.readouterr().err
 
 
 def test_images_that_were_not_normalized_stay_so(fit, tmp_path):
@@ -234,6 +236,19 @@ def test_images_that_were_not_normalized_stay_so(fit, tmp_path):
     fit("first", data | {"normalize": "none"}, optimizer={"name": "sgd", "lr": 1e-6})
     fit("second", data, "first")
     assert evaluate("second")["test_loss"] == pytest.approx(evaluate("first")["test_loss"])
+
+
+def test_arrays_of_16_bits_are_scaled_as_the_files_were(fit, tmp_path, capsys):
+    pixels = np.random.default_rng(0).integers(0, 4096, (30, 8, 8), np.uint16)
+    for number, each in enumerate(pixels):
+        (tmp_path / "images" / str(number % 2)).mkdir(parents=True, exist_ok=True)
+        cv2.imwrite(f"images/{number % 2}/{number}.png", each)
+    fit("first", {"name": "images", "root": "images", "size": 8, "centre": 1.0}, optimizer={"name": "sgd", "lr": 1e-4})
+    expected = predict("first", "images/0/0.png")["probability"]
+    for kind in ("uint16", "int64", "float64"):
+        inputs = pixels[:1, None].repeat(3, axis=1).astype(kind)
+        assert predict("first", inputs)["probability"] == pytest.approx(expected)
+    assert "the inputs are scaled with 0 as black and 4095 as white" in capsys.readouterr().err
 
 
 def test_a_column_that_the_weights_lack_is_named(fit):
@@ -258,6 +273,8 @@ def test_evaluate_says_how_many_of_other_samples_were_trained_on(listed, fit, ca
         (tmp_path / "first" / SAMPLES).unlink()
     evaluate("first", table("new.csv", rows(50, 1000)))
     assert "trained on" not in capsys.readouterr().err
+    evaluate("first", table("rounded.csv", rows(200).round(2)))
+    assert "includes training samples" in capsys.readouterr().err
     evaluate("first", {"test": 0.5})
     assert "144 of these 200 test samples were trained on" in capsys.readouterr().err
 
