@@ -18,6 +18,8 @@ TOLERANCE: Final = 1e-3
 """Largest difference that counts as rounding in float32, relative to the largest output."""
 FULL_PRECISION: Final = (torch.float32, torch.float64)
 """Types of weights that a factor can be folded into; in 16 bits the rounding changes predictions."""
+_MASK_SIZE: Final = 9e3
+"""Size from which outputs may be masked logits, which models set to -1e4 or below."""
 _PERTURBATION: Final = 1e-5
 """Relative change of the inputs that shows how much a model amplifies rounding."""
 
@@ -64,7 +66,7 @@ class Reference:
         self._call = call
         self.inputs, outputs = self._first_usable(model, example)
         self._expected = [_wide(each) for each in outputs]
-        self._scales = [each.abs().nan_to_num(0, 0, 0).max() for each in self._expected]
+        self._scales = [_scales(each) for each in self._expected]
         self.is_random = self.error(self._outputs(model, self.inputs, seed=1)) > TOLERANCE
         types = {each.dtype for each in (*model.parameters(), *outputs)} & {torch.float16, torch.bfloat16}
         self.tolerance = max([TOLERANCE, *(16 * torch.finfo(each).eps for each in types)])
@@ -119,6 +121,16 @@ class Reference:
             for generator in (torch.default_generator, *(torch.cuda.default_generators[n] for n in _gpus(model))):
                 generator.manual_seed(seed)
             return list(_tensors(self._call(model, inputs.clone() if isinstance(inputs, Tensor) else inputs)))
+
+
+def _scales(outputs: Tensor) -> Tensor:
+    """Return the size that differences are relative to: the largest output, but masked logits only for themselves."""
+    sizes = outputs.abs().nan_to_num(0, 0, 0)
+    largest = sizes.max()
+    if largest < _MASK_SIZE:
+        return largest
+    masked = sizes >= 0.99 * largest
+    return torch.where(masked, largest, sizes.masked_fill(masked, 0).max())
 
 
 def _gpus(model: nn.Module) -> set[int]:

@@ -6,6 +6,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from structlearn.equivalence import Reference
 from structlearn.merge import Merged, merge_batch_norms, unmerged
 from structlearn.models import build
 
@@ -189,3 +190,13 @@ def test_checking_leaves_buffers_caches_and_the_random_state_alone() -> None:
     assert model.calls == 0
     assert not hasattr(model, "cache")
     assert torch.equal(torch.get_rng_state(), random_state)
+
+
+def test_masked_logits_hide_no_difference_in_the_others():
+    model, other = nn.Linear(4, 3), nn.Linear(4, 3)
+    with torch.no_grad():
+        model.bias[0] = other.bias[0] = -1e9
+    reference = Reference(model, torch.zeros(2, 4))
+    assert not reference.matches(other)
+    other.load_state_dict({name: value * (1 + 1e-5) for name, value in model.state_dict().items()})
+    assert reference.matches(other)
