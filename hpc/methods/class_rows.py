@@ -7,7 +7,6 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from structlearn.hpc.data.classes import as_trained
 from structlearn.hpc.data.dataset import DataSet
 
 
@@ -76,6 +75,8 @@ def _old_rows(old: Mapping[str, Any], new: DataSet) -> tuple[list[int], bool]:
         return list(range(len(now))), False
     if _are_indices(before) and _are_indices(now) and old["name"] != new.name:  # class 0 of two data sets
         return [-1] * len(now), False
+    from structlearn.hpc.data.classes import as_trained  # it loads pandas
+
     index = {name: row for row, name in enumerate(before)}
     rows = [index.get(name, -1) for name in (now if new.task == "sequence" else as_trained(now, before))]
     unnamed = _are_indices(before) or _are_indices(now) or ["y"] in (before, now)  # the target of an npz file

@@ -1,16 +1,19 @@
 """Record where a rank is while it writes no heartbeat, so that a rank that times out can name the one that hangs."""
 
+import json
 import sys
 import threading
 import traceback
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.activity import Activity, Stack, activity_of, user_line
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.files.heartbeat import EVERY_S, add_sample, announce
+from structlearn.hpc.config.folder import write_atomically
+from structlearn.hpc.errors import RankTimeoutError, RunError
+from structlearn.hpc.files.heartbeat import EVERY_S, add_sample, announce, rank_file
 
 SAMPLES_PER_DEADLINE: Final = 8
 _READING: Final = frozenset({Activity.DATA, Activity.BATCH, Activity.EVALUATION})
@@ -19,10 +22,27 @@ _READING: Final = frozenset({Activity.DATA, Activity.BATCH, Activity.EVALUATION}
 @contextmanager
 def sampling_stack(run_dir: Path, comm: Communicator, deadline_s: float) -> Iterator[None]:
     """Write this rank's first heartbeat and, if there are other ranks, sample the calling thread's stack."""
-    announce(run_dir, comm.rank, comm.size)
-    if comm.size == 1:
+    with _announced(run_dir, comm), _sampled(run_dir, comm, deadline_s) if comm.size > 1 else nullcontext():
         yield
-        return
+
+
+@contextmanager
+def _announced(run_dir: Path, comm: Communicator) -> Iterator[None]:
+    """Write the first heartbeat. A start that is refused puts back the earlier one, which says how that start ended."""
+    path = rank_file(run_dir, comm.rank)
+    earlier = path.read_bytes() if path.exists() else None
+    announce(run_dir, comm.rank, comm.size)
+    try:
+        yield
+    except RunError as error:
+        with suppress(OSError, ValueError, RunError):
+            if earlier and not isinstance(error, RankTimeoutError) and "step" not in json.loads(path.read_bytes()):
+                write_atomically(path, earlier, durable=False)
+        raise
+
+
+@contextmanager
+def _sampled(run_dir: Path, comm: Communicator, deadline_s: float) -> Iterator[None]:
     done, watched = threading.Event(), threading.get_ident()
     interval_s = min(EVERY_S, deadline_s / SAMPLES_PER_DEADLINE)
 

@@ -14,6 +14,7 @@ from pydantic.fields import FieldInfo
 from structlearn.hpc.config import yamls
 from structlearn.hpc.config.data import CustomData
 from structlearn.hpc.config.model import Custom
+from structlearn.hpc.config.normalization import MeanStd
 from structlearn.hpc.config.read import differences, flatten, identity, run_id, to_values, to_yaml, validate
 from structlearn.hpc.config.root import Config
 from structlearn.hpc.errors import ConfigError
@@ -80,7 +81,12 @@ def section(kind: Any) -> st.SearchStrategy[Any]:
     made = {field.name: values_of(hints[field.name]) for field in fields(kind) if field.name != "options"}
     if kind in {Custom, CustomData}:
         made["options"] = st.dictionaries(WORDS.filter(lambda word: word not in {"name", "options"}), JSON, max_size=3)
-    return st.fixed_dictionaries(made).map(lambda values: kind(**values))
+    chosen = st.fixed_dictionaries(made)
+    if kind is MeanStd:  # as many means as deviations
+        chosen = chosen.map(
+            lambda values: {key: each[: min(map(len, values.values()))] for key, each in values.items()}
+        )
+    return chosen.map(lambda values: kind(**values))
 
 
 CONFIGS = section(Config)
