@@ -1,5 +1,6 @@
 """Record where a rank is while it writes no heartbeat, so that a rank that times out can name the one that hangs."""
 
+import gc
 import json
 import sys
 import threading
@@ -59,10 +60,25 @@ def _sampled(run_dir: Path, comm: Communicator, deadline_s: float) -> Iterator[N
         thread.join(EVERY_S)
 
 
+def _stacks() -> dict[int, Stack]:
+    """Return the stack of each thread.
+
+    Python 3.11 may collect garbage while it creates the object for a frame. Freeing a tensor releases the GIL, the
+    frame's thread returns from it, and the process crashes. So the collector is off meanwhile.
+    """
+    collecting = gc.isenabled()
+    gc.disable()
+    try:
+        frames = sys._current_frames()  # noqa: SLF001 - documented, in spite of its name
+        return {thread: [*traceback.walk_stack(frame)][::-1] for thread, frame in frames.items()}
+    finally:
+        if collecting:
+            gc.enable()
+
+
 def _describe(watched: int) -> tuple[str, bool]:
     """Return what a thread is doing, and whether it is waiting for other ranks."""
-    frames = sys._current_frames()  # noqa: SLF001 - documented, in spite of its name
-    stacks: dict[int, Stack] = {thread: [*traceback.walk_stack(frame)][::-1] for thread, frame in frames.items()}
+    stacks = _stacks()
     main = stacks.pop(watched)
     # On a GPU, the gradients are exchanged in autograd's threads; samples are read in threads, too.
     if any(activity_of(stack) is Activity.WAITING for stack in (main, *stacks.values())):
