@@ -5,8 +5,12 @@
     records = load("runs/sweep")
     records.runs[["run", "config.exchange.name", "test_accuracy"]]
 
-`python -m structlearn.analysis runs/sweep --out report` writes the page, tables and figures. The packages for training
-are not needed, only those for analysis, such as numpy, pandas and matplotlib.
+`python -m structlearn.analysis runs/sweep --out report` writes an HTML report with its tables and figures. This package
+needs numpy, pandas and matplotlib, but neither torch nor MPI.
+
+Data flows one way. `records/` finds and validates record files, and `load` turns them into data frames. `grouping`
+collects the runs of a *setting*: those that differ only in the seed. `tables`, `compare/` and `plots/` summarize the
+settings, and `report` writes the page with the parts in `html_report/`. `exports/` converts records for other tools.
 """
 
 try:

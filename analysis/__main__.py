@@ -1,4 +1,4 @@
-"""`python -m structlearn.analysis SOURCE --out DIR`: the report of one run or of many."""
+"""`python -m structlearn.analysis SOURCE --out DIR`: write the report of one or more runs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The configurations of runs as columns, in which records of different versions can be compared."""
+"""Flatten the configurations of runs into data frame columns that are comparable across record versions."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ def config_columns(configs: Sequence[dict[str, Any]]) -> pd.DataFrame:
 
 
 def flatten(config: object, prefix: str = "") -> dict[str, Any]:
-    """Return nested mappings, and lists of them, as one flat mapping with dotted keys.
+    """Flatten nested mappings, and lists of mappings, into one mapping with dotted keys.
 
-    A list of plain values stays one value, as text: `[64, 32]` is one choice and not two.
+    A list of scalars stays a single value, as text: `[64, 32]` is one hyperparameter, not two.
     """
     if isinstance(config, list):
         if not any(isinstance(item, dict) for item in config):

@@ -1,4 +1,4 @@
-"""Learning curves: the runs that are averaged, and the look of each line."""
+"""Average learning curves over seeds, and assign a line style to each setting."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     from structlearn.analysis.names import Names
 
 FEW = 8
-"""Maximum number of settings whose lines each have a look of their own; the lines of more are coloured by one key."""
+"""Maximum number of settings that each get their own line style; beyond it, lines are colored by one config key."""
 
 
 @dataclass(frozen=True)
 class Curve:
-    """One line: a run, or the mean of several, with one standard deviation below and above it."""
+    """One line: a single run, or the mean of several runs with a band of one standard deviation."""
 
     epoch: np.ndarray
     middle: np.ndarray
@@ -38,13 +38,13 @@ class Curve:
 
 @dataclass(frozen=True)
 class Looks:
-    """The look of each setting, and what the legend says about it.
+    """The line style of each setting, and the legend that explains them.
 
     Attributes:
-        of: Look by group.
-        legend: Label and look of each entry.
-        heading: Name of the setting whose values the entries are; empty if they say so themselves.
-        scale: Lowest and highest value, if colours stand for a number.
+        of: Line style by group name.
+        legend: Label and line style of each legend entry.
+        heading: Name of the config key whose values the entries are; empty if the labels are self-explanatory.
+        scale: Lowest and highest value, if colors encode a number.
         log: Whether that scale is logarithmic.
     """
 
@@ -56,7 +56,7 @@ class Looks:
 
     @property
     def norm(self) -> Normalize:
-        """The scale from numbers to colours."""
+        """The mapping from numbers to the color scale."""
         low, high = self.scale or (0.0, 1.0)
         return LogNorm(low, high) if self.log else Normalize(low, high)
 
@@ -68,15 +68,15 @@ def averaged(members: pd.DataFrame) -> list[str]:
 
 
 def curves(epochs: pd.DataFrame, members: pd.DataFrame, metric: str) -> list[Curve]:
-    """Return the lines of one setting: the mean of its finished runs first, then each other run alone.
+    """Return the curves of one setting: first the mean of its finished runs, then each other run on its own.
 
-    A mean goes as far as all of its runs go; otherwise it would jump where one ends.
+    The mean covers only epochs that all of its runs have; otherwise it would jump where one run ends.
     """
     return [line for _, _, lines in by_setting(epochs, members.assign(group=""), metric) for line in lines]
 
 
 def by_setting(epochs: pd.DataFrame, runs: pd.DataFrame, metric: str) -> Iterator[tuple[str, int, list[Curve]]]:
-    """Yield the name of each setting, the number of its runs, and its `curves`. The runs come from `grouped`."""
+    """Yield each setting's name, number of runs and `setting_curves`. `runs` comes from `group_runs`."""
     epoch, values = epochs["epoch"].to_numpy(), epochs[metric].to_numpy(dtype="float64")
     real = {run: rows[np.isfinite(values[rows])] for run, rows in positions(epochs["run"]).items()}
     rows = [real.get(run, np.zeros(0, dtype="int64")) for run in runs["run"].tolist()]
@@ -91,7 +91,7 @@ def by_setting(epochs: pd.DataFrame, runs: pd.DataFrame, metric: str) -> Iterato
 
 
 def _mean(epoch: np.ndarray, values: np.ndarray, runs: Sequence[np.ndarray]) -> Curve:
-    """Return the mean of runs, each given by its rows, at the epochs that all of them have."""
+    """Average runs, each given by its row indices, over the epochs that all of them have."""
     rows = np.concatenate(runs)
     rows = rows[np.argsort(epoch[rows], kind="stable")]
     epochs, counts = np.unique(epoch[rows], return_counts=True)
@@ -103,15 +103,15 @@ def _mean(epoch: np.ndarray, values: np.ndarray, runs: Sequence[np.ndarray]) -> 
 
 
 def looks(runs: pd.DataFrame, names: Names | None = None) -> Looks:
-    """Return the looks that tell the settings of these runs apart. The runs come from `grouped`.
+    """Assign line styles that distinguish the settings of `runs`, which comes from `group_runs`.
 
-    Many settings are coloured by the first key that has few values or is a number.
+    With many settings, lines are colored by the first key that is numeric or has few values.
     """
     groups = list(dict.fromkeys(runs["group"]))
     if len(groups) <= FEW:
         own = {group: look(place) for place, group in enumerate(groups)}
         counts = {group: len(averaged(runs[runs["group"] == group])) for group in groups}
-        told = names is not None and len(set(counts.values())) == 1  # by the figure's heading
+        told = names is not None and len(set(counts.values())) == 1  # the heading already gives n
         return Looks(own, [(f"{each} (n = {n})" if n and not told else each, own[each]) for each, n in counts.items()])
     first = runs.drop_duplicates("group")
     candidates = {name: ordered(first[name]) for name in (names.keys if names else keys(runs))}
@@ -125,7 +125,7 @@ def looks(runs: pd.DataFrame, names: Names | None = None) -> Looks:
 
 
 def _by_name(first: pd.DataFrame, name: str, names: Names | None) -> Looks:
-    """Return a colour for each value of one key; of too many values, grey for the later ones, or for all."""
+    """Assign a color to each value of one key. With too many values, the later ones, or all, are gray."""
     texts = [names.value(name, value) if names else value_text(value) for value in first[name].tolist()]
     distinct = list(dict.fromkeys(texts))
     other = Look(GREY, "-")
@@ -139,7 +139,7 @@ def _by_name(first: pd.DataFrame, name: str, names: Names | None) -> Looks:
 
 
 def _by_number(first: pd.DataFrame, name: str, values: list[float], heading: str) -> Looks:
-    """Return a colour on a scale for each value of one number."""
+    """Assign colors from a continuous scale to the values of one numeric key."""
     log = values[0] > 0 and values[-1] / values[0] > 50
     scale = Looks({}, [], heading, (float(values[0]), float(values[-1])), log)
     # The last tenth of the map is a yellow that is lost on white.

@@ -1,4 +1,4 @@
-"""The parts of a figure: a line, the axes of a panel, a legend."""
+"""Drawing helpers that figures share: curves, epoch axes, legends and labels."""
 
 from __future__ import annotations
 
@@ -25,27 +25,27 @@ if TYPE_CHECKING:
 
 LOSSES = {"train_loss": "training loss", "valid_loss": "validation loss", "test_loss": "test loss"}
 ACCURACIES = {"valid_accuracy": "validation accuracy (%)", "test_accuracy": "test accuracy (%)"}
-_TASK_LOSSES = {"valid_task_loss": "validation MSE", "test_task_loss": "test MSE"}  # they decide in regressions only
+_TASK_LOSSES = {"valid_task_loss": "validation MSE", "test_task_loss": "test MSE"}  # select models in regressions
 TITLES = {**LOSSES, **_TASK_LOSSES, **ACCURACIES, "parameters": "parameters"}
 _STEEP = 15  # a loss that spans more than this factor is shown on a logarithmic scale
 LETTERS = 16
-"""Letters of text to an inch."""
+"""Approximate number of characters per inch of text."""
 LINE = 0.125
-"""Inches of a line of text."""
+"""Height of a line of text in inches."""
 
 
 def words(measure: str) -> str:
-    """Return the name of a measure in a sentence."""
+    """Return the name of a metric for use in a sentence."""
     return TITLES[measure].removesuffix(" (%)")
 
 
 def grow(figure: Figure, inches: float) -> None:
-    """Make a figure higher."""
+    """Increase the height of a figure."""
     figure.set_figheight(figure.get_figheight() + inches)
 
 
 def line(axes: Axes, metric: str, curve: Curve, own: Look, label: str, *, thin: bool, band: bool) -> None:
-    """Draw one line, with the band around a mean. A failed run ends in a cross, a paused one in a ring."""
+    """Draw one curve, with its band if it is a mean. A failed run ends in a cross, a paused run in a ring."""
     scale = 100.0 if metric in ACCURACIES else 1.0
     last = len(curve.epoch) - 1
     axes.plot(
@@ -72,7 +72,7 @@ def line(axes: Axes, metric: str, curve: Curve, own: Look, label: str, *, thin: 
 
 
 def bundle(axes: Axes, metric: str, lines: Sequence[tuple[Curve, Look]]) -> None:
-    """Draw many thin lines as `line` does, but as one object, which a pdf holds as pixels."""
+    """Draw many thin curves like `draw_curve`, but as a single collection, which is rasterized in a PDF."""
     scale = 100.0 if metric in ACCURACIES else 1.0
     paths = [np.column_stack([curve.epoch, scale * curve.middle]) for curve, _ in lines]
     colours, dashes = [own.colour for _, own in lines], [own.dash for _, own in lines]
@@ -89,7 +89,7 @@ def bundle(axes: Axes, metric: str, lines: Sequence[tuple[Curve, Look]]) -> None
 
 
 def finish(axes: Axes, epochs: pd.DataFrame, metrics: list[str]) -> None:
-    """Set the scale, ticks and label of a panel that shows these measures."""
+    """Set the scale, ticks and label of a panel that shows these metrics against the epoch."""
     axes.set_xlabel("epoch")
     last = int(epochs["epoch"].max())
     axes.xaxis.set_major_locator(
@@ -112,12 +112,12 @@ def finish(axes: Axes, epochs: pd.DataFrame, metrics: list[str]) -> None:
 
 
 def plain(text: str) -> str:
-    """Escape a text from a config: a dollar sign would start a formula."""
+    """Escape text from a config for matplotlib, where a dollar sign would start a formula."""
     return text.replace("$", r"\$")
 
 
 def short(value: float) -> str:
-    """Return a large number as a short text: 1.2M."""
+    """Abbreviate a large number, as in 1.2M."""
     for unit, letter in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
         if abs(value) >= unit:
             return f"{value / unit:.3g}{letter}"
@@ -125,7 +125,7 @@ def short(value: float) -> str:
 
 
 def legend(figure: Figure, free: Axes | None, looks: Looks, panels: list[Axes]) -> None:
-    """Draw a scale of colours, or the legend: in a free cell if one is given, else below the figure, which grows."""
+    """Draw a colorbar or a legend: in the axes `free` if given, otherwise below the figure, which grows."""
     if looks.scale:
         low = colormaps["viridis"](np.linspace(0, 0.9, 256))
         colours = ScalarMappable(looks.norm, ListedColormap(low))
@@ -151,7 +151,7 @@ def legend(figure: Figure, free: Axes | None, looks: Looks, panels: list[Axes]) 
 
 
 def strip(panels: list[Axes]) -> Axes:
-    """Return the place for a scale of colours, below the panels; their figure grows."""
+    """Add axes for a colorbar below the panels, and make their figure taller."""
     figure = cast("Figure", panels[0].figure)
     grow(figure, 0.55)
     height = figure.get_figheight()
@@ -160,7 +160,7 @@ def strip(panels: list[Axes]) -> Axes:
 
 
 def wrap(label: str, width: int, between: str = ", ") -> str:
-    """Break a label into lines of this width, between its parts where that will do; eight lines at most."""
+    """Wrap a label to at most eight lines of this width, preferably at the separator `between`."""
     # textwrap takes a no-break space for a letter.
     whole = between.join(part.replace(" ", "\u00a0") if len(part) < width else part for part in label.split(between))
     text = textwrap.fill(whole, width, break_on_hyphens=False, max_lines=8, placeholder=" …")

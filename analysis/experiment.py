@@ -1,4 +1,4 @@
-"""Functions that the scripts of experiments share: they read options, keep frames, and publish tables and figures."""
+"""Helpers for the scripts in `experiments/`: parse options, save measurements, and publish tables and figures."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ if TYPE_CHECKING:
 
 
 def parser(doc: str | None, here: Path) -> argparse.ArgumentParser:
-    """Return the options of a script that makes runs: its FILE.yaml, and the folder for results (``--results``).
+    """Return the argument parser of a script that trains: its FILE.yaml, and the output folder (``--results``).
 
     Args:
-        doc: the script's docstring, for ``--help``.
-        here: the experiment's folder; ``small.yaml`` and ``results`` in it are the defaults.
+        doc: The script's docstring, for ``--help``.
+        here: The experiment's folder; ``small.yaml`` and ``results`` in it are the defaults.
     """
     made = _plain(doc)
     made.add_argument("file", type=Path, nargs="?", default=here / "small.yaml")
@@ -29,11 +29,11 @@ def parser(doc: str | None, here: Path) -> argparse.ArgumentParser:
 
 
 def folders(doc: str | None, here: Path) -> tuple[Path, Path]:
-    """Return the folders that a script for figures reads (``--results``) and writes (``--out``), by its command line.
+    """Parse a figure script's command line; return its input (``--results``) and output (``--out``) folders.
 
     Args:
-        doc: the script's docstring, for ``--help``.
-        here: the experiment's folder; ``results`` in it is the default of both.
+        doc: The script's docstring, for ``--help``.
+        here: The experiment's folder; ``results`` in it is the default for both.
     """
     made = _plain(doc)
     made.add_argument("--results", type=Path, default=here / "results")
@@ -43,7 +43,7 @@ def folders(doc: str | None, here: Path) -> tuple[Path, Path]:
 
 
 def keep(frames: Mapping[str, pd.DataFrame], results: Path) -> None:
-    """Write the measurements, each frame as `name.csv`, numbers to six digits."""
+    """Write each frame to `NAME.csv`, with six significant digits."""
     results.mkdir(parents=True, exist_ok=True)
     for name, frame in frames.items():
         frame.to_csv(results / f"{name}.csv", index=False, float_format="%.6g", lineterminator="\n")

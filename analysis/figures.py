@@ -1,4 +1,4 @@
-"""Functions that draw figures from frames. They neither save nor show them; `style.save` saves a figure."""
+"""The figure of learning curves. Like all figures, it is returned, not saved or shown; `style.save` writes it."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _LINES = 200  # more thin lines in a panel are drawn as one object
 
 
 def measured(epochs: pd.DataFrame) -> list[str]:
-    """Return the measures that have a curve: scores that were taken, and the number of parameters if it changes."""
+    """Return the metrics that have a curve: recorded scores, and the parameter count if it changes."""
     sizes = epochs.groupby("run")["parameters"]
     scores = [name for name in (*LOSSES, *ACCURACIES) if np.isfinite(epochs[name]).any()]
     return [*scores, "parameters"] if (sizes.min() < sizes.max()).any() else scores
@@ -55,20 +55,20 @@ def learning_curves(
     title: str = "",
     width: float = WIDTH,
 ) -> Figure:
-    """Draw loss and accuracy against epoch, on training, validation and test data.
+    """Plot loss and accuracy against the epoch, for the training, validation and test splits.
 
-    One run has all data sets in one panel. Several runs have a panel for each data set, with a line for each setting:
-    the mean of its finished runs and a band of one standard deviation. Runs that are not averaged are thin lines
-    of their own, with a cross where a failed one ends. If the number of parameters changes, a panel shows it.
+    For a single run, all splits share a panel. For several runs, each split has a panel with one line per setting: the
+    mean over its finished runs, with a band of one standard deviation. Runs that are not averaged are separate thin
+    lines, and a cross marks where a failed run ends. If the parameter count changes, it gets a panel too.
 
     Args:
-        epochs: The frame `epochs` of `Records`.
-        runs: The frame `runs` of `Records`.
-        names: The words for keys and values; None: those of the config.
-        panels: Some of the `measured`, in their order; none: all.
-        ranked: Settings from the best to the worst. Among many, the best of each entry of the legend stands out.
+        epochs: `Records.epochs`.
+        runs: `Records.runs`.
+        names: Display labels for keys and values; by default those of the config.
+        panels: The metrics to show, in order, out of `available_metrics`; by default all.
+        ranked: Settings from best to worst. With many settings, the best of each legend entry is highlighted.
         title: The text above the panels.
-        width: In inches.
+        width: Figure width in inches.
     """
     drawn = grouped(runs[runs["run"].isin(epochs["run"])])
     metrics = list(panels or measured(epochs))
@@ -93,7 +93,7 @@ def learning_curves(
 
 
 def _single(epochs: pd.DataFrame, run: pd.DataFrame, measures: list[str], heading: str, width: float) -> Figure:
-    """Draw one run: a panel of losses, one of accuracies, one of parameters."""
+    """Plot a single run, with one panel each for losses, accuracies and parameters."""
     panels = _kinds(measures)
     figure = sheet(width if len(panels) > 1 else min(width, 4.2), 0, heading)
     cells = [axes for row in grid(figure, len(panels), 3 if width > 5 else 1, 2.2) for axes in row]
@@ -111,7 +111,7 @@ def _single(epochs: pd.DataFrame, run: pd.DataFrame, measures: list[str], headin
 
 
 def _kinds(metrics: list[str]) -> dict[str, list[str]]:
-    """Return the measures by what they are: loss, accuracy or parameters."""
+    """Group metrics by kind: loss, accuracy or parameters."""
     found: dict[str, list[str]] = {}
     for metric in metrics:
         found.setdefault(TITLES[metric].split(" ", 1)[-1], []).append(metric)
@@ -119,7 +119,7 @@ def _kinds(metrics: list[str]) -> dict[str, list[str]]:
 
 
 def _standing_out(appearance: Looks, ranked: Sequence[str]) -> dict[str, Look]:
-    """Return the settings that are drawn thick among many, with their looks."""
+    """Return the settings to highlight among many, with their line styles."""
     if len(appearance.of) <= FEW:
         return {}
     if not appearance.legend:
@@ -128,7 +128,7 @@ def _standing_out(appearance: Looks, ranked: Sequence[str]) -> dict[str, Look]:
 
 
 def _note(runs: pd.DataFrame, best: dict[str, Look]) -> str:
-    """Return what lines, bands and marks mean."""
+    """Return the note that explains lines, bands and markers."""
     counts, settings = runs[finished(runs)].groupby("group")["seed"].nunique(), runs["group"].nunique()
     many = f"{settings} settings" + (f", mean over {seeds(counts)}" if (counts > 1).any() else "")
     notes = {
@@ -141,7 +141,7 @@ def _note(runs: pd.DataFrame, best: dict[str, Look]) -> str:
 
 
 def _scales(cells: dict[str, Axes], epochs: pd.DataFrame, runs: pd.DataFrame) -> None:
-    """Use one scale for validation and test. Losses that explode leave the panel."""
+    """Share the y axis between validation and test. Exploding losses run off the panel."""
     sound = epochs["run"].isin(runs.loc[~broken(runs), "run"]).to_numpy()
     for metrics in [*_kinds([name for name in cells if name != "train_loss"]).values(), ["train_loss"]]:
         if metrics[0] not in cells:
@@ -162,7 +162,7 @@ def _scales(cells: dict[str, Axes], epochs: pd.DataFrame, runs: pd.DataFrame) ->
 
 
 def _rung_axis(axes: Axes, ticks: list[int]) -> None:
-    """Put the epochs on a logarithmic scale, on which the rungs of halving are equally far apart."""
+    """Put epochs on a logarithmic axis, on which the rungs of successive halving are evenly spaced."""
     axes.set(xlim=(0.9, 1.1 * max(ticks)))
     axes.set_xscale("log")
     axes.set_xticks(ticks, map(str, ticks))
@@ -173,7 +173,7 @@ def _rung_axis(axes: Axes, ticks: list[int]) -> None:
 def _panel(
     axes: Axes, epochs: pd.DataFrame, runs: pd.DataFrame, metric: str, appearance: Looks, best: dict[str, Look]
 ) -> None:
-    """Draw one measure of all settings."""
+    """Plot one metric for all settings."""
     crowded = len(appearance.of) > FEW
     drawn = [
         (curve, appearance.of[group], group if place == 0 else "_", crowded or (curve.runs == 1 and members > 1))

@@ -1,4 +1,4 @@
-"""The headings of columns and the formats of numbers, for the page, markdown and TeX."""
+"""Column headings and number formats for the HTML report, Markdown and TeX."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ MISSING = "–"
 
 
 def loss(value: float) -> str:
-    """Return a loss with four decimals, or as a power of ten if it is very small or very large."""
+    """Format a loss with four decimals, or in scientific notation if it is very small or very large."""
     return f"{value:.4f}" if value == 0 or 1e-3 <= abs(value) < 1e4 else f"{value:.2e}"
 
 
 def percent(value: float) -> str:
-    """Return a share of one in percent with two decimals; the heading has the sign."""
+    """Format a fraction as a percentage with two decimals; the percent sign is in the heading."""
     return f"{100 * value:.2f}"
 
 
 def count(value: float) -> str:
-    """Return a whole number with separated thousands."""
+    """Format an integer with thousands separators."""
     return f"{value:,.0f}"
 
 
 def duration(seconds: float) -> str:
-    """Return seconds in readable units."""
+    """Format seconds in readable units."""
     if seconds < 59.95:
         return f"{seconds:.1f} s" if seconds >= 10 else f"{seconds:.2f} s"
     minutes, rest = divmod(round(seconds), 60)
@@ -47,7 +47,7 @@ def duration(seconds: float) -> str:
 
 
 def size(value: float) -> str:
-    """Return bytes in decimal units."""
+    """Format bytes in decimal units."""
     for unit in ("B", "kB", "MB", "GB"):
         if abs(value) < 999.5:
             return f"{value:.0f} B" if unit == "B" else f"{value:.3g} {unit}"
@@ -56,18 +56,18 @@ def size(value: float) -> str:
 
 
 def general(value: float) -> str:
-    """Return a number of unknown meaning."""
+    """Format a number of unknown meaning."""
     return f"{value:.4g}"
 
 
 def seeds(counts: pd.Series[int]) -> str:
-    """Return how many seeds some settings have: "3 seeds", "2 to 5 seeds"."""
+    """Describe the number of seeds of some settings: "3 seeds", "2 to 5 seeds"."""
     least, most = counts.min(), counts.max()
     return f"{least} to {most} seeds" if least < most else f"{most} seed{'s' * int(most != 1)}"
 
 
 def spread(counts: pd.Series[int]) -> str:
-    """Return what ±, bands and error bars mean, in the words of all tables and figures."""
+    """Describe what ±, bands and error bars mean, in the same words for all tables and figures."""
     return f"mean ± standard deviation over {seeds(counts[counts > 0])}" if (counts > 1).any() else "1 seed each"
 
 
@@ -141,7 +141,7 @@ KNOWN = (*_COLUMNS, *_REPORTED)
 
 
 def column(name: str, names: Names | None = None) -> Column:
-    """Return the format of a column; those from the config have their key as heading, and are text."""
+    """Return the format of a column. Config columns are text, with their key as the heading."""
     if names and names.headings.get(name):
         return Column(names.headings[name], column(name).write)
     if names and name in _REPORTED:
@@ -154,7 +154,7 @@ def column(name: str, names: Names | None = None) -> Column:
 
 
 def cell(name: str, value: Any, names: Names | None = None) -> str:
-    """Return one value of a column as text."""
+    """Format one value of a column."""
     write = column(name, names).write
     if write is None:
         return (
@@ -170,9 +170,9 @@ def cell(name: str, value: Any, names: Names | None = None) -> str:
 
 
 def formatted(frame: pd.DataFrame, names: Names | None = None) -> pd.DataFrame:
-    """Return the frame as text under headings; a column `X_std` goes into X as `value ± spread`.
+    """Format a frame as text with display headings; a column `X_std` is merged into `X` as `mean ± std`.
 
-    Columns of numbers that are missing in every row are left out: a regression has no accuracy.
+    Numeric columns that are missing in every row are dropped: a regression has no accuracy.
     """
     shown: dict[str, list[str]] = {}
     for name in map(str, frame.columns):
@@ -190,7 +190,7 @@ def formatted(frame: pd.DataFrame, names: Names | None = None) -> pd.DataFrame:
 
 
 def _spread(name: str, value: Any, std: float, names: Names | None) -> str:
-    """Return the spread behind a mean, to the mean's decimals; empty if there is none, or if all runs must agree."""
+    """Format the standard deviation with the mean's decimals; empty if undefined, or if all runs must agree."""
     if math.isnan(std) or cell(name, value) == MISSING or (std == 0 and name in ("parameters", "epochs")):
         return ""
     text = cell(name, value)

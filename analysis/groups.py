@@ -1,4 +1,4 @@
-"""Groups of runs with the same settings, and the shortest names that tell them apart."""
+"""Group runs that differ only in the seed into settings, and find the config keys that distinguish the settings."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ if TYPE_CHECKING:
 
 SEED = "config.seed"
 ARRANGED = "arranged"
-"""The column that marks runs whose names and order are settled: they stay the same in any part of the frame."""
+"""Marker column of runs whose labels and order are final, so that they stay the same in any subset of the frame."""
 OUTCOMES = ("done", "paused", "running", "stopped", "failed", "diverged", "at chance")
 SUBJECT = ("config.model.name", "config.data.name")
 _STANDARDIZED = "config.data.standardize_targets"
-_OWN = {  # settings that may differ between repetitions of a run: the seed, and those that change nothing in training
+_OWN = {  # keys that may differ within a setting: the seed, and those without effect on training
     SEED,
     *(f"config.{key}" for key in ("run_dir", "answer")),
     *(f"config.data.{key}" for key in ("legacy_reader", "placement", "prefetch", "stage", "threads")),
@@ -32,21 +32,21 @@ _OWN = {  # settings that may differ between repetitions of a run: the seed, and
 
 
 def settings(runs: pd.DataFrame) -> list[str]:
-    """Return the columns of `runs` that say how a run was set up, apart from its seed and folder."""
+    """Return the columns of `runs` that define a setting: the config without per-run keys such as seed and folder."""
     config = [str(name) for name in runs.columns if str(name).startswith("config.") and name not in _OWN]
     return [*config, "world_size"]
 
 
 def differing(runs: pd.DataFrame) -> list[str]:
-    """Return the settings that are not the same in all runs."""
+    """Return the setting columns whose values are not the same in all runs."""
     return [name for name in settings(runs) if _differ(runs[name].tolist())]
 
 
 def keys(runs: pd.DataFrame) -> list[str]:
-    """Return the fewest settings, as far as a greedy choice finds them, that tell all different runs apart.
+    """Greedily choose the fewest columns that distinguish all settings.
 
-    Keys that end in `.name` come first, then the number of ranks, then the rest in the order of the config. So with two
-    optimisers, each with its own rate, the runs are told apart by the optimiser alone.
+    Keys that end in `.name` come first, then the number of ranks, then the rest in config order. For example, two
+    optimizers with one learning rate each are distinguished by the optimizer alone.
     """
 
     def rank(name: str) -> int:
@@ -64,9 +64,9 @@ def keys(runs: pd.DataFrame) -> list[str]:
 
 
 def varied(runs: pd.DataFrame) -> list[str]:
-    """Return the `keys`, and all other settings that differ between runs of the same methods.
+    """Return the `distinguishing_columns`, and all other columns that differ between runs of the same methods.
 
-    In a random search one drawn key tells all runs apart, but the reader needs the others, too.
+    In a random search, one sampled key already distinguishes all runs, but the reader needs the others too.
     """
     chosen = keys(runs)
     methods = [name for name in chosen if name.endswith(".name")]
@@ -83,13 +83,13 @@ def varies(runs: pd.DataFrame, name: str, within: Sequence[str]) -> bool:
 
 
 def grouped(runs: pd.DataFrame, groups: Sequence[str] | None = None) -> pd.DataFrame:
-    """Return the runs, ordered by setting and seed, with the columns `group`, `seed` and `label`.
+    """Return the runs sorted by setting and seed, with the added columns `group`, `seed` and `label`.
 
-    Runs of one `group` differ only in the seed. Each `label` belongs to a single run.
+    Runs of one `group` differ only in the seed. Each `label` is unique.
 
     Args:
-        runs: The frame `runs` of `Records`.
-        groups: The name of each run's setting; None: its `keys` with their values.
+        runs: `Records.runs`.
+        groups: The name of each run's setting; by default its `distinguishing_columns` with their values.
     """
     if ARRANGED in runs:
         return runs.reset_index(drop=True)
@@ -104,28 +104,28 @@ def grouped(runs: pd.DataFrame, groups: Sequence[str] | None = None) -> pd.DataF
 
 
 def positions(column: pd.Series[str]) -> dict[str, np.ndarray]:
-    """Return the positions at which each value of a column stands, the values in the order in which they occur."""
+    """Return the row positions of each value of a column, in order of first occurrence."""
     found = column.groupby(column.to_numpy(), sort=False).indices
     return {value: np.asarray(found[value]) for value in column.unique()}
 
 
 def finished(runs: pd.DataFrame) -> pd.Series[bool]:
-    """Return which runs are averaged: those that are done, apart from those that failed to learn."""
+    """Return a mask of the runs that enter averages: those that are done, unless they failed to learn."""
     return (runs["state"] == "done") & runs["averaged"]
 
 
 def broken(runs: pd.DataFrame) -> pd.Series[bool]:
-    """Return which runs broke off or failed to learn."""
+    """Return a mask of the runs that crashed or failed to learn."""
     return (runs["state"] == "failed") | (runs["failed"] != "")
 
 
 def dropped(runs: pd.DataFrame) -> pd.Series[bool]:
-    """Return which runs are in no average because they failed to learn."""
+    """Return a mask of the runs that are excluded from averages because they failed to learn."""
     return (runs["failed"] != "") & ~runs["averaged"]
 
 
 def paused(runs: pd.DataFrame) -> pd.Series[bool]:
-    """Return which runs halving has paused at a rung."""
+    """Return a mask of the runs that successive halving has paused at a rung."""
     return (runs["state"] == "stopped") & (runs["ended_by"] == "rung")
 
 
@@ -135,13 +135,13 @@ def rungs(runs: pd.DataFrame) -> list[int]:
 
 
 def outcomes(runs: pd.DataFrame) -> pd.Series[str]:
-    """Return how each run has ended, or is doing: one of `OUTCOMES`."""
+    """Return each run's outcome or current state: one of `OUTCOMES`."""
     states = runs["state"].mask(paused(runs), "paused")
     return states.where(runs["failed"] == "", runs["failed"].replace("chance", "at chance"))
 
 
 def compact(runs: pd.DataFrame) -> tuple[str, list[str]]:
-    """Return a heading with the names of the settings, and the values of each run. The runs come from `grouped`."""
+    """Return a heading with the distinguishing keys, and each run's values. `runs` comes from `group_runs`."""
     names = [*keys(runs), *(["seed"] if runs["group"].duplicated().any() else [])]
     values = [", ".join(value_text(run[name]) for name in names) for _, run in runs.iterrows()]
     return ", ".join(title(name) for name in names), values
@@ -153,7 +153,7 @@ def title(name: str) -> str:
 
 
 def value_text(value: Any) -> str:
-    """Return a config's value as short text; a missing key is a dash."""
+    """Format a config value as short text; a missing key is a dash."""
     if value is None:
         return "null"
     if missing(value):
@@ -170,12 +170,12 @@ def ordered(values: Iterable[Any]) -> list[Any]:
 
 
 def identities(runs: pd.DataFrame, names: Sequence[str]) -> list[tuple[str, ...]]:
-    """Return a tuple for each run that is the same only for runs with the same values in these columns."""
+    """Return a hashable tuple per run that is equal exactly for runs with equal values in these columns."""
     return list(zip(*(map(_token, runs[name].tolist()) for name in names), strict=True))
 
 
 def loss_columns(runs: pd.DataFrame) -> list[str]:
-    """Return the settings that decide what the loss measures: the section `loss`, and the units of its targets."""
+    """Return the columns that determine what the loss measures: the `loss` section, and the units of its targets."""
     names = [str(name) for name in runs.columns if str(name).split(".")[:2] == ["config", "loss"]]
     if "config.loss.name" in runs and _STANDARDIZED in runs:
         custom = runs[runs["config.loss.name"].notna()]  # the task's own loss is always in the targets' units
@@ -184,7 +184,7 @@ def loss_columns(runs: pd.DataFrame) -> list[str]:
 
 
 def loss_identities(runs: pd.DataFrame) -> list[tuple[str, ...]]:
-    """Return a tuple for each run that is the same for runs whose losses can be compared; none if no column says."""
+    """Return a tuple per run that is equal for runs with comparable losses; empty if no column describes the loss."""
     return identities(runs, loss_columns(runs))
 
 
@@ -199,20 +199,20 @@ def is_number(value: Any) -> bool:
 
 
 def _rows(runs: pd.DataFrame, names: Sequence[str]) -> Iterator[dict[str, Any]]:
-    """Yield each run's values in these columns, as far as the frame has them."""
+    """Yield each run's values in these columns, skipping columns that the frame lacks."""
     there = [name for name in names if name in runs]
     for values in zip(*(runs[name].tolist() for name in there), strict=True):
         yield dict(zip(there, values, strict=True))
 
 
 def _differ(values: Sequence[Any]) -> bool:
-    """Return whether there are different values. Repetitions are dropped first, which is quicker than `_token`."""
+    """Return whether the values differ. Duplicates are dropped first, which is faster than `_value_token`."""
     distinct = dict(zip(map(repr, values), values, strict=True))
     return len(set(map(_token, distinct.values()))) > 1
 
 
 def _token(value: Any) -> str:
-    """Return a text that is the same only for the same value: 1 and True differ, NaN equals NaN."""
+    """Return a string that is equal only for equal values: 1 and True differ, and NaN equals NaN."""
     if missing(value):
         return ""
     value = value.item() if hasattr(value, "item") else value

@@ -41,7 +41,7 @@ FORMAT: Final = "structlearn landscape"
 VERSION: Final = 1
 LEVELS: Final = 24
 REACH: Final = 1000.0
-"""A default scale ends at this multiple of the highest minimum, or of 1: deep networks reach losses of 1e15."""
+"""The default scale ends at this multiple of the highest minimum, or of 1: deep networks reach losses of 1e15."""
 _PARTS: Final = {"train": "training", "valid": "validation", "test": "test"}
 _AXES: Final = {"random": ("direction 1", "direction 2"), "plane": ("from the first run to the second", "across")}
 
@@ -57,8 +57,8 @@ class Landscape:
         accuracy: Of the same shape; nan in a regression.
         done: Which points have been measured.
         runs: The runs' folders.
-        places: Their coordinates, a row each.
-        samples: Number of samples that each loss is of.
+        places: Their coordinates, one row per run.
+        samples: Number of samples over which each loss is averaged.
     """
 
     options: dict[str, Any]
@@ -72,7 +72,7 @@ class Landscape:
 
     @property
     def is_surface(self) -> bool:
-        """Whether it is a plane, and no line or path."""
+        """Whether the slice is two-dimensional, as opposed to a line or a path."""
         return self.options["kind"] in _AXES
 
 
@@ -113,8 +113,8 @@ def draw(
 
     Args:
         results: One result, or several by their titles.
-        columns: Most panels in a row.
-        limits: Lowest and highest loss of the scale; by default those of all results, up to REACH.
+        columns: Maximum number of panels per row.
+        limits: Lowest and highest loss of the scale; by default those of all results, up to MAX_LOSS_RATIO.
         width: Of the figure, in inches; by default a column for one panel, else a page.
 
     Raises:
@@ -164,7 +164,7 @@ def _scale(results: Sequence[Landscape], limits: tuple[float, float] | None) -> 
 
 
 def _names(runs: Sequence[str]) -> list[str]:
-    """Return the names of the runs' folders, with as many of the folders above as tell them apart, up to two."""
+    """Return the runs' folder names, with up to two parent folders if needed to make them unique."""
     for depth in (1, 2, 3):
         names = [str(Path(*Path(run).parts[-depth:])) for run in runs]
         if len(set(names)) == len(names):

@@ -1,4 +1,4 @@
-"""What sparse runs reach with the weights that they keep: a row for each level, and its figure."""
+"""Scores of sparse runs against the fraction of weights kept: a table by sparsity level, and its figure."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ if TYPE_CHECKING:
     from structlearn.analysis.names import Names
 
 LINES: Final = 8
-"""Maximum number of lines that are drawn; of more, the first ones."""
+"""Maximum number of lines to draw; later ones are omitted."""
 _AMOUNTS: Final = ("config.sparsity.share", "config.sparsity.file")
-"""Keys by which the settings on one line differ."""
+"""Config keys in which the settings on one line may differ."""
 _SCORES: Final = ["parameters", "valid_loss", "valid_accuracy", "test_loss", "test_accuracy"]
 
 
 def levels(records: Records) -> pd.DataFrame:
-    """Return a row for each sparse run and level that has been evaluated.
+    """Return one row per sparse run and evaluated sparsity level.
 
-    `kept` and `live` are shares of the weights. The scores are those of the level's epoch with the lowest validation
-    loss, or without validation samples of its last one; `epoch` and `step` count up to there from the level's start.
+    `kept` and `live` are fractions of the weights. Scores are from the level's epoch with the lowest validation loss,
+    or from its last epoch if there is no validation split. `epoch` and `step` count from the start of the level.
     """
     sums = records.sparsity.groupby(["run", "level", "epoch"], sort=False)[["weights", "kept", "live"]].sum()
     starts = sums[["kept", "live"]].div(sums["weights"], axis=0).reset_index().rename(columns={"epoch": "first"})
     epochs = records.epochs[records.epochs["run"].isin(starts["run"])].astype({"run": object})
     starts = starts.astype({"run": object}).sort_values("first")
     rows = pd.merge_asof(epochs.sort_values("epoch"), starts, left_on="epoch", right_on="first", by="run")
-    rows["step"] -= rows["step"] * (rows["first"] - 1) // rows["epoch"]  # steps count anew with other batches or ranks
+    rows["step"] -= rows["step"] * (rows["first"] - 1) // rows["epoch"]  # steps are recounted if batch or ranks change
     rows["epoch"] -= rows["first"] - 1
     rows = rows.dropna(subset=["valid_loss", "test_loss"], how="all")
     rows = rows.sort_values("epoch", ascending=False).sort_values("valid_loss", kind="stable")
@@ -46,15 +46,15 @@ def levels(records: Records) -> pd.DataFrame:
 
 
 def level_table(records: Records, runs: pd.DataFrame, names: Names, measure: str) -> pd.DataFrame:
-    """Return the mean, lowest and highest over the seeds of a measure and its step, for each setting and level.
+    """Return the mean, minimum and maximum over seeds of a metric and of its step, per setting and level.
 
-    Settings that differ in the amount of pruning alone have one `line`. Runs that failed to learn count.
+    Settings that differ only in the amount of pruning share a `line`. Runs that failed to learn are included.
 
     Args:
-        records: The records.
-        runs: Those to take, from `grouped`; only runs that are done count.
-        names: The words for their settings.
-        measure: A score, such as `test_accuracy`.
+        records: The loaded records.
+        runs: The runs to include, from `group_runs`; only those that are done count.
+        names: Display labels for their settings.
+        measure: A metric, such as `test_accuracy`.
     """
     runs = runs[(runs["state"] == "done") & runs["run"].isin(records.sparsity["run"])]
     keys = [key for key in names.keys if key not in _AMOUNTS] or ["config.sparsity.name"]
@@ -66,7 +66,7 @@ def level_table(records: Records, runs: pd.DataFrame, names: Names, measure: str
 
 
 def over_seeds(rows: pd.DataFrame, keys: list[str], measure: str) -> pd.DataFrame:
-    """Return the means of rows of :func:`levels` with equal keys, and the lowest and highest measure and step."""
+    """Average the rows of :func:`levels` with equal `keys`; add the minimum and maximum of the metric and the step."""
     by = rows.groupby(keys, sort=False)
     table = by.agg(seeds=("kept", "size"), kept=("kept", "mean"), parameters=("parameters", "mean"))
     for name in (measure, "step"):
@@ -75,13 +75,13 @@ def over_seeds(rows: pd.DataFrame, keys: list[str], measure: str) -> pd.DataFram
 
 
 def level_figure(table: pd.DataFrame, measure: str, title: str = "", width: float = WIDTH) -> Figure:
-    """Draw a measure, and the step of the lowest validation loss, against the weights kept; bars span the seeds.
+    """Plot a metric, and the step of the lowest validation loss, against the weights kept; bars span the seeds.
 
     Args:
-        table: The result of :func:`level_table`, or any with its columns.
-        measure: As there.
+        table: The result of :func:`level_table`, or any frame with its columns.
+        measure: The metric that was given to :func:`level_table`.
         title: The text above the panels.
-        width: In inches.
+        width: Figure width in inches.
     """
     looks = {line: look(place) for place, line in enumerate(table["line"].unique()[:LINES])}
     panels = {measure: TITLES[measure], "step": "step of the lowest validation loss"}
@@ -104,7 +104,7 @@ def level_figure(table: pd.DataFrame, measure: str, title: str = "", width: floa
 
 
 def kept_axis(axes: Axes) -> None:
-    """Make the horizontal axis that of the weights kept, in percent: logarithmic, from many to few."""
+    """Format the x axis as the percentage of weights kept: logarithmic and descending."""
     low, high = axes.dataLim.intervalx
     axes.set_xscale("log")
     axes.invert_xaxis()

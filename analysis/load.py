@@ -47,7 +47,7 @@ _FRAMES: dict[str, dict[str, str]] = {
 
 @dataclass(frozen=True)
 class Records:
-    """All that a set of runs has recorded, as tidy frames.
+    """Everything that a set of runs has recorded, as tidy data frames.
 
     Each frame has a column `run`: the folder of the run relative to the one that was loaded; a collected file counts as
     the folder that it was made of. If no run has a group, its frame is empty.
@@ -56,8 +56,8 @@ class Records:
         name: The name of the loaded folder; of several sources, that of the folder that they have in common.
         runs: One row per run: identity, state, last and best values, and the flattened config in columns such as
             `config.model.name`; None is a null in the config, NaN a key that this run does not have. Parameters,
-            validation and test values are those of the run's resulting network, from epoch `answer_epoch`: the best, or
-            the last (see the setting `answer`). If a run broke off, its status file says so, not its record: `state`
+            validation and test values are those of the run's selected model, from epoch `answer_epoch`: the best, or
+            the last (see the setting `answer`). If a run crashed, its status file says so, not its record: `state`
             and `error` are then from that file. `failed` says why a run that is done has failed to learn ("diverged",
             "chance"), and `averaged` whether tables and figures average it with others that differ in the seed only.
             `inference_ms` is the time for one sample, and `inference_batch_ms` for `inference_batch` samples, on
@@ -67,13 +67,13 @@ class Records:
         profile: One row for each run and epoch: seconds by phase.
         steps: One row for each recorded step.
         consensus: One row for each time the distance between ranks was measured.
-        ranks: One row for each run and rank: what the rank's own last network reaches.
-        resized: One row for each time a run went on with another number of ranks.
-        lost: One row for each rank that was lost while the others went on.
+        ranks: One row for each run and rank: the scores of the rank's own final model.
+        resized: One row for each time a run was resumed with another number of ranks.
+        lost: One row for each rank that was lost while the others continued.
         changes: One row for each key of the config that has changed between two starts of a run: from which epoch on,
             after how many steps, and both values as texts. `runs` has the last ones.
         structure: One row for each run, epoch and layer of a run that prunes: how many units it had.
-        pruning: One row for each run and epoch of a run that prunes: the phase, the digest of all that was cut, and how
+        pruning: One row for each epoch of a run that prunes: the phase, the digest of all pruning so far, and how
             many layers were held at one unit.
         alrao: One row for each run, record and output layer.
         heads_and_units: One row for each run and record: how many output layers, and how many of the units, are lost.
@@ -111,17 +111,16 @@ class Records:
 
 
 def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> Records:
-    """Load a run, every run below a folder, or all runs of a collected file.
+    """Load one run, all runs below a folder, or all runs of a collected file.
 
     Args:
-        source: A run folder, a record file, a folder that holds run folders at any depth, or a file that
-            `structlearn collect` has written; or several of these, whose runs are then named by their place in the
-            folder that they have in common.
-        strict: Whether one unreadable run among many is an error. If not, it is listed in `problems`. It is an error
-            either way if the run is the only one, or if no run can be read.
+        source: A run folder, a record file, a folder that contains run folders at any depth, or a file written by
+            `structlearn collect`. With a sequence of these, runs are named relative to the sources' common folder.
+        strict: Whether one unreadable run among many is an error. Otherwise it is listed in `problems`. It is always
+            an error if it is the only run, or if no run can be read.
 
     Raises:
-        RecordError: If there is nothing to read, or if a run that cannot be read is an error.
+        RecordError: If there is nothing to read, or if an unreadable run is an error.
     """
     given = [source] if isinstance(source, str | Path) else list(source)
     sources = [expanded(each) for each in given]
@@ -153,7 +152,7 @@ def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> 
 
 
 def _places(sources: Sequence[Path]) -> list[Place]:
-    """Return the runs of all sources. A link to a run is the same run."""
+    """Return the locations of the runs of all sources. A symbolic link to a run counts as the same run."""
     places = [place for path in sources for place in find(path)]
     if len(sources) == 1 and not any(os.path.islink(place.file) for place in places):  # noqa: PTH114 - never raises
         return places  # `find` visits each folder once
@@ -169,18 +168,18 @@ def _folder(file: Path, root: Path) -> str:
 
 
 def _root(sources: Sequence[Path]) -> Path:
-    """Return the folder that the names of runs are relative to: the source, or what several sources have in common."""
+    """Return the folder that run names are relative to: the source, or the common parent of several sources."""
     roots = [source.parent if source.is_file() and not is_collection(source) else source for source in sources]
     return roots[0] if len(roots) == 1 else Path(os.path.commonpath(roots))
 
 
 def _name(root: Path) -> str:
-    """Return the name of the source; a collected file has that of the folder it was made of."""
+    """Return the name of the source; a collected file is named like the folder it was collected from."""
     return root.stem if root.is_file() else root.resolve().name
 
 
 def _read_once(place: Place, seen: dict[str, Run]) -> Run:
-    """Read a run, and add it to `seen` by its hash. A copy of another is refused: the run would count twice."""
+    """Read a run and add it to `seen` by its hash. A copy of another run is an error, since it would count twice."""
     run = place.read()
     if (other := seen.setdefault(run.sha256, run)) is not run:
         raise RecordError(place.file, f"a copy of {other.file}", "each run once", "remove one of the two")
@@ -188,7 +187,7 @@ def _read_once(place: Place, seen: dict[str, Run]) -> Run:
 
 
 def _assemble(root: Path, found: dict[str, Run], problems: list[RecordError]) -> Records:
-    """Return the frames of all runs."""
+    """Build the frames of all runs."""
     outcomes = pd.DataFrame([outcome(name, _folder(run.file, root), run) for name, run in found.items()])
     return Records(
         name=_name(root),
@@ -200,7 +199,7 @@ def _assemble(root: Path, found: dict[str, Run], problems: list[RecordError]) ->
 
 
 def _frame(found: dict[str, Run], group: str, dtypes: dict[str, str]) -> pd.DataFrame:
-    """Return one group of all runs, with a column that names the run of each row."""
+    """Concatenate one record group over all runs, with a column that names each row's run."""
     parts: dict[str, Columns] = {name: run.groups[group] for name, run in found.items() if group in run.groups}
     lengths = [len(next(iter(columns.values()))) for columns in parts.values()]
     names = np.repeat(np.array(list(parts), dtype=object), lengths)
@@ -212,7 +211,7 @@ def _frame(found: dict[str, Run], group: str, dtypes: dict[str, str]) -> pd.Data
 
 
 def _source(root: Path, name: str, run: Run) -> dict[str, Any]:
-    """Return the origin of a run's numbers."""
+    """Return a run's row of `Records.sources`."""
     return {
         "run": name,
         "run_id": run.attributes["run_id"],

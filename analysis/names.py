@@ -1,4 +1,4 @@
-"""Names of keys, values and settings as people write them: "SGD, 0.01"."""
+"""Human-readable labels for config keys, values and settings, such as "SGD, 0.01"."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ _USUAL: Final = {_letters(name): name for name in _SPELLINGS}
 
 @dataclass(frozen=True)
 class Names:
-    """The words for the keys that differ between runs, and for their values.
+    """Display labels for the config keys that differ between runs, and for their values.
 
     Attributes:
-        keys: The columns of `runs` that tell the settings apart, in the order in which they are named.
-        headings: The user's text for a column.
-        texts: The user's text for a value, by column and `value_text`.
+        keys: The columns of `runs` that distinguish the settings, in the order in which labels name them.
+        headings: The user's label for a column.
+        texts: The user's label for a value, by column and `value_text`.
     """
 
     keys: Sequence[str] = ()
@@ -45,7 +45,7 @@ class Names:
     texts: Mapping[tuple[str, str], str] = field(default_factory=dict)
 
     def key(self, name: str) -> str:
-        """Return the word for a column: the last part of its key, or all of it where that would be ambiguous."""
+        """Return the label of a column: the last part of its key, or the whole key if that would be ambiguous."""
         if self.headings.get(name):
             return self.headings[name]
         alike = sum(_last(other) == _last(name) for other in self.keys)
@@ -65,7 +65,7 @@ class Names:
         return text
 
     def phrase(self, name: str, value: Any, digits: int = 6) -> str:
-        """Return a value so that it can stand alone: "Adam", "momentum 0.9", "4 ranks"."""
+        """Return a label for a value that can stand alone: "Adam", "momentum 0.9", "4 ranks"."""
         text = self.value(name, value, digits)
         if (name, value_text(value)) in self.texts:
             return text
@@ -78,7 +78,7 @@ class Names:
         return self.key(name) if value is True else f"{self.key(name)} {text}"
 
     def settings(self, rows: Sequence[Mapping[str, Any]]) -> list[str]:
-        """Return a different name for each setting, given by its values. Numbers have three digits, if these do."""
+        """Return a unique label for each setting, given by its values. Numbers have three digits if that suffices."""
         names = [self._setting(row, 3) for row in rows]
         times = Counter(names)
         names = [self._setting(row, 12) if times[name] > 1 else name for name, row in zip(names, rows, strict=True)]
@@ -95,7 +95,7 @@ class Names:
 
 
 def _speaks(name: str) -> bool:
-    """Return whether the values of a column are understood without its key."""
+    """Return whether a column's values are understandable without its key."""
     return name.endswith((".name", ".activation"))
 
 

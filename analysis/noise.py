@@ -1,9 +1,10 @@
-"""The noise scale of runs: the batch beyond which more ranks stop paying, with an interval.
+"""The gradient noise scale of runs, with a confidence interval: the batch size beyond which more ranks gain little.
 
-With a batch of B and the best learning rate for it, a training takes S (1 + N / B) steps (McCandlish 2018). N is the
-noise scale, variance over signal, of each part of the training, averaged with the progress made there. A step's
-progress is the signal's share of its squared gradient. So N is a ratio of two means, of variance and of signal, each
-over the squared gradient. That is taken as a mean over a stretch of steps: a single step's is too noisy to divide by.
+With batch size B and the best learning rate for it, training takes S (1 + N / B) steps (McCandlish 2018). N is the
+noise scale, variance over signal, averaged over training and weighted by the progress of each step. A step's progress
+is the signal's fraction of its squared gradient norm. N is therefore a ratio of two means, of variance and of signal,
+each divided by the squared gradient norm. That norm is averaged over a window of steps, since a single step's is too
+noisy to divide by.
 """
 
 from __future__ import annotations
@@ -21,30 +22,30 @@ if TYPE_CHECKING:
     from numpy.typing import ArrayLike
 
 STRETCH: Final = 8
-"""Fewest measurements in a stretch, if the run has so many."""
+"""Minimum number of measurements in a window, if the run has that many."""
 STRETCHES: Final = 10
-"""Most stretches of a run."""
+"""Maximum number of windows per run."""
 FEWEST: Final = 4
-"""Fewest measurements of which a noise scale is told."""
+"""Minimum number of measurements for which a noise scale is reported."""
 _FREEDOM: Final = 200  # beyond it, Student's t changes by less than 1 %
 
 
 def noise_scale(noise: pd.DataFrame) -> tuple[float, float, float]:
-    """Return the noise scale in samples, and the ends of its 95 % interval (Fieller's), for rows of `Records.noise`.
+    """Return the noise scale in samples and the bounds of its 95 % Fieller interval, from rows of `Records.noise`.
 
-    The rows may be a part of a run, or those of several seeds. The upper end, and the noise scale itself, are infinite
-    where the signal is lost in the noise. All are NaN with fewer than four finite measurements.
+    The rows may cover part of a run, or several seeds. The upper bound, and the noise scale itself, are infinite if the
+    signal is lost in the noise. All three are NaN with fewer than four finite measurements.
     """
     rows = _relative(noise)
     return _ratio(rows["variance"], rows["signal"])
 
 
 def noise_table(noise: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
-    """Return a row for each setting with enough measurements: its noise scale, and the ranks that would make it up.
+    """Return one row per setting with enough measurements: its noise scale, and the equivalent number of ranks.
 
     Args:
-        noise: The frame `noise` of `Records`.
-        runs: The runs to take, from `grouped`.
+        noise: `Records.noise`.
+        runs: The runs to include, from `group_runs`.
     """
     rows = _relative(noise[noise["run"].isin(runs["run"])])
     known = runs.set_index("run")
@@ -60,7 +61,7 @@ def noise_table(noise: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
 
 
 def shown(table: pd.DataFrame) -> pd.DataFrame:
-    """Return a `noise_table` for readers: each estimate with its interval in one cell."""
+    """Format a `noise_table` for display, with each estimate and its interval in one cell."""
     cells = {
         name: [_text(*row) for row in table[[name, f"{name}_low", f"{name}_high"]].itertuples(index=False)]
         for name in ("noise_scale", "paying_ranks")
@@ -78,7 +79,7 @@ def _text(middle: float, low: float, high: float) -> str:
 
 
 def _relative(noise: pd.DataFrame) -> pd.DataFrame:
-    """Return the finite rows, with signal and variance divided by the mean squared gradient of their stretch."""
+    """Return the finite rows, with signal and variance divided by the mean squared gradient norm of their window."""
     square = noise["signal"] + noise["variance"] / noise["batch"]
     rows: pd.DataFrame = noise.assign(square=square)[np.isfinite(square) & (square > 0)].reset_index(drop=True)
     runs = rows.groupby("run")
@@ -89,7 +90,10 @@ def _relative(noise: pd.DataFrame) -> pd.DataFrame:
 
 
 def _ratio(above: ArrayLike, below: ArrayLike) -> tuple[float, float, float]:
-    """Return the ratio of two means of paired values, and the positive ratios r for which above - r below may be 0."""
+    """Return the ratio of the means of paired values, and the bounds of Fieller's interval.
+
+    The interval holds the positive r for which the mean of numerator - r * denominator may be 0.
+    """
     pairs = np.array([above, below], dtype=float)
     count = pairs.shape[1]
     if count < FEWEST:
@@ -98,6 +102,6 @@ def _ratio(above: ArrayLike, below: ArrayLike) -> tuple[float, float, float]:
     spread = np.cov(pairs) * critical(min(count - 1, _FREEDOM)) ** 2 / count
     a, b, c = bottom**2 - spread[1, 1], top * bottom - spread[0, 1], top**2 - spread[0, 0]  # a r^2 - 2 b r + c <= 0
     root = math.sqrt(max(0.0, b * b - a * c))
-    low = c / (b + root) if c > 0 and b + root > 0 else 0.0  # a signal that is surely below 0 tells nothing
+    low = c / (b + root) if c > 0 and b + root > 0 else 0.0  # a clearly negative signal gives no bound
     high = (b + root) / a if a > 0 and bottom > 0 else math.inf
     return float(max(0.0, top) / bottom) if bottom > 0 else math.inf, float(low), float(max(0.0, high))

@@ -1,4 +1,4 @@
-"""What a user asks of a report, from arguments and from a YAML file. `selection.py` applies it to runs."""
+"""Parse and validate the options of a report, from arguments and a YAML file. `run_selection.py` applies them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 Words = str | Sequence[str] | Mapping[str, Any]
-"""One word of a command line, or several. `{KEY: VALUE}` is the word `KEY=VALUE`, and `{KEY: [A, B]}` is `KEY=A,B`."""
+"""One or more command-line values. `{KEY: VALUE}` stands for `KEY=VALUE`, and `{KEY: [A, B]}` for `KEY=A,B`."""
 
 FIGURES: Final = (
     "differences", "effects", "pareto_size", "pareto_time", "pareto_batch",
@@ -32,7 +32,7 @@ _TRUTH: Final = {"true": True, "yes": True, "false": False, "no": False}
 
 
 class OptionError(ValueError):
-    """Error for an option of a report: it says what was given, and what is allowed."""
+    """An invalid report option. The message says what was given and what is allowed."""
 
 
 @dataclass(frozen=True)
@@ -52,7 +52,7 @@ class Options:
 
 
 def read_options(file: Path | str | None = None, **given: Any) -> Options:
-    """Return the options of a file, replaced by those that are given; labels of both count. Raises OptionError."""
+    """Return the file's options, overridden by the keyword arguments; labels are combined. Raises OptionError."""
     found: dict[str, Any] = {}
     if file is not None:
         try:
@@ -69,7 +69,7 @@ def read_options(file: Path | str | None = None, **given: Any) -> Options:
 
 
 def unknown(what: str, got: str, allowed: Iterable[str], others: Iterable[str] = ()) -> OptionError:
-    """Return the error for a word that is not allowed. The `others` are allowed, too, but not listed."""
+    """Return the error for a value that is not allowed. `others` are also allowed, but are not listed."""
     words = list(dict.fromkeys(allowed))
     near = get_close_matches(got[:100], [*words, *others], n=1)
     listed = ", ".join(words[:12]) + (", ..." if len(words) > 12 or others else "")
@@ -77,7 +77,7 @@ def unknown(what: str, got: str, allowed: Iterable[str], others: Iterable[str] =
 
 
 def _checked(name: str, value: Any) -> Any:
-    """Return the value of an option as `Options` holds it."""
+    """Validate an option, and return its value as `ReportOptions` stores it."""
     if name not in (names := [each.name for each in fields(Options)]):
         raise unknown("no such option", name, names)
     if name == "width":
@@ -107,7 +107,7 @@ def _width(value: Any) -> float:
 
 
 def _words(value: Any) -> list[str]:
-    """Return `Words` as the words of a command line."""
+    """Convert `OptionValues` to command-line values."""
     if isinstance(value, Mapping):
         return [f"{key}={_text(each)}" for key, each in value.items()]
     return [word for each in value for word in _words(each)] if isinstance(value, list | tuple) else [str(value)]
@@ -122,7 +122,7 @@ def _text(value: Any) -> str:
 
 
 class _Loader(yaml.BaseLoader):
-    """Loader that leaves all values text, as on a command line, and refuses a key that is given twice."""
+    """YAML loader that keeps all values as text, as on a command line, and rejects duplicate keys."""
 
     def construct_mapping(self, node: Any, deep: bool = False) -> Any:
         """Return the mapping of a node."""
@@ -134,7 +134,7 @@ class _Loader(yaml.BaseLoader):
 
 
 def _read(file: Path) -> dict[str, Any]:
-    """Return the mapping in a file."""
+    """Read the mapping in a YAML file of options."""
     if not file.is_file():
         raise OptionError("no such file; give --options a YAML file with options of the report")
     try:

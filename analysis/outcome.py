@@ -1,4 +1,4 @@
-"""The outcome of a run as one row: its state, its last and best values, its inference time."""
+"""Summarize a run as one row of `Records.runs`: its state, its last and best values, and its inference time."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def outcome(name: str, path: str, run: Run) -> dict[str, Any]:
 
 
 def _inference(measured: dict[str, Any]) -> dict[str, Any]:
-    """Return the columns of a run's inference time; NaN for a value that is no positive number."""
+    """Return the inference time columns of a run; NaN for any value that is not a positive number."""
     columns: dict[str, Any] = {}
     for key in ("ms", "batch", "batch_ms"):
         value = measured.get(key, 0)
@@ -73,7 +73,7 @@ def _inference(measured: dict[str, Any]) -> dict[str, Any]:
 
 
 def _scores(epochs: Columns, part: str, rows: int) -> dict[str, float]:
-    """Return the last evaluation within the first rows, since not every epoch has one; NaN if there is none."""
+    """Return the last evaluation in the first `rows` epochs, since not every epoch has one; NaN if there is none."""
     scores = [f"{part}_{name}" for name in ("loss", "accuracy", "top5_accuracy", "task_loss")]
     loss, accuracy, *_ = names = [*scores, "epoch"]
     for row in reversed(range(rows)):
@@ -83,7 +83,7 @@ def _scores(epochs: Columns, part: str, rows: int) -> dict[str, float]:
 
 
 def _best_epoch(epochs: Columns) -> float:
-    """Return the epoch of the highest validation accuracy (of equal ones, the lowest loss), or of the lowest loss."""
+    """Return the epoch with the highest validation accuracy (ties: lowest loss), or else the lowest validation loss."""
     for column, sign in (("valid_accuracy", 1.0), ("valid_loss", -1.0)):
         values = sign * epochs[column]
         if len(finite := values[np.isfinite(values)]):
@@ -95,8 +95,8 @@ def _best_epoch(epochs: Columns) -> float:
 def _state(run: Run) -> tuple[str, str]:
     """Return the state and the error of a run.
 
-    A record is written at the end of an epoch. If the run has ended or was started again since, only the status file
-    says so. Nothing comes after a record whose state is done.
+    The record is written at the end of an epoch. If the run has ended or was resumed since then, only the status file
+    shows it. A record whose state is done is final.
     """
     recorded = str(run.attributes["state"])
     state, error = run.status
@@ -106,5 +106,5 @@ def _state(run: Run) -> tuple[str, str]:
 
 
 def _failed(run: Run) -> str:
-    """Return why a run that is done has failed to learn. Older records only say that it has diverged."""
+    """Return why a finished run failed to learn. Older records only say whether it diverged."""
     return str(run.attributes["failed"]) or ("diverged" if run.attributes["ended_by"] == "diverged" else "")

@@ -1,6 +1,7 @@
-"""The packed copy that may follow the HDF5 part of a record or a collected file (docs/record.md has its layout).
+"""The two storage forms of a record behind one interface, so that the same validation applies to both.
 
-It is used only if the checksum of the whole file is right. A file that was edited or damaged is left to HDF5.
+A record or a collected file is HDF5, optionally followed by a packed copy that is faster to read (docs/record.md has
+its layout). The copy is used only if the checksum of the whole file matches; an edited or damaged file is read as HDF5.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ _BLOCK: Final = 2**20
 
 
 def copy_in(file: IO[bytes]) -> bytes:
-    """Return the copy in a file; empty if it has none, or has changed since. Raises ValueError if it is cut off."""
+    """Return a file's packed copy; empty if it has none, or has changed since. Raises ValueError if it is truncated."""
     end = int.from_bytes(file.read(36)[28:], "little")  # of the HDF5 part, by its superblock
     if end >= (whole := file.seek(0, os.SEEK_END)):
         return b""
@@ -40,7 +41,7 @@ def copy_in(file: IO[bytes]) -> bytes:
 
 
 def unpack(copy: bytes) -> Iterator[tuple[dict[str, Any], dict[str, Any]]]:
-    """Yield each entry of a copy: its line of JSON, and its arrays by their paths, where None is a group."""
+    """Yield each entry of a packed copy: its JSON header, and its arrays by path, where None marks a group."""
     place = 0
     while place < len(copy):
         start, place = place, copy.index(b"\n", place) + 1

@@ -1,4 +1,4 @@
-"""The content of the report's page, as plain data for the template: no drawing, no files."""
+"""Build the content of the report's page as plain data for the template. Nothing here draws or writes files."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ _TOP = 10  # rows of a folded table that are shown above it
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """A table's cell: its text, and the class that styles it."""
+    """A table cell: its text and its CSS class."""
 
     text: str
     kind: str = ""
 
     @property
     def badge(self) -> str:
-        """The class of a state: done, diverged, chance, failed, paused, stopped, running."""
+        """The CSS class of a state: done, diverged, chance, failed, paused, stopped or running."""
         return self.text.removeprefix("at ").split(" ")[0]
 
 
@@ -49,7 +49,7 @@ class Table:
 
     @property
     def long(self) -> bool:
-        """Whether the table is folded."""
+        """Whether the table is collapsed on the page."""
         return len(self.rows) > _LONG
 
     @property
@@ -66,7 +66,7 @@ def table(
     best: int | Collection[int] | None = None,
     names: Names | None = None,
 ) -> Table:
-    """Return a frame as a table of texts: numbers to the right, and the `best` row or rows marked."""
+    """Format a frame as a table of text, with numbers right-aligned and the `best` row or rows marked."""
     shown = formats.formatted(frame, names)
     marked = [best] if isinstance(best, int) else best or ()
     kinds = {formats.column(str(n), names).heading: _kind(str(n), names) for n in frame.columns}
@@ -82,14 +82,14 @@ def table(
 
 
 def _kind(name: str, names: Names | None) -> str:
-    """Return the class that styles a column's cells."""
+    """Return the CSS class of a column's cells."""
     if name in ("run", "state", "key", "value"):
         return name
     return "" if formats.column(name, names).write is None else "number"
 
 
 def _brief(settings: pd.DataFrame) -> pd.DataFrame:
-    """Return the columns of the settings' table that fit the page; the table's files have them all."""
+    """Drop columns of the settings table until it fits the page; the table's files keep all columns."""
     dropped = ["runs", "finished", "epochs", "epochs_std"]
     if settings["valid_accuracy"].notna().any():
         dropped += ["valid_loss", "valid_loss_std"]
@@ -99,7 +99,7 @@ def _brief(settings: pd.DataFrame) -> pd.DataFrame:
 
 
 def marks(runs: pd.DataFrame, found: Sequence[Task]) -> tuple[list[int], str]:
-    """Return the rows of the settings' table that are the best on their data, and the table's note."""
+    """Return the rows of the settings table that are best on their dataset, and the table's note."""
     groups = list(grouped(runs)["group"].unique())
     contested = [task for task in found if len(task.ranked) and len(task.settings) > 1]
     counts = pd.concat([task.settings["seeds"] for task in found])
@@ -111,7 +111,7 @@ def marks(runs: pd.DataFrame, found: Sequence[Task]) -> tuple[list[int], str]:
 
 
 def _settings(runs: pd.DataFrame, found: Sequence[Task], names: Names) -> dict[str, Table | None]:
-    """Return the table of settings and, if that is folded, one of the best on each data set."""
+    """Return the settings table and, if it is collapsed, a table of the best settings on each dataset."""
     settings = tables.group_table(runs).set_axis(list(runs["group"].unique()))
     bold, note = marks(runs, found)
     whole = table(_brief(settings), "settings", note, best=bold, names=names)
@@ -122,7 +122,7 @@ def _settings(runs: pd.DataFrame, found: Sequence[Task], names: Names) -> dict[s
 
 
 def _differing(runs: pd.DataFrame) -> pd.DataFrame:
-    """Return the settings that differ; of many values only the first and the last."""
+    """Return the config keys that differ; a long list of values is cut to its first and last."""
     frame = tables.differing_table(runs)
     values = [text.split("), ") for text in frame["value"]]
     return frame.assign(
@@ -133,7 +133,7 @@ def _differing(runs: pd.DataFrame) -> pd.DataFrame:
 
 
 def context(records: Records, names: Names | None = None) -> dict[str, Any]:
-    """Return all that the template needs, apart from the sections with figures."""
+    """Return everything that the template needs, except the sections with figures."""
     runs, names = grouped(records.runs), names or Names()
     found = tasks(runs, names)
     exchange = tables.exchange_table(records.exchange, runs)
@@ -178,7 +178,7 @@ def writers(versions: str) -> str:
 
 
 def _states(frame: pd.DataFrame) -> pd.DataFrame:
-    """Put the way in which a run ended into the same cell as its state."""
+    """Merge how each run ended into the cell of its state."""
     ended = frame["ended_by"].replace({"epochs": "", "early_stopping": "stopped early"})
     state = frame["state"].where(ended == "", frame["state"] + " · " + ended).mask(paused(frame), "paused")
     if "failed" in frame:
@@ -220,7 +220,7 @@ def _subject(runs: pd.DataFrame, names: Names) -> str:
 
 
 def _winner(task: Task) -> str:
-    """Return the best setting, by validation where there is any, and what it reaches on the test."""
+    """Describe the best setting, chosen by validation if available, and its test score."""
     best, chosen_by = task.ranked.iloc[:1], task.chosen_by
     tested = task.tested if best[task.tested].notna().all() else chosen_by
     cells = formats.formatted(best).iloc[0]

@@ -1,4 +1,4 @@
-"""The layout of figures of any width: a heading, rows of panels without holes, and a panel of intervals."""
+"""Lay out figures of any width: a heading, full rows of panels, and a panel of confidence intervals."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def sheet(width: float, height: float, title: str = "", note: str = "") -> Figure:
-    """Return an empty figure with so many inches of room, below a title and a note on how to read it."""
+    """Return an empty figure with `height` inches of room below a title and an explanatory note."""
     heading = "\n".join(wrap(text, int(LETTERS * width), "; ") for text in (title, note) if text)
     figure = Figure(figsize=(width, height + 0.1 + LINE * len(heading.splitlines())), layout="constrained")
     if heading:
@@ -35,14 +35,14 @@ def empty(text: str) -> Figure:
 
 
 def grid(figure: Figure, count: int, abreast: int, height: float, place: SubplotSpec | None = None) -> list[list[Axes]]:
-    """Add panels in rows of about equal length, each as wide as the figure, which grows by their height.
+    """Add panels in rows of about equal length. Each row spans the figure, which grows by the rows' height.
 
     Args:
-        figure: From `sheet`.
+        figure: A figure from `make_figure`.
         count: The number of panels.
-        abreast: The most panels in a row.
-        height: Inches of a row.
-        place: The part of the figure; None: all of it.
+        abreast: The maximum number of panels per row.
+        height: The height of a row in inches.
+        place: The part of the figure to fill; by default all of it.
     """
     lengths = [len(row) for row in np.array_split(range(count), -(-count // abreast))]
     grow(figure, height * len(lengths))
@@ -52,14 +52,14 @@ def grid(figure: Figure, count: int, abreast: int, height: float, place: Subplot
 
 
 def intervals(axes: Axes, labels: Sequence[str], values: np.ndarray, clear: Iterable[bool], texts: list[str]) -> float:
-    """Draw a point with its interval in each row, and a line at zero; return the inches that the rows need.
+    """Draw a point with its interval in each row, and a line at zero; return the height of the rows in inches.
 
     Args:
         axes: The panel.
-        labels: The text at the left of each row.
-        values: The middle, lower and upper end, (rows, 3).
+        labels: The text to the left of each row.
+        values: Estimate, lower bound and upper bound, of shape (rows, 3).
         clear: Which points are filled.
-        texts: The text at the right of each row.
+        texts: The text to the right of each row.
     """
     places = np.arange(len(labels))
     inches = axes.figure.bbox.width / axes.figure.dpi

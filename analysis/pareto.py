@@ -1,4 +1,4 @@
-"""The Pareto front of a score against a cost, such as accuracy against size, and its drawing."""
+"""Compute and draw the Pareto front of a score against a cost, such as accuracy against model size."""
 
 from __future__ import annotations
 
@@ -42,12 +42,12 @@ def draw_front(axes: Axes, cost: ArrayLike, score: ArrayLike, chosen: ArrayLike,
     """Draw the points of one method, with a staircase through those on its front.
 
     Args:
-        axes: The panel; call `cost_axis` when all is drawn.
-        cost: Along the horizontal axis.
-        score: Along the vertical axis. It may be the test score of points that validation has chosen.
+        axes: The panel; call `format_cost_axis` once everything is drawn.
+        cost: The x values.
+        score: The y values. These may be test scores of points that were chosen by validation.
         chosen: The mask from `front`.
-        own: The method's look.
-        label: Its entry in the legend.
+        own: The method's line style.
+        label: Its legend entry.
     """
     points(axes, cost, score, chosen, own)
     mask = np.asarray(chosen, dtype=bool)
@@ -63,14 +63,14 @@ def points(axes: Axes, cost: ArrayLike, score: ArrayLike, chosen: ArrayLike, own
 
 
 def staircase(axes: Axes, cost: ArrayLike, score: ArrayLike, own: Look, label: str = "") -> None:
-    """Draw steps through the points of a front: a slanted line would promise networks between them."""
+    """Draw steps through the points of a front; a slanted line would suggest models between them."""
     order = np.argsort(np.asarray(cost), kind="stable")
     steps = np.asarray(cost)[order], np.asarray(score)[order]
     axes.step(*steps, where="post", color=own.colour, linestyle=own.dash, marker=own.marker, label=plain(label))
 
 
 def cost_axis(axes: Axes, label: str) -> None:
-    """Label the horizontal axis with short numbers, on a logarithmic scale if what is drawn spans much."""
+    """Label the x axis with abbreviated numbers, on a logarithmic scale if the data span a wide range."""
     low, high = axes.dataLim.intervalx
     if low > 0 and high > _STEEP * low:
         axes.set_xscale("log")

@@ -24,22 +24,22 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
-# One per phase, light and dark in turn, so that neighbours differ in grey, too.
+# One per phase, light and dark in turn, so that neighbors also differ in grayscale.
 _COLOURS = ("#DDDDDD", "#56B4E9", "#005A8D", "#7FD6B5", "#B84F00", "#F0C9A0", "#333333")
 _MANY = 12  # with more runs, the profile shows the mean of each setting
 BARS = 16
-"""Maximum number of bars in the profile; of more, the longest."""
-_WIDE = 30  # letters; of longer settings, only the values are written beside a bar
+"""Maximum number of bars in the profile; only the longest are drawn."""
+_WIDE = 30  # longer labels are shortened to the values of their keys
 
 
 def time_profile(profile: pd.DataFrame, runs: pd.DataFrame, *, title: str = "", width: float = WIDTH) -> Figure:
-    """Draw the time in each phase: seconds on the left, and the share of their sum on the right.
+    """Plot the time spent in each phase: seconds on the left, and percentages of the total on the right.
 
     Args:
-        profile: The frame `profile` of `Records`.
-        runs: The frame `runs` of `Records`.
+        profile: `Records.profile`.
+        runs: `Records.runs`.
         title: The text above the panels.
-        width: In inches.
+        width: Figure width in inches.
     """
     seconds, heading = _phase_seconds(profile, runs)
     with style():
@@ -90,7 +90,7 @@ def _phase_seconds(profile: pd.DataFrame, runs: pd.DataFrame) -> tuple[pd.DataFr
 
 
 def folds(runs: pd.DataFrame) -> bool:
-    """Return whether the profile of these runs, which come from `grouped`, has one bar per setting and not per run."""
+    """Return whether the profile has one bar per setting rather than per run. `runs` comes from `group_runs`."""
     return len(runs) > _MANY and bool(runs["group"].duplicated().any())
 
 
@@ -106,7 +106,7 @@ def _bars(axes: Axes, values: pd.DataFrame) -> None:
 
 
 def _bar_axes(left: Axes, right: Axes, seconds: pd.DataFrame, unit: str, least: float) -> None:
-    """Add the labels and the most important numbers: the sum, and the shares of at least so many percent."""
+    """Label the axes, each bar's total, and the segments of at least `least` percent."""
     left.set_ylim(len(seconds) - 0.4, -0.6)
     left.set_xlabel(unit)
     right.set_xlabel("share (%)")

@@ -1,4 +1,4 @@
-"""The places of runs: each in a folder of its own, or many together in one collected file."""
+"""Find the runs at a path: each in its own folder, or many together in one collected file."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ if TYPE_CHECKING:
 
 
 class Place(Protocol):
-    """The place of one run."""
+    """The location of one run."""
 
     @property
     def file(self) -> Path:
-        """The path of the run's record. In a collected file, it is the path as if that file were a folder."""
+        """The path of the run's record. A collected file appears in it as if it were a folder."""
 
     def read(self) -> Run:
         """Return the content of the run. Raises RecordError if it cannot be read."""
@@ -39,7 +39,7 @@ class Place(Protocol):
 
 @dataclass(frozen=True)
 class InFolder:
-    """A run in a folder of its own."""
+    """A run in its own folder."""
 
     file: Path
 
@@ -50,7 +50,7 @@ class InFolder:
         return _completed(read(self.file), self._text)
 
     def prefetch(self) -> None:
-        """Ask the system to bring the run's files into memory, without waiting for them."""
+        """Ask the operating system to read the run's files into its cache, without waiting for them."""
         for name in (RECORD, INFERENCE) if hasattr(os, "posix_fadvise") else ():
             try:
                 descriptor = os.open(self._beside(name), os.O_RDONLY | os.O_NONBLOCK)
@@ -58,7 +58,7 @@ class InFolder:
                     os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_WILLNEED)
                 finally:
                     os.close(descriptor)
-            except OSError:  # reading tells what is wrong
+            except OSError:  # reading the file will report the error
                 continue
 
     def _text(self, name: str) -> bytes:
@@ -119,7 +119,7 @@ class InPackedCopy:
 
 
 def expanded(path: Path | str) -> Path:
-    """Return a path with ``~`` and variables replaced, unless a file has just that name."""
+    """Expand ``~`` and environment variables in a path, unless a file has exactly that name."""
     return Path(path if os.path.lexists(path) else os.path.expanduser(os.path.expandvars(path)))  # noqa: PTH111 - never raises
 
 
@@ -136,7 +136,7 @@ def find(path: Path) -> Iterator[Place]:
     if path.is_file():
         yield from _collected(path) if is_collection(path) else [InFolder(path)]
         return
-    # A run that ended before its first record has left its config and status: it must not go unseen.
+    # A run that ended before its first record has left its config and status: it must be reported.
     folders = [folder for folder, files in _below(path) if RECORD in files or {STATUS, "config.yaml"}.issubset(files)]
     if not folders:
         raise RecordError(
@@ -149,7 +149,7 @@ def find(path: Path) -> Iterator[Place]:
 
 
 def prefetched(places: Sequence[Place], ahead: int = 128) -> Iterator[Place]:
-    """Yield places, while the disk fetches the files of those that come next."""
+    """Yield the locations in order, while prefetching the files of the following ones."""
     for start in range(0, len(places), ahead):
         for place in places[start + ahead : start + 2 * ahead]:
             if isinstance(place, InFolder):
@@ -158,9 +158,9 @@ def prefetched(places: Sequence[Place], ahead: int = 128) -> Iterator[Place]:
 
 
 def _below(path: Path) -> Iterator[tuple[Path, list[str]]]:
-    """Yield each folder at and below a path once, with its files; not the checkpoints and logs of runs.
+    """Yield each folder at and below a path once, with its files, skipping the checkpoints and logs of runs.
 
-    Links to folders come last, so that what lies here itself keeps its name. One that leads back ends there.
+    Symbolic links are followed last, so that a run that is also here directly keeps its name. Cycles are cut.
     """
     seen: set[tuple[str, ...]] = set()
     waiting = deque([path])
@@ -190,26 +190,26 @@ def is_collection(path: Path) -> bool:
 
 
 def opened(path: Path) -> Any:
-    """Open a collected file to read it. No lock is taken: some file systems of clusters refuse them."""
+    """Open a collected file for reading, without a lock: some cluster file systems do not support locks."""
     version = h5py.version.hdf5_version_tuple
     chooses = version >= (1, 12, 1) or (1, 10, 7) <= version < (1, 11)  # other versions of HDF5 refuse the option
     return h5py.File(path, "r", locking=False if chooses else None)
 
 
 def said(status: bytes) -> tuple[str, str]:
-    """Return the state and the error in the content of a status file; empty if there are none."""
+    """Parse the content of a status file into its state and error; each is empty if absent."""
     values = _object(status)
     return str(values.get("state") or ""), " ".join(str(values.get("error") or "").split())
 
 
 def _completed(run: Run, text: Callable[[str], bytes]) -> Run:
-    """Return a run with what the files beside its record say. No status overrides a record that is done."""
+    """Add the status and inference time from the files beside the record. A finished record overrides the status."""
     status = ("done", "") if run.attributes["state"] == "done" else said(text(STATUS))
     return replace(run, status=status, inference=_object(text(INFERENCE)))
 
 
 def _object(text: bytes) -> dict[str, Any]:
-    """Return the object in a JSON text; empty if there is none."""
+    """Parse a JSON object; return an empty one if the text is anything else."""
     try:
         values = json.loads(text) if text else None
     except (ValueError, RecursionError):
@@ -218,13 +218,13 @@ def _object(text: bytes) -> dict[str, Any]:
 
 
 def natural(value: object) -> list[tuple[int, int, str]]:
-    """Return a sorting key that takes digits in a text as numbers."""
+    """Return a sort key that compares digits in a text as numbers."""
     parts = re.split(r"(\d+)", str(value))
     return [(0, int(part), "") if part.isdigit() else (1, 0, part) for part in parts if part]
 
 
 def _collected(path: Path) -> list[Place]:
-    """Return the runs of a collected file that have begun."""
+    """Return the locations of the runs in a collected file that have started."""
     with refused(path), opened(path) as handle:
         version = handle.attrs[COLLECTED]
         if version not in COLLECTED_VERSIONS:
@@ -235,7 +235,7 @@ def _collected(path: Path) -> list[Place]:
                 "read it with the version of this package that belongs to the one that wrote it",
             )
         links: list[bytes] = []
-        handle.id.links.iterate(links.append)  # in one call: HDF5 may sort all names anew for each that is asked for
+        handle.id.links.iterate(links.append)  # in one call: HDF5 may sort all names again for each lookup
         with path.open("rb") as file:
             packed = {
                 about["id"]: InPackedCopy(path.joinpath(about["id"], RECORD), about, files)
@@ -254,7 +254,7 @@ def _collected(path: Path) -> list[Place]:
 
 
 def _is_run(handle: h5py.File, name: str) -> bool:
-    """Return whether a group belongs to a run, and not to the sweep. A damaged one does: it must not go unseen."""
+    """Return whether a group is a run, not sweep metadata. A damaged group counts as a run, so that it is reported."""
     try:
         return "record" in handle[name].attrs
     except (OSError, RuntimeError, KeyError):
@@ -270,7 +270,7 @@ def _begun(handle: h5py.File, name: str) -> bool:
 
 
 def _no_record(file: Path, status: tuple[str, str]) -> RecordError:
-    """Return the error for a run that has ended before its first record."""
+    """Return the error for a run that ended before it wrote a record."""
     state, error = status
     words = f"status.json says: {state or 'nothing'}" + (f" ({error})" if error else "")
     return RecordError(file, f"no record; {words}", "a finished epoch or more", "read the run's logs")

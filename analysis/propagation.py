@@ -1,4 +1,4 @@
-"""The figure of a signal report: values, correlations and gradients, layer by layer."""
+"""The figure of signal propagation at initialization: activations, correlations and gradients, layer by layer."""
 
 from __future__ import annotations
 

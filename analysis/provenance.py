@@ -20,7 +20,7 @@ _TOOLS = ("structlearn", "h5py", "numpy", "pandas", "matplotlib", "jinja2")
 
 
 def provenance(records: Records) -> dict[str, Any]:
-    """Return run ids, hashes of files and configs, and versions; nothing that changes from one call to the next."""
+    """Return run ids, hashes of files and configs, and package versions. The result is deterministic."""
     return {
         "source": records.name,
         "runs": [_run(dict(zip(records.sources.columns, row, strict=True))) for row in _rows(records)],
@@ -37,7 +37,7 @@ def write_provenance(records: Records, file: Path) -> Path:
 
 
 def tools() -> dict[str, str]:
-    """Return the versions of the packages that read and draw here."""
+    """Return the versions of the installed packages that read the records and draw the figures."""
     found = {"python": platform.python_version()}
     for name in _TOOLS:
         try:

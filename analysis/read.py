@@ -1,4 +1,4 @@
-"""Read one record file into plain arrays. All checks of a file are made here."""
+"""Read one record file into numpy arrays. All validation of a record happens here."""
 
 from __future__ import annotations
 
@@ -38,19 +38,19 @@ Columns = dict[str, np.ndarray]
 _TYPES = {kind: (kinds, np.dtype(dtype)) for kind, (kinds, dtype) in DTYPES.items()}
 _QUICK_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 _SHALLOW = 400
-"""Number of signs that may open a level of YAML, up to which the parser in C is taken: deep nesting crashes it."""
+"""Maximum number of characters that may open a YAML level for the C parser to be used: deep nesting crashes it."""
 
 
 @dataclass(frozen=True)
 class Run:
-    """The content of one record, checked, as dictionaries of equal-length arrays.
+    """The validated content of one record, as dictionaries of equal-length arrays.
 
     Attributes:
-        file: the path of the record. In a collected file, it is the path as if that file were a folder.
-        sha256: the hash of the record's file, as the run has left it.
-        size: the size of that file in bytes.
-        status: state and error in the run's status file, which is not read once the record is done.
-        inference: the content of the run's `inference.json`; empty if there is none.
+        file: The path of the record. A collected file appears in it as if it were a folder.
+        sha256: The hash of the record file as the run wrote it.
+        size: The size of that file in bytes.
+        status: State and error from the run's status file, which is not read once the record is done.
+        inference: The content of the run's `inference.json`; empty if there is none.
     """
 
     file: Path
@@ -65,13 +65,13 @@ class Run:
 
 
 def read(file: Path) -> Run:
-    """Read and check one record file.
+    """Read and validate one record file.
 
     Args:
-        file: A record in HDF5.
+        file: An HDF5 record.
 
     Raises:
-        RecordError: If the file is missing, damaged, foreign, or of a version that this reader does not know.
+        RecordError: If the file is missing, damaged, not a record, or of an unknown version.
     """
     with refused(file):
         # The file is read at once and opened in memory: so the hash is of exactly these bytes, and no lock is
@@ -85,16 +85,16 @@ def read(file: Path) -> Run:
 
 
 def taken(file: Path, handle: h5py.Group | Packed, sha256: str, size: int) -> Run:
-    """Read and check a record that is open: a file of its own, a group of another file, or a packed copy.
+    """Read and validate an open record: an HDF5 file, a group in a collected file, or a packed copy.
 
     Args:
         file: The path of the record, for messages.
         handle: The record.
-        sha256: The hash of the record's file.
+        sha256: The hash of the record file.
         size: The size of that file in bytes.
 
     Raises:
-        RecordError: If it is foreign, incomplete, or of a version that this reader does not know.
+        RecordError: If it is not a record, is incomplete, or is of an unknown version.
     """
     record = handle if isinstance(handle, Packed) else InHdf5(handle)
     attributes = _attributes(file, record)
@@ -211,7 +211,7 @@ def _required(file: Path, record: Stored, group: str, kinds: dict[str, Kind]) ->
 
 
 def _columns(file: Path, record: Stored, group: str, kinds: dict[str, Kind]) -> Columns:
-    """Return a group's columns, all of the same length and of the type that frames hold."""
+    """Return a group's columns, checked for equal length and converted to the dtypes of the frames."""
     if not record.is_group(group):
         raise _broken(file, f"no group /{group}", "the columns " + ", ".join(kinds))
     columns = {name: _array(file, record, f"{group}/{name}", kind, 1) for name, kind in kinds.items()}
@@ -222,7 +222,7 @@ def _columns(file: Path, record: Stored, group: str, kinds: dict[str, Kind]) -> 
 
 
 def _array(file: Path, record: Stored, name: str, kind: Kind, dimensions: int) -> np.ndarray:
-    """Return one dataset, after a check that it is there, and of its number of dimensions and its type."""
+    """Return one dataset after checking that it exists and has the expected dimensions and type."""
     values, (kinds, dtype) = record.array(name), _TYPES[kind]
     if values is not None and values.dtype.kind in kinds and values.ndim == dimensions:
         return values if values.dtype == dtype else values.astype(dtype)
@@ -246,7 +246,7 @@ def _structure(file: Path, record: Stored, epoch: np.ndarray) -> Columns:
 
 
 def _pruning(file: Path, record: Stored, epoch: np.ndarray) -> Columns:
-    """Return the phase, the digest of all that was cut, and how many layers were held at one unit, by epoch."""
+    """Return for each epoch the phase, the digest of all pruning so far, and the number of layers held at one unit."""
     floor = _array(file, record, "structure/floor", "integer", 1)
     texts = {name: _texts(record, f"structure/{name}") for name in ("phase", "digest")}
     rows = {"floor": len(floor), **{name: len(column) for name, column in texts.items()}}
@@ -275,7 +275,7 @@ def _sparsity(file: Path, record: Stored) -> Columns:
 
 
 def _changes(file: Path, record: Stored) -> Columns:
-    """Return the keys of the configuration that have changed between two starts."""
+    """Return the config keys that changed when the run was resumed."""
     columns = {name: _array(file, record, f"changes/{name}", "integer", 1) for name in ("epoch", "step")}
     columns |= {name: _texts(record, f"changes/{name}") for name in ("key", "before", "after")}
     if len({len(column) for column in columns.values()}) > 1:
@@ -317,5 +317,5 @@ def _alrao(file: Path, record: Stored) -> tuple[Columns, Columns, Columns]:
 
 
 def _broken(file: Path, got: str, allowed: str) -> RecordError:
-    """Return the error for a record of a known version that does not hold what it must."""
+    """Return the error for a record of a known version with missing or inconsistent content."""
     return RecordError(file, got, allowed, "the file was cut off or changed: copy it again, or run again")

@@ -1,4 +1,4 @@
-"""One page of results from run folders, with its tables and figures beside it."""
+"""Write an HTML report of runs, with its tables and figures as separate files beside it."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ if TYPE_CHECKING:
 
 __all__ = ["OutputError", "curves_caption", "report", "write_report"]
 
-_PIXELS = 132  # to an inch of a figure on the page
+_PIXELS = 132  # of a figure on the page
 
 
 class OutputError(OSError):
-    """Error for a report that cannot be written: it says where, why, and what to do."""
+    """The report cannot be written. The message says where, why, and what to do."""
 
     def __init__(self, out: Path, error: OSError) -> None:
         where = "" if error.filename is None else f": {error.filename}"
@@ -67,18 +67,18 @@ def report(
     Args:
         source: What `load` takes: a run folder, a record, a folder of run folders, a collected file, or several of
             these.
-        out: The folder to write to; made if need be, files of the same name are replaced.
+        out: The folder to write to; created if necessary, files of the same name are replaced.
         strict: Whether one unreadable run among many is an error.
         with_failed: Whether runs that are done, but have failed to learn, are averaged with the others.
         only: Conditions that a run must meet: `optimizer.name=sgd,adam`, `optimizer.lr<0.1`.
         label: Texts for keys and values: `KEY=TEXT`, `KEY:VALUE=TEXT`.
         order: What settings are sorted by: `KEY`, `KEY=FIRST,SECOND`, `best`.
         baseline: Conditions for the setting that the others are compared with; of several, the best by validation.
-        figure: The figures to draw, in their order; none: all that say something.
-        panel: The measures of the learning curves, in their order.
+        figure: The figures to draw, in their order; by default all for which the runs have data.
+        panel: The metrics of the learning curves, in their order.
         width: The width of figures in centimetres.
         export: Formats to write the chosen runs in, each to a folder of its name: tensorboard, wandb, csv.
-        options: A YAML file with any of the keywords above. Arguments come before it.
+        options: A YAML file with any of the keywords above. Arguments take precedence.
 
     Returns:
         The page.
@@ -97,7 +97,7 @@ def report(
 
 
 def write_report(source: Path | str | Sequence[Path | str], out: Path | str, options: Options) -> dict[str, list[Path]]:
-    """Do what `report` does; return the paths of the `report`, of each `figure`, and of each `export`."""
+    """Write the report like `report`; return the paths under the keys `report`, `figure` and `export`."""
     for kind in options.export:
         exports.check(kind)
     loaded = load(source, strict=options.strict)
@@ -123,7 +123,7 @@ def write_report(source: Path | str | Sequence[Path | str], out: Path | str, opt
 
 
 def _within(problem: RecordError, source: Path | str | Sequence[Path | str]) -> RecordError:
-    """Return a problem with its path within the only source, which is the same in a folder and a collected file."""
+    """Make an error's path relative to the only source, so that it reads the same for a folder and a collected file."""
     first, *others = map(expanded, [source] if isinstance(source, str | Path) else source)
     if others or not problem.path.is_relative_to(first):
         return problem
@@ -153,7 +153,7 @@ def _write_tables(study: Study, out: Path) -> None:
 
 
 def _write_section(section: Section, names: Names, out: Path, name: str) -> dict[str, Any]:
-    """Save the figure and the table of a section; return what the page shows of it."""
+    """Save the figure and the table of a section; return its content for the template."""
     shown: dict[str, Any] = {
         "name": name,
         "title": section.title,
@@ -174,9 +174,9 @@ def _write_section(section: Section, names: Names, out: Path, name: str) -> dict
 
 
 def _render(**content: Any) -> str:
-    """Return the page as text."""
+    """Render the page's template."""
     template = Path(__file__).with_name("report.html").read_text(encoding="utf-8")
-    # Names and configs are written by others: what they hold is text, never markup.
+    # Names and configs are untrusted input: always escape them.
     environment = jinja2.Environment(
         autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True
     )

@@ -1,4 +1,4 @@
-"""The results of an experiment, in a table that grows run by run. A script that is started again continues it."""
+"""A CSV file of experiment results that grows run by run, so that a restarted script resumes where it stopped."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ if TYPE_CHECKING:
 
 
 class Rows:
-    """A csv file with a row for each run that is done. It outlives the script, so that no run is made twice.
+    """A CSV file with one row per finished run. It outlives the script, so that no run is repeated.
 
-    A missing file is created. If a script was killed while it wrote, the last line is incomplete: it is removed from
-    the file, so that its run is made again. Iteration gives the rows, with their values as written text.
+    A missing file is created. If a script was killed while writing, the incomplete last line is removed and its run is
+    repeated. Iteration yields the rows, with their values as the text that was written.
 
-    One script at a time writes the file. It is read only once, so a second script would make the same runs; and over
-    NFS, two machines may write over each other's lines (open(2), O_APPEND; all versions).
+    Only one script may write the file at a time. It is read only once, so a second script would repeat the same runs;
+    and over NFS, two machines may overwrite each other's lines (open(2), O_APPEND; all versions).
 
     Args:
-        path: the file; its folder is made if need be.
-        columns: all columns, in their order.
-        key: the columns that tell one run from another.
+        path: The file; its folder is created if necessary.
+        columns: All columns, in order.
+        key: The columns that identify a run.
 
     Raises:
-        RecordError: the file has other columns, or a row with more or fewer values than columns.
+        RecordError: If the file has other columns, or a row has the wrong number of values.
     """
 
     def __init__(self, path: Path, columns: Iterable[str], key: Iterable[str]) -> None:
@@ -58,12 +58,12 @@ class Rows:
         return tuple(_value(each) for each in key) in self._rows
 
     def append(self, *rows: Mapping[str, Any]) -> None:
-        """Write rows, all at once, except those whose key is there already. A column that a row lacks stays empty.
+        """Write rows in a single call, skipping those whose key already exists. Missing columns stay empty.
 
-        Values must have no line breaks: these show whether a row is complete.
+        Values must not contain line breaks, since a line break marks a complete row.
 
         Raises:
-            ValueError: a row has a column that the file does not have.
+            ValueError: If a row has a column that the file does not have.
         """
         new = []
         for row in rows:
@@ -77,13 +77,13 @@ class Rows:
             file.write(_text(new))
 
     def _take(self, values: list[str]) -> bool:
-        """Keep a row if its key is new; return whether it is."""
+        """Store a row if its key is new; return whether it was."""
         row = dict(zip(self._columns, values, strict=True))
         key = tuple(row[name] for name in self._key)
         return self._rows.setdefault(key, row) is row
 
     def _whole_lines(self) -> bytes:
-        """Return the content of the file; an incomplete last line is cut off."""
+        """Return the content of the file, after truncating an incomplete last line."""
         found = self._path.read_bytes() if self._path.exists() else b""
         whole = found[: found.rfind(b"\n") + 1]
         if whole != found:

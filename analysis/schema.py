@@ -1,12 +1,12 @@
-"""The content that this reader requires of a run's record.
+"""The schema that the reader requires of a run's record.
 
-The writer has a schema of its own. The two are kept apart on purpose: a record written last year must be
-readable without the program that wrote it, and a change on one side alone is a mistake that must show.
+The writer has its own schema. The two are separate on purpose: an old record must be readable without the program
+that wrote it, and a change on only one side is a mistake that tests must catch.
 
-A run folder holds `config.yaml`, `status.json`, `record.h5`, `checkpoints/` and `logs/`; the reader needs
-only `record.h5`. A collected file is laid out like a sweep's folder: `ID/record.h5` is then a group, and the
-other files of a run are texts, one element per line. Columns and groups that are not named here are additions of a
-later writer under the same version: they are ignored.
+A run folder contains `config.yaml`, `status.json`, `record.h5`, `checkpoints/` and `logs/`; the reader needs only
+`record.h5`. A collected file is laid out like a sweep folder: `ID/record.h5` is a group, and a run's other files are
+text datasets with one element per line. Columns and groups not named here were added by a later writer under the same
+version, and are ignored.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ ATTRIBUTES: Final[dict[str, type[int | str]]] = {
 }
 
 ANSWER: Final = "answer_epoch"
-"""The epoch of the network that is the run's result; 0 before the first."""
+"""The attribute with the epoch of the run's selected model; 0 before the first epoch."""
 LATER: Final[dict[str, int | str]] = {
     ANSWER: 0,
     "failed": "",  # why a run that is done has failed to learn: diverged, chance
     "outputs": 0,  # of the network: number of classes, in a regression of targets
 }
-"""Attributes that older records lack, each with the value that then stands for it."""
+"""Attributes that older records lack, with their defaults."""
 
 NEWER: Final[dict[str, object]] = {
     "accumulate": 1,
@@ -130,7 +130,7 @@ ADDED: Final[dict[str, dict[str, Kind]]] = {
 OPTIONAL: Final[dict[str, dict[str, Kind]]] = {
     "steps": {"step": "integer", "loss": "float"},
     "consensus": {"step": "integer", "error": "float"},
-    "ranks": {  # the ranks' own networks after the last epoch
+    "ranks": {  # the ranks' own models after the last epoch
         "rank": "integer",
         "valid_loss": "float",
         "valid_accuracy": "float",
@@ -152,7 +152,7 @@ OPTIONAL: Final[dict[str, dict[str, Kind]]] = {
     },
 }
 
-# Groups that are not a set of columns; `read.py` parses them.
+# Groups that are not a set of columns; `reader.py` parses them.
 #   /structure  widths [epochs, layers] integer, layers [layers] text; phase, digest [epochs] text, floor [epochs]
 #               integer
 #   /sparsity   layers [layers] text, weights [layers] integer; epoch [levels] integer; kept, live, guarded
@@ -165,7 +165,7 @@ DTYPES: Final[dict[Kind, tuple[str, str]]] = {"integer": ("iu", "int64"), "float
 
 
 class RecordError(ValueError):
-    """Error for a record that cannot be read: it names the file, what was found, what is allowed, and what to do."""
+    """A record cannot be read. The message names the file, what was found, what is allowed, and what to do."""
 
     def __init__(self, path: Path | str, got: str, allowed: str, advice: str) -> None:
         super().__init__(f"{path}: {got}; allowed: {allowed}; {advice}")

@@ -1,4 +1,4 @@
-"""The sections of a report that have a figure. Each is made only where the runs give it something to say."""
+"""Build the report's sections with figures. A section appears only if the runs have data for it."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ class Section:
 
     Attributes:
         title: The heading.
-        caption: How to read it.
-        draw: Makes the figure.
-        numbers: The table as its csv file holds it.
-        shown: The table for readers.
+        caption: How to read the section.
+        draw: Creates the figure.
+        numbers: The table as written to its CSV file.
+        shown: The table formatted for display.
     """
 
     title: str
@@ -56,7 +56,7 @@ class Section:
 
 @dataclass(frozen=True)
 class Study:
-    """The records and names from `arranged`, and the options that they were made with."""
+    """The records and labels from `arrange_records`, and the options that produced them."""
 
     records: Records
     names: Names
@@ -79,10 +79,10 @@ class Study:
 
 
 def sections(study: Study) -> dict[str, Section]:
-    """Return the sections in their order, by the name of their files. Figures that are not asked for are not drawn.
+    """Return the sections in order, keyed by their file names. Figures that were not requested are not drawn.
 
     Raises:
-        OptionError: If a figure, panel or baseline is asked for that these runs do not give.
+        OptionError: If a requested figure, panel or baseline is not available for these runs.
     """
     options = study.options
     known = measured(study.records.epochs)
@@ -212,7 +212,7 @@ def _curves(study: Study, task: Task) -> Iterator[Section]:
 
 
 def _colouring(study: Study, task: Task) -> Names:
-    """Return the names with their keys in the order in which they may give colours: methods, then what matters most."""
+    """Return the labels with their keys in order of priority for coloring: methods first, then by importance."""
     names, shares = study.names, study.searches[task.name].effects.set_index("key")["share"].dropna()
     if set(study.options.order) - {"best"}:
         return names
@@ -329,4 +329,4 @@ _KINDS: Final[dict[str, tuple[Callable[[Study, Task], Iterator[Section]], str]]]
     "time_profile": (_profile, "a finished epoch"),
     "noise": (_noise, "a run with exchange.name: sync"),
 }
-"""What makes each kind of section, and what it needs."""
+"""The builder of each kind of section, and a description of the data that it needs."""

@@ -1,4 +1,4 @@
-"""The runs that a report is about, their names and their order: `--only`, `--label` and `--order`."""
+"""Filter, label and sort the runs of a report: `--only`, `--label` and `--order`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from structlearn.analysis.options import Options
 
 _BOUNDS: Final = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
-_LABEL: Final = 60  # letters
+_LABEL: Final = 60
 _PARTS: Final = 4  # keys in the name of a setting, unless more are needed to tell settings apart
 
 
@@ -66,7 +66,7 @@ def matching(runs: pd.DataFrame, conditions: Sequence[str], flag: str) -> np.nda
 
 
 def labelled(runs: pd.DataFrame, labels: Sequence[str]) -> Names:
-    """Return names with the user's labels, `KEY=TEXT` and `KEY:VALUE=TEXT`. Raises OptionError."""
+    """Parse the user's labels, `KEY=TEXT` and `KEY:VALUE=TEXT`. Raises OptionError."""
     headings: dict[str, str] = {}
     texts: dict[tuple[str, str], str] = {}
     for label in labels:
@@ -90,12 +90,12 @@ def labelled(runs: pd.DataFrame, labels: Sequence[str]) -> Names:
 
 
 def arranged(records: Records, options: Options) -> tuple[Records, Names]:
-    """Return the chosen records, whose runs are named and ordered for all tables and figures, and the names.
+    """Return the selected records, with runs labeled and sorted for all tables and figures, and the labels.
 
-    Labels and order may name values that `only` leaves out, so that one file of options serves several selections.
+    Labels and order may name values that `only` excludes, so that one options file serves several selections.
 
     Raises:
-        OptionError: If an option names what no run has.
+        OptionError: If an option names a key or value that no run has.
     """
     if options.with_failed:
         records = replace(records, runs=records.runs.assign(averaged=records.runs["state"] == "done"))
@@ -115,7 +115,7 @@ def arranged(records: Records, options: Options) -> tuple[Records, Names]:
 
 
 def _groups(runs: pd.DataFrame, names: Names) -> list[str]:
-    """Return the name of each run's setting. It says so if the setting's mean is that of its luckier seeds."""
+    """Return the name of each run's setting. The name says how many seeds failed, since the mean omits them."""
     if not names.keys:
         subject = [names.value(name, runs[name].iloc[0]) for name in groups.SUBJECT if name in runs]
         return [" on ".join(subject) or "all runs"] * len(runs)
@@ -134,7 +134,7 @@ def _groups(runs: pd.DataFrame, names: Names) -> list[str]:
 
 
 def _order(runs: pd.DataFrame, order: Sequence[str]) -> dict[str, dict[str, int]]:
-    """Return the place of each run for each column to sort by. The places by `best` depend on the selection."""
+    """Return each run's position for each sort column. Positions for `best` are filled in after the selection."""
     found: dict[str, dict[str, int]] = {}
     for word in order:
         if word == "best":
@@ -147,7 +147,7 @@ def _order(runs: pd.DataFrame, order: Sequence[str]) -> dict[str, dict[str, int]
 
 
 def _sorted(runs: pd.DataFrame, name: str, first: str | None = None) -> dict[str, int]:
-    """Return the place of each run by one column: the values that are to be `first`, then the others by size."""
+    """Return each run's position by one column: the values listed in `first`, then the others in ascending order."""
     values = pd.Series(ordered(runs[name]), dtype=object)
     if first is not None:
         values = values.iloc[np.argsort(_places(values, first, f"--order {title(name)}"), kind="stable")]
@@ -169,9 +169,9 @@ def _column(runs: pd.DataFrame, key: str, flag: str) -> str:
 
 
 def _places(column: pd.Series[Any], text: str, what: str, also: Sequence[str] = ()) -> np.ndarray:
-    """Return for each value the place of the first word of "A,B" that names it; infinity if none does.
+    """Return for each value the position of the first item of "A,B" that matches it; infinity if none does.
 
-    A word that names no value is an error, unless it is in `also`. Commas within brackets belong to a word.
+    An item that matches no value is an error, unless it is in `also`. Commas within brackets do not separate items.
     """
     values = [_form(value_text(value)) for value in column.tolist()]
     whole = [each for each in (text, f"[{text}]") if _form(each) in values]

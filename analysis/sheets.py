@@ -1,4 +1,4 @@
-"""Frames as csv that a spreadsheet shows as it is: text stays text, and numbers stay numbers."""
+"""Write frames as CSV that is safe to open in a spreadsheet: text stays text, and numbers stay numbers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _FORMULA: Final = re.compile(r"(?![-+](?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?\Z)(?:
 
 
 def csv_text(frame: pd.DataFrame, float_format: str | None = "%.10g") -> str:
-    """Return a frame as csv; a text or heading that would be taken for a formula gets an apostrophe in front."""
+    """Return a frame as CSV. Text that a spreadsheet would read as a formula gets a leading apostrophe."""
     safe = frame.rename(columns=_cell)
     for place, (_, column) in enumerate(frame.items()):
         if not pd.api.types.is_numeric_dtype(column):

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 BANDS: Final = 4
-"""Maximum number of settings that are drawn; of more, the first ones."""
+"""Maximum number of settings to draw; later ones are omitted."""
 _PANELS: Final = {
     "loss after a step": ("loss_low", "loss_high"),
     "change of the gradient": ("change_low", "change_high"),
@@ -26,7 +26,7 @@ _PANELS: Final = {
 
 
 class _Numbers(LogFormatter):
-    """Labels the ticks that matplotlib would label, as plain numbers."""
+    """Label the same ticks as matplotlib's log formatter, but as plain numbers."""
 
     def __call__(self, x: float, pos: int | None = None) -> str:
         return f"{x:g}" if super().__call__(x, pos) else ""

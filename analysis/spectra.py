@@ -1,4 +1,4 @@
-"""The figure of spectra: the eigenvalues of each layer, as the sample has them and as they are estimated."""
+"""The figure of eigenvalue spectra: each layer's sample eigenvalues and their cleaned estimates."""
 
 from __future__ import annotations
 

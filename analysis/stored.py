@@ -11,11 +11,11 @@ from structlearn.analysis.packed import unpack
 
 
 class Stored(Protocol):
-    """A record that has not been checked.
+    """A record that has not been validated yet.
 
     Attributes:
-        attributes: its attributes, as Python values.
-        config: the value of the YAML text in the attribute `config`; None if that has still to be parsed.
+        attributes: Its attributes, as Python values.
+        config: The parsed value of the YAML attribute `config`; None if it has not been parsed yet.
     """
 
     attributes: dict[str, Any]
@@ -36,7 +36,7 @@ class Stored(Protocol):
 class InHdf5(Stored):
     """A record in an open HDF5 file.
 
-    This uses h5py's low-level interface: for a short column, its class Dataset takes longer than the reading.
+    This uses h5py's low-level API: for a short column, creating a `Dataset` takes longer than reading it.
     """
 
     def __init__(self, group: h5py.Group) -> None:
@@ -101,7 +101,7 @@ class Packed(Stored):
 
 
 def plain(value: Any) -> Any:
-    """Return a numpy scalar or bytes, which h5py gives, as an ordinary Python value."""
+    """Convert a numpy scalar or bytes, as h5py returns them, to an ordinary Python value."""
     if isinstance(value, bytes):
         return value.decode("utf-8", errors="replace")
     return value.item() if isinstance(value, np.generic) else value

@@ -1,4 +1,4 @@
-"""The style of all figures, and functions that save them: the same bytes for the same data."""
+"""The style of all figures, and deterministic saving: the same data give the same bytes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 WIDTH: Final = 7.0  # inches: the text width of a two-column page
 
-# Okabe and Ito's colours without the yellow, which is lost on white; told apart with any colour vision.
+# Okabe and Ito's colors without the yellow, which is lost on white; safe for color blindness.
 PALETTE: Final = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000", "#8C6D31")
 GREY: Final = "#8A8A8A"
 _DASHES: Final = ("-", (0, (5, 1.5)), (0, (1, 1.2)), (0, (5, 1.5, 1, 1.5)))
@@ -53,7 +53,7 @@ _RC: Final[dict[Any, Any]] = {
     "figure.dpi": 100,
     "savefig.dpi": 200,
     "savefig.facecolor": "white",
-    "pdf.fonttype": 42,  # letters stay letters: journals ask for it, and text can be searched
+    "pdf.fonttype": 42,  # embed TrueType fonts: journals require it, and text stays searchable
     "axes.formatter.useoffset": False,
     "text.usetex": False,
 }
@@ -61,7 +61,7 @@ _RC: Final[dict[Any, Any]] = {
 
 @dataclass(frozen=True)
 class Look:
-    """The style of one line: its dash and marker tell it apart in black and white."""
+    """The style of one line. Dash and marker keep it distinguishable in black and white."""
 
     colour: str
     dash: Any = "-"
@@ -69,12 +69,12 @@ class Look:
 
 
 def look(place: int) -> Look:
-    """Return the look of a line by its place among a few; eight are distinct in each of colour and marker."""
+    """Return the line style for an index. The first eight differ in both color and marker."""
     return Look(PALETTE[place % len(PALETTE)], _DASHES[place % len(_DASHES)], _MARKERS[place % len(_MARKERS)])
 
 
 def style() -> AbstractContextManager[None]:
-    """Apply the settings of all figures while the context lasts; then the caller's own settings come back."""
+    """Return a context that applies the matplotlib settings of all figures, and restores the caller's on exit."""
     # Based on matplotlib's defaults and not on the user's own file of settings: figures are the same on all
     # machines. The backend is left alone; a figure brings its own canvas.
     defaults: dict[Any, Any] = {
@@ -84,7 +84,7 @@ def style() -> AbstractContextManager[None]:
 
 
 def image(figure: Figure, kind: str) -> bytes:
-    """Return the figure as `png` or `pdf`, without dates, so that equal figures are equal files."""
+    """Render the figure as `png` or `pdf`, without timestamps, so that equal figures give equal files."""
     buffer = io.BytesIO()
     FigureCanvasAgg(figure)
     metadata = {"png": {"Software": None}, "pdf": {"CreationDate": None, "Creator": None, "Producer": None}}

@@ -1,4 +1,4 @@
-"""Functions that make tables from frames, and one that writes a table as csv, markdown and TeX."""
+"""Summary tables of runs and settings, and the ranking of settings."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ if TYPE_CHECKING:
 _SCORES = ("test_accuracy", "test_loss", "valid_accuracy", "valid_loss")
 _TOP = ("test_top5_accuracy", "valid_top5_accuracy")
 _SOME = 20
-"""Number of classes up to which a top-5 accuracy says little: a guess among five is often right."""
+"""Number of classes up to which top-5 accuracy is uninformative: five guesses are often right."""
 _TASK_LOSSES = ("test_task_loss", "valid_task_loss")
 _MEASURES = ("valid_accuracy", "valid_task_loss", "valid_loss", "test_accuracy", "test_task_loss", "test_loss")
 HIGH = ("test_accuracy", "valid_accuracy")
-"""Measures of which a higher value is better; of losses, a lower one is."""
+"""Metrics for which higher is better; for losses, lower is better."""
 
 
 def run_table(runs: pd.DataFrame) -> pd.DataFrame:
@@ -60,7 +60,7 @@ def run_table(runs: pd.DataFrame) -> pd.DataFrame:
 
 
 def group_table(runs: pd.DataFrame) -> pd.DataFrame:
-    """Return one row per setting: mean and sample standard deviation over its finished runs, and what is left out."""
+    """Return one row per setting: mean and sample standard deviation over its finished runs, and the excluded runs."""
     frame = grouped(runs)
     chosen, means = varied(runs), (*score_columns(frame), *_tops(frame), "parameters", "epochs", "seconds")
     whole, ended = finished(frame).to_numpy(), outcomes(frame).to_numpy()
@@ -83,7 +83,7 @@ def group_table(runs: pd.DataFrame) -> pd.DataFrame:
 
 
 def score_columns(runs: pd.DataFrame) -> list[str]:
-    """Return the scores of some runs. Where their losses differ, the task's loss is among them as a common measure."""
+    """Return the score columns of some runs. If their losses differ, the task loss is added as a common metric."""
     common = [name for name in _TASK_LOSSES if name in runs and runs[name].notna().any()]
     return [*_SCORES, *(common if len(set(loss_identities(runs))) > 1 else ())]
 
@@ -93,7 +93,7 @@ def _values(values: list[Any]) -> pd.Series[Any]:
 
 
 def _tops(runs: pd.DataFrame) -> list[str]:
-    """Return the top-5 accuracies that say something about these runs."""
+    """Return the top-5 accuracy columns that are informative for these runs."""
     many = runs[(runs["outputs"] > _SOME) | (runs["outputs"] == 0)]  # 0: an older record does not say it
     return [name for name in _TOP if many[name].notna().any()]
 
@@ -105,19 +105,19 @@ def _left_out(ended: np.ndarray, runs: int) -> str:
 
 
 def best(settings: pd.DataFrame) -> tuple[int, str] | None:
-    """Return the row of the best setting, and by which measure it is the best; None if there is no score.
+    """Return the row of the best setting and the metric that decided; None if there is no score.
 
-    That is a validation score. Only where there is none, the test decides.
+    The metric is a validation score, or a test score if there is no validation score.
 
     Args:
-        settings: From `group_table`.
+        settings: The result of `group_table`.
     """
     name = deciding(settings)
     return (int(ranking(settings)[0]), name) if name else None
 
 
 def deciding(scores: pd.DataFrame) -> str | None:
-    """Return the measure by which runs or settings are chosen; None if they have no score."""
+    """Return the metric by which runs or settings are selected; None if they have no score."""
     return next((name for name in _MEASURES if name in scores and scores[name].notna().any()), None)
 
 
@@ -181,18 +181,18 @@ def write_table(
     bold: Collection[int] = (),
     note: str = "",
 ) -> list[Path]:
-    """Write a frame as `name.csv`, `name.md` and `name.tex`, the same bytes for the same frame.
+    """Write a frame as `name.csv`, `name.md` and `name.tex`. The same frame gives the same bytes.
 
-    The csv holds the numbers, to ten digits; the other two hold text for readers.
+    The CSV file holds the numbers with ten significant digits; the other two are formatted for display.
 
     Args:
         frame: The table.
-        out_dir: The folder; made if need be.
-        name: The name of the files.
-        shown: Another frame for readers.
-        names: The words for keys and values.
-        bold: The places of rows to set in bold.
-        note: A line below the table; in TeX a comment, to be taken for the caption.
+        out_dir: The folder; created if necessary.
+        name: The stem of the file names.
+        shown: A different frame to use for Markdown and TeX.
+        names: Display labels for keys and values.
+        bold: The positions of the rows to set in bold.
+        note: A line below the table; in TeX a comment, for use as the caption.
     """
     shown = frame if shown is None else shown
     columns = [formats.column(str(column), names) for column in shown.columns]

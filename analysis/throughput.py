@@ -1,4 +1,4 @@
-"""The figure of a forecast: the throughput of each exchange against the number of ranks."""
+"""The figure of a forecast: the throughput of each distributed strategy against the number of ranks."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ if TYPE_CHECKING:
 
 
 def throughput(rows: Sequence[tuple[int, Mapping[str, float], str]], title: str, note: str) -> Figure:
-    """Draw the throughput of all ranks on the left, and that of each on the right; rings mark the exchange to take.
+    """Plot total throughput on the left and efficiency on the right; rings mark the recommended strategy.
 
     Args:
-        rows: A number of ranks, the throughput of each exchange over that of one rank alone, and the one to take.
+        rows: Each has a number of ranks, every strategy's speedup over a single rank, and the recommended strategy.
         title: The text above the panels.
         note: The text below them.
     """

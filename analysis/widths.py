@@ -22,21 +22,21 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 PANELS = 12
-"""Maximum number of settings that are drawn; of more, the first ones."""
+"""Maximum number of settings to draw; later ones are omitted."""
 _STEEP = 20  # widths that span more than this factor are shown on a logarithmic scale
 
 
 def layer_widths(structure: pd.DataFrame, runs: pd.DataFrame, *, title: str = "", width: float = WIDTH) -> Figure:
-    """Draw the units of each layer against epoch: a panel for each setting, the mean over its finished runs.
+    """Plot each layer's width against the epoch, with one panel per setting, averaged over its finished runs.
 
-    If a setting has fewer than two finished runs, its first run is drawn. Layers are told apart by colour: few of them
-    by name, many by their place in the network.
+    If a setting has fewer than two finished runs, its first run is drawn. Layers are distinguished by color: with a
+    legend if there are few, otherwise with a color scale by depth.
 
     Args:
-        structure: The frame `structure` of `Records`, of one run or more.
-        runs: The frame `runs` of `Records`.
+        structure: `Records.structure`, of one or more runs.
+        runs: `Records.runs`.
         title: The text above the panels.
-        width: In inches.
+        width: Figure width in inches.
     """
     drawn = grouped(runs[runs["run"].isin(structure["run"])])
     settings = [(str(group), members) for group, members in islice(drawn.groupby("group", sort=False), PANELS)]
@@ -63,12 +63,12 @@ def layer_widths(structure: pd.DataFrame, runs: pd.DataFrame, *, title: str = ""
 
 
 def widths(structure: pd.DataFrame, members: pd.DataFrame) -> pd.DataFrame:
-    """Return the units of each layer, epochs in rows and layers in columns, in the order of the network.
+    """Return the layer widths of one setting, with epochs as rows and layers as columns in model order.
 
     Args:
-        structure: The frame `structure` of `Records`.
-        members: Runs of one setting, from `grouped`. The result is the mean over the finished ones, up to the last
-            epoch that all of them have; if fewer than two have finished, it is the first run.
+        structure: `Records.structure`.
+        members: The runs of one setting, from `group_runs`. The result is the mean over the finished ones, up to the
+            last epoch that all of them have; if fewer than two have finished, it is the first run.
     """
     together = averaged(members) or members["run"].tolist()[:1]
     own = structure[structure["run"].isin(together)]
@@ -79,7 +79,7 @@ def widths(structure: pd.DataFrame, members: pd.DataFrame) -> pd.DataFrame:
 
 
 def _looks(count: int) -> list[Look]:
-    """Return a look for each layer: if there are many, colours from the first to the last."""
+    """Return a line style per layer; with many layers, colors from a scale by depth."""
     if count <= FEW:
         return [look(place) for place in range(count)]
     return [Look(to_hex(colormaps["viridis"](0.9 * place / (count - 1)))) for place in range(count)]

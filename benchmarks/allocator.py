@@ -1,6 +1,6 @@
-"""A rank's step and its peak of memory with settings of the allocator and of threads, over those without any.
+"""Step time and peak memory of a rank under allocator and thread settings, relative to the defaults.
 
-Each setting of each round has a process of its own, for none can be taken back.
+Each setting runs in a fresh process in each round, because none of them can be undone.
 """
 
 import json

@@ -3,8 +3,8 @@
     python benchmarks/gpu.py               # under ten minutes; two ranks share the first device
     python benchmarks/gpu.py --stand-in    # the same script on a CPU, for this script's own test
 
-Every part goes on where one fails, and the table ends with what did. In the steps of methods and optimisers, PyTorch
-makes each hidden wait for the device an error.
+A failing part does not stop the others, and the table ends with the failures. In the steps of methods and optimisers,
+PyTorch makes each hidden wait for the device an error.
 """
 
 import argparse
@@ -182,7 +182,7 @@ class After:
 
 
 def trained(run_dir: Path, comm: Any = None, stop: float = float("inf"), **sections: Any) -> list[float]:
-    """Train or go on with a run in this process, and return the training losses of its epochs."""
+    """Train or resume a run in this process, and return the training loss of each epoch."""
     values = {**RUN, **sections, "compute": {**RUN["compute"], **sections.get("compute", {})}}
     config, comm = validate({**values, "run_dir": str(run_dir)}), comm or Alone()
     if comm.rank == 0:
@@ -223,7 +223,7 @@ def of_runs(folder: Path) -> Iterator[Row]:
 
 
 def of_moves(folder: Path) -> Iterator[Row]:
-    """Begin runs on one kind of device, and go on with them on the other."""
+    """Start runs on one kind of device, and resume them on the other."""
 
     @contextmanager
     def on_cpu() -> Iterator[None]:
@@ -283,7 +283,7 @@ def as_rank(folder: Path) -> None:
 
 
 def of_losses(folder: Path) -> Iterator[Row]:
-    """Lose a rank of three, killed or without memory on its device: the others go on."""
+    """Lose one of three ranks, killed or out of device memory, and check that the others continue."""
     config = folder / "losses.yaml"
     exchange, compute = {"name": "gossip", "rho": 0.5}, {**RUN["compute"], "fault_tolerance": "shrink"}
     config.write_text(json.dumps({**RUN, "exchange": exchange, "compute": compute}))

@@ -54,7 +54,7 @@ def cost(*words: object) -> list[float]:
 
 
 def stretched(record: Path, epochs: int) -> bytes:
-    """Return a record like that of one epoch, with so many epochs."""
+    """Return a copy of a one-epoch record, extended to the given number of epochs."""
     memory, epoch = io.BytesIO(), np.arange(1, epochs + 1)
     with h5py.File(record) as old, h5py.File(memory, "w", libver=("v110", "v110")) as new:
         new.attrs.update({**old.attrs, "answer_epoch": epochs})

@@ -8,7 +8,7 @@ records as it must read those that have none.
 
 The runs are a made-up random search, written by the code that writes real records. No two have the same configuration
 or values, and every fourth prunes. 10,000 take five minutes to make and 1 GB of disk. `--folder` keeps them for the
-next call, which goes on if this one is interrupted.
+next call, which resumes if this one is interrupted.
 """
 
 import json

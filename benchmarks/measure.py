@@ -1,4 +1,4 @@
-"""Two things measured side by side: interleaved, medians and spread, printed and written to a dated file."""
+"""Shared by all benchmarks: interleave two measurements, report medians and quartiles, and write a dated file."""
 
 import argparse
 import datetime as dt
@@ -33,14 +33,14 @@ def parser(doc: str | None, rounds: int) -> argparse.ArgumentParser:
 
 
 def one_core() -> None:
-    """Keep this process on one core, with one thread."""
+    """Pin this process to one core, with one thread."""
     os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
     torch.set_num_threads(1)
     keep_memory()  # as a rank does; for all sides
 
 
 def on_ranks(ranks: int, program: Sequence[str], *, limit_s: float, transport: str = "shared memory") -> Any:
-    """What rank 0 prints last, as JSON, of a script on so many ranks with the MPI library of this Python."""
+    """Run a script on MPI ranks with this Python's MPI library, and return the JSON that rank 0 prints last."""
     cores = {"OMP_NUM_THREADS": "1", _CORES: json.dumps(sorted(os.sched_getaffinity(0)))}
     line = command(find_mpiexec(), ranks, [sys.executable, *program])
     env = environment(ranks) | TRANSPORTS[transport] | cores
@@ -49,7 +49,7 @@ def on_ranks(ranks: int, program: Sequence[str], *, limit_s: float, transport: s
 
 
 def is_rank() -> bool:
-    """Is this process one that `on_ranks` has started?"""
+    """Return whether this process was started by `on_ranks`."""
     return _CORES in os.environ
 
 
@@ -62,7 +62,7 @@ def pin(rank: int | None) -> None:
 
 
 def stolen() -> float:
-    """Seconds for which the host of a virtual machine has kept this process's one core for others, so far."""
+    """Return the CPU steal time of this process's core so far: seconds for which the hypervisor took it away."""
     (core,) = os.sched_getaffinity(0)
     line = next(line for line in Path("/proc/stat").read_text().splitlines() if line.startswith(f"cpu{core} "))
     return int(line.split()[8]) / os.sysconf("SC_CLK_TCK")
@@ -79,13 +79,13 @@ def interleave(sides: Mapping[str, Callable[[], float]], rounds: int) -> dict[st
 
 
 def spread(values: Sequence[float]) -> str:
-    """Median, and the quartiles beside it."""
+    """Format the median with its quartiles."""
     low, middle, high = statistics.quantiles(values, n=4)
     return f"{middle:.4g} [{low:.4g}, {high:.4g}]"
 
 
 def ratio(ours: Sequence[float], theirs: Sequence[float]) -> str:
-    """The median of the ratios of each round, with quartiles: what is common to a round cancels."""
+    """Format the median of the per-round ratios with quartiles; noise that is common to a round cancels."""
     return spread([a / b for a, b in zip(ours, theirs, strict=True)])
 
 

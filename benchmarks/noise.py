@@ -39,7 +39,7 @@ NETWORKS: dict[str, tuple[dict[str, Any], int]] = {
 
 
 def engine_of(model: dict[str, Any], steps: int, every: int | None, comm: Communicator, folder: Path) -> Engine:
-    """Return an engine whose epochs have so many steps."""
+    """Return an engine whose epochs have the given number of steps."""
     data = {"name": "fashion-mnist", "train_size": steps * BATCH * comm.size, "validation": 0.0, "batch_size": BATCH}
     values = {"epochs": 1000, "data": data, "model": model, "record": {"noise_every": every}, "compute": {"threads": 1}}
     config = validate({"run_dir": str(folder), **values})

@@ -3,11 +3,11 @@
     python benchmarks/pauses.py [--rounds 5] [--only files evaluation growth] [--ranks 2]
 
 files: the wall clock of a whole run, from its first step until its last file is on the disk, with a checkpoint after
-each epoch, against the same run that writes no checkpoint, no record and no sign of life. So all that a writer takes
+each epoch, against the same run that writes no checkpoint, no record and no heartbeat. So all that a writer takes
 from the training counts. The wait is the record's /profile/checkpoint: its median, and its share of the run. The peer
 is that run without files, with torch.save of network and optimiser, fsync and a rename after each epoch.
 evaluation: one evaluation on the test set, against the forward passes alone on batches that are ready.
-growth: one checkpoint and one record, written to the end, with the rows of so many epochs.
+growth: one checkpoint and one record, written to the end, with the rows of many epochs.
 """
 
 import json

@@ -82,7 +82,7 @@ class Rank:
         self.memory: list[tuple[float, int]] = []
 
     def turn(self, stretch: float, *, least: int, seconds: float, wait: float) -> dict[str, Any]:
-        """Compute and push until some rank has made so many stretches and so many seconds have passed."""
+        """Compute and push until some rank has done the given number of stretches and the given time has passed."""
         gossip, process = self.gossip, psutil.Process()
         gossip.deliveries = []
         gossip.pause(self._step, requested=False)  # the last turn's wish to stop is over

@@ -3,9 +3,9 @@
     python benchmarks/ranks.py [--ranks 2 4 8 20] [--steps 100] [--simulated 8 64 512 4096] [--rounds 5]
 
 First table: real ranks of MPI train a small network (9,610 parameters). Of each rank, the messages that it sends, their
-bytes and the collective operations that it starts are counted; shown is the mean over ranks, and that of the busiest.
-A master answers every worker: its messages are its work. Ranks at their own pace sum their reports by the clock and not
-by steps, so their collectives depend on the machine.
+bytes and the collective operations that it starts are counted; shown is the mean over ranks, and that of the busiest. A
+parameter server replies to every worker, so its messages are its work. Asynchronous ranks sum their reports by the
+clock and not by steps, so their collectives depend on the machine.
 
 Second table: one rank of many computes a mean, with messages that arrive at once and move nothing. That is the rank's
 own CPU time, without MPI's and the network's: as the mean is made, and if each piece went directly to its rank.
@@ -94,7 +94,7 @@ def epoch(comm: Mpi, counts: Counter[str], section: dict[str, Any], steps: int) 
 
 
 def body(arguments: argparse.Namespace) -> None:
-    """Run every exchange on the first so many ranks, while the others wait; rank 0 prints the rows."""
+    """Run every exchange on a prefix of the ranks, while the others wait; rank 0 prints the rows."""
     from mpi4py import MPI
 
     pin(None)

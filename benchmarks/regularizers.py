@@ -50,7 +50,7 @@ METHODS: dict[str, Callable[[nn.Module, Tensor], Regularizer | None]] = {
 
 
 def step(model: nn.Module, regularizer: Regularizer | None, x: Tensor, y: Tensor, steps: int) -> Callable[[], float]:
-    """Seconds of a training step, by the mean of so many."""
+    """Return the mean seconds of a training step."""
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-6, foreach=True)  # it trains for ever on one batch
 
     def once() -> None:

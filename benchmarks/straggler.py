@@ -17,7 +17,7 @@ In each round, one after the other, the order alternating:
   every step.
 
 *Within an epoch*: for gossip and together, the sum of the ranks' rates in the first nine tenths of the time until
-the first of them pauses; for those that go in step, all samples until the last rank's last step. *With its end*: all
+the first of them pauses; for synchronous strategies, all samples until the last rank's last step. *With its end*: all
 samples of the epoch until every rank has come to rest (for gossip: all messages have come, and are mixed). An epoch is
 200 steps a rank for gossip, fewer for the others, whose rates do not depend on it; a longer one has the same end.
 """

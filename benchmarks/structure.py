@@ -1,4 +1,4 @@
-"""Networks that were cut: as quick as networks built in that size, and cut quicker than by Torch-Pruning.
+"""Pruned models: as fast as models built at that size, and pruned faster than by Torch-Pruning.
 
     python benchmarks/structure.py [--rounds 9] [--cut NETWORK]
 

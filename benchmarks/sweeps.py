@@ -49,7 +49,7 @@ def seconds(line: list[str], env: dict[str, str]) -> float:
 
 
 def submitting(folder: Path, runs: int, env: dict[str, str]) -> tuple[Callable[[], float], Callable[[], float]]:
-    """(structlearn submit of so many runs that are new, submitit's array of as many calls)."""
+    """Time `structlearn submit` of new runs, and a submitit array of as many calls."""
     numbers = iter(range(10**6))
 
     def ours() -> float:
@@ -71,7 +71,7 @@ def submitting(folder: Path, runs: int, env: dict[str, str]) -> tuple[Callable[[
 
 
 def large(folder: Path, runs: int) -> None:
-    """A sweep's folder of so many runs, each as it is after a start or two."""
+    """Create a large sweep folder, with each run as it looks after one or two attempts."""
     sweep = SweepFolder(folder)
     sweep.logs.mkdir(parents=True)
     names = [f"{number:012x}" for number in range(runs)]

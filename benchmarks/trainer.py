@@ -1,4 +1,4 @@
-"""What the benchmarks of the exchange train: a multilayer perceptron of 1, 10 or 20 million parameters."""
+"""The workload of the exchange benchmarks: an MLP of 1, 10 or 20 million parameters."""
 
 import torch
 from torch import nn
@@ -10,7 +10,7 @@ WIDTHS = {1: 650, 10: 2700, 20: 3990}
 
 
 def network(millions: int) -> nn.Module:
-    """The same weights on every rank."""
+    """Build the model, with the same weights on every rank."""
     torch.manual_seed(0)
     width = WIDTHS[millions]
     return nn.Sequential(
@@ -19,7 +19,7 @@ def network(millions: int) -> nn.Module:
 
 
 class Trainer:
-    """A network and its optimiser, SGD with momentum, on a batch that is always the same."""
+    """A model and its optimizer, SGD with momentum, on one fixed batch."""
 
     def __init__(self, millions: int, rank: int, batch: int) -> None:
         self.model = network(millions)

@@ -1,6 +1,6 @@
-"""Describe what a rank is doing from its call stack: that of an error, or of a rank that hangs.
+"""Classify what a rank is doing from a call stack: the stack of an error, or of a rank that hangs.
 
-Reading the stack afterwards costs a training step nothing.
+Inspecting the stack after the fact adds no cost to a training step.
 """
 
 import sys
@@ -47,11 +47,11 @@ _RULES: Final = (
     (Activity.DATA, "structlearn.hpc.images"),
     (Activity.MODEL, "structlearn.hpc.run:assemble"),
 )
-"""The first rule applies whose modules or functions are all on the stack."""
+"""The first rule whose modules or functions are all on the stack applies."""
 
 
 def activity_of(stack: Stack) -> Activity:
-    """Return what the code of a call stack is doing."""
+    """Return the activity that a call stack belongs to."""
     names = [f"{_module(frame)}:{frame.f_code.co_qualname}" for frame, _ in stack]
     for activity, *needed in _RULES:
         if all(any(name.startswith(prefix) for name in names) for prefix in needed):

@@ -1,4 +1,7 @@
-"""The training loop. It is the same for all methods."""
+"""The training loop, shared by all methods and distributed strategies.
+
+The loop never asks which method it runs. Every value that decides its control flow is the same on all ranks.
+"""
 
 import math
 from collections.abc import Iterator
@@ -25,7 +28,7 @@ from structlearn.structure.modes import eval_modules, set_train_mode
 
 
 class Engine:
-    """One run on this rank. :func:`~structlearn.hpc.recovery.resume.restore` resumes it, :meth:`run` trains."""
+    """The training loop of one rank. :meth:`run` trains; ``recovery.resume.restore_checkpoint`` resumes."""
 
     def __init__(self, parts: Parts) -> None:
         self.parts = parts
@@ -40,24 +43,24 @@ class Engine:
     def _compiled(self) -> Model:
         if not self.parts.config.compute.compile:
             return self.parts.model
-        torch.compiler.reset()  # code compiled before a cut is of no use after it
+        torch.compiler.reset()  # code compiled before pruning is invalid after it
         return torch.compile(self.parts.model)
 
     def adopt(self, parts: Parts) -> None:
-        """Go on with other parts, of the same network among fewer ranks."""
+        """Continue with new components that hold the same model, built for fewer ranks."""
         self.parts = self.reporter.parts = parts
-        self._forward = self._compiled()  # the network may have been cut, now or when the lost rank was noticed
+        self._forward = self._compiled()  # the model may have been pruned, now or when the loss was noticed
         self._clock.enter("")
         self.state.place.seconds = self.reporter.seconds()
 
     def run(self, shown: Shown) -> str:
-        """Train to the end, to a rung, or until every rank agrees to stop. Collective.
+        """Train until the end, a rung, or an agreed stop. Collective.
 
         Returns:
-            ``done`` or ``stopped``; in both cases a checkpoint of the current state is on the disk.
+            ``done`` or ``stopped``. In both cases a checkpoint of the current state is on disk.
         """
         self.reporter.start(shown)
-        patience_s = self.parts.config.compute.deadline_s / 2  # this rank's error is to come before the others' timeout
+        patience_s = self.parts.config.compute.deadline_s / 2  # report this rank's error before the others time out
         try:
             return self._run()
         except Exception as error:
@@ -81,7 +84,7 @@ class Engine:
                 return self._finish("stopped", RUNG if at_rung else "signal")
             self._end_epoch()
         if not state.done_by_others:
-            self._save()  # if it has ended because it has fewer epochs now
+            self._save()  # needed if the run has ended because `epochs` was lowered
         self.parts.exchange.close()
         return self._finish("done", state.place.ended_by)
 
@@ -104,7 +107,7 @@ class Engine:
             self.reporter.beat("training")
 
     def between(self) -> bool:
-        """Let the methods act before the ranks train on. Return whether a level of a sparse run begins. Collective."""
+        """Let the methods act before training continues. Return whether a sparsity level begins. Collective."""
         parts, place = self.parts, self.state.place
         if begins := parts.pruning.between(place.epoch, place.step, parts.exchange, parts.optimizer):
             self.state.start_again(parts)
@@ -121,7 +124,7 @@ class Engine:
             return self._attend()
         self._set_rates()
         clock.enter("data")
-        first = state.first_epoch(parts) * state.steps  # a rank at its own speed may not have made so many
+        first = state.first_epoch(parts) * state.steps  # an asynchronous rank may not have taken that many
         batches = parts.feed.batches(state.taken % (parts.config.epochs * state.steps) if first else state.taken)
         while True:
             if state.schedule.changes_within_epoch(place.step - first):
@@ -147,7 +150,7 @@ class Engine:
             clock.enter("data")
 
     def _differentiate(self, batches: Iterator[Batch]) -> torch.Tensor:
-        """Compute the gradients of one step, from as many batches as it accumulates, and return its loss."""
+        """Run the forward and backward passes of one step, over all accumulated batches, and return its loss."""
         parts, clock, count = self.parts, self._clock, self.parts.config.accumulate
         step = Accumulation(parts.objective, parts.model, count, parts.comm if parts.exchange.replicated else Alone())
         if self.state.taken % parts.feed.steps_per_epoch == 0:
@@ -167,7 +170,7 @@ class Engine:
         return step.loss()
 
     def _attend(self) -> Pause:
-        """Serve the ranks that train until all ranks pause, and return the reason."""
+        """Act as the parameter server until all ranks pause, and return the reason."""
         exchange, state = self.parts.exchange, self.state
         self._clock.enter("exchange")
         while (pause := exchange.pause(state.taken, requested=self.parts.stopping)) is None:
@@ -178,7 +181,7 @@ class Engine:
         return pause
 
     def _end_epoch(self) -> None:
-        """Prune, evaluate, decide whether to go on, record, checkpoint."""
+        """Prune, evaluate, decide whether to continue, record the epoch, and write a checkpoint if one is due."""
         parts, state, config = self.parts, self.state, self.parts.config
         place = state.place
         if config.compute.fault_tolerance == "shrink":
@@ -191,7 +194,7 @@ class Engine:
         parts.model.eval()
         if parts.pruning.cut(place.epoch + 1, parts.exchange, parts.optimizer):
             self._forward = self._compiled()
-            state.carried.reset()  # it has cells that are gone; a rank at its own speed may be amid its texts
+            state.carried.reset()  # it has pruned cells; an asynchronous rank may be in mid-text
         inputs = for_statistics(config, parts.feed, parts.exchange)
         with result(parts.training, parts.exchange, inputs), parts.watch.consensus(parts.comm):
             made = place.epoch + 1 - state.first_epoch(parts)
@@ -249,11 +252,11 @@ class Engine:
         return evaluate(self._forward, batches, parts.objective, Alone() if alone else parts.comm, part)
 
     def _evaluate_each_rank(self) -> None:
-        """Evaluate the last network of each rank, in addition to their consensus."""
+        """Evaluate each rank's own final model, in addition to the consensus model."""
         parts = self.parts
         with result(parts.training, parts.exchange, for_statistics(parts.config, parts.feed, parts.exchange), own=True):
             scores = [self._evaluate(part, alone=True) for part in ("valid", "test") if parts.exchange.trains]
-        numbers = [number for score in scores for number in score[:2]] or [math.nan] * 4  # a master has no network
+        numbers = [number for score in scores for number in score[:2]] or [math.nan] * 4  # a server has no model
         everyone = parts.comm.gather(numbers, "evaluate each rank")
         columns = ("valid_loss", "valid_accuracy", "test_loss", "test_accuracy")
         for rank, numbers in enumerate(everyone):
@@ -287,7 +290,7 @@ class Engine:
         return how
 
     def _save(self, *, wait: bool = True) -> None:
-        """Write a checkpoint of the current state: until it is on the disk, or in the background. Collective."""
+        """Write a checkpoint of the current state: blocking if ``wait``, else in the background. Collective."""
         state, checkpoints = self.state, self.parts.checkpoints
         here = (state.place.step, state.place.epoch)
         if state.saved == here:
@@ -306,7 +309,7 @@ class Engine:
         self._clock.enter("")
 
     def _compare(self, parameters: dict[str, torch.Tensor]) -> None:
-        """Check that all ranks hold the same network. A difference would silently spoil all later steps."""
+        """Check that all ranks hold the same parameters. A difference would silently corrupt all later steps."""
         digest = checksum(parameters.values()) if self.parts.comm.size > 1 else 0
         digests = self.parts.comm.gather(digest, "compare the networks of all ranks")
         if len(set(digests)) > 1:

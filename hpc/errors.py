@@ -1,11 +1,11 @@
-"""The errors a user is meant to read: one message, no traceback, an exit code."""
+"""User-facing errors: each is shown as one message without a traceback, and has an exit code."""
 
 import errno
 from collections.abc import Sequence
 from typing import Final
 
 STOPPED: Final = 75
-"""Exit code of a run that stopped early and can go on (EX_TEMPFAIL)."""
+"""Exit code of a run that stopped early and can be resumed (EX_TEMPFAIL)."""
 LOST: Final = "another rank, or the network to it, is gone"
 """Start of the message when MPI reports a lost rank; MPI does not say which one."""
 DISK_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
@@ -34,6 +34,6 @@ class ConfigError(RunError):
 
 
 class RankTimeoutError(RunError):
-    """Another rank did not answer in time. Exit code 75 where a checkpoint makes the run resumable."""
+    """Another rank did not respond in time. The exit code is 75 if a checkpoint makes the run resumable."""
 
     exit_code = STOPPED

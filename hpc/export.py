@@ -1,7 +1,7 @@
-"""Export of a run's trained network, as a file that does not need this package.
+"""Export a run's trained model to a file that can be used without this package.
 
-Scaling layers, switches, heads, factors of residual branches and BatchNorms are folded away first. The file holds plain
-torch layers, as small as the run has made them. It is put in place only if it gives the outputs of the run's model.
+Scaling layers, Alrao's switch and heads, residual scales and BatchNorms are folded away first, so the file holds plain
+torch layers at their pruned size. It is moved into place only if it reproduces the outputs of the run's model.
 """
 
 from contextlib import suppress
@@ -26,7 +26,7 @@ from structlearn.structure.precision import exact
 from structlearn.training import plain
 
 _SOLE_HEAD: Final = 0.999
-"""Posterior from which Alrao's best head stands for the mixture of all."""
+"""Posterior above which Alrao's best head is considered equivalent to the mixture of all heads."""
 
 
 class Exported(NamedTuple):
@@ -35,19 +35,19 @@ class Exported(NamedTuple):
     bytes: int
     parameters: int
     notes: tuple[str, ...]
-    """What the user should know, such as damaged checkpoints that were skipped, one sentence each."""
+    """Messages for the user, one sentence each, for example about damaged checkpoints that were skipped."""
 
 
 def export(run_dir: Path, kind: str, out: Path) -> Exported:
-    """Write the trained network of a run to a file, once that is seen to give the outputs of the run's model.
+    """Write a run's trained model to a file, after checking that the file reproduces the model's outputs.
 
     Args:
-        run_dir: the run's folder; nothing in it is changed.
-        kind: the file format, a key of FORMATS.
+        run_dir: the run's folder; it is not modified.
+        kind: the file format, a key of EXPORT_FORMATS.
         out: the file; an existing one is replaced.
 
     Raises:
-        RunError: the run has not ended, its checkpoints are damaged, the format cannot hold the network, or the file
+        RunError: the run has not ended, its checkpoints are damaged, the format cannot hold the model, or the file
             cannot be written.
         ConfigError: there is no run.
     """
@@ -70,7 +70,7 @@ def export(run_dir: Path, kind: str, out: Path) -> Exported:
 
 
 def _write_checked(network: Exportable, kind: str, path: Path) -> list[str]:
-    """Write a file, run it, and return any notes. Raises RunError unless it gives the outputs of the run's model."""
+    """Write a file, run it, and return any notes. Raises RunError if its outputs differ from the model's."""
     others, reference = " or ".join(name for name in FORMATS if name != kind), network.reference
     try:
         with exporting():
@@ -94,14 +94,14 @@ def _write_checked(network: Exportable, kind: str, path: Path) -> list[str]:
 
 
 def _reason(error: BaseException) -> str:
-    """Return the first line of the error that has caused an error."""
+    """Return the first line of the error at the root of a chain of causes."""
     while error.__cause__ is not None:
         error = error.__cause__
     return f"{type(error).__name__}: {str(error).strip()}".partition("\n")[0][:300]
 
 
 def load(run_dir: Path) -> Exportable:
-    """Load the trained network from a run's newest intact checkpoint, as plain layers. Raises as :func:`export`."""
+    """Load the trained model from a run's newest intact checkpoint, as plain layers. Raises as :func:`export_run`."""
     ended = read(run_dir, plain=False)
     trained, scaler, notes = ended.model, ended.scaler, ended.passed_over
     if isinstance(trained, Alrao):
@@ -143,7 +143,7 @@ def load(run_dir: Path) -> Exportable:
 
 
 def widths(model: nn.Module) -> dict[str, int]:
-    """Return the number of units of each layer, by the layer's name."""
+    """Return the number of output channels or neurons of each layer, by layer name."""
     sizes = ("out_features", "out_channels", "hidden_size")
     return {
         name: int(getattr(module, size))

@@ -27,7 +27,7 @@ ONNX_INLINE_BYTES: Final = 2**31 - 2**26
 
 
 class Exportable(NamedTuple):
-    """The trained network of a run: plain layers, on the CPU, in evaluation mode."""
+    """A run's trained model, ready for export: plain layers, on the CPU, in evaluation mode."""
 
     model: nn.Module
     example: Tensor
@@ -35,7 +35,7 @@ class Exportable(NamedTuple):
     about: dict[str, Any]
     """Metadata about the model and the data."""
     notes: tuple[str, ...]
-    """What the user should know, one sentence each."""
+    """Messages for the user, one sentence each."""
     merged: Mapping[str, Merged]
     """BatchNorms that were merged into the layers before them."""
     reference: Reference
@@ -119,9 +119,9 @@ def run_onnx(network: Exportable, path: Path) -> list[Tensor]:
 
 
 def write_safetensors(network: Exportable, path: Path) -> None:
-    """Write parameters and buffers by their names; the metadata describes the network that they belong to.
+    """Write parameters and buffers by name, with metadata that describes their model.
 
-    It also holds what a run that starts from the file needs to get the BatchNorms back.
+    The metadata also lets a run that starts from the file recover the merged BatchNorms.
     """
     from safetensors.torch import save
 
@@ -155,9 +155,9 @@ FORMATS: Final[Mapping[str, Format]] = {
 
 
 def _program(network: Exportable) -> torch.export.ExportedProgram:
-    """Return the program for batches of any size from which both pt2 and ONNX are made.
+    """Return the ``torch.export`` program, with a dynamic batch size, from which both pt2 and ONNX are made.
 
-    So the network is traced in one way for both. TorchScript, and ONNX by tracing, are deprecated.
+    Both formats thus trace the model in the same way. TorchScript and tracing-based ONNX export are deprecated.
     """
     try:
         shapes = ({0: torch.export.Dim("batch")},)

@@ -1,4 +1,4 @@
-"""Inference time of a run's trained network, in the form in which it is exported. Reports read it from a file."""
+"""Inference latency of a run's trained model, in its exported form. Reports read the result from a file."""
 
 import json
 import math
@@ -26,14 +26,14 @@ SLOWEST_MS, LARGEST = 20.0, 1 << 16
 
 
 def note(run_dir: Path, *, again: bool) -> dict[str, Any]:
-    """Measure the inference time, keep it in the run's folder, and return it. Trouble is a line on standard error.
+    """Measure the latency, store it in the run's folder, and return it. Problems are reported on standard error.
 
     Args:
-        run_dir: the folder of a run that has ended.
-        again: replace an earlier measurement of this network.
+        run_dir: the folder of a finished run.
+        again: replace an earlier measurement of this model.
 
     Returns:
-        That of :func:`measure`; empty if the network cannot be timed.
+        The result of :func:`measure_latency`; empty if the model cannot be timed.
     """
     path, status = run_dir / FILE, read_status(run_dir)
     network = {"epochs": status.get("epoch"), "answer_epoch": status.get("answer_epoch", status.get("epoch"))}
@@ -56,10 +56,10 @@ def note(run_dir: Path, *, again: bool) -> dict[str, Any]:
 
 
 def measure(model: nn.Module, example: Tensor, *, gpu: bool = False) -> dict[str, Any]:
-    """Time a network on a GPU, or on one thread.
+    """Time a model on a GPU, or on one CPU thread.
 
     Returns:
-        `device`: its name; `ms`: for one sample; `batch_ms`: for `batch` samples, None if that is too much for it.
+        `device`: its name; `ms`: for one sample; `batch_ms`: for `batch` samples, None if that is too expensive.
     """
     threads, together = torch.get_num_threads(), None
     if gpu:
@@ -78,7 +78,7 @@ def measure(model: nn.Module, example: Tensor, *, gpu: bool = False) -> dict[str
 
 @torch.no_grad()
 def _quickest(model: nn.Module, example: Tensor, samples: int) -> float:
-    """Return the milliseconds of the quickest call, on inputs that are on the device already."""
+    """Return the milliseconds of the fastest call, with inputs that are already on the device."""
     inputs = example.new_zeros(samples, *example.shape[1:])
     if inputs.is_floating_point():
         inputs.normal_(generator=torch.Generator(inputs.device).manual_seed(0))

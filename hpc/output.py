@@ -1,4 +1,4 @@
-"""Output that never ends a run, even if it is closed, full, or without a reader."""
+"""Console output that never ends a run, even if the stream is closed, full, or has no reader."""
 
 import contextlib
 import os
@@ -15,10 +15,10 @@ def stream(json_on_stdout: bool) -> TextIO | None:
 
 
 def say(text: str, out: TextIO | None) -> None:
-    """Print a line at once, and ignore errors of the output.
+    """Print and flush a line, ignoring output errors.
 
-    A reader that has gone (``| head``), a full disk or a closed output must not end a run. After the first failure, all
-    further output is discarded.
+    A reader that has exited (``| head``), a full disk or a closed stream must not end a run. After the first failure,
+    all further output is discarded.
     """
     if out is not None:
         _write(f"{text}\n", out)
@@ -35,18 +35,18 @@ def in_bytes(count: int) -> str:
 
 
 class Unfailing:
-    """A file for rich, whose writes never fail, whatever happens to the output behind it."""
+    """A file object for rich whose writes never raise, whatever happens to the underlying stream."""
 
     def __init__(self, out: TextIO) -> None:
         self._out = out
         self.encoding = out.encoding
 
     def write(self, text: str) -> None:
-        """Write a text at once."""
+        """Write and flush a text."""
         _write(text, self._out)
 
     def flush(self) -> None:
-        """Do nothing: every text is written at once."""
+        """Do nothing: :meth:`write` has already flushed."""
 
     def isatty(self) -> bool:
         """Return whether the output is a terminal."""
@@ -55,10 +55,10 @@ class Unfailing:
 
 @contextmanager
 def redrawn(out: IO[str]) -> Iterator[None]:
-    """Draw the last line of a terminal anew, so that it leaves no rest if the terminal has got narrower.
+    """Redraw the last line of a terminal without leaving remnants if the terminal has become narrower.
 
-    Terminals then break the line into several rows, and keep the cursor where it was in it. It is left at the line's
-    start, from where all of these rows are erased.
+    A terminal then wraps the line into several rows and keeps the cursor's position within it. The cursor is therefore
+    left at the start of the line, from where all these rows are erased.
     """
     out.write("\x1b[J")
     yield
@@ -72,15 +72,15 @@ def _write(text: str, out: TextIO) -> None:
     except UnicodeEncodeError:  # the name of a folder, perhaps
         _write(text.encode(out.encoding, "backslashreplace").decode(out.encoding), out)
     except BlockingIOError:
-        pass  # a terminal that is busy: this text is lost, the next may not be
+        pass  # a busy terminal: this text is lost, but later ones may get through
     except (OSError, ValueError):  # ValueError: the file is closed
         lead_nowhere(out)
 
 
 def lead_nowhere(out: TextIO) -> None:
-    """Discard what an output still holds, and all that follows.
+    """Discard the buffered and all future output of a stream.
 
-    Python flushes its buffers at the end of the program. That would fail again, and make the exit code 120.
+    Python flushes its buffers at exit. That flush would fail again and turn the exit code into 120.
     """
     with contextlib.suppress(OSError, ValueError), Path(os.devnull).open("wb") as nowhere:
         os.dup2(nowhere.fileno(), out.fileno())

@@ -1,4 +1,4 @@
-"""Functions and classes of the user's own, which a configuration names."""
+"""Load and call the user's functions and classes, which a configuration names as ``package.module:function``."""
 
 import importlib
 import inspect
@@ -14,16 +14,16 @@ from structlearn.hpc.errors import ConfigError
 
 
 def load(key: str, section: Own) -> Callable[..., Any]:
-    """Return ``package.module:function``.
+    """Import and return the function or class that a section names.
 
     Args:
-        key: key of the section, for errors.
+        key: key of the section, for error messages.
         section: the section.
 
     Raises:
         ConfigError: there is no such function.
     """
-    if told := missing(key, section):  # a run that has ended is not checked before, as one that starts is
+    if told := missing(key, section):  # unlike a new run, a finished run was not checked beforehand
         raise ConfigError(told)
     module, _, name = section.name.partition(":")
     if (here := str(Path.cwd())) not in sys.path:
@@ -38,16 +38,16 @@ def load(key: str, section: Own) -> Callable[..., Any]:
 
 
 def call(key: str, section: Own, given: Mapping[str, Any], options: Mapping[str, Any] | None = None) -> Any:
-    """Call ``package.module:function`` with what is given and the options of the section, which come first.
+    """Call the function that a section names. The section's options take precedence over ``given``.
 
     Args:
-        key: key of the section, for errors.
+        key: key of the section, for error messages.
         section: the section.
         given: keyword arguments that the run adds.
-        options: the section's options in another form; None: as they are.
+        options: converted options to use in place of the section's; None: use the section's.
 
     Raises:
-        ConfigError: there is no such function, or it refuses its arguments.
+        ConfigError: there is no such function, or it rejects its arguments.
     """
     function = load(key, section)
     _check_shared_names(key, section, function)
@@ -63,7 +63,7 @@ def call(key: str, section: Own, given: Mapping[str, Any], options: Mapping[str,
 
 
 def place(error: BaseException) -> str:
-    """Return the line of the user's code that an error comes from, in brackets; empty where no line of it had begun."""
+    """Return the line of user code that raised an error, in parentheses; empty if the call never entered that code."""
     frames = traceback.extract_tb(error.__traceback__)[1:]  # the first one is our call
     installed = ("site-packages", "dist-packages", str(Path(inspect.__file__).parent), str(Path(__file__).parent))
     own = [frame for frame in frames if not any(folder in frame.filename for folder in installed)]
@@ -74,10 +74,10 @@ def place(error: BaseException) -> str:
 
 
 def _check_shared_names(key: str, section: Own, function: Callable[..., Any]) -> None:
-    """Refuse a function with a parameter that is also a key of the section, unless ``options`` gives its value."""
+    """Reject a function with a parameter that is also a key of the section, unless ``options`` gives its value."""
     try:
         parameters = inspect.signature(function).parameters
-    except (TypeError, ValueError):  # some functions written in C do not tell
+    except (TypeError, ValueError):  # some C functions have no signature
         return
     ours = {field.name for field in fields(section)} - {"name", "options"}
     if shared := sorted(ours & parameters.keys() - section.options.keys()):

@@ -1,4 +1,4 @@
-"""Parts of a run: what the loop, recovery and reporting work with."""
+"""The components of a run: the objects that the training loop, recovery and reporting work with."""
 
 from dataclasses import dataclass
 from typing import Any, Protocol
@@ -21,20 +21,20 @@ from structlearn.training import Training
 
 
 class Stop(Protocol):
-    """Says whether the run has been asked to stop."""
+    """A flag that is set when the run has been asked to stop."""
 
     requested: bool
 
 
 @dataclass
 class Parts:
-    """The parts of a run; ``structlearn.hpc.run`` builds them."""
+    """The components of a run on one rank; ``structlearn.hpc.run.build_components`` builds them."""
 
     config: Config
     comm: Communicator
     device: torch.device
     training: Training
-    """The network with its methods, which act around the optimiser's steps."""
+    """The model with its methods, which hook into the optimizer's steps."""
     model: nn.Module
     optimizer: Optimizer
     exchange: Exchange
@@ -43,33 +43,34 @@ class Parts:
     pruning: Restructuring
     feed: Batches
     fingerprint: str
-    """Checksum of the samples: a resumed run refuses other samples."""
+    """Checksum of the samples. A resumed run rejects different samples."""
     data: dict[str, Any]
-    """Facts about the data that a user of the network needs (``DataSet.about``). They are in every checkpoint, so
-    that the network can be exported where the data are not."""
+    """Dataset metadata needed to use the model (``DataSet.about``). It is stored in every checkpoint, so that the
+    model can be exported without the data.
+    """
     probe: torch.Tensor | None
-    """Outputs of a network of the user's own that tell whether its code has changed; on rank 0."""
+    """Outputs of a custom model on fixed inputs, used to detect changes to its code; on rank 0 only."""
     sources: dict[str, str]
-    """A checksum of each module of the user's own."""
+    """A checksum of each user module."""
     checkpoints: Checkpoints
     heartbeat: Heartbeat
     stop: Stop
     record_file: RecordFile
     rung: int = 0
-    """Number of epochs after which this start pauses, in a sweep with halving; 0: it does not."""
+    """Number of epochs after which this attempt pauses, in a sweep with successive halving; 0: no pause."""
 
     def at_rung(self, epoch: int) -> bool:
-        """Return whether a run that has finished so many epochs is to pause."""
+        """Return whether the run must pause after ``epoch`` finished epochs."""
         return 0 < self.rung <= epoch
 
     @property
     def stopping(self) -> bool:
-        """Whether this rank asks all to stop: for a signal, or for a writer's error, which the stop raises."""
+        """Whether this rank requests a stop: after a signal, or after a writer's error, which the stop then raises."""
         return self.stop.requested or self.checkpoints.failed or self.record_file.failed
 
     @property
     def lr(self) -> float:
-        """The present learning rate, with the factors of the schedule and of pruning."""
+        """The current learning rate, including the factors of the schedule and of pruning."""
         return float(self.optimizer.param_groups[0]["lr"] * self.pruning.factor)
 
     @property

@@ -19,9 +19,9 @@ from structlearn.hpc.errors import ConfigError, RunError
 
 Arrays = dict[str, npt.NDArray[Any]]
 FORMULA: Final = re.compile(r"(?![-+](?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?\Z)(?:\s*[=+\-@]|[\t\r])", re.ASCII)
-"""Start of a text that is no number, and that spreadsheets take for a formula. `analysis/sheets.py` has the same."""
+"""Matches non-numeric text that spreadsheets treat as a formula. ``analysis`` has the same pattern."""
 _CELLS: Final = 1 << 16
-"""Cells that are Python objects at one time while a csv file is written."""
+"""Maximum number of cells held as Python objects while a csv file is written."""
 
 
 class Batched(NamedTuple):
@@ -35,7 +35,7 @@ class Batched(NamedTuple):
     """Arrays with a row for each sample of a batch."""
 
     def joined(self) -> Arrays:
-        """Return all batches as one, and `outputs`."""
+        """Return all batches concatenated, plus `outputs`."""
         found: Arrays = {}
         start = 0
         for batch in self.batches:
@@ -48,10 +48,10 @@ class Batched(NamedTuple):
 
 
 def write_batches(found: Batched, out: Path) -> None:
-    """Write predictions as .npz, or else as csv. After an error the file is as it was before.
+    """Write predictions as .npz, or else as csv. On an error, an existing file is left unchanged.
 
     Raises:
-        ConfigError: an array has more axes than a csv file has.
+        ConfigError: an array has too many axes for a csv file.
         RunError: the file cannot be written.
     """
     try:
@@ -120,7 +120,7 @@ def _column_names(batch: Arrays, outputs: list[str]) -> Iterator[str]:
 
 
 def _cell(value: Any) -> Any:
-    """Return a cell as it is written: a text that looks like a formula behind an apostrophe, so that it stays one."""
+    """Format a cell. Text that looks like a formula gets a leading apostrophe, so that it stays text."""
     if isinstance(value, float):
         return f"{value:.10g}"
     if not isinstance(value, str):

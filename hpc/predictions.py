@@ -1,4 +1,4 @@
-"""Answers of a run's trained network for samples, with or without known targets."""
+"""Predictions of a run's trained model, for samples with or without known targets."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -20,24 +20,24 @@ from structlearn.regularizers.smoothing import IGNORED
 
 
 def predict(run_dir: Path | str, inputs: Any = None, *, probabilities: bool = False) -> Arrays:
-    """Return what the trained network of a run answers for samples.
+    """Return the predictions of a run's trained model.
 
     Args:
-        run_dir: the run's folder; nothing in it is changed.
-        inputs: an array with a row for each sample, in the form in which the run's data had them, or a frame of pandas;
-            or a path: a table (.csv, .jsonl, .xlsx, or .npz with an array x), an image, a folder of images, or a
-            packed file of them. None: the run's own test samples.
-        probabilities: return those of all classes, too.
+        run_dir: the run's folder; it is not modified.
+        inputs: an array with a row for each sample, in the form of the run's data, or a pandas data frame; or a path:
+            a table (.csv, .jsonl, .xlsx, or .npz with an array x), an image, a folder of images, or a packed file of
+            images. None: the run's own test samples.
+        probabilities: also return the probabilities of all classes.
 
     Returns:
-        Arrays with a row for each sample. `sample`: its number from 0, or the path of an image. For classes: `class`,
-        by its name, and its `probability`; `probabilities` (samples, classes). For a regression: `prediction`, in the
-        units of the targets. `target`: the right answer, for the run's own samples; empty where it is ignored (-100).
+        Arrays with a row for each sample. `sample`: its index from 0, or the path of an image. For classification:
+        `class`, by name, and its `probability`; `probabilities` (samples, classes). For regression: `prediction`, in
+        the units of the targets. `target`: the true value, for the run's own samples; empty where it is ignored (-100).
         And `outputs`: names of the classes or targets.
 
     Raises:
         RunError: the run has not ended, its data have changed, or a file is damaged.
-        ConfigError: there is no run, or the inputs do not suit the network.
+        ConfigError: there is no run, or the inputs do not fit the model.
     """
     return predict_batches(run_dir, inputs, probabilities=probabilities).joined()
 
@@ -50,7 +50,7 @@ def predict_to_file(run_dir: Path, inputs: Any, out: Path, *, probabilities: boo
 
 
 def predict_batches(run_dir: Path | str, inputs: Any = None, *, probabilities: bool = False) -> Batched:
-    """Return the result of :func:`predict` as batches that are computed when they are needed."""
+    """Return the result of :func:`predict` as lazily computed batches."""
     network = Trained(expanded(run_dir))
     config = network.config.data
     if inputs is None:

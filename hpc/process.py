@@ -27,7 +27,7 @@ def set_up(*modules: str) -> None:
     """
     if "torch" in sys.modules:
         return
-    gc.disable()  # modules stay to the end: it is futile to look for garbage among them, now and later
+    gc.disable()  # modules live until exit, so scanning them for garbage is wasted time, now and later
     try:
         for name in ("structlearn.hpc.run", *modules):
             import_module(name)

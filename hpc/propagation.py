@@ -1,4 +1,4 @@
-"""The report on how a signal passes through the network that a run would start with."""
+"""The signal propagation report for the model that a run would start with (``structlearn signal``)."""
 
 from collections.abc import Callable
 
@@ -24,14 +24,14 @@ from structlearn.training.losses import LOSSES
 
 
 def measure(config: Config, tell: Callable[[str], None]) -> Report:
-    """Build the network of a run as the run does, and measure it on some training samples, on the CPU.
+    """Build a run's model as the run does, and measure its signal propagation on some training samples, on the CPU.
 
     Args:
-        config: the run; its folder must hold no checkpoint, and nothing is written to it.
-        tell: called with sentences the user should read.
+        config: the run. Its folder must hold no checkpoint, and nothing is written to it.
+        notify: called with messages for the user.
 
     Raises:
-        ConfigError: the run could not start, or its network has nothing to measure.
+        ConfigError: the run could not start, or its model has nothing to measure.
     """
     pretrained, alone = weights.pretrained_of(config, tell), Alone()
     dataset = data.load(config.data, config.seed, look=False, inherited=inherit(pretrained, config.data))

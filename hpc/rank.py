@@ -36,11 +36,11 @@ if TYPE_CHECKING:
 
 
 def take_part(config: Config, stop: StopRequest, *, progress: str = "auto", as_json: bool = False) -> int:
-    """Train one run on the ranks that this process belongs to. Collective over them.
+    """Train one run as one of its ranks. Collective.
 
     Args:
-        config: the run. Its folder is made where it does not exist; a folder with checkpoints is resumed.
-        stop: set by signals, also those that came before.
+        config: the run. Its folder is created if necessary; a folder with checkpoints is resumed.
+        stop: set by signals, including those that arrived before this call.
         progress: auto, bar, plain or none.
         as_json: end with one JSON object on standard output; everything else goes to standard error.
 
@@ -69,9 +69,9 @@ def take_part(config: Config, stop: StopRequest, *, progress: str = "auto", as_j
 
 
 def refuse(error: Exception) -> int:
-    """End all ranks of a launcher because of an error on this rank before it joined the others.
+    """Abort all ranks of a launcher because this rank failed before it joined them.
 
-    The others may be waiting for this rank while MPI starts: join them, then end all ranks with this rank's message.
+    The others may be waiting for this rank in MPI's initialization, so join them first, then abort with this message.
     """
     comm: Communicator = Alone()
     with contextlib.suppress(RunError):  # MPI does not load, or finds no others
@@ -80,7 +80,7 @@ def refuse(error: Exception) -> int:
 
 
 def main() -> int:
-    """The command line of a rank."""
+    """Run a rank from the command line, and return its exit code."""
     parser = argparse.ArgumentParser(prog="python -m structlearn.hpc.rank", description=__doc__)
     parser.add_argument("run_dir", type=Path)
     parser.add_argument("--progress", default="auto")

@@ -1,4 +1,4 @@
-"""Turn the errors of a full memory or a full disk into messages that say what to change."""
+"""Turn out-of-memory and disk-full errors into messages that say what to change."""
 
 import errno
 import re
@@ -60,7 +60,7 @@ def _is_allocation(error: BaseException) -> bool:
 
 
 def _remedy(activity: Activity, config: Config) -> str:
-    """Return the keys that reduce the memory of an activity."""
+    """Return advice on the keys that reduce the memory use of an activity."""
     model = f"use a smaller model ({_model_size(config)})"
     sample = next((key for key in ("size", "length") if hasattr(config.data, key)), "")
     batch = f"lower data.batch_size (now {config.data.batch_size}; accumulate can keep the global batch)"

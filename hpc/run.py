@@ -1,4 +1,4 @@
-"""One run, from its configuration to an engine that trains. ``structlearn.hpc.rank`` calls it."""
+"""Build a run's components from its configuration, and train it. ``structlearn.hpc.rank`` is the caller."""
 
 import json
 import sys
@@ -125,7 +125,7 @@ def _start(config: Config, comm: Communicator, stop: StopRequest, progress: str,
         for text in loaded.passed_over:
             tell(text)
     else:
-        engine.between()  # before a rank may be lost, and before the network's size is told
+        engine.between()  # before a rank can be lost, and before the model's size is shown
     shown = _shown(engine, progress, as_json)
     if comm.rank == 0:
         shown.tell(_opening(config, comm, parts, engine, loaded))
@@ -153,13 +153,13 @@ def _shown(engine: Engine, progress: str, as_json: bool) -> Shown:
 
 
 def assemble(config: Config, comm: Communicator, stop: Stop, tell: Callable[[str], None]) -> Parts:
-    """Build the parts of a run, ready for an engine. Collective.
+    """Build the components of a run, ready for an engine. Collective.
 
     Args:
-        config: the run; its folder must exist (:func:`structlearn.hpc.config.folder.freeze`).
+        config: the run; its folder must exist and hold the frozen configuration.
         comm: the ranks.
-        stop: says whether the run has been asked to stop.
-        tell: called with sentences the user should read; those of rank 0 are enough.
+        stop: set when the run has been asked to stop.
+        notify: called with messages for the user; it is enough to show those of rank 0.
     """
     device.prepare(config.compute, comm)
     here = device.choose(config.compute, comm)
@@ -172,7 +172,7 @@ def assemble(config: Config, comm: Communicator, stop: Stop, tell: Callable[[str
     _compare_data(fingerprint, comm)
     channels_last = config.compute.channels_last
     training = workers(config.exchange, comm.size)
-    place = comm.rank - (comm.size - training)  # below 0: the master on a rank of its own, which is rank 0
+    place = comm.rank - (comm.size - training)  # below 0: a dedicated parameter server, which is rank 0
     feed = data.open_feed(
         dataset,
         config.data,
@@ -251,7 +251,7 @@ def assemble(config: Config, comm: Communicator, stop: Stop, tell: Callable[[str
 
 
 def _watched(parts: Parts, tell: Callable[[str], None]) -> Parts:
-    """Return the parts with the watches that the section ``record`` asks for, beside that of the methods."""
+    """Return the components with the callbacks that the section ``record`` asks for, after that of the methods."""
     watches, wanted = [parts.watch], parts.config.record
     if wanted.noise_every is not None and isinstance(parts.exchange, Sync):
         watches.append(NoiseWatch(parts.config, parts.model, parts.objective, parts.exchange, tell))
@@ -279,7 +279,7 @@ def _data_and_weights(
 
 
 def _staged(config: DataConfig, comm: Communicator, tell: Callable[[str], None]) -> DataConfig:
-    """Return the section ``data``, with the place of a copy on this node where one is wanted. Collective."""
+    """Return the section ``data``, pointing to a node-local copy of the data if one is configured. Collective."""
     if not isinstance(config, ImageFolders) or config.stage is None:
         return config
     from structlearn.hpc.images.stage import stage
@@ -290,7 +290,7 @@ def _staged(config: DataConfig, comm: Communicator, tell: Callable[[str], None])
 
 
 def _among(parts: Parts, comm: Communicator) -> Parts:
-    """Rebuild the parts of a run for the remaining ranks, with the same network and samples. Collective over them."""
+    """Rebuild the components for the surviving ranks, with the same model and samples. Collective over them."""
     if comm.rank == 0:
         forget_from(Path(parts.config.run_dir), comm.size)
     feed = parts.feed.among(comm.rank, comm.size)
@@ -309,7 +309,7 @@ def _parts_of(
     about: dict[str, Any],
     tell: Callable[[str], None],
 ) -> dict[str, Any]:
-    """Build the parts of a run that depend on its ranks. Collective."""
+    """Build the components that depend on the set of ranks. Collective."""
     run_dir, identity = Path(config.run_dir), run_id(config)
     rewind = config.sparsity.rewind if isinstance(config.sparsity, ticket) else 0
     agenda = Agenda(feed.steps_per_epoch, config.checkpoint.every_steps, workers(config.exchange, comm.size), rewind)
@@ -341,7 +341,7 @@ def _parts_of(
 
 
 def _compare_configs(config: Config, comm: Communicator) -> None:
-    """Check that all ranks have the same configuration. Otherwise they would spoil each other's work, or hang."""
+    """Check that all ranks have the same configuration. Otherwise they would corrupt each other's work, or hang."""
     mine = {key: value for key, value in flatten(to_values(config)).items() if key not in {"run_dir", "data.root"}}
     if isinstance(config.exchange, Gossip) and comm.size > 1:
         mine["checksum of exchange.matrix"] = digest(config.exchange, comm.size)
@@ -354,7 +354,7 @@ def _compare_configs(config: Config, comm: Communicator) -> None:
 
 
 def _compare_data(fingerprint: str, comm: Communicator) -> None:
-    """Check that all ranks read the same samples: one name may be different files on two nodes."""
+    """Check that all ranks read the same samples: one path may name different files on two nodes."""
     everyone = comm.gather(fingerprint, "compare the data")
     for rank, theirs in enumerate(everyone):
         if theirs != everyone[0]:

@@ -27,48 +27,48 @@ class Place:
     epoch: int = 0
     """Epochs finished."""
     step: int = 0
-    """Steps made."""
+    """Steps taken."""
     seconds: float = 0.0
-    """Seconds of training, summed over all starts of the run."""
+    """Seconds of training, summed over all attempts of the run."""
     ended_by: str = ""
     """Reason why the run is done (epochs, early_stopping, diverged, pruned); empty while it is not."""
 
 
 @dataclass
 class RunState:
-    """Progress, schedules and record of a run. Checkpoints hold it with the state of the :class:`Parts`."""
+    """Progress, schedules and record of a run. Checkpoints store it together with the state of the components."""
 
     steps: int
-    """Steps of an epoch."""
+    """Steps in one epoch."""
     schedule: Schedule
     patience: Patience | None
     losses: Losses
     carried: Carried
     keeps_answer: bool
-    """Whether this rank keeps ``answer``: rank 0 does, which writes it; where ranks may be lost, each may become it."""
+    """Whether this rank keeps ``selected_weights``: rank 0, which writes them, or all ranks under fault tolerance."""
     record: Record = field(default_factory=Record)
     place: Place = field(default_factory=Place)
     taken: int = 0
-    """Steps made by this rank: the same on all ranks, unless they train at their own speed."""
+    """Steps taken by this rank: the same on all ranks, except with asynchronous strategies."""
     ended: int = 0
-    """Epochs that have ended completely, with record and any checkpoint; ``place.epoch`` counts them earlier."""
+    """Epochs that are complete, including record and any checkpoint; ``progress.epoch`` is incremented earlier."""
     saved: tuple[int, int] = (-1, -1)
     """Step and epoch of the newest checkpoint."""
     done_by_others: bool = False
-    """Whether the restored run was already done, by another number of ranks. Its record then gets no new rows."""
+    """Whether the restored run was already finished, with another number of ranks. Its record then gets no new rows."""
     answer: dict[str, torch.Tensor] | None = None
-    """Network that the run answers with if it ends now, on the host: that of the record's ``answer_epoch``.
+    """Weights of the selected model, on the host: those of the record's ``answer_epoch``.
 
-    None: the current one, of which a copy is made once the run is done.
+    None: the current model is selected; it is copied once the run is done.
     """
     answer_plan: Plan = field(default_factory=Plan)
-    """Units of the network in ``answer``; others may have been removed since."""
+    """Channels of the selected model; more may have been pruned since."""
     kept: tuple[dict[str, Any], dict[str, Any], list[tuple[int, float]]] | None = None
-    """State before the last epoch's end, and consensus errors not yet recorded; kept where ranks may be lost."""
+    """Under fault tolerance: the state before the last epoch's end, and consensus errors not yet recorded."""
 
     @classmethod
     def new(cls, parts: Parts) -> "RunState":
-        """Return the state of a run that has not begun."""
+        """Return the initial state of a run."""
         config, steps = parts.config, parts.feed.steps_per_epoch
         patience = early_stopping(config.early_stopping) if config.early_stopping else None
         schedule, losses = Schedule(config.schedule, config.epochs, steps), Losses(steps, parts.device)
@@ -77,30 +77,30 @@ class RunState:
 
     @property
     def best(self) -> Score:
-        """Validation score of the best network so far."""
+        """Validation score of the best model so far."""
         if not self.record.answer_epoch:
             return UNKNOWN
         row = self.record.answer()
         return Score(row["valid_loss"], row["valid_accuracy"])
 
     def first_epoch(self, parts: Parts) -> int:
-        """Return the number of epochs before the present level of a ticket; 0 in all other runs."""
+        """Return the number of epochs before the current lottery ticket level; 0 in all other runs."""
         return max(0, len(self.record.sparsity) - 1) * parts.config.epochs
 
     def expect_mean(self, parts: Parts) -> None:
-        """Tell the mean of ``swa`` when it begins, before the ranks train on."""
+        """Tell the SWA average at which step it starts. Call it before training continues."""
         if isinstance(mean := average_of(parts.training), RunMean):
             first = self._before_mean(parts)
             mean.expect(first - self.place.step, due=self.place.epoch >= first // self.steps)
 
     def _before_mean(self, parts: Parts) -> int:
-        """Return the step of the run after which the mean of ``swa`` begins."""
+        """Return the step of the run after which SWA starts averaging."""
         assert parts.config.swa is not None
         within = steps_before(parts.config.swa.start, parts.config.epochs * self.steps)
         return self.first_epoch(parts) * self.steps + within
 
     def start_again(self, parts: Parts) -> None:
-        """Begin a level as a run begins: its schedule, its random numbers, and the choice of its best network."""
+        """Start a sparsity level like a new run: reset the schedule, the random numbers and the model selection."""
         parts.pruning.record(self.record)
         self.schedule = Schedule(parts.config.schedule, parts.config.epochs, self.steps)
         self.record.answer_epoch, self.answer = 0, None
@@ -108,15 +108,15 @@ class RunState:
         torch.manual_seed(seed_for(parts.config.seed, "forward", parts.comm.rank))
 
     def choose(self, parts: Parts, valid: Score = UNKNOWN, *, best: bool) -> None:
-        """Keep the network that was evaluated if the run is to answer with it: as its best one, or as its last.
+        """Keep a copy of the evaluated model if it is now the selected one, as the best or as the last model.
 
         Args:
-            parts: the run's, while the model is the network that represents all ranks.
-            valid: its score.
-            best: whether it is the best one so far.
+            components: the run's, while the model holds the evaluation weights.
+            valid: its validation score.
+            best: whether it is the best model so far.
         """
         if parts.config.swa is not None and self.record.answer_epoch and not best and math.isfinite(valid.loss):
-            plain = self._before_mean(parts) // self.steps  # a mean beats these epochs, which pruning does not know
+            plain = self._before_mean(parts) // self.steps  # SWA beats these epochs, which pruning does not know
             best = plain < self.place.epoch and (self.record.answer_epoch <= plain or valid.beats(self.best))
         if parts.config.answer == "last":
             best, self.record.answer_epoch, self.answer = False, 0, None
@@ -127,7 +127,7 @@ class RunState:
             self.answer, self.answer_plan = on_host(parts.model.state_dict()), parts.pruning.plan
 
     def pack(self, parts: Parts) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Return (the state shared by all ranks, the state of this rank), that of the parts included."""
+        """Return (the state shared by all ranks, the state of this rank), including that of the components."""
         parameters, buffers = split(parts.model)
         network = {"parameters": parameters, "optimizer": parts.optimizer.state_dict()}
         shared = {

@@ -1,4 +1,4 @@
-"""Scores of a run's trained network, on the run's own samples or on others."""
+"""Evaluate a run's trained model on the run's held-out samples or on other data (``structlearn evaluate``)."""
 
 import math
 import sys
@@ -33,23 +33,23 @@ from structlearn.regularizers.smoothing import IGNORED
 
 
 def evaluate(run_dir: Path | str, data: Mapping[str, Any] | None = None) -> dict[str, Any]:
-    """Score the trained network of a run on its validation and test samples, or on other data.
+    """Evaluate a run's trained model on its validation and test samples, or on other data.
 
-    Other data are normalised as the run's, and their columns and classes are matched by name. Their validation and test
-    samples count; where they have no such parts, all of them are the test.
+    Other data are normalized like the run's, and their columns and classes are matched by name. Their validation and
+    test splits are scored; without such splits, all their samples count as the test split.
 
     Args:
-        run_dir: the run's folder; nothing in it is changed.
+        run_dir: the run's folder; it is not modified.
         data: keys of the section `data` that differ from the run's, such as {"root": "others.csv"}.
 
     Returns:
-        `test_loss`, `test_accuracy`, `test_top5_accuracy` and `test_samples`, and the same for `valid`. What there is
-        not, such as the accuracy of a regression, is None. With a custom loss, `test_task_loss` is the cross-entropy
-        or the mean squared error.
+        `test_loss`, `test_accuracy`, `test_top5_accuracy` and `test_samples`, and the same for `valid`. Metrics that do
+        not apply, such as the accuracy of a regression, are None. With a custom loss, `test_task_loss` is the
+        cross-entropy or the mean squared error.
 
     Raises:
         RunError: the run has not ended, or its data have changed.
-        ConfigError: there is no run, or the data do not suit the network.
+        ConfigError: there is no run, or the data do not fit the model.
     """
     network = Trained(expanded(run_dir))
     values = to_values(network.config)
@@ -68,7 +68,7 @@ def evaluate(run_dir: Path | str, data: Mapping[str, Any] | None = None) -> dict
 
 
 def _parts(network: Trained, config: DataConfig, *, given: bool) -> dict[PartName, tuple[int, Iterator[Batch]]]:
-    """Return the number of samples of each part that is scored, and its batches."""
+    """Return the number of samples and the batches of each split that is scored."""
     try:
         own = network.data(config)
     except (ConfigError, RunError):
@@ -125,10 +125,10 @@ def _means_the_same(own: DataSet, about: Mapping[str, Any]) -> bool:
 
 
 def _numbers(source: Source, scored: Iterable[Samples], config: DataConfig, about: Mapping[str, Any]) -> Tensor:
-    """Return the network's number for each class of other data; in a regression, the target for each of its outputs.
+    """Return the model's index for each class of other data; in a regression, the target column for each output.
 
     Raises:
-        ConfigError: the task is another, or the network does not know a class of the `scored` samples.
+        ConfigError: the task differs, or the model does not know a class of the `scored` samples.
     """
     known: list[str] = about["labels"]
     if source.task != about["task"]:
@@ -154,7 +154,7 @@ def _numbers(source: Source, scored: Iterable[Samples], config: DataConfig, abou
 
 
 def _used_classes(parts: Iterable[Samples], count: int, *, text: bool) -> list[int]:
-    """Return the classes that samples have, or all `count` if that is not known. Those of a text are inputs, too."""
+    """Return the classes that occur in samples, or all `count` if unknown. For text, input tokens count too."""
     used = set[int]()
     for part in parts:
         if not isinstance(part, Part):
@@ -167,10 +167,10 @@ def _used_classes(parts: Iterable[Samples], count: int, *, text: bool) -> list[i
 
 
 def _converted(part: Samples, name: str, network: Trained, source: Source, numbers: Tensor) -> Samples:
-    """Return samples of other data with the dtype and the order of targets of the training.
+    """Return samples of other data, converted to the dtype and target order used in training.
 
     Raises:
-        ConfigError: they have another shape.
+        ConfigError: their shape differs.
     """
     about, what = network.about, f"data: the inputs of {name!r}"
     if isinstance(part, Objects):
@@ -190,7 +190,7 @@ def _converted(part: Samples, name: str, network: Trained, source: Source, numbe
 
 
 def _renumbered(batches: Iterator[Batch], numbers: Tensor | None, config: DataConfig) -> Iterator[Batch]:
-    """Yield batches with the network's numbers for classes, and for the tokens of a text."""
+    """Yield batches with classes, and the tokens of a text, mapped to the model's indices."""
     for inputs, targets in batches:
         if numbers is None:
             yield inputs, targets

@@ -1,4 +1,4 @@
-"""Signals that ask a run to stop so that it can be resumed, and the signal that ends it with its parent process."""
+"""Signals that request a resumable stop, and the signal that ends a process together with its parent."""
 
 import ctypes
 import os
@@ -13,11 +13,11 @@ SIGNALS: Final = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGINT)
 class StopRequest:
     """A flag that signals set; the loop reads it between steps. A second Ctrl-C ends the process at once.
 
-    Use it as a context manager: the signal handlers are installed at its start and restored at its end.
+    Use it as a context manager: it installs the signal handlers on entry and restores them on exit.
 
     Args:
-        last: whether the process ends after this context, which takes a while with torch and MPI. Signals are then
-            ignored after it: the exit code is known, and another signal must not change it.
+        last: whether the process exits after this context, which takes a while with torch and MPI. Signals are then
+            ignored from the exit on: the exit code is already known, and another signal must not change it.
     """
 
     def __init__(self, *, last: bool = False) -> None:

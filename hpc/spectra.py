@@ -1,4 +1,4 @@
-"""The eigenvalues of the covariance of a trained network's activations or gradients."""
+"""Eigenvalues of the covariance of a trained model's activations or gradients (``structlearn spectrum``)."""
 
 import sys
 from collections.abc import Sequence
@@ -27,28 +27,28 @@ from structlearn.spectrum import denoising, sample
 from structlearn.spectrum.network import Layer, Rows
 
 SAMPLES: Final = 2000
-"""Number of samples if none is given, and the data have so many."""
+"""Default number of samples, if the data have that many."""
 WHOLE: Final = "all"
-"""Name of the whole network among its layers."""
+"""The layer name that stands for the whole model."""
 
 
 class Spectra:
-    """The network that a run has ended with, and some of its samples, unaugmented.
+    """A run's final model and a subset of its samples, without augmentation.
 
     Args:
-        run_dir: the run's folder; nothing in it is changed.
-        part: where the samples are from.
-        samples: how many are drawn; None: `SAMPLES`, or all if there are fewer.
-        seed: decides which, and the training of the autoencoder.
+        run_dir: the run's folder; it is not modified.
+        part: the split to draw samples from.
+        samples: how many to draw; None: `DEFAULT_SAMPLES`, or all if there are fewer.
+        seed: seeds the choice of samples and the training of the autoencoder.
 
     Attributes:
-        available: number of samples in the part.
-        samples: number of those that are drawn.
+        available: number of samples in the split.
+        samples: number of samples drawn.
         batches: these samples.
 
     Raises:
         RunError: the run has not ended, or its data have changed.
-        ConfigError: there is no run, or it has not so many samples.
+        ConfigError: there is no run, or it has too few samples.
     """
 
     def __init__(self, run_dir: Path, part: PartName = "train", samples: int | None = None, seed: int = 0) -> None:
@@ -78,7 +78,7 @@ class Spectra:
 
     @cached_property
     def layers(self) -> dict[str, Layer]:
-        """The network's modules in the order in which they finish, named as without Alrao; last the whole of it."""
+        """The model's modules in the order in which they return, named as without Alrao; the whole model is last."""
         ((inputs, _),) = self.batches.feed.chosen(self.batches.indices[:1])
         found = spectrum.layers(self._network.model, inputs)
         whole, prefix = found.pop(""), self._prefix
@@ -87,7 +87,7 @@ class Spectra:
         }
 
     def last_hidden(self) -> str:
-        """Return the layer that finishes before the last with parameters: in a built-in network, `features`."""
+        """Return the layer that returns before the last one with parameters: `features` in a built-in model."""
         names = list(self.layers)
         inner = [name for name in names[:-1] if not any(other.startswith(f"{name}.") for other in names)]
         output = next((name for name in reversed(inner) if self.layers[name].parameters), None)
@@ -95,7 +95,7 @@ class Spectra:
         return next((name for name in reversed(before) if self.layers[name].units), WHOLE)
 
     def rows(self, layer: str, *, gradients: bool, flat: bool = False) -> Rows:
-        """Return a layer's activations, or the gradients of the run's loss, without penalties, by its parameters."""
+        """Return a layer's activations, or the gradients of the loss (without penalties) for its parameters."""
         network, name = self._network, "" if layer == WHOLE else self._prefix + layer
         if not gradients:
             return spectrum.activations(network.model, self.batches, name, flat=flat)
@@ -110,7 +110,7 @@ class Spectra:
         """Return the spectrum of each layer as plain values. All layers are checked before the first is measured.
 
         Raises:
-            ConfigError: a layer is unknown, has nothing to measure, or too much.
+            ConfigError: a layer is unknown, has nothing to measure, or is too large.
             RunError: its values are not finite.
         """
         names = list(dict.fromkeys(layers)) or [WHOLE if gradients else self.last_hidden()]
@@ -134,7 +134,7 @@ class Spectra:
         return found
 
     def _features(self, name: str, estimator: str, size: str) -> int:
-        """Return the number of a layer's features, if they can be measured."""
+        """Return the number of a layer's features. Raises ConfigError if they cannot be measured."""
         try:
             check_choice("layer", name, self.layers)
         except ValueError as error:
@@ -152,7 +152,7 @@ class Spectra:
 
 
 def _plain(layer: str, found: spectrum.Spectrum) -> dict[str, Any]:
-    """Return a spectrum with `count` for eigenvalues that are equal beyond the rank: there may be millions."""
+    """Return a spectrum as plain values. Equal eigenvalues beyond the rank, possibly millions, share a `count`."""
     first = np.diff(found.eigenvalues, prepend=np.nan) != 0
     first[: found.rank + 1] = True
     places = np.flatnonzero(first)

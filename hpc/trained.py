@@ -1,4 +1,4 @@
-"""The trained network of a run, ready to answer on samples: on a GPU where there is one."""
+"""A run's trained model, loaded for inference: on a GPU if there is one."""
 
 import sys
 from collections.abc import Callable, Iterator
@@ -23,17 +23,17 @@ from structlearn.hpc.output import say
 
 
 class Trained:
-    """The network that a run has ended with.
+    """The final model of a finished run.
 
     Args:
-        run_dir: the run's folder; nothing in it is changed.
-        device: where the network answers; None: on a GPU where there is one.
+        run_dir: the run's folder; it is not modified.
+        device: where the model runs; None: on a GPU if there is one.
 
     Attributes:
         config: the run's configuration.
-        about: facts about the data that it was trained on.
-        scaler: standardises the targets of a regression as in training. The network's answers are standardised, too.
-        fingerprint: checksum of the samples that it was trained on.
+        about: metadata of the training data.
+        scaler: standardizes regression targets as in training. The model's outputs are standardized, too.
+        fingerprint: checksum of the training samples.
         keep_eval: names of the modules that were in evaluation mode throughout training.
 
     Raises:
@@ -52,10 +52,10 @@ class Trained:
         self._run_dir = run_dir
 
     def objective(self, criterion: Callable[..., torch.Tensor] | None = None) -> Objective:
-        """Return what calls and scores the network, as the run does.
+        """Return the objective that calls and scores the model as the run did.
 
         Args:
-            criterion: the run's own loss, if it has one.
+            criterion: the run's custom loss, if it has one.
         """
         return Objective(
             self.about["task"],
@@ -67,7 +67,7 @@ class Trained:
         )
 
     def data(self, config: DataConfig) -> DataSet | None:
-        """Return the samples of the run, split as they were; None if a configuration names others."""
+        """Return the run's samples with their original split; None if ``config`` yields different samples."""
         inherited, labels = inheritance.load(self._run_dir), self.about["labels"]
         found = data.load(config, self.config.seed, look=False, begun=True, inherited=inherited, known=labels)
         return found if same_samples(found.fingerprint(), self.fingerprint) else None
@@ -80,12 +80,12 @@ class Trained:
         return int((history.roles_of(sample_keys(samples)) == Role.TRAIN).sum())
 
     def batches(self, samples: Samples, config: DataConfig, scaler: Scaler | None = None) -> Iterator[Batch]:
-        """Yield samples in order as the network takes them, normalised as in training.
+        """Yield batches of samples in order, normalized as in training.
 
         Args:
-            samples: any, of the form of those that the network was trained on.
+            samples: any samples of the same form as the training samples.
             config: the section ``data`` that names them.
-            scaler: standardises their targets; None: they stay as they are.
+            scaler: standardizes their targets; None: leave them unchanged.
         """
         about: Any = self.about
         dataset = DataSet(

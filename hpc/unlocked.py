@@ -1,4 +1,4 @@
-"""Reading of HDF5 files without locks, which many file systems of clusters do not have."""
+"""Read HDF5 files without file locks, which many cluster file systems do not support."""
 
 from pathlib import Path
 from typing import Any

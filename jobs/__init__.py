@@ -1,4 +1,4 @@
-"""The command line, sweeps and submission. Runs on a login node: starting it imports neither torch nor mpi4py."""
+"""The command line, sweeps and job submission. Importing it loads neither torch nor mpi4py: it runs on login nodes."""
 
 if __name__ == "jobs":  # the folder of a clone, found by the old name
     from _structlearn_aliases import stand_in

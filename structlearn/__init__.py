@@ -1,8 +1,8 @@
-"""Training methods for pruning, learning rates and regularisation.
+"""Training methods for pruning, learning rates and regularization.
 
-:func:`prepare` puts any of them, combined, around any training loop. Each is plain PyTorch and can also be used alone:
-import the module that contains it. :func:`train` trains a whole run from a configuration, as the command
-``structlearn train`` does; :func:`evaluate` and :func:`predict` use its network.
+:func:`prepare` adds any combination of them to any training loop. Each is plain PyTorch and can also be used alone:
+import the module that contains it. :func:`train` trains a whole run from a configuration, like the command
+``structlearn train``; :func:`evaluate` and :func:`predict` use its final model.
 """
 
 from typing import TYPE_CHECKING, Any, Final
@@ -31,11 +31,11 @@ _PLACES: Final = {
     "prepare": "training",
     "train": "jobs.ranks.script",
 }
-"""Modules of the names that are imported when they are asked for."""
+"""The module that defines each lazily imported name."""
 
 
 def __getattr__(name: str) -> Any:
-    """Import what is asked for: a tool that asks only for the version does not wait for torch."""
+    """Import a public name on first use, so that reading the version does not import torch."""
     from importlib import import_module
 
     if name == "methods":

@@ -1,4 +1,4 @@
-"""The interface of what acts around the steps of an optimiser."""
+"""The interface of step hooks: code that runs right before and right after each optimizer step."""
 
 from __future__ import annotations
 
@@ -14,31 +14,35 @@ if TYPE_CHECKING:
 
 
 class Acting:
-    """Acts around each step of an optimiser: penalties, clipping, averages. Nothing here may wait for a device."""
+    """A step hook, such as a penalty, a pruner, gradient clipping or a weight average.
+
+    No method may synchronize with a device: ``tests/unit/structlearn/methods/test_no_device_sync.py`` checks this.
+    """
 
     share: Tensor | float = 1.0
-    """Length of the present step, as a share of what it was before clipping. Proximal steps are shorter by as much."""
+    """The factor by which gradient clipping shortened the current step. Proximal steps are shortened by it, too."""
 
     def regularise(self) -> Tensor | None:
-        """Change the gradients, after the backward pass and before the optimiser's step.
+        """Modify the gradients, after the backward pass and before the optimizer step.
 
-        Return the factor by which all of them were multiplied, if they were.
+        Returns:
+            The factor by which all gradients were multiplied, or None if they were not scaled.
         """
 
     def after_step(self, optimizer: Optimizer) -> None:
-        """Act after the optimiser's step, while the gradients are still there."""
+        """Run after the optimizer step, while the gradients are still available."""
 
     def absorb(self, shifts: Mapping[str, Tensor]) -> None:
-        """Follow what was added to tensors of the network, by their names, right before a cut."""
+        """Update the state for the shifts, by tensor name, that were added to the model right before it is pruned."""
 
     def follow(self, cut: Cut) -> None:
-        """Follow a cut of the network."""
+        """Update the state after the model was pruned."""
 
     def start_again(self) -> None:
-        """Forget the steps so far: the network has other weights, and its training begins anew."""
+        """Reset the state: the model has new weights, and its training restarts."""
 
     def answer(self, model: nn.Module) -> None:
-        """Change a copy of the network, of the same structure, into the one that the training results in."""
+        """Turn a copy of the model into the final model, in place; a weight average loads its weights, for example."""
 
     def state_dict(self) -> dict[str, Any]:
         """Return all state, as plain values and tensors."""

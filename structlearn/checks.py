@@ -1,6 +1,6 @@
-"""Checks of arguments before anything is built: names, numbers and intervals.
+"""Validation of arguments: names, numbers and intervals.
 
-Every message says which value was given, which are allowed, and what to do.
+Every message gives the value that was passed, the values that are allowed, and the fix.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def check_choice(what: str, given: str, allowed: Iterable[str]) -> None:
 
 
 def check_count(what: str, given: int) -> int:
-    """Return `given`; raise ValueError unless it is a whole number of at least 1."""
+    """Return `given`; raise ValueError unless it is an integer of at least 1."""
     # Integral and not int: sizes also come from numpy.
     if not isinstance(given, Integral) or isinstance(given, bool) or given < 1:
         raise ValueError(f"{what} must be a whole number of at least 1, got {given!r}")

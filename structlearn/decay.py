@@ -1,4 +1,4 @@
-"""The parameters that weight decay acts on."""
+"""Selection of the parameters that weight decay applies to."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 Decay = Literal["all", "weights"]
-"""all: weight decay acts on every parameter; weights: not on biases, normalisations and other vectors."""
+"""all: decay every parameter; weights: skip biases, normalization layers and other vectors."""
 
 CHOICES: Final = ("all", "weights")
 
 
 def spared(model: nn.Module, decay: Decay) -> list[nn.Parameter]:
-    """Return the trained parameters that weight decay leaves alone.
+    """Return the trainable parameters that are exempt from weight decay.
 
-    With "weights" these are biases, the scales and shifts of normalisations, and all other vectors, such as the slopes
-    of a PReLU.
+    With "weights" these are biases, the scales and shifts of normalization layers, and all other vectors, such as the
+    slopes of a PReLU.
     """
     check_choice("decay", decay, CHOICES)
     if decay == "all":
@@ -36,7 +36,7 @@ def spared(model: nn.Module, decay: Decay) -> list[nn.Parameter]:
 
 
 def grouped(parameters: Sequence[nn.Parameter], apart: Sequence[nn.Parameter]) -> list[nn.Parameter] | list[Any]:
-    """Return parameters as one of torch's optimisers takes them; those that are spared have a group of their own."""
+    """Return the `params` argument of a torch optimizer, with those in `apart` in a group without weight decay."""
     if not apart:
         return list(parameters)
     alone = set(apart)

@@ -1,4 +1,4 @@
-"""Tracing of channels through a network's graph: the units that each value's channels come from."""
+"""Queries on a model's torch.fx graph: its output layer, and the units that each layer's input channels come from."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 _CAT: Final = (torch.cat, torch.concat, torch.concatenate)
 
 _TRACING: Final = Lock()
-"""Held while torch.fx traces: it changes `nn.Module` meanwhile, and two threads would leave it changed."""
+"""Held while torch.fx traces: it patches `nn.Module` meanwhile, and two threads at once would leave it patched."""
 
 
 class _Tracer(fx.Tracer):
@@ -28,7 +28,7 @@ class _Tracer(fx.Tracer):
 
 
 def graph_of(model: nn.Module) -> fx.Graph | None:
-    """Return the network's torch.fx graph, or None where its forward pass depends on values."""
+    """Return the model's torch.fx graph, or None if it cannot be traced, as with data-dependent control flow."""
     try:
         with _TRACING:
             return _Tracer().trace(model)
@@ -49,7 +49,7 @@ def used_once(model: nn.Module, graph: fx.Graph) -> set[str]:
 
 
 def chain_of(model: nn.Module) -> fx.Graph:
-    """Return a substitute graph for a network that has none: its leaf modules in a chain, in order of registration."""
+    """Return a fallback graph for an untraceable model: its leaf modules in a chain, in order of registration."""
     graph = fx.Graph()
     node = graph.placeholder("x")
     for name, module in model.named_modules():
@@ -60,7 +60,7 @@ def chain_of(model: nn.Module) -> fx.Graph:
 
 
 def reached(starts: Iterable[fx.Node], stop: Callable[[fx.Node], bool]) -> list[fx.Node]:
-    """Return the nodes that values from `starts` reach, nearest first; nodes where `stop` is true pass nothing on."""
+    """Return the nodes downstream of `starts`, nearest first, without going past nodes for which `stop` is true."""
     first = list(starts)
     queue = list(first)
     for node in queue:  # the list grows while it is read
@@ -72,14 +72,14 @@ def reached(starts: Iterable[fx.Node], stop: Callable[[fx.Node], bool]) -> list[
 def followed(model: nn.Module, outputs: Mapping[str, Tensor | None]) -> dict[str, Tensor]:
     """Return the units of the input channels of each leaf module, by its name, where they are known.
 
-    Values pass through operations that keep channels in place: activations, pooling, normalisation. A concatenation
+    Values pass through operations that keep channels in place: activations, pooling, normalization. A concatenation
     along the channels has the units of all parts. A sum has the units of its first term: the branch in a ResNet, and
     the shortcut in a wide ResNet, which writes the sum the other way round. Other changes of the channels are not
-    detected here: callers compare the numbers of channels. If the network has no graph, each child module is followed
+    detected here: callers compare the numbers of channels. If the model has no graph, each child module is followed
     by itself.
 
     Args:
-        model: The network.
+        model: The model.
         outputs: The units of each module's output channels, by its name; None for a module that keeps its input
             channels.
     """
@@ -110,7 +110,7 @@ def followed(model: nn.Module, outputs: Mapping[str, Tensor | None]) -> dict[str
 
 
 def last_layer(model: nn.Module, kinds: tuple[type[nn.Module], ...]) -> str | None:
-    """Return the name of the last layer of these kinds before the network's output, or None.
+    """Return the name of the last layer of these kinds before the model's output, or None.
 
     The graph is followed back from the output. Without a graph, the layer that was registered last is returned.
     """

@@ -1,4 +1,4 @@
-"""Signs of training in a network's weights."""
+"""A heuristic that detects from a model's weights whether it is pretrained."""
 
 import math
 from typing import TYPE_CHECKING, Final
@@ -7,17 +7,18 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
 
 MARGIN: Final = 3.0
-"""Independent weights, n x m with deviation s, have a norm above s (sqrt(n) + sqrt(m) + t) with a probability of at
-most exp(-t^2 / 2); in fact it is far smaller at this margin."""
+"""An n x m matrix of independent weights with standard deviation s has a spectral norm above s (sqrt(n) + sqrt(m) + t)
+with a probability of at most exp(-t^2 / 2). This is t; at this margin the real probability is far below the bound.
+"""
 STEPS: Final = 20
 """Steps of the power iteration. A direction 1.2 times stronger than all others is found to within a thousandth."""
 
 
 def has_learnt(model: "nn.Module") -> bool:
-    """Return whether a network seems to have been trained.
+    """Return whether a model appears to have been trained.
 
-    What a layer has learnt shows as directions in which its weights are stronger than independent draws can be. After
-    five epochs on the digits every network has at least one such layer; networks as initialised by torch have none.
+    Training leaves directions in which a layer's weights are stronger than independent draws can be. After five epochs
+    on the digits every model has at least one such layer; with torch's default initialization it has none.
     """
     from torch.nn import Parameter
 
@@ -34,7 +35,7 @@ def has_learnt(model: "nn.Module") -> bool:
 
 
 def _norm(matrix: "Tensor") -> float:
-    """Return the 2-norm of a matrix, or a little less, by a power iteration: exactly, it takes minutes."""
+    """Estimate the spectral norm from below, by power iteration; the exact value can take minutes."""
     import torch
 
     chance = torch.Generator().manual_seed(0)

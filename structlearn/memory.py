@@ -1,4 +1,4 @@
-"""Reuse of the memory of tensors: on a CPU, new memory costs as much as the work on it."""
+"""Reuse of tensor memory: on a CPU, a new allocation costs as much as the computation on it."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ if TYPE_CHECKING:
 
 
 class Room:
-    """Memory on a CPU that is used again in each step. It is not copied with the network that it is for.
+    """A pool of CPU tensors that are reused in each step. A copy or pickle of the pool is empty.
 
     Args:
-        most: number of tensors that are kept.
+        most: Maximum number of tensors to keep.
     """
 
     def __init__(self, most: int = 2) -> None:
@@ -25,7 +25,7 @@ class Room:
         self._made: list[Tensor] = []
 
     def take(self, like: Tensor) -> Tensor:
-        """Return memory with the layout of a tensor that is not in use elsewhere."""
+        """Return an uninitialized tensor with the layout of `like`, whose memory is not in use elsewhere."""
         if like.device.type != "cpu" or torch.compiler.is_compiling():  # there torch reuses memory by itself
             return torch.empty_like(like)
         layout = (like.shape, like.dtype, like.stride())
@@ -44,7 +44,7 @@ class Room:
 
 
 def is_alone(gradients: tuple[Tensor | None, ...], place: int) -> bool:
-    """Whether only autograd holds this gradient. Then it may be changed in place, as torch does to add two gradients.
+    """Return whether only autograd references a gradient. It may then be modified in place, as torch does to sum two.
 
     Args:
         gradients: The arguments of an autograd function's `backward`. No other variable may refer to the gradient yet.
@@ -55,10 +55,10 @@ def is_alone(gradients: tuple[Tensor | None, ...], place: int) -> bool:
 
 
 def _held(tensors: Sequence[Tensor | None], place: int) -> tuple[int, ...] | None:
-    """Return how often Python and torch hold a tensor, and how often any tensor holds its memory.
+    """Return the reference counts of a tensor in Python and in torch, and that of its storage.
 
-    A detached or reshaped tensor shares the memory. These counts differ between versions, so they are compared with
-    those of a tensor that is known to be held once.
+    A detached or reshaped tensor shares the storage. The counts differ between versions, so callers compare them with
+    those of a tensor that is known to have a single owner.
     """
     if len(tensors) <= place or tensors[place] is None or torch.compiler.is_compiling():
         return None

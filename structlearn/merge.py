@@ -1,4 +1,4 @@
-"""Batch normalisations merged into the layers before them, after training, and taken out again."""
+"""Merging of BatchNorms into the preceding layers for inference, and its inverse."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TOLERANCE: Final = 1e-4
 
 
 class Merged(NamedTuple):
-    """A BatchNorm that was merged into a layer: what it takes to get both back."""
+    """The data needed to undo the merging of a BatchNorm into a layer."""
 
     layer: str
     """Name of the layer."""
@@ -44,13 +44,13 @@ def merge_batch_norms(model: nn.Module, example: Tensor, merged: dict[str, Merge
     if it comes first, if it follows an activation, a sum or a concatenation, if it has no running statistics, or if its
     layer's output or weights have other uses; if either has a hook, a parametrization, its own forward pass or weights
     in 16 bits; and if merging it changes the outputs for random inputs. All of them are kept if the forward pass
-    depends on values, since the network's graph is then unknown.
+    depends on values, since the model's graph is then unknown.
 
     Args:
-        model: The network, in evaluation mode. Its output stays the same up to rounding; it is no longer suited to
+        model: The model, in evaluation mode. Its output stays the same up to rounding; it is no longer suited to
             training.
-        example: A batch that the network can be called with.
-        merged: Gets what was merged, by the BatchNorms' names; see :func:`unmerged`.
+        example: A batch that the model can be called with.
+        merged: If given, receives the merged BatchNorms by name; see :func:`unmerge_batch_norms`.
     """
     pairs = _pairs(model, example)
     if not pairs:
@@ -84,7 +84,7 @@ def _pairs(model: nn.Module, example: Tensor) -> dict[str, str]:
 
 
 def _fit(layer: Any, norm: Any) -> bool:
-    """Return whether both modules compute just what torch's own do, with running statistics and in full precision."""
+    """Return whether both are unmodified torch modules, with fixed running statistics and in full precision."""
     if type(layer) not in (nn.Linear, *CONVOLUTIONS) or not isinstance(norm, BATCH_NORMS):
         return False
     plain = type(norm).forward in {each.forward for each in BATCH_NORMS} and not is_parametrized(norm)
@@ -114,7 +114,7 @@ def _try_merging(
 
 
 def _takes_a_matrix(model: nn.Module, modules: Mapping[str, nn.Module], example: Tensor) -> set[str]:
-    """Return the BatchNorms with input [samples, channels]; after a linear layer, others normalise another axis."""
+    """Return the BatchNorms with input [samples, channels]; after a linear layer, others normalize another axis."""
     found: set[str] = set()
 
     def look(name: str, given: tuple[Any, ...]) -> None:
@@ -134,11 +134,11 @@ def _takes_a_matrix(model: nn.Module, modules: Mapping[str, nn.Module], example:
 
 
 def unmerged(tensors: Mapping[str, Tensor], merged: Mapping[str, Merged]) -> dict[str, Tensor]:
-    """Return a network's tensors as they were before its BatchNorms were merged, up to rounding.
+    """Return a model's tensors as they were before its BatchNorms were merged, up to rounding.
 
     Args:
-        tensors: The `state_dict()` of a network that :func:`merge_batch_norms` has changed.
-        merged: What was merged. Weights of channels with the scale 0 are lost, and stay 0.
+        tensors: The `state_dict()` of a model that :func:`merge_batch_norms` has changed.
+        merged: The merged BatchNorms, by name. Weights of channels with the scale 0 cannot be recovered, and stay 0.
     """
     found = dict(tensors)
     for name, (layer, bias, eps, numbers) in merged.items():

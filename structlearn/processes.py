@@ -1,4 +1,4 @@
-"""The processes of a torch.distributed group, which train one network in step; or this process alone."""
+"""Collective operations on the default torch.distributed group. Without a group they are no-ops."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from torch import Tensor, distributed, nn
 
 
 def others() -> bool:
-    """Return whether this process is one of several in a group."""
+    """Return whether this process belongs to an initialized group of more than one rank."""
     return distributed.is_available() and distributed.is_initialized() and distributed.get_world_size() > 1
 
 
 def agree(value: Any, device: torch.device) -> Any:
-    """Return rank 0's value on all ranks, or the value itself where there are no others.
+    """Broadcast a JSON-serializable value from rank 0, and return it; without a group, return the value itself.
 
-    The value is sent as JSON: nothing is unpickled.
+    The value is sent as JSON, so nothing is unpickled.
 
     Args:
-        value: A plain value.
-        device: Device for the message; NCCL needs one of the process's own.
+        value: The value.
+        device: Device for the message; NCCL needs this process's own GPU.
     """
     if not others():
         return value
@@ -34,10 +34,10 @@ def agree(value: Any, device: torch.device) -> Any:
 
 
 class Processes:
-    """Collective operations on values of any device. A subclass may take another way than torch.distributed.
+    """Collective operations for tensors on any device. A subclass may use another transport than torch.distributed.
 
     Args:
-        device: Device for messages. Where NCCL alone carries them, the CPU stands for the current CUDA device.
+        device: Device for messages. If the only backend is NCCL, the CPU is replaced by the current CUDA device.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -45,11 +45,11 @@ class Processes:
         self._device = torch.device("cuda", torch.cuda.current_device()) if only_cuda else device
 
     def agree(self, value: Any) -> Any:
-        """Return rank 0's plain value."""
+        """Broadcast a JSON-serializable value from rank 0, and return it."""
         return agree(value, self._device)
 
     def first(self, values: Tensor) -> Tensor:
-        """Return rank 0's tensor, on the device of this one."""
+        """Broadcast a tensor from rank 0, and return it on the device of `values`."""
         if not others():
             return values
         message = values.to(self._device, copy=True).contiguous()
@@ -57,12 +57,12 @@ class Processes:
         return message.to(values.device)
 
     def align(self, model: nn.Module) -> None:
-        """Give a network the parameters of rank 0's."""
+        """Overwrite a model's parameters with those of rank 0."""
         for parameter in model.parameters():
             parameter.detach().copy_(self.first(parameter.detach()))
 
     def total(self, values: Tensor) -> Tensor:
-        """Return the sum of all ranks' tensors, on the device of this one."""
+        """All-reduce a tensor, and return the sum on the device of `values`."""
         if not others():
             return values
         message = values.to(self._device, copy=True).contiguous()

@@ -1,4 +1,4 @@
-"""A network's answers in other units, by its last layer where that is a linear one."""
+"""Affine rescaling of a model's outputs, folded into its last layer where possible."""
 
 from __future__ import annotations
 
@@ -17,23 +17,23 @@ KINDS: Final = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
 
 
 def rescale(model: nn.Module, scale: Tensor, shift: Tensor) -> None:
-    """Make a network answer with `scale * answer + shift`, in place.
+    """Make a model return `scale * output + shift`, in place.
 
-    Its last layer does it if the network's answer is that of a linear layer or a convolution with a bias. Otherwise, as
-    after an activation, it is done to the answer when the network is called; the model gets two buffers for it.
+    The map is folded into the last layer if the output comes directly from a linear layer or a convolution with a bias.
+    Otherwise, as after an activation, a forward hook applies it, and the model gets two buffers.
 
     Args:
-        model: The network.
-        scale: Factor for an answer without its first axis, the batch: of one number for each output, (D,), or for each
-            channel of a map, (C, 1, 1), or of one number for all.
-        shift: Added to it, of the same shape.
+        model: The model.
+        scale: Factor that broadcasts to one sample's output: (D,) for each output, (C, 1, 1) for each channel of a
+            feature map, or a single number.
+        shift: Offset, of the same shape.
     """
     if not fold(model, scale, shift):
         rescale_by_hook(model, scale, shift)
 
 
 def rescale_by_hook(model: nn.Module, scale: Tensor, shift: Tensor) -> None:
-    """Do as :func:`rescale` without changing a layer: by a hook and two buffers, in float32 at least."""
+    """Apply :func:`rescale_outputs` without changing a layer: by a hook and two buffers, in float32 at least."""
     like = next(model.parameters(), torch.zeros(()))
     dtype = torch.promote_types(like.dtype.to_real(), torch.float32)
     model.register_buffer("answer_scale", scale.to(like.device, dtype))
@@ -48,7 +48,7 @@ def _scaled(model: Any, _: Any, answer: Tensor) -> Tensor:
 
 @torch.no_grad()
 def fold(model: nn.Module, scale: Tensor, shift: Tensor) -> bool:
-    """Do as :func:`rescale` in the last layer, and return True; or change nothing and return False."""
+    """Fold the map of :func:`rescale_outputs` into the last layer, or return False if that is impossible."""
     name = last_linear(model)
     if name is None:
         return False
@@ -63,9 +63,9 @@ def fold(model: nn.Module, scale: Tensor, shift: Tensor) -> bool:
 
 
 def last_linear(model: nn.Module) -> str | None:
-    """Return the name of the linear layer or convolution whose output is the network's answer, or None.
+    """Return the name of the linear layer or convolution that produces the model's output, or None.
 
-    It is one of torch's own without hooks, and its weights serve nothing else.
+    The layer must be one of torch's own, without hooks, and its weights must have no other use.
     """
     with preserved(model):
         graph, modules = graph_of(model), dict(model.named_modules())

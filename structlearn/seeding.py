@@ -1,7 +1,7 @@
-"""Streams of random numbers, one for each purpose: pure functions of the master seed.
+"""Random number streams, one for each purpose, as pure functions of the master seed.
 
-Every random number of a run comes from a stream named here. So a resumed run, or one with a new purpose, draws the same
-numbers as before for all other purposes.
+This module alone creates a run's streams, and every random number of a run comes from one of them. So resuming a run,
+or adding a new purpose, leaves the numbers of all other purposes unchanged.
 """
 
 from typing import Any, Literal
@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 Uniforms = npt.NDArray[np.float64]
 
-# The place in this tuple is the stream's number: append, never reorder.
+# The index in this tuple identifies the stream: append, never reorder.
 PURPOSES = (
     "init", "split", "subset", "order", "augment", "forward", "exchange", "test", "heads", "rates", "pruning", "data",
     "probe", "sparsity", "landscape", "spectrum",
@@ -39,7 +39,7 @@ Purpose = Literal[
 def seed_for(seed: int, purpose: Purpose, *keys: int) -> int:
     """Return a 63-bit seed for one purpose, and for keys such as epoch, step and rank.
 
-    numpy's SeedSequence hashes its words so that neighbouring keys give unrelated streams
+    numpy's SeedSequence hashes its words so that neighboring keys give unrelated streams
     (M. O'Neill's seed_seq; see numpy's "Parallel random number generation").
     """
     sequence = np.random.SeedSequence(entropy=seed, spawn_key=(PURPOSES.index(purpose), *keys))
@@ -47,22 +47,22 @@ def seed_for(seed: int, purpose: Purpose, *keys: int) -> int:
 
 
 def generator(seed: int, purpose: Purpose, *keys: int) -> np.random.Generator:
-    """A numpy generator for one purpose and keys: the same numbers on every platform and device."""
+    """Return a numpy generator for one purpose and keys; it gives the same numbers on every platform and device."""
     return np.random.Generator(np.random.PCG64(seed_for(seed, purpose, *keys)))
 
 
 def uniforms(seed: int, purpose: Purpose, epoch: int, samples: npt.NDArray[np.int64], count: int) -> Uniforms:
-    """Return uniform numbers in [0, 1) for single samples, (len(samples), count).
+    """Return uniform numbers in [0, 1) for each sample, with the shape (len(samples), count).
 
-    Each row is a pure function of seed, purpose, epoch and the sample's number, whatever else is asked for. The numbers
-    are those of SplitMix64 (Steele, Lea and Flood 2014), whose n-th number needs none before it.
+    Each row is a pure function of seed, purpose, epoch and the sample's index, independent of the other samples. The
+    generator is SplitMix64 (Steele, Lea and Flood 2014), which computes its n-th number without the earlier ones.
 
     Args:
-        seed: the master seed.
-        purpose: what the numbers are for.
-        epoch: the epoch.
-        samples: numbers of the samples.
-        count: numbers for each sample, at most 256.
+        seed: The master seed.
+        purpose: The stream.
+        epoch: The epoch.
+        samples: Indices of the samples.
+        count: Number of values for each sample, at most 256.
     """
     assert 0 < count <= 256, f"{count} numbers for each sample"
     places = (samples.astype(np.uint64)[:, None] << np.uint64(8)) + np.arange(1, count + 1, dtype=np.uint64)

@@ -1,8 +1,8 @@
-"""The units of a network: one table that learning rates, norms and pruning share.
+"""The units of a model: one table that learning rates, norms and pruning share.
 
 A unit is an output of a layer that can be removed: an output row of a linear layer, a filter of a convolution, a cell
 of an LSTM (Wolinski 2020, section 2.4.3), a column of an embedding. All its incoming parameters belong to it, its bias
-included, and the scale and shift of the normalisation that follows it.
+included, and the scale and shift of the normalization that follows it.
 
 | layer | its units | coupled with them |
 |---|---|---|
@@ -12,7 +12,7 @@ included, and the scale and shift of the normalisation that follows it.
 | Embedding, EmbeddingBag | columns | |
 | LSTM, GRU, RNN | cells, of each layer and direction; rows of projections | all gate rows, and their biases |
 | MultiheadAttention | rows of the input projections | their biases |
-| BatchNorm, InstanceNorm, GroupNorm, LayerNorm, PReLU | the units that they normalise (:mod:`structlearn.flow`) | |
+| BatchNorm, InstanceNorm, GroupNorm, LayerNorm, PReLU | the units that they normalize (:mod:`structlearn.flow`) | |
 | modules with a true attribute `follows` (switches) | units of the layer that they are part of, or of their input | |
 | anything else with parameters | axis 0 of each tensor | |
 """
@@ -40,12 +40,12 @@ NORMS: Final = (_NormBase, nn.GroupNorm, nn.LayerNorm, nn.PReLU)
 
 @dataclass
 class Units:
-    """All units of a network, numbered consecutively.
+    """The consecutive indices of all units (neurons, channels, cells) of a model.
 
     Attributes:
-        layers: The numbers of each layer's units, by the layer's name.
-        index: The unit number of each entry of each parameter, by the parameter's name: int64, in a shape that
-            broadcasts to the parameter's. A linear layer's weight (n, m) has an index (n, 1).
+        layers: The indices of each layer's units, by layer name.
+        index: The unit index of each entry of each parameter, by parameter name: int64, in a shape that broadcasts to
+            the parameter's. A linear layer's weight (n, m) has an index (n, 1).
     """
 
     layers: dict[str, range] = field(default_factory=dict)
@@ -55,14 +55,14 @@ class Units:
         return max((numbers.stop for numbers in self.layers.values()), default=0)
 
     def add(self, layer: str, count: int) -> Tensor:
-        """Number `count` new units of a layer, and return their numbers."""
+        """Append `count` units for a layer, and return their indices."""
         start = len(self)
         self.layers[layer] = range(start, start + count)
         return torch.arange(start, start + count)
 
 
 def units(model: nn.Module) -> Units:
-    """Return the table of a network: every parameter (shared ones once), and the units its entries belong to."""
+    """Return the table that assigns each entry of a model's parameters to a unit. Shared parameters appear once."""
     table = Units()
     first = {parameter: name for name, parameter in reversed(list(model.named_parameters(remove_duplicate=False)))}
     norms: dict[str, nn.Module] = {}
@@ -169,7 +169,7 @@ def _of_whole(table: Units, name: str, model: nn.Module) -> Tensor | None:
 
 
 def _couple(table: Units, name: str, module: nn.Module, candidates: tuple[Tensor | None, ...]) -> None:
-    """Assign a normalisation's scale and shift, or a switch's factor, to the units that it acts on.
+    """Assign a normalization's scale and shift, or a switch's factor, to the units that it acts on.
 
     The candidates are, in this order: the units of the layer that the module is part of, those that the flow of values
     gives, and those of the last layer before it. The first candidate with as many units as the parameter has entries is
@@ -194,7 +194,7 @@ def _join(name: str, key: str) -> str:
 
 
 def largest(table: Units, name: str, values: Tensor) -> Tensor:
-    """Return the largest absolute value of a parameter for each entry of its index; NaN stays."""
+    """Return the largest absolute value in `values` for each entry of the parameter's index; NaN propagates."""
     index = table.index[name]
     axes = [axis for axis in range(values.dim()) if index.shape[axis] == 1 < values.shape[axis]]
     size = prod(values.shape[axis] for axis in axes)

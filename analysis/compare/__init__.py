@@ -1,1 +1,1 @@
-"""Comparisons of settings: paired differences, effects of keys, Pareto fronts, and scores at the rungs of halving."""
+"""Compare settings: paired differences, hyperparameter importance, Pareto fronts, halving rungs and noise scales."""

@@ -1,4 +1,4 @@
-"""Which key matters: the share of a score's variance over a search that each key explains by itself.
+"""Hyperparameter importance: the share of a score's variance over a search that each key explains by itself.
 
 The estimand is the first-order Sobol index, Var(E[score | key]) / Var(score), for keys that are drawn independently.
 The score is fitted by least squares as a sum of one function for each key: a constant for each value, or a polynomial
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
     from numpy.typing import ArrayLike
 
 LEVELS: Final = 5
-"""Number of values up to which a number is taken as a choice."""
+"""Maximum number of distinct values for which a numeric key is treated as categorical."""
 SPARE: Final = 8
-"""Number of settings that are needed beyond the number of fitted coefficients."""
+"""Minimum number of settings beyond the number of fitted coefficients."""
 _LITTLE: Final = 0.05
 _BREAKPOINT_LEVELS: Final = (0.5, 0.01, 0.01, 0.01)
 """Significance levels of the first and of further breakpoints. A missed cliff costs more than one needless breakpoint,
@@ -39,9 +39,9 @@ _COEFFICIENTS: Final = 50  # of one key at most
 
 
 def factors(values: pd.DataFrame) -> pd.DataFrame:
-    """Return the columns that vary, for `effects`.
+    """Return the columns that vary, as input for `key_importance`.
 
-    Lists of numbers that have many values become a column for each entry. Keys that always change together become one.
+    Lists of numbers with many distinct values become one column per entry. Keys that always change together are merged.
     """
     columns: dict[str, list[Any]] = {}
     for name, column in values.items():
@@ -62,17 +62,17 @@ def factors(values: pd.DataFrame) -> pd.DataFrame:
 
 
 def continuous(values: list[Any]) -> bool:
-    """Return whether a key's values are too many numbers to be taken as choices."""
+    """Return whether a key has too many distinct numbers to be treated as categorical."""
     return len(set(filter(is_number, values))) > LEVELS
 
 
 def effects(values: pd.DataFrame, score: ArrayLike) -> pd.DataFrame:
-    """Return one row for each key, the largest first: its `share` and a `verdict`.
+    """Return one row per key, most important first: its `share` of the variance, and a `verdict`.
 
     The columns `low` and `high` are NaN: there is no interval.
 
     Args:
-        values: A column for each key, and a row for each setting; NaN where a setting has no such key.
+        values: One column per key and one row per setting; NaN where a setting lacks the key.
         score: The finite score of each setting.
     """
     scores, names = np.asarray(score, dtype="float64"), list(values.columns)
@@ -120,7 +120,7 @@ def _shares(values: pd.DataFrame, scores: np.ndarray) -> dict[str, tuple[float, 
 
 
 def _with_breakpoints(bases: dict[str, np.ndarray], values: pd.DataFrame, scores: np.ndarray) -> dict[str, np.ndarray]:
-    """Return the keys' functions with the significant breakpoints added, the clearest first."""
+    """Add the significant breakpoints to the keys' basis functions, the most significant first."""
     ranks = {name: _ranks(own) for name in bases if continuous(own := values[name].tolist())}
     for level in _BREAKPOINT_LEVELS if ranks else ():
         span = _span(list(bases.values()), len(scores))
@@ -137,7 +137,7 @@ def _with_breakpoints(bases: dict[str, np.ndarray], values: pd.DataFrame, scores
 
 
 def _useful(bases: dict[str, np.ndarray], scores: np.ndarray) -> list[str]:
-    """Return the keys that forward selection takes, with BIC's penalty. Idle keys would widen all margins."""
+    """Return the keys chosen by forward selection under the BIC. Irrelevant keys would widen all margins."""
 
     def cost(names: list[str]) -> float:
         variances, rank = _residual([bases[name] for name in names], scores)
@@ -167,9 +167,9 @@ def _span(bases: list[np.ndarray], count: int) -> np.ndarray:
 
 
 def _basis(values: list[Any], degree: int) -> np.ndarray:
-    """Return the functions of one key as columns.
+    """Return the basis functions of one key as columns.
 
-    They are centred, and zero where the key is missing: a method's own keys take nothing from the choice of the method.
+    They are centered, and zero where the key is missing, so that a method's own keys do not absorb the method's effect.
     """
     present = np.array([not missing(value) for value in values])
     smooth = np.array([is_number(value) for value in values]) & continuous(values)

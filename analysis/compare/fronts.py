@@ -1,4 +1,4 @@
-"""The settings' scores against their size or inference time, with the Pareto front that validation chooses."""
+"""Scores of settings against model size or inference time, with the Pareto front chosen by validation."""
 
 from __future__ import annotations
 
@@ -35,15 +35,15 @@ def front_table(task: Task, cost: str) -> pd.DataFrame:
 
 
 def front_figure(task: Task, cost: str, names: Names, title: str, axis: str, width: float = WIDTH) -> Figure:
-    """Draw validation and test score against a cost. Of many settings, each method has a front of its own.
+    """Plot validation and test score against a cost. With many settings, each method gets its own front.
 
     Args:
         task: The runs.
-        cost: A column of them.
-        names: The methods are the values of its first key that differs, if they are few.
+        cost: The column of the runs to use as the cost.
+        names: Display labels. The methods are the values of its first differing key, if there are few of them.
         title: The text above the panels.
-        axis: The label of the cost.
-        width: In inches.
+        axis: The label of the cost axis.
+        width: Figure width in inches.
     """
     table = front_table(task, cost)
     methods = _methods(task, table, names)
@@ -88,7 +88,7 @@ def front_figure(task: Task, cost: str, names: Names, title: str, axis: str, wid
 
 
 def _methods(task: Task, table: pd.DataFrame, names: Names) -> list[str]:
-    """Return the method of each setting; nothing if there are few settings, or not few methods."""
+    """Return the method of each setting; empty if there are few settings or too many methods."""
     first = task.runs.drop_duplicates("group").set_index("group").loc[table["group"]]
     for name in names.keys:
         if (count := first[name].map(value_text).nunique()) > 1:

@@ -25,15 +25,15 @@ _COLUMNS: Final = ["group", "baseline", "measure", "pairs", "difference", "low",
 
 
 def differences(runs: pd.DataFrame, baseline: str, measure: str) -> pd.DataFrame:
-    """Return one row for each setting that shares a seed with the baseline: its mean difference from it.
+    """Return one row per setting that shares a seed with the baseline: its mean difference from the baseline.
 
-    Only finished runs with a finite score count. Runs with the same setting and seed are one sample, their mean.
-    With one pair there is no interval. Intervals are not corrected for the number of settings.
+    Only finished runs with a finite score count. Runs with the same setting and seed are averaged into one sample.
+    A single pair has no interval. Intervals are not corrected for multiple comparisons.
 
     Args:
-        runs: From `grouped`.
-        baseline: A value of their column `group`.
-        measure: A column of them.
+        runs: The result of `group_runs`.
+        baseline: A value of the column `group`.
+        measure: The column to compare.
     """
     counted = runs[finished(runs) & np.isfinite(runs[measure])]
     scores = counted.groupby(["group", "seed"], sort=False, as_index=False)[[measure]].mean()
@@ -55,7 +55,7 @@ def differences(runs: pd.DataFrame, baseline: str, measure: str) -> pd.DataFrame
 
 
 def shown(table: pd.DataFrame) -> pd.DataFrame:
-    """Return `differences` from one baseline for readers: accuracies in percentage points, an interval in one cell."""
+    """Format `paired_differences` for display: accuracies in percentage points, and the interval in one cell."""
     write = "{:+.2%}" if table["measure"].iloc[0] in HIGH else "{:+.3g}"
     texts = table[["difference", "low", "high"]].map(lambda value: write.format(value).rstrip("%").replace("-", "−"))
     interval = (texts["low"] + " to " + texts["high"]).where(table["pairs"] > 1, formats.MISSING)
@@ -63,7 +63,7 @@ def shown(table: pd.DataFrame) -> pd.DataFrame:
 
 
 def difference_figure(table: pd.DataFrame, title: str, width: float = WIDTH) -> Figure:
-    """Draw each row of `differences` as a point with its interval; filled where the difference is clear."""
+    """Plot each row of `paired_differences` as a point with its interval, filled if the difference is clear."""
     measure, pairs = table["measure"].iloc[0], table["pairs"]
     scale, unit, sides = (100, " (points)", "← worse, better →") if measure in HIGH else (1, "", "← better, worse →")
     labels = table["group"] if pairs.min() == pairs.max() else table["group"] + " (n = " + pairs.astype(str) + ")"

@@ -1,4 +1,4 @@
-"""Runs that halving has paused at a rung, compared with the others after the same number of epochs."""
+"""Compare runs that successive halving has paused with the others, after the same number of epochs."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ if TYPE_CHECKING:
 
 
 def scores_at(runs: pd.DataFrame, epochs: pd.DataFrame, measure: str, epoch: int) -> pd.Series[float]:
-    """Return each run's score at an epoch; NaN if it has not come so far, or has diverged by then.
+    """Return each run's score at an epoch; NaN if the run has not reached it, or has diverged by then.
 
-    As in halving itself, a run that was done earlier counts with its result.
+    As in halving itself, a run that finished earlier counts with its final score.
     """
     if measure.endswith("task_loss"):  # runs without a custom loss have it as their loss
         epochs = epochs.assign(**{measure: epochs[measure].fillna(epochs[measure.replace("task_", "")])})
@@ -29,10 +29,10 @@ def scores_at(runs: pd.DataFrame, epochs: pd.DataFrame, measure: str, epoch: int
 
 
 def rung_table(task: Task, epochs: pd.DataFrame) -> pd.DataFrame:
-    """Return one row for each setting and each rung that it has reached, and for the last epoch of the longest run.
+    """Return one row per setting and rung that it has reached, and for the last epoch of the longest run.
 
-    A row has the mean and standard deviation of the score over the runs that came so far. Settings that came furthest
-    are first, and of these the best.
+    A row has the mean and standard deviation of the score over the runs that got that far. Rows are sorted by epoch,
+    descending, and then from best to worst.
     """
     runs, measure = task.runs, task.chosen_by
     parts = []
@@ -45,7 +45,7 @@ def rung_table(task: Task, epochs: pd.DataFrame) -> pd.DataFrame:
 
 
 def side_by_side(table: pd.DataFrame, measure: str) -> pd.DataFrame:
-    """Return a `rung_table` for readers, with a column for each epoch."""
+    """Format a `rung_table` for display, with one column per epoch."""
     texts = formatted(table[[measure, f"{measure}_std"]]).iloc[:, 0]
     if len(set(table["runs"])) > 1:
         texts += " (n = " + table["runs"].astype(str) + ")"

@@ -1,4 +1,4 @@
-"""The settings of a search with scores that can be compared, and the figure of what each key does."""
+"""The settings and comparable scores of a hyperparameter search, and the figure of each key's importance."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ _PANELS: Final = 6
 
 @dataclass(frozen=True)
 class Search:
-    """The settings of a search.
+    """The results of a hyperparameter search.
 
     Attributes:
-        settings: A row for each setting, from `factors`.
-        scores: The mean of each over its seeds; NaN if a run has diverged.
-        measure: The name of the score.
+        settings: One row per setting, from `varying_factors`.
+        scores: The mean score of each setting over its seeds; NaN if a run diverged.
+        measure: The name of the metric.
         epoch: The first rung, at which the scores are taken; None without halving.
     """
 
@@ -45,13 +45,13 @@ class Search:
 
     @cached_property
     def effects(self) -> pd.DataFrame:
-        """The `effects` on the rank of the score: a few settings that fail would make up most of its variance."""
+        """The `key_importance` for the score's rank: a few failing settings would dominate the raw score's variance."""
         ranks = pd.Series(self.scores).rank(ascending=self.measure not in HIGH, na_option="bottom")
         return effects(self.settings, ranks)
 
 
 def search(task: Task, epochs: pd.DataFrame, names: Names) -> Search:
-    """Return the settings of a task that have a result. Those that failed to learn count: they show where it ends."""
+    """Return the settings of a task that have a result. Runs that failed to learn count: they show the limits."""
     runs, first = task.runs, min(rungs(task.runs), default=None)
     diverged = runs["failed"] == "diverged"
     if first is None:
@@ -106,7 +106,7 @@ def effect_figure(found: Search, title: str, width: float = WIDTH) -> Figure:
 
 
 def _panel(axes: Axes, column: pd.Series[str], scores: np.ndarray, outside: np.ndarray, inches: float) -> None:
-    """Draw the scores against one key, with the median of each choice, or of each range of numbers."""
+    """Plot the scores against one key, with the median of each category or numeric range."""
     values = column.tolist()
     smooth = continuous(values)
     there = np.array([is_number(value) if smooth else True for value in values])

@@ -8,7 +8,7 @@ from functools import cache
 
 @cache
 def critical(freedom: int, level: float = 0.95) -> float:
-    """Return the t for which P(|T| < t) is the level, with so many degrees of freedom."""
+    """Return the t with P(|T| < t) = `level` for Student's distribution with `freedom` degrees of freedom."""
     low, high = 0.0, math.pi / 2
     for _ in range(60):
         middle = (low + high) / 2

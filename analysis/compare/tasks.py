@@ -1,4 +1,4 @@
-"""Sets of runs whose scores can be compared: those on one data set."""
+"""Split runs into tasks: sets of runs on one dataset, whose scores can be compared."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _DATA: Final = tuple(f"config.data.{key}" for key in ("name", "root", "task", "t
 
 @dataclass(frozen=True)
 class Task:
-    """The runs on one data set, from `grouped`, and its name."""
+    """A task: the runs on one dataset, from `group_runs`, and its name."""
 
     name: str
     runs: pd.DataFrame
@@ -37,13 +37,13 @@ class Task:
 
     @cached_property
     def chosen_by(self) -> str:
-        """The measure that decides: validation accuracy, or loss; without any validation, the test's."""
+        """The selection metric: validation accuracy or loss, or the test score if there is no validation split."""
         scores = self.runs[tables.score_columns(self.runs)]
         return tables.deciding(self.settings) or tables.deciding(scores) or "valid_loss"
 
     @property
     def tested(self) -> str:
-        """The same measure on the test data, if there are any."""
+        """The same metric on the test split, if there is one."""
         name = self.chosen_by.replace("valid", "test")
         return name if name in self.settings and self.settings[name].notna().any() else self.chosen_by
 
@@ -54,7 +54,7 @@ class Task:
 
 
 def tasks(runs: pd.DataFrame, names: Names) -> list[Task]:
-    """Split runs from `grouped` by their data; regressions also by their loss, unless all have a mean squared error."""
+    """Split runs from `group_runs` by dataset; regressions also by loss, unless all have a mean squared error."""
     data = runs[[*(name for name in runs.columns if name.startswith(_DATA)), *groups.loss_columns(runs)]].copy()
     if "config.data.name" not in data:
         return [Task("all runs", runs)]
@@ -87,5 +87,5 @@ def _file_name(root: object) -> str:
 
 
 def _searched(runs: pd.DataFrame, name: str) -> bool:
-    """Return whether a column is an option of the user's data with a value that only one setting has."""
+    """Return whether a column is an option of a custom dataset with a value that only one setting has."""
     return name.startswith("config.data.options") and runs.groupby(runs[name].map(repr))["group"].nunique().min() < 2

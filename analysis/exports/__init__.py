@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class _Kind(NamedTuple):
-    """A kind of export: its files by name, the module that it needs, a pattern for the files of an earlier one."""
+    """An export format: a generator of its files, the module it needs, and a glob for the files of earlier exports."""
 
     files: Callable[[Records], Iterator[tuple[str, bytes]]]
     library: str
@@ -36,7 +36,7 @@ KINDS: Final = tuple(_KINDS)
 
 
 class ExportError(ValueError):
-    """Error for an export that cannot be made; its message says what to do."""
+    """An export cannot be made. The message says what to do."""
 
 
 def check(kind: str) -> None:

@@ -1,6 +1,6 @@
-"""Runs as trackers of experiments take them: settings, results, and points of curves.
+"""Convert runs to what experiment trackers expect: config, summary results, and points of curves.
 
-These files are made to be shared. So they leave out what may name a machine or a user: folders, errors, devices.
+Exports are meant to be shared, so they omit anything that may identify a machine or a user: folders, errors, devices.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ _CURVES: Final = {
 }
 """Frames that hold curves over each axis, with the section in which their curves are shown."""
 _LONG: Final = {"structure": ("layer", "width"), "alrao": ("head", "probability")}
-"""Frames with a row for each curve and point: the columns of the curve's name and of its value."""
+"""Frames in long format, with one row per curve and point: the columns of the curve's name and of its value."""
 _FOLDERS: Final = re.compile(r'(?:^|(?<="))(?:~\w*|\.\.)?/(?:[^"]*/)?(?=[^/"])')
-"""Folders of a path that leaves the working directory, alone or within a list."""
+"""Matches the folders of a path outside the working directory, alone or within a list."""
 
 
 class Point(NamedTuple):
-    """Values of curves at one epoch or step (`axis` says which), after so many seconds of training."""
+    """The values of all curves at one epoch or step (`axis` says which), after `seconds` of training."""
 
     seconds: float
     axis: str
@@ -40,7 +40,7 @@ class Point(NamedTuple):
 
 
 class History(NamedTuple):
-    """A run. Its results are the numbers in its row of `Records.runs`, and its points are in the order of time."""
+    """One run. `results` are the numbers in its row of `Records.runs`; `points` are sorted by time."""
 
     name: str
     run_id: str
@@ -98,7 +98,7 @@ def _points(frames: dict[str, dict[str, np.ndarray]]) -> Iterator[Point]:
 
 
 def _curves(frame: str, columns: dict[str, np.ndarray], axis: str) -> Iterator[tuple[str, np.ndarray, np.ndarray]]:
-    """Yield the name, the places on the axis, and the values of each curve in a frame."""
+    """Yield the name, the positions on the axis, and the values of each curve in a frame."""
     if frame in _LONG:
         names, values = (columns[each] for each in _LONG[frame])
         for name in dict.fromkeys(names.tolist()):
@@ -108,7 +108,7 @@ def _curves(frame: str, columns: dict[str, np.ndarray], axis: str) -> Iterator[t
 
 
 def _rising(steps: np.ndarray) -> list[int]:
-    """Return steps that go on where their count has fallen, as with more ranks: trackers would drop those before."""
+    """Make steps monotonic where the count fell, as after resuming with more ranks: trackers would drop points."""
     gaps = np.diff(steps, prepend=0)
     return [int(step) for step in np.where(gaps < 0, 1, gaps).cumsum()]
 
@@ -118,7 +118,7 @@ def _absent(value: object) -> bool:
 
 
 def _setting(value: object, seen: dict[str, dict[str, int]]) -> bool | int | float | str | None:
-    """Return a setting without its folders. Values of a key that differ in nothing else are numbered in `seen`."""
+    """Strip the folders from a config value. Values of a key that then collide are numbered, using `seen`."""
     if value is None or isinstance(value, int | float):
         return value
     short = _FOLDERS.sub("", str(value))

@@ -38,13 +38,13 @@ def drops(pruning: pd.DataFrame) -> pd.DataFrame:
 
 
 def smallest(rows: pd.DataFrame, points: float) -> pd.Series:
-    """The interval with the fewest units, among those that lose less than so many points; the narrowest with those."""
+    """Return the interval with the fewest units among those within the allowed loss; the narrowest of ties."""
     fine = rows[rows.lost < points]
     return fine[fine.units == fine.units.min()].iloc[-1]
 
 
 def shares(lost: pd.DataFrame) -> pd.DataFrame:
-    """For each layer and filling the share of units, %, that is enough for less than so many points lost."""
+    """Return, per layer and filling, the percentage of units that suffices to stay within the allowed loss."""
     rows = []
     for (place, of), layer in lost.groupby(["place", "of"]):
         row = {"layer": f"{place}", "units": f"{of}"}

@@ -2,8 +2,8 @@
 
     python experiments/alrao_robustness/run.py [FILE.yaml] [--seeds N]
 
-One row a run goes to ``results/runs.csv`` as soon as the run is done; a run that is there is not made again. Runs go
-seed by seed: what is broken off leaves whole seeds behind. All in this process, on one thread.
+Each finished run appends a row to ``results/runs.csv``; runs that already have a row are skipped. Runs are ordered by
+seed, so an interruption leaves complete seeds. Everything runs in this process, on one thread.
 """
 
 import copy
@@ -50,7 +50,7 @@ class Side(NamedTuple):
 
 
 class Score(NamedTuple):
-    """Mean loss, and share of right answers."""
+    """Mean loss and accuracy."""
 
     loss: float
     accuracy: float
@@ -139,7 +139,7 @@ def make_text(plan: dict[str, Any], folder: Path) -> Path:
 
 
 def load(plan: dict[str, Any], setting: dict[str, Any], seed: int, work: Path) -> tuple[DataSet, Any]:
-    """A setting's data under a seed, and their configuration. ``frame``: so many black pixels around each image."""
+    """Return a setting's data for a seed, and their configuration. ``frame`` pads each image with black pixels."""
     section = dict(setting["data"])
     if section["name"] == "text" and "root" not in section:
         section["root"] = str(make_text(plan, work / "text"))

@@ -2,7 +2,7 @@
 
     python experiments/alrao_sensitivity/run.py [FILE.yaml]
 
-One row a run goes to ``results/runs.csv`` as soon as the run is done; a run that is there is not made again. All in
+Each finished run appends a row to ``results/runs.csv``; runs that already have a row are skipped. Everything runs in
 this process, on one thread.
 """
 

@@ -59,7 +59,7 @@ class WhenPushed(Agenda):
 
 
 def pushes(seed: int, rho: float, steps: int, ranks: int) -> set[int]:
-    """The steps after which somebody pushes: every rank can tell what all draw."""
+    """Return the steps after which some rank pushes; every rank can reproduce the draws of all."""
     everyone = [Draws(seed, rank) for rank in range(ranks)]
     return {step for draws in everyone for step in range(1, steps + 1) if draws.at(step)[0] < rho}
 
@@ -121,7 +121,7 @@ class World:
         return apart.mean(dim=1).clamp_(min=0.0).numpy()
 
     def measured(self, every: int, pace_s: float) -> Iterator[tuple[int, Floats]]:
-        """Eps / dim after every so many steps; a step takes so many seconds at least (0: the ranks do not wait)."""
+        """Measure eps / dim at regular steps. A step takes at least the given seconds (0: the ranks do not wait)."""
         self.exchange.resume(0, 0)
         for step in range(1, self.steps + 1):
             begun = time.monotonic()

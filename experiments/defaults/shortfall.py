@@ -35,7 +35,7 @@ def distances(runs: pd.DataFrame) -> pd.DataFrame:
 
 
 def longer(results: Path) -> Iterator[Case]:
-    """Yield longer runs of what fell short, and of the defaults: they tell slow learning from a lasting loss."""
+    """Yield longer runs of what fell short, and of the defaults, to distinguish slow learning from a lasting loss."""
     for part, data in JUDGED:
         short = set(distances(read(results / f"{part}-{data}.csv")).query("short").index)
         for case in PARTS[f"{part}-{data}"]():

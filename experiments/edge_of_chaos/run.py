@@ -2,8 +2,8 @@
 
     python experiments/edge_of_chaos/run.py [FILE.yaml] [--only PART ...]
 
-Each section of the file is a part, and gives one table in ``results``. Trained runs are kept one by one: a run that is
-there is not made again. All in this process, on one thread, or on a GPU where there is one.
+Each section of the file is a part, and gives one table in ``results``. Trained runs are kept one by one: finished runs
+are skipped. Everything runs in this process, on one thread, or on a GPU where there is one.
 """
 
 import math
@@ -55,7 +55,7 @@ class Images:
         return Feed(self.dataset, self.config, DEVICE, seed=seed, rank=0, world_size=1)
 
     def perceptron(self, activation: str, layers: int, width: int, start: str, seed: int) -> nn.Module:
-        """Return a network with so many hidden layers, as a run builds it."""
+        """Return an MLP of the given depth, as a run builds it."""
         torch.manual_seed(seed_for(seed, "init"))
         shape, outputs = self.dataset.input_shape, self.dataset.outputs
         network = models.build("mlp", shape, outputs, widths=[width] * layers, activation=activation)
@@ -71,7 +71,7 @@ class Images:
 
 
 def growth(plan: Plan, images: Images) -> Found:
-    """The factor on the squared gradient over so many layers, measured, and as infinite width at q = 1 gives it."""
+    """Return the growth of the squared gradient over the layers: measured and predicted for infinite width at q = 1."""
     for name, start in product(plan["activations"], plan["starts"]):
         chi = 1.0 if start == "edge" else MeanField(activation_layer(name)).chi(1.0, gain(name))
         for seed in range(plan["seeds"]):
@@ -157,7 +157,7 @@ class Side(NamedTuple):
 
 
 def train(plan: Plan, side: Side, images: Images) -> dict[str, float]:
-    """Return the accuracies after so many steps of SGD with momentum 0.9; 0 for a run that diverges."""
+    """Return the accuracies after training by SGD with momentum 0.9; 0 for a run that diverges."""
     network = images.perceptron(side.activation, side.layers, plan["width"], side.start, side.seed).to(DEVICE)
     optimizer = torch.optim.SGD(network.parameters(), lr=side.rate, momentum=0.9, fused=True)
     feed, steps = images.feed(side.seed), plan["steps"]

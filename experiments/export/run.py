@@ -1,9 +1,9 @@
-"""Prune networks, export them and the whole ones, and have each file answer where nothing of structlearn is installed.
+"""Export pruned and unpruned models, and run each exported file in an environment without structlearn.
 
     python experiments/export/run.py [--pt2 PYTHON] [--onnx PYTHON] [--safetensors PYTHON]
 
-The Pythons are those of fresh environments with only torch, onnxruntime, or safetensors and numpy in them. What is done
-is not done again: a row goes to results/runs.csv when its network has answered.
+The Pythons are those of fresh environments with only torch, onnxruntime, or safetensors and numpy in them. A row is
+appended to results/runs.csv once its model has been checked; models that have a row are skipped.
 """
 
 import argparse
@@ -51,7 +51,7 @@ def trained(case: dict[str, Any], folder: Path) -> None:
 
 
 def answers(run: Path) -> tuple[torch.Tensor, torch.Tensor, float]:
-    """Images, what the network answers as it was trained, and its test accuracy in percent."""
+    """Return images, the trained model's outputs for them, and its test accuracy in percent."""
     config = frozen(run)
     assert config is not None
     found = Checkpoints(run / CHECKPOINTS, Alone(), run_id(config), 1, print).read_shared()
@@ -70,7 +70,7 @@ def answers(run: Path) -> tuple[torch.Tensor, torch.Tensor, float]:
 
 
 def check(kind: str, python: str, file: Path, x: torch.Tensor, expected: np.ndarray) -> tuple[float, str]:
-    """(the largest difference of what another Python answers with the file; the packages that it has)."""
+    """Run the file in another Python; return the largest difference of its outputs, and its installed packages."""
     inputs, outputs = file.with_suffix(".in"), file.with_suffix(".out")
     x.numpy().tofile(inputs)
     reader = (HERE / f"read_{kind}.py").resolve()

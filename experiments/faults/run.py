@@ -6,7 +6,7 @@ A trial starts ``structlearn train``, and one of its ranks meets one fault (SIGK
 one moment of one phase (see PHASES); ``early/inject.py`` makes it from inside that rank. Every
 cell of kind and phase gets as many trials, in random order. The next trial resumes what the last one left, until the
 run is done; then another begins in a new folder. One row a trial in results/trials.csv, written as it goes: a second
-call goes on where the first one ended. What the columns say is in README.md.
+call resumes where the first one ended. What the columns say is in README.md.
 """
 
 import argparse
@@ -107,7 +107,7 @@ def good_checkpoints(run_dir: Path) -> tuple[list[int], str]:
 
 
 def whole(run_dir: Path) -> bool:
-    """Is a run that says so done: every epoch recorded once, and trained?"""
+    """Return whether a run that claims to be done is complete: every epoch recorded once, and trained."""
     status, config = read_status(run_dir), frozen(run_dir)
     assert config is not None
     with h5py.File(run_dir / "record.h5", "r") as file:
@@ -116,7 +116,7 @@ def whole(run_dir: Path) -> bool:
 
 
 def told(kind: str, victim: int, run_dir: Path, errors: str, resumable: bool) -> bool:
-    """Does the command say what happened, to whom, and how to go on?"""
+    """Return whether the command reports what happened, to which rank, and how to resume."""
     again = "un the same command again" in errors
     if kind == "exception":
         log = run_dir / "logs" / f"rank-{victim:04d}.err"
@@ -141,13 +141,13 @@ def first_line(errors: str, run_dir: Path) -> str:
 
 
 def trial(run_dir: Path, ranks: int, fault: dict[str, Any], expected: int | None) -> dict[str, Any]:
-    """One start and one fault; what came of it.
+    """Start the run, inject one fault, and return the outcome.
 
     Args:
-        run_dir: the run's folder.
-        ranks: how many.
-        fault: what is done, to whom, when.
-        expected: the step that it must go on from; None: from the beginning.
+        run_dir: The run's folder.
+        ranks: The number of ranks.
+        fault: What is done, to which rank, and when.
+        expected: The step that the run must resume from; None for the beginning.
     """
     note = Path(fault["note"])
     note.unlink(missing_ok=True)

@@ -147,7 +147,7 @@ class Life:
     # --- training ------------------------------------------------------------------------------------------
 
     def start(self, state: Any) -> Any:
-        """The exchange of a run that starts, or goes on from what was saved."""
+        """Create the exchange of a run that starts, or resumes from the saved state."""
         world = self.world
         agenda = exchange.Agenda(world["steps"], world["every"], world["ranks"])
         made: Any = exchange.build(self.config, self.comm, self.model, self.optimizer, agenda)
@@ -157,7 +157,7 @@ class Life:
         return made
 
     def step(self) -> None:
-        """One step of this rank, at its own speed."""
+        """Take one asynchronous step on this rank."""
         begun = time.monotonic()
         world = self.world
         time.sleep(float(self.draw.uniform(0, 2)) * world["pace_s"] * world["speeds"][self.comm.rank])
@@ -196,7 +196,7 @@ class Life:
         return self.row(time.monotonic() - begun)
 
     def restart(self) -> None:
-        """Restore the saved state in a new exchange with messages of its own."""
+        """Restore the saved state into a new exchange with separate messages."""
         self.seen["restart"] += 1
         state = copy.deepcopy(self.exchange.state_dict())
         self.exchange.close()
@@ -310,7 +310,7 @@ class Life:
 
 
 def grouped(plan: dict[str, Any], seeds: range, size: int) -> Iterator[list[dict[str, Any]]]:
-    """Worlds that fit side by side into so many ranks, in the order of seeds."""
+    """Pack worlds side by side into the available ranks, in the order of their seeds."""
     group: list[dict[str, Any]] = []
     for seed in seeds:
         world = drawn(plan, seed)

@@ -4,10 +4,10 @@
     python experiments/gossip_chaos/run.py --transport tcp
     python experiments/gossip_chaos/run.py --transport shm --first 137 --runs 1      # one world again
 
-Writes one row a world to results/LIBRARY-TRANSPORT.csv; worlds that are there already are left out. The first
-violation ends it, with the seed that makes the world again: a mass, a count or a mean that is not what it must be, or a
-world that hangs. A drain that takes longer than the slowest rank's step and a second is told, counted, and goes into
-the exit code: it depends on what else the machine does, which the row's ``load`` says, more than on the seed.
+Writes one row a world to results/LIBRARY-TRANSPORT.csv; worlds that are there already are left out. The first violation
+ends it, with the seed that makes the world again: a mass, a count or a mean that is not what it must be, or a world
+that hangs. A drain that takes longer than the slowest rank's step and a second is reported, counted, and goes into the
+exit code: it depends on what else the machine does, which the row's ``load`` says, more than on the seed.
 """
 
 import json

@@ -2,7 +2,7 @@
 
     python experiments/halving/run.py [FILE.yaml]
 
-A seed draws the settings, the samples and the initial weights. What is done is not made again.
+A seed draws the settings, the samples and the initial weights. Finished runs are skipped.
 """
 
 import runpy

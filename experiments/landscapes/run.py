@@ -1,4 +1,4 @@
-"""Train the networks on this machine, and measure their landscapes. Started again, it goes on where it was.
+"""Train the networks on this machine, and measure their landscapes. A restart resumes.
 
 python experiments/landscapes/run.py [FILE.yaml] [--work DIR] [--results DIR] [--only depths batches seeds] [--ranks N]
 """

@@ -4,7 +4,7 @@
 
 For each filter of a layer the lowest cosine with another one of that layer (figure 3.1 there has these of AlexNet, and
 of random filters): at the start, where filters are random, and when the network is trained. After ``run.py``, whose
-rate it takes. One row a layer of a seed goes to ``results/opposite.csv``; what is there is not made again.
+rate it takes. One row a layer of a seed goes to ``results/opposite.csv``; existing rows are skipped.
 """
 
 from collections.abc import Iterator

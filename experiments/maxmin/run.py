@@ -4,7 +4,7 @@ After Blot 2018, table 3.1.
 
     python experiments/maxmin/run.py [FILE.yaml] [--results DIR]
 
-One row a run goes to ``results/runs.csv`` as soon as the run is done; a run that is there is not made again. First the
+Each finished run appends a row to ``results/runs.csv``; runs that already have a row are skipped. First the
 rate is chosen, one for all (as in Blot 2018), at one size, by the mean validation accuracy of both activations and all
 seeds.
 """

@@ -108,7 +108,7 @@ def network() -> nn.Module:
 
 @torch.no_grad()
 def accuracy(model: nn.Module, samples: Samples) -> float:
-    """Return the share of right answers in evaluation mode."""
+    """Return the accuracy in evaluation mode."""
     return float((model.eval()(samples.x).argmax(-1) == samples.y).double().mean())
 
 

@@ -1,9 +1,9 @@
-"""Measure the steps that each number of ranks needs, and predict from runs on two ranks where more stop paying.
+"""Measure the steps that each number of ranks needs, and predict from runs on two ranks where more stop helping.
 
 python experiments/noise_scale/run.py [FILE.yaml] [--work DIR] [--results DIR]
 
-W ranks in step follow one rank with W times the batch (tests/parallel/test_equivalence.py). So one process stands for
-them in the search, which has four learning rates for each batch.
+W synchronous ranks follow one rank with W times the batch (tests/parallel/test_equivalence.py). So one process stands
+for them in the search, which has four learning rates for each batch.
 """
 
 import math

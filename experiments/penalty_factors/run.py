@@ -5,12 +5,12 @@ After Wolinski 2020, sections 4.6 and 4.8.
     python experiments/penalty_factors/run.py [FILE.yaml] [--results DIR] [--workers N]
 
 All strengths are run under ``seeds`` seeds; then the one of each side that did best on the validation set, and
-Wolinski's 1 / n, are run under further ones, up to ``best_seeds``. One row a run goes to ``results/runs.csv`` as soon
-as the run is done; a run that is there is not made again. Two run at a time, each on one thread of a process of its
-own.
+Wolinski's 1 / n, are run under further ones, up to ``best_seeds``. Each finished run appends a row to
+``results/runs.csv``; runs that already have a row are skipped. Two run at a time, each on one thread of a process of
+its own.
 
-A run has the two phases of Wolinski 2020, section 4.8.1, but for what saves time: pruning also ends after
-``pruning_epochs``, and fine-tuning has a fixed number of epochs at each learning rate. What is tested is the network of
+A run has the two phases of Wolinski 2020, section 4.8.1, with two shortcuts: pruning also ends after
+``pruning_epochs``, and fine-tuning has a fixed number of epochs at each learning rate. The tested model is the one from
 fine-tuning with the best validation accuracy.
 """
 
@@ -113,7 +113,7 @@ class Training:
         self.epochs, self.accuracies = 0, [math.nan]
 
     def epoch(self, *, pruning: bool, factor: float = 1.0) -> bool:
-        """Train for an epoch, cut if pruning, look at the validation set. Are all losses finite?"""
+        """Train for one epoch, prune if in that phase, and validate. Return whether all losses were finite."""
         for group in self.optimizer.param_groups:
             group["lr"] = self.rate * factor
         self.network.train()
@@ -147,7 +147,7 @@ class Training:
         return right / count
 
     def prune(self, epochs: int) -> bool:
-        """The first phase, of so many epochs at most. Are all losses finite?"""
+        """Run the pruning phase for at most `epochs` epochs. Return whether all losses were finite."""
         while self.pruner.phase == "pruning" and self.epochs < epochs:
             if not self.epoch(pruning=True):
                 return False
@@ -155,7 +155,7 @@ class Training:
         return True
 
     def fine_tune(self, stages: list[list[float]]) -> bool:
-        """The second phase; leaves its best network behind. Are all losses finite?"""
+        """Run the fine-tuning phase and restore its best model. Return whether all losses were finite."""
         best, state = -1.0, {}
         for factor, epochs in stages:
             for _ in range(int(epochs)):

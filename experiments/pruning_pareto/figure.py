@@ -74,7 +74,7 @@ def points(runs: pd.DataFrame) -> pd.DataFrame:
 
 
 def front(found: pd.DataFrame) -> pd.Series:
-    """Is no other point both as small and as accurate, on average?"""
+    """Return which points are on the Pareto front: on average, no other is both as small and as accurate."""
     flags = []
     for point in found.itertuples():
         as_good = (found.parameters <= point.parameters) & (found.accuracy >= point.accuracy)

@@ -2,8 +2,8 @@
 
     python experiments/scala_rates/run.py [FILE.yaml] [--seeds N]
 
-One row a run goes to ``results/runs.csv`` as soon as the run is done; a run that is there is not made again. Runs go
-seed by seed: what is broken off leaves whole seeds behind. All in this process, on one thread.
+Each finished run appends a row to ``results/runs.csv``; runs that already have a row are skipped. Runs are ordered by
+seed, so an interruption leaves complete seeds. Everything runs in this process, on one thread.
 """
 
 import math

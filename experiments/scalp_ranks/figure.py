@@ -32,7 +32,7 @@ LOOKS = {  # side: colour, marker
 
 
 def sides(records: analysis.Records) -> pd.DataFrame:
-    """One row a run: its side, and the network that it answers with."""
+    """Return one row per run: its side of the comparison, and its selected model."""
     rows = {}
     for run, row in records.runs[records.runs.state == "done"].set_index("run").iterrows():
         alone = row.world_size == 1

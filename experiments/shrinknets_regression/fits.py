@@ -87,7 +87,7 @@ class Regressions(nn.Module):
 
     @torch.no_grad()
     def fits(self, costs: list[int], epochs: int) -> list[Fit]:
-        """Return the fits that were learnt."""
+        """Return the fits that were learned."""
         found = []
         for branch, cost in zip(self.children(), costs, strict=True):
             parts: dict[str, Any] = dict(branch.named_children())

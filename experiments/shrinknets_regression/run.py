@@ -5,7 +5,8 @@ After the ShrinkNets draft, sections 4.4 and 4.5.
     python experiments/shrinknets_regression/run.py [FILE.yaml] [--results DIR]
 
 One row a seed goes to ``results/runs.csv``, and to ``results/removal.csv`` for the killing rules, as soon as the seeds
-of a setting are done (they are trained together); what is there is not made again. All in this process, on one thread.
+of a setting are done (they are trained together); existing rows are skipped. Everything runs in this process, on one
+thread.
 """
 
 import time

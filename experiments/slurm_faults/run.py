@@ -6,7 +6,7 @@ A sweep of ``small.yaml`` is handed over with ``structlearn submit`` to a cluste
 (``tests/slurm/cluster.py``: two nodes on loopback). Faults of its kind come at random moments until as many starts of
 runs as asked for were hit; then the sweep is left to end. Every run is compared, bit for bit, with the same run trained
 by ``structlearn train --ranks 2`` without SLURM. results/runs.csv has one row a run, results/hits.csv one for each run
-that a fault hit. A kind that has its hits already is not made again.
+that a fault hit. A kind that has its hits already is skipped.
 """
 
 import argparse
@@ -98,7 +98,7 @@ class Watch(threading.Thread):
 
 
 class Disturbed(faults["Sweep"]):  # type: ignore[misc]
-    """A sweep that goes on, and what has met its runs."""
+    """A running sweep, and the faults that have hit its runs."""
 
     hits: list[Hit]
     watch: Watch
@@ -176,7 +176,7 @@ def moment(draw: random.Random) -> tuple[float, float]:
 
 
 def each_at_its_moment(sweep: Disturbed, kind: Kind, _wanted: int) -> None:
-    """Every run meets a fault at a moment of its own, once."""
+    """Hit every run with one fault, each at its own moment."""
     (name,) = kind.faults
     moments = {run: moment(sweep.draw) for run in sweep.runs}
     until = time.monotonic() + PATIENCE_S
@@ -190,7 +190,7 @@ def each_at_its_moment(sweep: Disturbed, kind: Kind, _wanted: int) -> None:
 
 
 def all_at_once(sweep: Disturbed, kind: Kind, wanted: int) -> None:
-    """Again and again all runs that go on meet a fault, each once they have got over the last one."""
+    """Repeatedly hit all running runs with a fault, once they have recovered from the previous one."""
     until = time.monotonic() + PATIENCE_S
     number = sweep.draw.randrange(len(kind.faults))
     while not sweep.over() and time.monotonic() < until:

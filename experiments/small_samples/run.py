@@ -4,7 +4,7 @@ After Blot 2018, section 4.4.3 and figure 4.2.
 
     python experiments/small_samples/run.py [FILE.yaml] [--results DIR]
 
-One row a run goes to ``results/runs.csv`` as soon as the run is done; a run that is there is not made again. For each
+Each finished run appends a row to ``results/runs.csv``; runs that already have a row are skipped. For each
 number of images the strength of each method is chosen first, by the mean validation accuracy of ``choosing_seeds``; the
 runs that are compared have other seeds.
 

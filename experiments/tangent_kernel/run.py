@@ -2,8 +2,8 @@
 
     python experiments/tangent_kernel/run.py [FILE.yaml] [--only PART ...]
 
-Each section of the file is a part, and gives one table in ``results``. All in this process, on one thread, or on a GPU
-where there is one.
+Each section of the file is a part, and gives one table in ``results``. Everything runs in this process, on one thread,
+or on a GPU where there is one.
 """
 
 import copy
@@ -48,7 +48,7 @@ def images(section: Plan) -> tuple[Tensor, Tensor]:
 
 
 def batches(samples: int, size: int, steps: int, seed: int, *, epochs: bool) -> Tensor:
-    """Return the indices of each step: shuffled by epoch as in a run, or drawn anew for each step."""
+    """Return the indices of each step: shuffled by epoch as in a run, or resampled for each step."""
     draws = generator(seed, "order")
 
     def endless() -> Iterator[np.ndarray]:
@@ -111,7 +111,7 @@ def paths(plan: Plan, x: Tensor, y: Tensor) -> Found:
 def limit(
     start: nn.Module, x: Tensor, y: Tensor, order: Tensor, momentum: float, ceiling: float, *, fails: bool = False
 ) -> float:
-    """Return the least rate at which a run is unstable or, with `fails`, ends no better than a constant answer.
+    """Return the least rate at which a run is unstable or, with `fails`, ends no better than a constant prediction.
 
     It is a multiple of the ceiling, found by halving an interval from 1/4 to 64, to within 5 %.
     """
@@ -148,7 +148,7 @@ def ceilings(plan: Plan, x: Tensor, y: Tensor) -> Found:
 
 
 def sampling(plan: Plan, x: Tensor, y: Tensor) -> Found:
-    """The exact ceiling of a linear model, against batches that are drawn anew, and shuffled by epoch."""
+    """The exact ceiling of a linear model, against batches that are resampled, and shuffled by epoch."""
     x, y = x[: plan["samples"]].flatten(1), y[: plan["samples"]]
     for size, momentum, seed in product(plan["batch_sizes"], plan["momenta"], range(plan["seeds"])):
         torch.manual_seed(seed_for(seed, "init"))
@@ -163,7 +163,7 @@ def sampling(plan: Plan, x: Tensor, y: Tensor) -> Found:
 
 
 def spectra(plan: Plan, x: Tensor, y: Tensor) -> Found:
-    """Eigenvalues at infinite width, and gradient descent from the answer 0 at half of the ceiling."""
+    """Eigenvalues at infinite width, and gradient descent from the output 0 at half of the ceiling."""
     n = plan["samples"]
     x, y = x[: 2 * n], y[: 2 * n].cpu().double()
     for (start, (name, factor)), layers in product(plan["starts"].items(), plan["layers"]):

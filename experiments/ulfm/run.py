@@ -4,9 +4,9 @@
 
 Runs in an environment with Open MPI. Each run is killed once: a random rank, at a step drawn uniformly from those that
 a rank makes, some milliseconds after it (a rank that others outpace may end before). Every sixth run is left
-undisturbed, because the machine may be another later. Every row goes into ``results/runs.csv`` at once; a start of
-this file goes on where the last one ended. As in ``experiments/sigkill``, every process of the machine that names the
-run folder is counted when the command has returned, for five seconds until there is none; four minutes are a hang.
+undisturbed, because the machine may be another later. Every row goes into ``results/runs.csv`` at once; a restart
+resumes where the last one ended. As in ``experiments/sigkill``, every process of the machine that names the run folder
+is counted when the command has returned, for five seconds until there is none; four minutes are a hang.
 """
 
 import argparse

@@ -1,1 +1,1 @@
-"""Communication between ranks, over MPI or in a single process. Only ``world.py`` imports mpi4py."""
+"""Communication between ranks, over MPI or in a single process. Only ``connect.py`` imports mpi4py."""

@@ -1,6 +1,6 @@
 """Communicator of a single process, without MPI."""
 
-from __future__ import annotations  # no torch at import: ranks connect before they spend seconds on loading it
+from __future__ import annotations  # import torch lazily: ranks connect before loading it, which takes seconds
 
 import contextlib
 import json
@@ -31,7 +31,7 @@ class _Ready:
 
 
 class Alone:
-    """The one-process communicator: everything runs without MPI."""
+    """Communicator with world size 1: every collective is a no-op, and MPI is never loaded."""
 
     rank, size, local_rank, local_size = 0, 1, 0, 1
     vendor = "none"
@@ -42,14 +42,14 @@ class Alone:
         return False
 
     def takes(self, device: torch.device) -> bool:
-        """Return whether the device is the CPU: there are no device pointers."""
+        """Return whether the device is the CPU."""
         return device.type == "cpu"
 
     def sum_(self, values: torch.Tensor, what: str) -> None:
         """Do nothing: the sum over one rank is the value."""
 
     def start_mean(self, values: torch.Tensor, what: str) -> Mean:
-        """Compute the mean at once: the sum, divided by the number of ranks."""
+        """Compute the mean immediately: the sum, divided by the number of ranks."""
         self.sum_(values, what)
         values.div_(self.size)
         return _Ready()
@@ -58,11 +58,11 @@ class Alone:
         """Do nothing: there is no other rank."""
 
     def start_max(self, value: int, what: str) -> Pending:
-        """Return the value itself as the result."""
+        """Return a completed request that holds the value."""
         return _Done(value)
 
     def gather(self, value: Any, what: str) -> list[Any]:
-        """Return the one value, converted to JSON and back as between ranks (tuples become lists)."""
+        """Return ``[value]`` after a JSON round trip, as between real ranks (tuples become lists)."""
         return [json.loads(json.dumps(value))]
 
     def barrier(self, what: str) -> None:
@@ -73,7 +73,7 @@ class Alone:
         raise NotImplementedError("one process has no channel")
 
     def within(self, seconds: float) -> contextlib.AbstractContextManager[None]:
-        """Do nothing: nobody is waited for."""
+        """Return a null context: nothing waits."""
         return contextlib.nullcontext()
 
     def lost(self, error: BaseException) -> bool:
@@ -88,13 +88,13 @@ class Alone:
         """Do nothing: there is no other rank."""
 
     def abort(self, code: int) -> None:
-        """Do nothing, as the caller exits by itself; but end other ranks that wait for this one while MPI starts.
+        """Terminate any peers that are waiting for this process in ``MPI_Init``. The caller exits by itself.
 
-        Open MPI's launcher ends them when one rank exits with an error code. MPICH's launcher (Hydra) must be asked,
-        through the PMI 1 protocol; it then ends this process as well.
+        Open MPI's launcher terminates them when one rank exits with an error code. MPICH's launcher (Hydra) must be
+        told through the PMI 1 protocol, and then terminates this process as well.
         """
         if "PMI_FD" in os.environ and "MPI_LOCALRANKID" in os.environ and os.environ.get("PMI_SIZE") != "1":
-            time.sleep(1.0)  # the launcher forwards this rank's last output only before it is asked
+            time.sleep(1.0)  # let the launcher forward this rank's last output first
             with contextlib.suppress(OSError):
                 os.write(int(os.environ["PMI_FD"]), f"cmd=abort exitcode={code}\n".encode())
                 time.sleep(10)

@@ -1,6 +1,6 @@
-"""Non-blocking messages between ranks, over MPI."""
+"""Non-blocking point-to-point messages and collectives over MPI."""
 
-from __future__ import annotations  # no torch at import: ranks connect before they spend seconds on loading it
+from __future__ import annotations  # import torch lazily: ranks connect before loading it, which takes seconds
 
 from typing import TYPE_CHECKING, Any
 
@@ -11,13 +11,14 @@ if TYPE_CHECKING:
 
 
 _LOOKS = 4
-"""Calls that look for a message. MPICH takes in one packet a call, and finds a message one call later: in the second to
-fourth call (MPICH 5.0.2); Open MPI 5.0.11 in the second. A call costs about 0.3 us, waking the thread up to 250 us."""
+"""Probe calls per poll. MPICH handles one packet per call and reports a message one call later, so in the second to
+fourth call (MPICH 5.0.2; Open MPI 5.0.11 in the second). A call costs about 0.3 us, a thread wake-up up to 250 us.
+"""
 
 
 class _Flight:
     def __init__(self, request: Any, *buffers: Buffer) -> None:
-        self._request, self._buffers = request, buffers  # MPI reads and writes them until it is done
+        self._request, self._buffers = request, buffers  # keep the buffers alive while MPI uses them
 
     def done(self) -> bool:
         return bool(self._request.Test())
@@ -28,10 +29,10 @@ class _Flight:
 
 
 class _Receive:
-    """A receive from any rank: it first looks for a message, then receives exactly that one.
+    """Receive from any rank, by probing for a message and then receiving exactly that one.
 
-    It posts no receive from MPI.ANY_SOURCE: between machines, MPICH 5.0.2 over UCX loses messages received in that way
-    (2 or 3 of 1,000 arrived; experiments/gossip_chaos). So there is also no posted receive to cancel.
+    No receive is posted with MPI.ANY_SOURCE: between machines, MPICH 5.0.2 over UCX loses such messages (2 or 3 of
+    1,000 arrived; experiments/gossip_chaos). As a result there is never a posted receive to cancel.
     """
 
     def __init__(self, mpi: Any, comm: Any, into: Buffer) -> None:
@@ -59,30 +60,30 @@ class _Receive:
 
 
 class MpiChannel:
-    """Messages on an MPI communicator that nothing else uses.
+    """A channel on a dedicated MPI communicator.
 
     Args:
         mpi: the module ``mpi4py.MPI``.
-        comm: the communicator.
+        comm: the communicator, which nothing else may use.
     """
 
     def __init__(self, mpi: Any, comm: Any) -> None:
         self._mpi, self._comm = mpi, comm
 
     def send(self, message: Buffer, to: int) -> _Flight:
-        """Start to send a message; MPI reads it until the flight is done."""
+        """Start sending a message. MPI reads the buffer until the request is done."""
         return _Flight(start_whole(self._mpi, self._comm.Isend, message, to), message)
 
     def receive(self, into: Buffer) -> _Receive:
-        """Receive a message from any rank."""
+        """Start receiving a message from any rank."""
         return _Receive(self._mpi, self._comm, into)
 
     def sum_(self, values: Buffer) -> _Flight:
-        """Start to sum values over ranks, in place."""
+        """Start an in-place sum over ranks."""
         return _Flight(self._comm.Iallreduce(self._mpi.IN_PLACE, values), values)
 
     def expect(self, sent: Buffer, expected: Buffer) -> _Flight:
-        """Start to sum ``sent`` over ranks; each rank gets only its own entry of the sum."""
+        """Start a reduce-scatter of ``sent``: each rank gets its own entry of the sum."""
         return _Flight(self._comm.Ireduce_scatter_block(sent, expected), sent, expected)
 
     def barrier(self) -> _Flight:

@@ -1,6 +1,10 @@
-"""Interfaces for communication between ranks."""
+"""Interfaces for communication between ranks.
 
-from __future__ import annotations  # no torch at import: ranks connect before they spend seconds on loading it
+There are three communicators: ``SingleProcess`` (no MPI), ``MpiCommunicator``, and ``UlfmCommunicator``, which can
+lose ranks. Another transport would implement the same protocols. Ranks exchange arrays and JSON, never pickles.
+"""
+
+from __future__ import annotations  # import torch lazily: ranks connect before loading it, which takes seconds
 
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -14,18 +18,18 @@ if TYPE_CHECKING:
 
 
 class Pending(Protocol):
-    """An operation under way."""
+    """Handle of a maximum over ranks that is in flight."""
 
     def wait(self) -> int:
-        """Wait for it and return its result."""
+        """Wait for the maximum and return it."""
         ...
 
 
 class Mean(Protocol):
-    """A mean under way."""
+    """Handle of a mean over ranks that is in flight."""
 
     def done(self) -> bool:
-        """Return whether the mean is ready. Each call also advances it."""
+        """Make progress, and return whether the mean is ready."""
         ...
 
     def wait(self) -> None:
@@ -34,10 +38,10 @@ class Mean(Protocol):
 
 
 class Flight(Protocol):
-    """A message or a collective operation under way. It only advances in calls to :meth:`done`."""
+    """Handle of a message or a collective in flight. It makes progress only inside :meth:`done`."""
 
     def done(self) -> bool:
-        """Return whether it is complete. Each call also advances it."""
+        """Make progress, and return whether the operation is complete."""
         ...
 
     def cancel(self) -> None:
@@ -46,17 +50,17 @@ class Flight(Protocol):
 
 
 class Arrival(Flight, Protocol):
-    """A receive under way."""
+    """Handle of a receive in flight."""
 
     def sender(self) -> int | None:
-        """Return the rank that sent the message; None while no message has been found."""
+        """Return the sender's rank, or None while no message has been matched."""
         ...
 
 
 class Channel(Protocol):
-    """Non-blocking messages between ranks, on a communicator of their own.
+    """Non-blocking messages between ranks, on a dedicated communicator.
 
-    Buffers are contiguous numpy arrays, and belong to MPI until the flight is done. Use it from one thread at a time.
+    Buffers are contiguous numpy arrays, and belong to MPI until the request is done. Use from one thread at a time.
     """
 
     def send(self, message: Buffer, to: int) -> Flight:
@@ -64,15 +68,15 @@ class Channel(Protocol):
         ...
 
     def receive(self, into: Buffer) -> Arrival:
-        """Receive a message from any rank, at most as long as the buffer."""
+        """Receive a message from any rank. It must fit into the buffer."""
         ...
 
     def sum_(self, values: Buffer) -> Flight:
-        """Replace values by their sums over ranks. Collective, in the order of calls."""
+        """Sum values over ranks, in place. Collective; calls are matched by their order."""
         ...
 
     def expect(self, sent: Buffer, expected: Buffer) -> Flight:
-        """Get the number of messages sent to this rank; ``sent`` counts those from it to each rank. Collective."""
+        """Count the messages sent to this rank, given how many it has ``sent`` to each rank. Collective."""
         ...
 
     def barrier(self) -> Flight:
@@ -81,9 +85,10 @@ class Channel(Protocol):
 
 
 class Communicator(Protocol):
-    """The ranks of one run.
+    """The process group of one run.
 
-    All methods except ``abort``, ``lost``, ``takes`` and ``cuda_aware`` are collective: ranks call them in one order.
+    All ranks call the collectives in the same order. ``abort``, ``is_rank_failure``, ``supports_device`` and
+    ``cuda_aware`` are local. Every wait has a deadline, and ``label`` names the operation in the timeout error.
     """
 
     rank: int
@@ -95,40 +100,39 @@ class Communicator(Protocol):
     """Whether sums and means accept CUDA tensors; False until :mod:`structlearn.hpc.methods.pointers` has tested it."""
 
     def cuda_aware(self) -> bool:
-        """Return whether the MPI library says that it accepts memory of CUDA devices."""
+        """Return whether the MPI library reports CUDA support."""
         ...
 
     def takes(self, device: torch.device) -> bool:
-        """Return whether sums and means accept tensors on a device. Others must be copied to the host."""
+        """Return whether sums and means accept tensors on this device. If not, copy them to the host first."""
         ...
 
     def sum_(self, values: torch.Tensor, what: str) -> None:
-        """Replace a contiguous tensor by its sum over ranks, bit-identical on all of them.
+        """Sum a contiguous tensor over ranks, in place. The result is bit-identical on all ranks.
 
-        The tensor is on a device that :meth:`takes` accepts, and all kernels that write it have finished.
-        ``what`` names the operation in the error of a rank that waits too long.
+        :meth:`supports_device` must accept the tensor's device, and all kernels that write it must have finished.
         """
         ...
 
     def start_mean(self, values: torch.Tensor, what: str) -> Mean:
-        """Start to replace a contiguous tensor by its mean over ranks, bit-identical on all of them.
+        """Start averaging a contiguous tensor over ranks, in place. The result is bit-identical on all ranks.
 
-        The tensor is on a device that :meth:`takes` accepts, and all kernels that write it have finished.
-        The values belong to MPI until the mean is ready. They are added in the order of ranks. 16-bit values are added
-        and divided in float32, and rounded once; values that are infinite before or after that become nan.
+        :meth:`supports_device` must accept the tensor's device, and all kernels that write it must have finished.
+        The tensor belongs to MPI until the mean is ready. Values are added in rank order. 16-bit values are added and
+        divided in float32 and rounded once; those that are infinite before or after rounding become nan.
         """
         ...
 
     def broadcast_(self, values: torch.Tensor, what: str, root: int = 0) -> None:
-        """Replace a contiguous CPU tensor by rank ``root``'s."""
+        """Broadcast a contiguous CPU tensor from rank ``root``, in place."""
         ...
 
     def start_max(self, value: int, what: str) -> Pending:
-        """Start to find the largest of every rank's value; returns at once."""
+        """Start computing the maximum of an integer over ranks, without blocking."""
         ...
 
     def gather(self, value: Any, what: str) -> list[Any]:
-        """Return every rank's value (anything JSON can hold), in the order of ranks, on all ranks."""
+        """Return every rank's JSON-serializable value, in rank order, on all ranks."""
         ...
 
     def barrier(self, what: str) -> None:
@@ -136,25 +140,25 @@ class Communicator(Protocol):
         ...
 
     def channel(self, *, threaded: bool = True) -> Channel:
-        """Open a channel, whose messages are kept apart from all others. `threaded`: a second thread will use it."""
+        """Open a channel that is isolated from all other messages. ``threaded``: a second thread will use it."""
         ...
 
     def within(self, seconds: float) -> AbstractContextManager[None]:
-        """Return a context in which no wait for another rank is longer than this. Not collective."""
+        """Return a context that caps every wait for another rank at ``seconds``. Not collective."""
         ...
 
     def lost(self, error: BaseException) -> bool:
-        """Return whether an error means that another rank, or the connection to it, is lost."""
+        """Return whether an error means that another rank, or the connection to it, has failed."""
         ...
 
     def agree(self, what: str, *, fine: bool) -> bool:
-        """Return whether everything is fine on every rank. All ranks get the same answer, even if some are lost."""
+        """Return whether ``fine`` is true on every rank. All ranks get the same result, even if some have failed."""
         ...
 
     def leave(self) -> None:
-        """Prepare the end of this process: set a deadline for the last time that it waits for the other ranks."""
+        """Set a deadline for the last wait for other ranks, at process exit."""
         ...
 
     def abort(self, code: int) -> None:
-        """End every rank at once with an exit code. Does not return where there are other ranks."""
+        """Terminate all ranks with an exit code. Does not return if there are other ranks."""
         ...

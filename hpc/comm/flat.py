@@ -1,4 +1,4 @@
-"""Many tensors as one flat buffer: one message instead of hundreds."""
+"""Packing of many tensors into one flat buffer: one message instead of hundreds."""
 
 from collections.abc import Sequence
 
@@ -6,15 +6,15 @@ import torch
 
 
 class FlatBuffer:
-    """A flat buffer for the values of a list of tensors, in memory that MPI can read.
+    """A flat buffer for a list of tensors, in memory that MPI can read.
 
-    The tensors are gathered on their own device. From a CUDA device they are then copied to pinned memory in one
-    transfer, unless MPI reads the device's memory.
+    The tensors are packed on their own device. From a CUDA device they are then copied to pinned memory in one
+    transfer, unless MPI reads device memory.
 
     Args:
-        like: tensors like those to be packed, all on one device.
+        like: tensors with the shapes of those to be packed, all on one device.
         direct: whether MPI reads the memory of their device; None: only if that is the CPU.
-        dtype: the type of the buffer; None: what :func:`precision` gives.
+        dtype: the buffer's dtype; None: see :func:`transfer_dtype`.
     """
 
     def __init__(
@@ -36,7 +36,7 @@ class FlatBuffer:
         if self._staging is not self.flat:
             self.flat.copy_(self._staging)  # waits for the device: the host reads it next
         elif self.flat.is_cuda:
-            torch.cuda.current_stream(self.flat.device).synchronize()  # MPI reads it next, and knows of no streams
+            torch.cuda.current_stream(self.flat.device).synchronize()  # MPI reads it next, and is unaware of streams
         return self.flat
 
     def unpack(self, tensors: Sequence[torch.Tensor]) -> None:
@@ -47,12 +47,12 @@ class FlatBuffer:
 
 
 def precision(values: Sequence[torch.Tensor]) -> torch.dtype:
-    """Return the type in which values are sent: float64 if most of the numbers are, else float32."""
+    """Return the dtype in which values are sent: float64 if most elements are float64, else float32."""
     wide = sum(value.numel() for value in values if value.dtype == torch.float64)
     return torch.float64 if 2 * wide > sum(value.numel() for value in values) else torch.float32
 
 
 def copy_all(into: Sequence[torch.Tensor], source: Sequence[torch.Tensor]) -> None:
-    """Copy each tensor into its partner; no gradient passes through the copy."""
-    if into or source:  # torch refuses to copy nothing
+    """Copy each tensor of ``source`` into the corresponding tensor of ``into``."""
+    if into or source:  # torch rejects empty lists
         torch._foreach_copy_(list(into), list(source))

@@ -1,26 +1,26 @@
-"""Buffers that have more elements than MPI can count.
+"""Sending buffers that have more elements than an MPI count can hold.
 
-Before MPI 4.0 a count is a C int, so a message of bytes ends below 2 GiB. MPICH has larger counts since 4.0; Open MPI
-4.1 and 5.0 have none.
+Before MPI 4.0 a count is a C int, which limits a byte message to 2 GiB. MPICH supports large counts since 4.0;
+Open MPI 4.1 and 5.0 do not.
 """
 
 from collections.abc import Callable
 from typing import Any
 
 LIMIT = 2**30
-"""Largest count that MPI is given."""
+"""Largest count that is passed to MPI."""
 
 
 def pieces(values: Any) -> list[Any]:
-    """Return views of a contiguous array or tensor, each for one call of MPI. The other ranks must have its size."""
+    """Split a contiguous array or tensor into views, one per MPI call. Its size must be the same on all ranks."""
     flat = values if values.ndim == 1 else values.reshape(-1)
     return [values] if len(flat) <= LIMIT else [flat[at : at + LIMIT] for at in range(0, len(flat), LIMIT)]
 
 
 def start_whole(mpi: Any, start: Callable[..., Any], buffer: Any, *arguments: int) -> Any:
-    """Start to send or receive bytes as one message, for a receiver that does not know its size; return the request.
+    """Start sending or receiving bytes as a single message, and return the request.
 
-    A large buffer is one element of a type that consists of its pieces.
+    This is for receivers that do not know the size. A large buffer is passed as one element of a derived datatype.
     """
     if buffer.nbytes <= LIMIT:
         return start(buffer, *arguments)

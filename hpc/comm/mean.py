@@ -1,6 +1,6 @@
-"""Mean over ranks, computed while the ranks do other work."""
+"""Non-blocking all-reduce (mean or sum) built from point-to-point messages."""
 
-from __future__ import annotations  # no torch at import: ranks connect before they spend seconds on loading it
+from __future__ import annotations  # import torch lazily: ranks connect before loading it, which takes seconds
 
 import math
 from contextlib import AbstractContextManager, nullcontext
@@ -17,17 +17,22 @@ if TYPE_CHECKING:
 
 
 class MpiMean:
-    """A mean under way: each rank averages one piece of all ranks' values, and sends it to all ranks.
+    """A mean in flight: a reduce-scatter followed by an all-gather.
 
-    The ranks exchange messages in pairs. As many bytes are sent as in the best allreduce, and each element is added by
-    one rank alone, in the order of ranks. The alternative, Iallreduce, allocates memory in every call, and the division
-    then takes a pass over all values, not over 1/W of them (W ranks). Times of Iallreduce against this class (2 ranks,
-    in place, without the division): MPICH 5.0, 20M floats 36 ms against 18, 5M 4.3 against 3.5, 262,144 0.19 against
-    0.28; Open MPI 5.0 on a busy machine 458 against 109, 36 against 14, 7.0 against 3.3. MPI cannot add bfloat16, and
-    would round each partial sum of float16.
+    Message order for W ranks, with the values split into W shards:
 
-    Values on a CUDA device are added there. MPI does not know CUDA streams. So before MPI gets memory, an event
-    confirms that no kernel uses it any more. Received values are visible to all kernels.
+    1. Each rank sends shard j to rank j, and receives its own shard from every other rank (``tag``).
+    2. It adds the W copies of its shard in rank order, and divides.
+    3. It sends the result to every other rank, and receives theirs (``tag + 1``).
+
+    This sends as few bytes as the best all-reduce, and each element is summed by a single rank, so all ranks get the
+    same bits. Iallreduce allocates memory in every call, and leaves a division over all values instead of 1/W of them.
+    Iallreduce against this class (2 ranks, in place, without the division): MPICH 5.0, 20M floats 36 ms against 18,
+    5M 4.3 against 3.5, 262,144 0.19 against 0.28; Open MPI 5.0 on a busy machine 458 against 109, 36 against 14,
+    7.0 against 3.3. MPI also cannot add bfloat16, and would round every partial sum of float16.
+
+    CUDA tensors are summed on the device. MPI is unaware of streams, so an event confirms that no kernel still uses a
+    buffer before MPI gets it. Received values are visible to all kernels.
 
     Args:
         wait: waits for a request, with the deadline.
@@ -35,10 +40,10 @@ class MpiMean:
         comm: its communicator.
         values: the values to average, in place.
         divisor: the number of ranks, or 1 to get the sum.
-        tag: the tag of its messages; the next number is used, too.
-        spare: buffers to use again for means of this size: new memory costs as much as the message. (On a CUDA device
-            it does not, because torch caches it.)
-        stream: the stream in which values on a CUDA device are added.
+        tag: the first of the two message tags.
+        spare: pool of scratch buffers for means of this size: fresh memory costs as much as the message. (Not on CUDA,
+            where torch caches allocations.)
+        stream: the stream on which CUDA tensors are summed.
     """
 
     def __init__(
@@ -59,7 +64,7 @@ class MpiMean:
         self._awaited = next(self._steps, None)
 
     def done(self) -> bool:
-        """Return whether the mean is ready. Each call also advances it."""
+        """Make progress, and return whether the mean is ready."""
         while self._awaited is not None and self._awaited():
             self._awaited = next(self._steps, None)
         return self._awaited is None
@@ -71,14 +76,14 @@ class MpiMean:
             self._awaited = next(self._steps, None)
 
     def _go(self) -> Iterator[Callable[[], bool]]:
-        """Compute the mean, and yield a test for each operation to wait for."""
+        """Compute the mean, yielding a completion test for each operation that must be waited for."""
         parts = self._values.tensor_split(self._size)
         own = parts[self._rank]
         with self._beside():
             room = self._spare.pop() if self._spare else own.new_empty((self._size - 1, len(parts[0])))
-        mine = list(room[:, : len(own)].unbind())  # each rank's values for the piece that this rank averages
+        mine = list(room[:, : len(own)].unbind())  # every rank's copy of this rank's shard
         mine.insert(self._rank, own)
-        yield from self._settle()  # a kernel may still use new memory for its earlier purpose
+        yield from self._settle()  # a pending kernel may still use the recycled memory
         yield self._swap(self._tag, mine, parts)
         self._add(mine, own)
         yield from self._settle()
@@ -86,7 +91,7 @@ class MpiMean:
         self._spare.append(room)
 
     def _settle(self) -> Iterator[Callable[[], bool]]:
-        """Yield a test whether all kernels so far have finished, if there are any."""
+        """On CUDA, yield a completion test for all kernels queued so far."""
         if self._stream is not None:
             yield self._stream.record_event().query
 
@@ -96,7 +101,7 @@ class MpiMean:
         return nullcontext() if self._stream is None else torch.cuda.stream(self._stream)
 
     def _add(self, rows: Sequence[torch.Tensor], own: torch.Tensor) -> None:
-        """Write the mean of rows, added in their order, into ``own``. The first row may be overwritten."""
+        """Write the mean of the rows, added in order, into ``out``. The first row may be overwritten."""
         import torch
 
         narrow = own.element_size() == 2
@@ -109,21 +114,21 @@ class MpiMean:
                 own.nan_to_num_(math.nan, math.nan, math.nan)
 
     def _swap(self, tag: int, into: Sequence[torch.Tensor], out: Sequence[torch.Tensor]) -> Callable[[], bool]:
-        """Start to receive from and send to every other rank, the next one first. Return a test whether it is done."""
+        """Start exchanging with every other rank, sending to the next rank first. Return a completion test."""
         others = [(self._rank + step) % len(out) for step in range(1, len(out))]
         return self._post(tag, {rank: into[rank] for rank in reversed(others)}, {rank: out[rank] for rank in others})
 
     def _post(self, tag: int, into: Mapping[int, torch.Tensor], out: Mapping[int, torch.Tensor]) -> Callable[[], bool]:
-        """Start to receive and send flat tensors, given by the other rank. Return a test whether it is done."""
+        """Start receiving and sending flat tensors, keyed by peer rank. Return a completion test."""
         receives = [self._comm.Irecv(piece, rank, tag) for rank, flat in into.items() for piece in _bytes(flat)]
         sends = [self._comm.Isend(piece, rank, tag) for rank, flat in out.items() for piece in _bytes(flat)]
         return partial(self._mpi.Request.Testall, receives + sends)
 
 
 def _bytes(values: torch.Tensor) -> list[Any]:
-    """Return values as messages of bytes: MPI only moves them, and numpy does not know bfloat16.
+    """Return the values as chunks of bytes: MPI only transfers them, and numpy has no bfloat16.
 
-    mpi4py also accepts tensors, which tell it their device (DLPack), but numpy arrays are faster.
+    mpi4py also accepts tensors, whose device it learns through DLPack, but numpy arrays are faster.
     """
     import torch
 

@@ -1,13 +1,13 @@
-"""Communicator of many ranks, over MPI.
+"""Communicator of several ranks, over MPI.
 
-Every wait has a deadline. Collectives are started non-blocking and polled: on shared memory this costs what
-the blocking call costs (measured with MPICH 5.0, 2 ranks: in-place sum of 1.8M floats 1.9 ms against 1.7 ms,
-of 20M floats 30.8 ms against 30.7 ms), Python's signal handlers run while waiting, and a rank that never comes
-becomes an error instead of a hang. A watchdog thread around blocking calls was the alternative; it can only
-kill the process, and it cannot say what it was waiting for as simply.
+Every wait has a deadline. Collectives are started non-blocking and then polled. On shared memory this costs the same as
+the blocking call (MPICH 5.0, 2 ranks, in-place sum: 1.8M floats 1.9 ms against 1.7 ms, 20M floats 30.8 ms against
+30.7 ms). In return, Python's signal handlers run during the wait, and a missing rank raises an error instead of
+hanging. A watchdog thread around blocking calls could only kill the process, and could not as easily name the
+operation.
 """
 
-from __future__ import annotations  # no torch at import: ranks connect before they spend seconds on loading it
+from __future__ import annotations  # import torch lazily: ranks connect before loading it, which takes seconds
 
 import json
 import math
@@ -34,20 +34,20 @@ if TYPE_CHECKING:
 
     from structlearn.hpc.comm.communicator import Channel, Mean, Pending
 
-_MEANS = 2**14  # means with tags of their own: MPI guarantees 2^15 tags, and a mean takes two
-_YIELD_S = 1.0  # seconds of polling without sleep: big messages make progress only inside these polls
-_SLEEP_S, _NAP_S = 1e-3, 2e-4  # sleep between two polls: after that time; from the start, where ranks share cores
+_MEANS = 2**14  # MPI guarantees 2^15 tags, and each mean uses two
+_YIELD_S = 1.0  # seconds of busy polling: large messages make progress only inside polls
+_SLEEP_S, _NAP_S = 1e-3, 2e-4  # sleep between polls: after spinning; from the start if ranks share cores
 _CORES = 4096  # more than any node has
-_LEAVING_S = 30  # the end of torch takes seconds on a busy machine
+_LEAVING_S = 30  # torch's shutdown takes seconds on a busy machine
 _HEARD_S = 0.2
-_LONGEST_S = 2**31 - 1  # no alarm can be later
+_LONGEST_S = 2**31 - 1  # the limit of signal.alarm
 
 
 class Mpi:
     """The ranks of an MPI communicator.
 
     Args:
-        mpi: the module ``mpi4py.MPI``, loaded by :func:`structlearn.hpc.comm.world.connect`.
+        mpi: the module ``mpi4py.MPI``, loaded by :func:`structlearn.hpc.comm.connect.connect_ranks`.
         comm: its communicator.
         deadline_s: longest wait for another rank.
     """
@@ -61,7 +61,7 @@ class Mpi:
         cores[sorted(os.sched_getaffinity(0)) if sys.platform == "linux" else range(os.cpu_count() or 1)] = 1
         node.Allreduce(mpi.IN_PLACE, cores, mpi.MAX)
         self._crowded = int(cores.sum()) < self.local_size
-        """Whether ranks share cores. A rank that polls without sleep then slows down the ranks that it waits for."""
+        """Whether ranks share cores. Busy polling would then slow down the ranks that are being waited for."""
         node.Free()
         self.vendor = mpi.Get_library_version().split("\n")[0].strip("\x00 ").replace("\t", " ")
         self.device_pointers = False
@@ -70,7 +70,7 @@ class Mpi:
         self._spare: dict[tuple[torch.dtype, int], list[torch.Tensor]] = {}
 
     def cuda_aware(self) -> bool:
-        """Return what the MPI library says that mpi4py has loaded."""
+        """Return whether the MPI library that mpi4py has loaded reports CUDA support."""
         return cuda_aware(self._mpi.__file__)
 
     def takes(self, device: torch.device) -> bool:
@@ -78,10 +78,10 @@ class Mpi:
         return device.type == "cpu" or self.device_pointers
 
     def sum_(self, values: torch.Tensor, what: str) -> None:
-        """Sum in place: the form with an extra copy takes half as long again.
+        """Sum in place: the out-of-place form takes 50 % longer.
 
-        Values on a CUDA device are added by torch, as for means. Open MPI's Iallreduce and its other non-blocking sums
-        crash on such memory, though the library says that it accepts it (Open MPI issue 9845).
+        CUDA tensors are summed by torch, as for means. Open MPI's Iallreduce and its other non-blocking reductions
+        crash on device memory, although the library reports CUDA support (Open MPI issue 9845).
         """
         if values.is_cuda:
             self._start(values, what, 1).wait()
@@ -90,7 +90,7 @@ class Mpi:
             self._wait(self._comm.Iallreduce(self._mpi.IN_PLACE, piece), what)
 
     def start_mean(self, values: torch.Tensor, what: str) -> Mean:
-        """Start a mean with tags of its own, because one rank may be two means ahead of another."""
+        """Start a mean with its own pair of tags, because one rank may be two means ahead of another."""
         if self._mpi.Query_thread() < self._mpi.THREAD_SERIALIZED and not self._mpi.Is_thread_main():
             raise ConfigError(
                 "exchange.name: sync needs an MPI library that lets any thread call it (MPI_THREAD_SERIALIZED) where "
@@ -109,7 +109,7 @@ class Mpi:
         if not values.is_cuda:
             spare = self._spare.setdefault((values.dtype, len(values)), [])
             return kind(wait, self._mpi, self._comm, values, divisor, tag, spare)
-        if self._stream is None:  # a separate stream: in that of backward, the sums would wait for its kernels
+        if self._stream is None:  # on backward's stream, the sums would wait for its kernels
             import torch
 
             self._stream = torch.cuda.Stream(values.device)
@@ -121,7 +121,7 @@ class Mpi:
             self._wait(self._comm.Ibcast(piece, root), what)
 
     def start_max(self, value: int, what: str) -> Pending:
-        """Start to find the largest value; the request and its buffer are kept until the result is read."""
+        """Start computing the maximum. The handle keeps the request and its buffer alive."""
         buffer = np.array([value], np.int64)
         request = self._comm.Iallreduce(self._mpi.IN_PLACE, buffer, self._mpi.MAX)
         return _Request(lambda: self._wait(request, what), buffer)
@@ -138,11 +138,11 @@ class Mpi:
         return [json.loads(part.tobytes()) for part in parts]
 
     def barrier(self, what: str) -> None:
-        """A barrier with a deadline."""
+        """Wait for all ranks, with the deadline."""
         self._wait(self._comm.Ibarrier(), what)
 
     def channel(self, *, threaded: bool = True) -> Channel:
-        """Open a channel on a copy of the communicator, to keep its messages apart from the ranks' collectives."""
+        """Open a channel on a duplicate of the communicator, which isolates its messages from the collectives."""
         if threaded and self._mpi.Query_thread() < self._mpi.THREAD_SERIALIZED:
             raise ConfigError(
                 "exchange.progress: thread needs an MPI library that lets any thread call it "
@@ -156,7 +156,7 @@ class Mpi:
         return copy
 
     def agree(self, what: str, *, fine: bool) -> bool:
-        """Wait for all ranks. A rank with an error ends all ranks, so those that arrive here are fine."""
+        """Wait for all ranks. An error on any rank aborts all of them, so those that get here are fine."""
         self.barrier(what)
         return fine
 
@@ -170,11 +170,11 @@ class Mpi:
             self._deadline_s = before
 
     def lost(self, error: BaseException) -> bool:
-        """Return whether an error means a lost rank.
+        """Return whether an error means that another rank has failed.
 
-        Errors that MPI cannot name come from the other side: a rank killed while MPICH read its memory, for example.
-        Errors with a name of their own (a message too long, a wrong argument) are mistakes on this side. One of
-        several messages that are looked at together has no name here.
+        Generic MPI error classes come from the peer, for example a rank that was killed while MPICH read its memory.
+        Specific classes (message truncated, invalid argument) are local mistakes. An error in one of several requests
+        that are tested together counts as generic.
         """
         mpi = self._mpi
         nameless = {mpi.ERR_OTHER, mpi.ERR_INTERN, mpi.ERR_UNKNOWN, mpi.ERR_IN_STATUS}
@@ -182,9 +182,9 @@ class Mpi:
         return isinstance(error, mpi.Exception) and error.Get_error_class() in nameless
 
     def leave(self) -> None:
-        """Set an alarm for the end of MPI, where ranks wait for each other without a deadline and notice no loss.
+        """Set an alarm for ``MPI_Finalize``, where ranks wait for each other without a deadline or failure detection.
 
-        A rank that stops, or hangs while torch ends, would otherwise hold all others forever, though their run is done.
+        Otherwise a rank that is stopped, or hangs during torch's shutdown, would block the others forever.
         """
         self._end_within(max(_LEAVING_S, math.ceil(min(self._deadline_s, _LONGEST_S))))
 
@@ -193,10 +193,10 @@ class Mpi:
         signal.alarm(seconds)
 
     def abort(self, code: int) -> None:
-        """Call MPI_Abort, so that the launcher ends the other ranks.
+        """Call ``MPI_Abort``, so that the launcher terminates the other ranks.
 
-        It aborts COMM_WORLD, not the copy: with the copy, MPICH 5.0.2 over TCP waits for ranks that do not answer.
-        MPICH's mpiexec ends without reading this rank's last output, so this method first gives it time to do so.
+        It aborts COMM_WORLD, not the duplicate: with that, MPICH 5.0.2 over TCP waits for unresponsive ranks.
+        MPICH's mpiexec exits without reading this rank's last output, so a short sleep comes first.
         """
         time.sleep(_HEARD_S)
         self._mpi.COMM_WORLD.Abort(code)

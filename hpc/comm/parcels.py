@@ -1,4 +1,4 @@
-"""Many tensors as a few flat ones, for means over ranks: small tensors are packed, large ones stay where they are."""
+"""Coalescing of tensors for an all-reduce: small tensors are packed together, large ones are sent in place."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -9,24 +9,25 @@ import torch
 from structlearn.hpc.comm.flat import FlatBuffer, precision
 
 LARGE: Final = 2**19
-"""Bytes for each rank from which a tensor is not packed. To copy them in and out takes as long as the messages of one
-more mean to one more rank (0.1 ms; MPICH 5.0 on shared memory)."""
+"""Bytes per rank from which a tensor is sent in place. At this size, copying it in and out takes as long as the extra
+messages to one more rank (0.1 ms; MPICH 5.0 on shared memory).
+"""
 
 
 class Parcels:
-    """Flat tensors that together hold the values of a list of tensors, in memory that MPI can read.
+    """A few flat tensors that together hold a list of tensors, in memory that MPI can read.
 
-    A large tensor on the CPU is sent from its own memory, in the order of that memory; all ranks lay theirs out alike.
-    All others share one :class:`FlatBuffer`: small ones, those of another type than is sent, those that share memory
-    and might be averaged twice, and all on a CUDA device. A mean has the same bits either way.
+    A large CPU tensor is sent from its own storage, in memory order, which is the same on all ranks. The rest share one
+    :class:`FlatBuffer`: small tensors, tensors of another dtype, tensors that share storage (and might be averaged
+    twice), and all CUDA tensors. The mean has the same bits either way.
 
-    Rejected: all weights as views of one buffer. That saves the same copies, but every cut has to build it again.
+    Making all weights views of one buffer would save the same copies, but every pruning step would have to rebuild it.
 
     Args:
-        like: tensors like those to be packed, all on one device.
+        like: tensors with the shapes of those to be packed, all on one device.
         ranks: the number of ranks.
         direct: whether MPI reads the memory of their device.
-        dtype: the type in which they are sent; None: what :func:`precision` gives.
+        dtype: the dtype in which they are sent; None: see :func:`transfer_dtype`.
     """
 
     def __init__(
@@ -45,15 +46,15 @@ class Parcels:
         self._sent: list[torch.Tensor] = []
 
     def pack(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        """Return the flat tensors, ready to be sent. Writing into them may change ``tensors`` at once."""
+        """Return the flat tensors, ready to be sent. Some of them may alias ``tensors``."""
         self._sent = [_as_in_memory(tensor).contiguous() for tensor in self._chosen(tensors, alone=True)]
         return [*(sent.view(-1) for sent in self._sent), self._buffer.pack(self._chosen(tensors, alone=False))]
 
     def unpack(self, tensors: Sequence[torch.Tensor]) -> None:
-        """Give the tensors the values that the flat ones hold now."""
+        """Copy the current values of the flat tensors back into ``tensors``."""
         self._buffer.unpack(self._chosen(tensors, alone=False))
         for tensor, sent in zip(self._chosen(tensors, alone=True), self._sent, strict=True):
-            if sent.data_ptr() != tensor.data_ptr():  # there are gaps between its numbers
+            if sent.data_ptr() != tensor.data_ptr():  # it is not dense, so a copy was sent
                 _as_in_memory(tensor).copy_(sent)
         self._sent = []
 
@@ -66,5 +67,5 @@ def _memory(tensor: torch.Tensor) -> int:
 
 
 def _as_in_memory(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a view with the axes in the order of their strides, the longest first."""
+    """Return a view with the axes sorted by decreasing stride."""
     return tensor.detach().permute(sorted(range(tensor.dim()), key=tensor.stride, reverse=True))

@@ -1,4 +1,4 @@
-"""The ranks of a run, as the methods see several processes."""
+"""Adapter from a run's communicator to the ``Processes`` interface that the methods use."""
 
 from typing import Any
 
@@ -10,11 +10,11 @@ from structlearn.processes import Processes
 
 
 class Ranks(Processes):
-    """Collective operations through a communicator, by way of the host.
+    """Collectives over a communicator, staged through host memory.
 
     Args:
-        comm: the ranks.
-        what: names the operations in the error of a rank that waits too long.
+        comm: the communicator.
+        what: names the operations in timeout errors.
     """
 
     def __init__(self, comm: Communicator, what: str) -> None:

@@ -1,6 +1,6 @@
-"""Mean of few values over many ranks, with a number of messages that grows as the logarithm of the ranks."""
+"""All-reduce of small tensors over many ranks, with a logarithmic number of messages (Bruck 1997)."""
 
-from __future__ import annotations  # no torch at import: ranks connect before they spend seconds on loading it
+from __future__ import annotations  # import torch lazily: ranks connect before loading it, which takes seconds
 
 from functools import cache
 from typing import TYPE_CHECKING, Final
@@ -15,30 +15,31 @@ if TYPE_CHECKING:
     import torch
 
 FEWEST_RANKS: Final = 32
-"""Fewest ranks for which a relay pays. A rank's own time for 10,000 numbers, relayed and direct: 0.53 and 0.40 ms among
-20 ranks, 0.65 and 1.10 among 64."""
+"""Smallest world size at which Bruck's algorithm is faster. Time per rank for 10,000 elements, Bruck and pairwise:
+0.53 and 0.40 ms with 20 ranks, 0.65 and 1.10 ms with 64.
+"""
 DETOUR: Final = 2**15
-"""Most bytes of a piece, times the number of rounds. To copy more takes longer than the messages that are saved."""
+"""Limit on the bytes of a shard times the number of rounds. Beyond it, copying costs more than the saved messages."""
 
 
 def relayed(nbytes: int, ranks: int) -> bool:
-    """Return whether a mean of so many bytes is relayed."""
+    """Return whether a mean of ``nbytes`` over ``ranks`` ranks should use :class:`BruckMean`."""
     return ranks >= FEWEST_RANKS and nbytes * len(_distances(ranks)) <= DETOUR * ranks
 
 
 class RelayedMean(MpiMean):
-    """A mean whose pieces are passed on by the ranks 1, 2, 4, ... places away (Bruck 1997).
+    """A mean whose shards are forwarded through the ranks at distances 1, 2, 4, ...
 
-    Each of W ranks sends 2 log2(W) messages in place of 2 (W - 1), and 1 + log2(W) / 2 times its values in place of
-    twice. Nothing is added on the way, so the mean has the bits of :class:`MpiMean`. Rejected: partial sums in each
-    round, which change the order of the additions; Ialltoall and Iallgather, because ranks with several means under way
-    would start the second in different orders.
+    Each of W ranks sends 2 log2(W) messages instead of 2 (W - 1), and 1 + log2(W) / 2 times its values instead of
+    twice. Nothing is summed while forwarding, so the result has the same bits as :class:`PairwiseMean`. Partial sums in
+    each round would change the order of additions. Ialltoall followed by Iallgather is not used because ranks with
+    several means in flight would start the second collective in different orders.
     """
 
     def _go(self) -> Iterator[Callable[[], bool]]:
         values, rank, size = self._values, self._rank, self._size
         with self._beside():
-            rows = values.new_zeros((size, max(2, -(-len(values) // size))))  # two: see _summands
+            rows = values.new_zeros((size, max(2, -(-len(values) // size))))  # 2: see _presum_rows
             rows.view(-1)[: len(values)] = values
             rows = rows.roll(-rank, 0)
         yield from self._deliver(rows)
@@ -51,7 +52,7 @@ class RelayedMean(MpiMean):
         yield from self._settle()
 
     def _deliver(self, rows: torch.Tensor) -> Iterator[Callable[[], bool]]:
-        """Send row j to the rank j places on, and replace it by that of the rank j places back."""
+        """Send row j to rank + j, and replace it by row j of rank - j."""
         for distance in _distances(self._size):
             with self._beside():
                 moving = _moving(self._size, distance, rows.device)
@@ -63,22 +64,22 @@ class RelayedMean(MpiMean):
                 rows.index_copy_(0, moving, into)
 
     def _spread(self, rows: torch.Tensor) -> Iterator[Callable[[], bool]]:
-        """Replace row j by row 0 of the rank j places on."""
+        """Replace row j by row 0 of rank + j."""
         yield from self._settle()
         for distance in _distances(self._size):
             into = rows[distance : 2 * distance]
             yield self._pass(self._tag + 1, into, rows[: len(into)], -distance)
 
     def _pass(self, tag: int, into: torch.Tensor, out: torch.Tensor, distance: int) -> Callable[[], bool]:
-        """Start to send to the rank so many places on, and to receive from that so many back."""
+        """Start sending to rank + distance and receiving from rank - distance."""
         source, to = (self._rank - distance) % self._size, (self._rank + distance) % self._size
         return self._post(tag, {source: into.view(-1)}, {to: out.view(-1)})
 
 
 def _summands(rows: torch.Tensor) -> Sequence[torch.Tensor]:
-    """Return the rows; on the CPU their sum, made in one call.
+    """Return the rows to add. On the CPU they are summed here, in a single call.
 
-    numpy adds contiguous rows in their order if they have at least two numbers. torch's sum takes another order.
+    numpy adds contiguous rows in order if they have at least two elements. torch's sum uses another order.
     """
     import torch
 
@@ -95,7 +96,7 @@ def _distances(ranks: int) -> list[int]:
 
 @cache
 def _moving(ranks: int, distance: int, device: torch.device) -> torch.Tensor:
-    """Return the numbers of the rows that are sent over a distance: those that have its bit."""
+    """Return the indices of the rows that are forwarded over a distance: those with its bit set."""
     import torch
 
     return torch.tensor([row for row in range(ranks) if row & distance], device=device)

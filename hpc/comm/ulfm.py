@@ -1,11 +1,21 @@
-"""Communicator whose ranks continue if some of them are lost (``compute.fault_tolerance: shrink``).
+"""Communicator that survives the failure of some ranks (``compute.fault_tolerance: shrink``).
 
-It uses user-level failure mitigation (ULFM), which Open MPI has under ``mpiexec --with-ft ulfm``. Its behaviour was
-measured with Open MPI 5.0.11 and 4 ranks, over shared memory and TCP; one rank was killed while all had messages and a
-sum under way. A rank gets an error if it tests an operation that involves the dead rank, or a receive from any rank;
-the first one within about 10 ms. All other ranks get an error as soon as that rank has revoked the communicator,
-wherever they wait. Operations under way end with an error as well. The non-blocking form of MPI's shrink fails with an
-internal error. So that one call blocks, under a watchdog; all ranks that call it have synchronised just before.
+It uses user-level failure mitigation (ULFM), which Open MPI provides under ``mpiexec --with-ft ulfm``.
+
+Order of events after a rank dies (the recovery loop in ``hpc/recovery`` makes these calls):
+
+1. A survivor tests an operation that involves the dead rank, or a receive from any rank, and gets an error. The first
+   one does so within about 10 ms.
+2. It calls ``revoke``. Every other survivor now gets an error wherever it waits, also for operations in flight, and
+   calls ``revoke`` too.
+3. All survivors call ``agree``, which works on a revoked communicator and synchronizes them.
+4. All survivors call ``shrink``, and get a communicator without the dead ranks.
+5. If another rank dies meanwhile, the new communicator is revoked. A second ``agree`` on the old one tells all
+   survivors whether to repeat step 4.
+
+``shrink`` is the only blocking call, and runs under a watchdog: its non-blocking form fails with an internal error.
+This behavior was measured with Open MPI 5.0.11 and 4 ranks, over shared memory and TCP, by killing one rank while all
+had messages and a sum in flight.
 """
 
 import os
@@ -24,16 +34,16 @@ _LEAVING_S: Final = 30
 
 
 class Ulfm(Mpi):
-    """The ranks of an MPI communicator that can lose some.
+    """An MPI communicator that can lose ranks.
 
     Args:
-        mpi: the module ``mpi4py.MPI``, loaded by :func:`structlearn.hpc.comm.world.connect`.
+        mpi: the module ``mpi4py.MPI``, loaded by :func:`structlearn.hpc.comm.connect.connect_ranks`.
         comm: its communicator.
         deadline_s: longest wait for another rank.
-        started: the numbers that the ranks were started with, in their order; None: their numbers in ``comm``.
+        original_ranks: each member's rank at launch, in order; None: its rank in ``comm``.
 
     Raises:
-        ConfigError: this MPI ends all ranks when one is lost.
+        ConfigError: this MPI library terminates all ranks when one fails.
     """
 
     def __init__(self, mpi: Any, comm: Any, deadline_s: float, started: tuple[int, ...] | None = None) -> None:
@@ -48,18 +58,18 @@ class Ulfm(Mpi):
             )
 
     def lost(self, error: BaseException) -> bool:
-        """Return whether an error means a lost rank, also for a receive from any rank."""
+        """Return whether an error means that a rank has failed, including during a receive from any rank."""
         return super().lost(error) or (
             isinstance(error, self._mpi.Exception) and error.Get_error_class() == self._mpi.ERR_PROC_FAILED_PENDING
         )
 
     def revoke(self) -> None:
-        """Stop all operations of these ranks: every rank that waits in one gets an error. Not collective."""
+        """Interrupt all operations on this communicator and its channels, on every rank. Not collective."""
         for comm in (self._comm, *self._copies):
             comm.Revoke()
 
     def agree(self, what: str, *, fine: bool) -> bool:
-        """Return whether all remaining ranks are fine, and no rank is lost that :meth:`shrink` has not left out.
+        """Return whether all survivors are fine, and no rank has failed since the last :meth:`shrink`.
 
         It also works after :meth:`revoke`.
         """
@@ -73,7 +83,7 @@ class Ulfm(Mpi):
         return bool(answer[0])
 
     def shrink(self) -> "Ulfm":
-        """Return a communicator of the remaining ranks. Collective over them, right after :meth:`agree`."""
+        """Return a communicator of the survivors. Collective over them; call it right after :meth:`agree`."""
         message = f"structlearn: rank {self.rank}: waited {self._deadline_s:g} s for the other ranks that are left\n"
         with Watchdog(self._deadline_s, message):
             comm = self._comm.Shrink()
@@ -81,12 +91,12 @@ class Ulfm(Mpi):
             left = self._mpi.Group.Translate_ranks(comm.group, list(range(comm.size)), self._comm.group)
             try:
                 return Ulfm(self._mpi, comm, self._deadline_s, tuple(self.started[rank] for rank in left))
-            except self._mpi.Exception:  # another rank is lost: the others may already be further
+            except self._mpi.Exception:  # another failure: interrupt peers that are already past this point
                 comm.Revoke()
                 raise
 
     def leave(self) -> None:
-        """Set an alarm for the end of MPI: if a rank is lost there, the others would wait forever."""
+        """Set an alarm for ``MPI_Finalize``: if a rank fails there, the others would wait forever."""
         self._end_within(_LEAVING_S)
 
     def _copy(self) -> Any:

@@ -1,4 +1,4 @@
-"""Watchdog that ends this process if a library call does not return and Python cannot interrupt it."""
+"""Watchdog that kills this process if it hangs in a library call that Python cannot interrupt."""
 
 import os
 import signal
@@ -7,9 +7,9 @@ import sys
 from typing import Final, Self
 
 ENDED_BY: Final = signal.SIGALRM
-"""Signal that ends the process. MPICH's launcher cleans up after a rank ended by a signal, not after one that exits."""
+"""MPICH's launcher cleans up after a rank that is killed by a signal, but not after one that exits."""
 
-# It reads from a pipe that only the watched process holds, so it ends with the watch or with that process.
+# The child waits on a pipe that only the watched process holds, so it exits with the block or with that process.
 _WATCH: Final = """
 import os, select, sys
 if not select.select([0], [], [], min(float(sys.argv[2]), 1e9))[0]:
@@ -19,10 +19,10 @@ if not select.select([0], [], [], min(float(sys.argv[2]), 1e9))[0]:
 
 
 class Watchdog:
-    """Context manager that prints ``message`` and ends the process if its block takes longer than ``seconds``.
+    """Context manager that prints ``message`` and kills the process if its block takes longer than ``seconds``.
 
-    A small separate process keeps the time. A thread of this process cannot: mpi4py holds the interpreter's lock while
-    MPI starts. ``faulthandler`` can, but it prints a traceback, and exits instead of ending by a signal.
+    The timer runs in a small child process. A thread would not work, because mpi4py holds the GIL during ``MPI_Init``.
+    ``faulthandler`` would, but it prints a traceback, and exits instead of dying by a signal.
     """
 
     def __init__(self, seconds: float, message: str) -> None:
@@ -30,7 +30,7 @@ class Watchdog:
 
     def __enter__(self) -> Self:
         line = [sys.executable, "-I", "-S", "-c", _WATCH, str(os.getpid()), str(self._seconds), str(int(ENDED_BY))]
-        # A process group of its own: Ctrl-C on the terminal is for the watched process.
+        # A separate process group, so that Ctrl-C reaches only the watched process.
         self._watch = subprocess.Popen([*line, self._message], stdin=subprocess.PIPE, process_group=0)
         return self
 

@@ -1,4 +1,4 @@
-"""Connection of the ranks. Only this file imports mpi4py, and only inside a function: the import starts MPI."""
+"""Creation of the communicator. Only this file imports mpi4py, and only inside a function: the import starts MPI."""
 
 from structlearn.hpc.comm.alone import Alone
 from structlearn.hpc.comm.communicator import Communicator
@@ -9,18 +9,18 @@ from structlearn.hpc.errors import ConfigError
 
 
 def connect(deadline_s: float, reason: str = "", kind: type[Mpi] | None = None) -> Communicator:
-    """Return the communicator of this process: for this process alone, or for all ranks that its launcher started.
+    """Return the communicator of all ranks that the launcher started, or a single-process one.
 
-    MPI waits for every rank when it starts, in C, where no Python code runs. So a watchdog ends this process with a
-    message if another rank never comes.
+    ``MPI_Init`` waits for every rank in C, where no Python code runs. So a watchdog kills this process with a message
+    if another rank never arrives.
 
     Args:
         deadline_s: longest wait for another rank.
-        reason: text to print first if the others do not come; used by a rank that joins them only to end them.
-        kind: the communicator's class, if there are other ranks; None: Mpi.
+        reason: text to print first on a timeout; used by a rank that connects only in order to abort the others.
+        kind: the communicator's class if there are other ranks; None: ``MpiCommunicator``.
 
     Raises:
-        ConfigError: MPI found another number of ranks than the launcher promised, or mpi4py cannot be loaded.
+        ConfigError: MPI's world size differs from the launcher's, or mpi4py cannot be loaded.
     """
     made = promise()
     if made is None or made.ranks == 1:

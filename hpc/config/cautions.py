@@ -1,4 +1,4 @@
-"""Choices that are allowed, but known to train worse than others: what a user hears when the run starts."""
+"""Warnings, shown when a run starts, about choices that are allowed but known to train worse than others."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -13,16 +13,17 @@ from structlearn.methods.pruning import UnitPruning
 from structlearn.methods.scala import Scaled
 
 FEW_STEPS: Final = 1000
-"""Steps within which SGD has brought scaled layers less far than plain ones (``experiments/defaults``)."""
+"""With fewer steps than this, SGD trains scaled layers less far than plain ones (``experiments/defaults``)."""
 DEEP: Final = 6
-"""Hidden layers from which on tanh and sigmoid train better from the edge of chaos than from He's start. With fewer,
-tanh gains less than half a point of accuracy, and sigmoid loses (``experiments/edge_of_chaos``)."""
+"""From this many hidden layers on, tanh and sigmoid train better with edge-of-chaos than with He initialization. With
+fewer, tanh gains less than half a point of accuracy, and sigmoid loses (``experiments/edge_of_chaos``).
+"""
 GRADIENTS: Final = {"tanh": "grow", "sigmoid": "vanish"}
-"""What He's start lets gradients do with these activations."""
+"""What happens to gradients under He initialization, by activation."""
 
 
 def cautions(config: Config, ranks: int, steps: int) -> Iterator[str]:
-    """Yield a sentence for each choice that is known to be weak in a run of so many steps, with what is better."""
+    """Yield a warning, with a better alternative, for each known weak choice in a run of ``steps`` steps."""
     optimizer, exchange, training = config.optimizer, config.exchange, workers(config.exchange, ranks)
     yield from _start(config)
     yield from ignored_options(config)
@@ -60,7 +61,7 @@ def cautions(config: Config, ranks: int, steps: int) -> Iterator[str]:
 
 
 def _start(config: Config) -> Iterator[str]:
-    """Yield a sentence if a deep network without normalisation starts poorly."""
+    """Yield a warning if a deep model without normalization is poorly initialized."""
     model = config.model
     if norm_of(model) != "none":
         return

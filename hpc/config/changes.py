@@ -1,4 +1,4 @@
-"""Keys that a run may go on with under other values, and what has changed since its last checkpoint."""
+"""Which keys may change when a run is resumed, and which have changed since its last checkpoint."""
 
 import json
 from collections.abc import Sequence
@@ -19,16 +19,16 @@ MAY_CHANGE: Final = (
     "record",
     "compute",
 )
-"""Keys, and sections with all their keys, that may change between two starts of a run. All others of its identity
-(data set, network, seed, methods, optimiser) make it another experiment.
+"""Keys, and whole sections, that may change on resume. Changing any other key of the run's identity (data set, model,
+seed, methods, optimizer) makes it a different experiment.
 
-A schedule is a function of the epoch, and so are the order of samples and all random choices: they do not depend on how
-the run came to its present place.
+These are safe because the schedule, the sample order and all random draws are functions of the epoch: they do not
+depend on the run's history.
 """
 
 
 class Change(NamedTuple):
-    """A key with another value than before, both as in YAML; empty: the key was not there, or is not there any more."""
+    """A key whose value has changed. Values are formatted as in YAML; an empty string means that the key is absent."""
 
     key: str
     before: str
@@ -36,12 +36,12 @@ class Change(NamedTuple):
 
 
 def may_change(key: str) -> bool:
-    """Return whether a run may go on with another value for a dotted key."""
+    """Return whether a dotted key may change when a run is resumed."""
     return any(key == each or key.startswith(f"{each}.") for each in MAY_CHANGE)
 
 
 def changes(before: Config, now: Config) -> list[Change]:
-    """Return what has changed of the keys that may change, and that are part of a run's identity."""
+    """Return the changes among the changeable keys that are part of the run's identity."""
     old, new = flatten(to_values(before)), flatten(to_values(now))
     return [
         Change(key, _text(old, key), _text(new, key))
@@ -56,7 +56,7 @@ def _text(values: dict[str, Any], key: str) -> str:
 
 
 def told(changed: Sequence[Change]) -> str:
-    """Return changes as a phrase: "epochs 20, before 10". Of a section with a new name, new keys are left out."""
+    """Format changes as "epochs 20, before 10". If a section's name has changed, its new keys are left out."""
     renamed = {change.key.removesuffix("name") for change in changed if change.key.endswith(".name")}
     return "; ".join(
         f"{change.key} {change.after}" + (f", before {change.before}" if change.before else "")
@@ -66,13 +66,13 @@ def told(changed: Sequence[Change]) -> str:
 
 
 def objection(ended_by: str, made: int, before: Config, now: Config) -> str:
-    """Return why a run cannot go on with the values that have changed; empty if it can.
+    """Return why a run cannot be resumed with the changed values, or an empty string if it can.
 
     Args:
-        ended_by: why the run was done; empty if it was not.
-        made: epochs that it has finished.
-        before: its configuration until now.
-        now: the changed one.
+        ended_by: why the run finished; empty if it has not.
+        epochs_done: number of completed epochs.
+        before: the configuration so far.
+        now: the changed configuration.
     """
     if now.all_epochs > now.epochs != before.epochs:
         return (

@@ -47,7 +47,7 @@ def check(config: Config, local_ranks: int | None, world_size: int) -> None:
 
     Args:
         config: the configuration.
-        local_ranks: number of ranks that will share this machine's devices; None: the run is for other machines.
+        local_ranks: number of ranks that will share this machine's devices; None if the run is for other machines.
         world_size: number of ranks on all machines.
     """
     problems = [
@@ -79,7 +79,7 @@ def check(config: Config, local_ranks: int | None, world_size: int) -> None:
 
 
 def _told(look: Callable[[], object]) -> Iterator[str]:
-    """Yield the problems that a check raises."""
+    """Run a check that raises ConfigError, and yield its problems."""
     try:
         look()
     except ConfigError as error:
@@ -114,7 +114,7 @@ def _combinations(config: Config) -> Iterator[str]:
 
 
 def _swa(config: Config) -> Iterator[str]:
-    """Check that the mean of ``swa`` can be what the run ends with."""
+    """Check that the ``swa`` average can be the run's final model."""
     if config.swa is not None and config.ema is not None:
         yield "swa and ema are each an average of the weights that the run ends with; take one of them"
     if config.swa is not None and config.early_stopping is not None:
@@ -122,7 +122,7 @@ def _swa(config: Config) -> Iterator[str]:
 
 
 def _unneeded(config: Config) -> Iterator[str]:
-    """Check keys of the data that are for another task, or for another network."""
+    """Check for data keys that belong to another task or model."""
     data = config.data
     if (
         isinstance(data, Tabular | CustomData)
@@ -135,7 +135,7 @@ def _unneeded(config: Config) -> Iterator[str]:
 
 
 def _evaluation(config: Config) -> Iterator[str]:
-    """Check that there is a score after each epoch if anything needs one."""
+    """Check that the model is evaluated after every epoch if anything depends on that."""
     if config.evaluation.every_epochs == 1:
         return
     needs = f"after each epoch, but evaluation.every_epochs is {config.evaluation.every_epochs}; set it to 1"
@@ -162,7 +162,7 @@ def _alrao(config: Config, optimizer: Alrao | AlraoAdam) -> Iterator[str]:
 
 
 def _fit(config: Config) -> Iterator[str]:
-    """Check that the network takes this kind of data."""
+    """Check that the model accepts this kind of data."""
     data, model = config.data, config.model
     images = isinstance(data, Images | ImageFolders) or (isinstance(data, Tabular) and _heads(data).image is not None)
     if config.compute.channels_last and not images and not isinstance(data, CustomData):
@@ -180,7 +180,7 @@ def _fit(config: Config) -> Iterator[str]:
 
 
 def _heads(data: Tabular) -> Heads:
-    """Return the sizes of a table; none where its files are missing, which is told elsewhere."""
+    """Return a table's metadata; empty if its files are missing, which another check reports."""
     try:
         return peek(data, locate(data))
     except ConfigError:
@@ -202,7 +202,7 @@ def _devices(config: Config, local_ranks: int | None) -> Iterator[str]:
 
 
 def _data(config: Config, ranks: int) -> Iterator[str]:
-    """Check that the files are there, with enough samples for all ranks that train, and images of a suitable size."""
+    """Check that the files exist, hold enough samples for all workers, and have images of a suitable size."""
     data = config.data
     try:
         heads = peek(data, locate(data))
@@ -220,7 +220,7 @@ def _data(config: Config, ranks: int) -> Iterator[str]:
 
 
 def _folders(config: Config, data: ImageFolders) -> Iterator[str]:
-    """Check the keys of images that are read while the run trains."""
+    """Check the keys of image data that are read from disk during training."""
     if data.placement == "device":
         yield "data.placement: device is for data sets in memory, and images are read from their files; leave it out"
     if isinstance(data.normalize, MeanStd):
@@ -247,7 +247,7 @@ def _folders(config: Config, data: ImageFolders) -> Iterator[str]:
 
 
 def _persyn(config: Config) -> Iterator[str]:
-    """Check that there is one frequency."""
+    """Check that exactly one of ``tau`` and ``rate`` is given."""
     exchange = config.exchange
     if not isinstance(exchange, PerSyn) or (exchange.tau is None) != (exchange.rate is None):
         return
@@ -264,7 +264,7 @@ def _persyn(config: Config) -> Iterator[str]:
 
 
 def _gossip(config: Config, world_size: int) -> Iterator[str]:
-    """Check that there is a matrix if the peers need one, and that it fits the number of ranks."""
+    """Check that a matrix is given exactly if ``peers`` needs one, and that it fits the number of ranks."""
     exchange = config.exchange
     if not isinstance(exchange, Gossip):
         return
@@ -275,7 +275,7 @@ def _gossip(config: Config, world_size: int) -> Iterator[str]:
 
 
 def _losses(config: Config) -> Iterator[str]:
-    """Check that the exchange can go on without a rank that dies."""
+    """Check that the exchange strategy can continue after a rank dies."""
     exchange = config.exchange
     if config.compute.fault_tolerance == "none":
         return
@@ -289,7 +289,7 @@ def _losses(config: Config) -> Iterator[str]:
 
 
 def _master(config: Config, world_size: int) -> Iterator[str]:
-    """Check that there is a rank for the master, and that the centre does not overshoot."""
+    """Check that there is a rank for the parameter server, and that the center variable does not overshoot."""
     exchange = config.exchange
     if not isinstance(exchange, Easgd | Downpour):
         return
@@ -308,7 +308,7 @@ def _master(config: Config, world_size: int) -> Iterator[str]:
 
 
 def _pruning(config: Config, world_size: int) -> Iterator[str]:
-    """Check that units can be removed in this run, and that the result can be judged."""
+    """Check that this run can prune units and evaluate the result."""
     pruning = config.pruning
     if not isinstance(pruning, UnitPruning):
         return
@@ -332,7 +332,7 @@ def _pruning(config: Config, world_size: int) -> Iterator[str]:
 
 
 def _phases(config: Config, pruning: UnitPruning) -> Iterator[str]:
-    """Check the keys that say when pruning and fine-tuning end."""
+    """Check the keys that decide when pruning and fine-tuning end."""
     if pruning.fine_tuning:
         if pruning.min_lr is not None:
             yield "pruning.min_lr: it is for fine_tuning: false; leave it out"
@@ -352,7 +352,7 @@ def _phases(config: Config, pruning: UnitPruning) -> Iterator[str]:
 
 
 def _method(config: Config, pruning: UnitPruning) -> Iterator[str]:
-    """Check that the keys of the pruning method suit each other and the optimiser."""
+    """Check that the pruning method's options are compatible with each other and with the optimizer."""
     asked = isinstance(pruning, methods.scalp | methods.norm | methods.bn_lasso) and pruning.proximal
     if asked and isinstance(pruning, methods.scalp | methods.norm) and pruning.penalty == "l2":
         yield (
@@ -371,7 +371,7 @@ def _method(config: Config, pruning: UnitPruning) -> Iterator[str]:
 
 
 def _penalties(config: Config) -> Iterator[str]:
-    """Check that penalties suit the network and the optimiser, with at most one proximal step for each weight."""
+    """Check that penalties suit the model and the optimizer, with at most one proximal step for each weight."""
     taken: dict[bool, str] = {}  # by whether the step is on scales of BatchNorms: the key that asks for it
     pruning = config.pruning
     if isinstance(pruning, UnitPruning) and proximal(pruning, config.optimizer):
@@ -401,7 +401,7 @@ def _penalties(config: Config) -> Iterator[str]:
 
 
 def _batch_norms(config: Config) -> bool:
-    """Return whether the network can have a BatchNorm, of its own or from pruning."""
+    """Return whether the model may contain a BatchNorm, either its own or one that pruning adds."""
     model, pruning = config.model, config.pruning
     if isinstance(pruning, Scaled):
         added = pruning.batch_norm
@@ -411,7 +411,7 @@ def _batch_norms(config: Config) -> bool:
 
 
 def _regularizers(config: Config) -> Iterator[str]:
-    """Check that each regulariser is given once, and suits the network, the data and the optimiser."""
+    """Check that each regularizer is given once, and suits the model, the data and the optimizer."""
     activation = getattr(config.model, "activation", None)
     for number, each in enumerate(config.regularizers):
         if isinstance(each, methods.shade) and (
@@ -450,7 +450,7 @@ _OF_CLASSES = methods.reve | methods.label_smoothing
 def _for_task(
     config: Config, number: int, each: methods.label_noise | methods.reve | methods.label_smoothing
 ) -> Iterator[str]:
-    """Yield the problems of a regulariser that does not suit the task, classification or regression."""
+    """Check that a regularizer suits the task (classification or regression)."""
     if isinstance(each, _OF_CLASSES):
         yield f"regularizers.{number}.name: {each.name} is for classes, but data.task is regression; leave it out"
         return
@@ -471,7 +471,7 @@ def _regression(config: Config) -> bool:
 
 
 def _switches(config: Config, pruning: methods.shrinknets) -> Iterator[str]:
-    """Check that the keys belong to the chosen rule, and that only their own penalty shrinks the switches."""
+    """Check that the keys belong to the chosen rule, and that only ShrinkNets' own penalty shrinks the switches."""
     if config.optimizer.weight_decay > 0:
         yield (
             f"optimizer.weight_decay: got {config.optimizer.weight_decay:g}, which would shrink the switches of "
@@ -486,7 +486,7 @@ def _switches(config: Config, pruning: methods.shrinknets) -> Iterator[str]:
 
 
 def _images(config: Config, height: int, width: int) -> Iterator[str]:
-    """Check that the network takes images of this size."""
+    """Check that the model accepts images of this size."""
     model = config.model
     side = min(height, width)
     if isinstance(model, AlexNet) and not small_form(model, side) and (model.kernel, model.pool) != (3, 3):
@@ -507,7 +507,7 @@ def _images(config: Config, height: int, width: int) -> Iterator[str]:
 
 
 def _model(config: Config) -> Iterator[str]:
-    """Check that the module of a user's own model can be found, and that the keys of a built-in model fit."""
+    """Check that the architecture keys of a built-in model are consistent."""
     if isinstance(config.model, AlexNet) and config.model.kernel % 2 == 0:
         yield f"model.kernel: got {config.model.kernel}, but only odd filters keep the size of an image; use 3 or 5"
     if isinstance(config.model, Pooled) and config.model.pooling == "mean" and config.model.regions != 1:
@@ -518,14 +518,14 @@ def _model(config: Config) -> Iterator[str]:
 
 
 def _weights(config: Config) -> Iterator[str]:
-    """Check the weights to start from, which a run that is resumed does not need any more."""
+    """Check the pretrained weights, unless the run is resumed and no longer needs them."""
     given = None if isinstance(config.model, Custom) else config.model.weights  # a function may load them itself
     if given is not None and not resumable(Path(config.run_dir)):
         yield from _told(lambda: check_weights(given))
 
 
 def _own(config: Config) -> Iterator[str]:
-    """Check that the modules with the user's own functions can be found."""
+    """Check that the modules of custom functions can be found."""
     sections: dict[str, Any] = {"data": config.data, "model": config.model} | {
         f"regularizers.{n}": each for n, each in enumerate(config.regularizers)
     }

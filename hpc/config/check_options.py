@@ -1,4 +1,4 @@
-"""Options of a run's methods that would be ignored: the methods themselves say which."""
+"""Detect method options that would be ignored. Each method reports its own."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,7 +9,7 @@ from structlearn.methods.method import Method
 
 
 def problems(config: Config) -> Iterator[str]:
-    """Yield a message for each option that another one overrides, unless the run has a folder and must resume."""
+    """Yield a problem for each option that another one overrides, unless the run exists and must stay resumable."""
     found = [
         f"{key}.{option}: {reason}"
         for key, method in _methods(config)

@@ -1,4 +1,4 @@
-"""Checks of the section ``record`` against the other keys, made before any rank starts."""
+"""Check the section ``record`` against the other keys."""
 
 from collections.abc import Iterator
 
@@ -7,7 +7,7 @@ from structlearn.hpc.config.training import PerUnit, Sync, workers
 
 
 def problems(config: Config, ranks: int) -> Iterator[str]:
-    """Yield a message for each reason why a run cannot measure what it is asked to."""
+    """Yield a problem for each requested measurement that this run cannot make."""
     record, exchange = config.record, config.exchange
     if isinstance(record.noise_every, int):
         got = f"record.noise_every: got {record.noise_every}, but"

@@ -1,4 +1,4 @@
-"""Checks of the section ``sparsity`` against the other keys, made before any rank starts."""
+"""Check the section ``sparsity`` (unstructured pruning) against the other keys."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,7 +13,7 @@ from structlearn.methods.sparsity import ticket
 
 
 def problems(config: Config) -> Iterator[str]:
-    """Yield a message for each reason why a run cannot prune single weights as it is asked to."""
+    """Yield a problem for each reason why this run cannot prune individual weights as requested."""
     sparsity = config.sparsity
     if sparsity is not None and isinstance(config.pruning, UnitPruning):
         yield (

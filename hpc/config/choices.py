@@ -1,4 +1,4 @@
-"""The data sets and networks that a configuration can name, each described in a line."""
+"""The catalog of built-in data sets and models that the command line lists, with one line about each."""
 
 import re
 from collections.abc import Iterator
@@ -19,12 +19,12 @@ OWN_NAME: Final = "package.module:function"
 
 @dataclass(frozen=True)
 class Network:
-    """A network.
+    """A model in the catalog.
 
     Attributes:
-        name: for `model.name`.
-        about: what it is.
-        takes: the samples that it is for.
+        name: the value of `model.name`.
+        about: a short description.
+        takes: the inputs that it accepts.
     """
 
     name: str
@@ -34,16 +34,16 @@ class Network:
 
 @dataclass(frozen=True)
 class DataSet:
-    """A data set.
+    """A data set in the catalog.
 
     Attributes:
-        name: for `data.name`.
-        about: what it is.
-        needs: the files or packages that it needs.
-        found: whether they are there; None: the user says where they are.
-        folder: the folder in which its files were found.
-        looked_in: the folders in which they are looked for.
-        advice: how to get them.
+        name: the value of `data.name`.
+        about: a short description.
+        needs: the required files or packages.
+        found: whether they are present; None if the user supplies their location.
+        folder: the folder in which the files were found.
+        looked_in: the folders that are searched.
+        advice: how to get the files.
     """
 
     name: str
@@ -56,7 +56,7 @@ class DataSet:
 
 
 def networks() -> Iterator[Network]:
-    """Yield all networks, in the order of the configuration."""
+    """Yield all models, in the order of the configuration schema."""
     for section in sections_of(ModelConfig):
         for name in names_of(section) if section is not Custom else [OWN_NAME]:
             least, _ = LEAST_SIDES.get(name, (1, 1))
@@ -66,7 +66,7 @@ def networks() -> Iterator[Network]:
 
 
 def data_sets() -> Iterator[DataSet]:
-    """Yield all data sets, in the order of the configuration, with what there is of their files."""
+    """Yield all data sets, in the order of the configuration schema, and whether their files are present."""
     for section in sections_of(DataConfig):
         if section is ImageFiles:
             yield from map(_published, names_of(section))
@@ -93,7 +93,7 @@ def _published(name: str) -> DataSet:
 
 
 def _about(section: Any) -> str:
-    """Return what a section is: its docstring up to the first mark, without what is in brackets."""
+    """Return a section's docstring up to the first punctuation mark, without parentheses."""
     return re.split(r"[.,:;]( |$)", re.sub(r" \(.*?\)", "", _plain(section.__doc__ or "")))[0]
 
 

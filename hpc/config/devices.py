@@ -1,4 +1,4 @@
-"""CUDA devices, CPU cores and MPI support of this machine, found without torch (it takes seconds to import)."""
+"""CPU cores and CUDA-aware MPI on this machine, detected without torch (which takes seconds to import)."""
 
 import ctypes
 import os
@@ -14,13 +14,13 @@ _CUDA: Final = 0
 
 
 def cuda_aware(library: str) -> bool:
-    """Return whether the MPI library of this process says that it takes memory of CUDA devices.
+    """Return whether this process's MPI library reports that it accepts CUDA device memory.
 
-    A library that cannot be asked counts as one that does not.
+    A library that cannot be queried counts as one that does not.
 
     Args:
-        library: the file of mpi4py's compiled module. Symbols are looked up in it and in the libraries loaded for it,
-            so MPI's own are found wherever mpi4py has found MPI.
+        library: the path of mpi4py's extension module. Symbols are looked up in it and in its dependencies, so MPI's
+            symbols are found wherever mpi4py has found MPI.
     """
     symbols = ctypes.CDLL(library)
     if hasattr(symbols, "MPIX_Query_cuda_support"):  # Open MPI, MPICH

@@ -1,4 +1,4 @@
-"""Pydantic's validation errors as sentences: the dotted key, what was given, what is allowed, what to try."""
+"""Turn pydantic's validation errors into messages: the dotted key, what was given, what is allowed, what to try."""
 
 import difflib
 import re
@@ -14,7 +14,7 @@ from structlearn.hpc.config.typed import Refused
 from structlearn.hpc.config.types import OWN, members, names_of, sections_of, tags_of
 
 OF_SWEEPS: Final = ("sweep", "resources")
-"""Sections that a sweep's file has in addition to a run's configuration."""
+"""Sections that a sweep file has in addition to those of a run."""
 
 _NUMBERS: Final = re.compile(r"\d+(:\d+)+|[-+]?[\d.]+,\d+(e[-+]?\d+)?", re.IGNORECASE)
 """Times, and numbers with a comma."""
@@ -74,14 +74,14 @@ def _line(problem: Any, key: str, owner: Any, leaf: str) -> str:
 
 
 def _number(given: str) -> str:
-    """Return what is wrong with a time, or a number with a comma, and what to write."""
+    """Return advice for a time or a number with a decimal comma that was given for a numeric key."""
     if ":" in given:
         return ", which is a time; give a number"
     return f"; a number has a point and no comma: write {comma(given)}"
 
 
 def _unfolded(problem: Any, key: str, known: list[str]) -> str | None:
-    """Return the form that a section or a list of sections should have, if a simpler value was given; None: no hint."""
+    """Describe the section or list of sections expected in place of a simpler value; None if there is no hint."""
     given = problem["input"]
     if problem["type"] == "tuple_type":
         of_sections = isinstance(given, dict) and "name" in given
@@ -93,7 +93,7 @@ def _unfolded(problem: Any, key: str, known: list[str]) -> str | None:
 
 
 def _bad_choice(key: str, owner: Any, given: Any) -> str:
-    """Return the message for a value that is no section, or whose ``name`` is none of the choices."""
+    """Return the message for a value that is not a section, or whose ``name`` is not one of the choices."""
     if not isinstance(given, dict):
         return f"{key}: got {_short(given)}, but it is a section; write {key}: {{name: ...}}"
     names = sorted(names_of(owner))
@@ -121,9 +121,9 @@ def _short(value: Any) -> str:
 
 
 def _resolve(loc: tuple[Any, ...], root: Any) -> tuple[str, Any, str]:
-    """Return pydantic's location as (dotted key, type that owns or is the last part, last part).
+    """Convert a pydantic error location to (dotted key, type that owns or is the last part, last part).
 
-    Pydantic puts the tags and types of unions between the keys; the user's file has neither.
+    Pydantic inserts the tags and types of unions between the keys; the user's file has neither.
     """
     here: Any = root
     owner: Any = root

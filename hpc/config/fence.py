@@ -1,6 +1,7 @@
-"""Checks before each write that keep a process out of a folder that it has lost while it was suspended.
+"""Write fencing: stop a process from writing to a folder whose lock it lost while it was suspended.
 
-No file system checks and writes in one step. A process that is suspended between the two still makes that one write.
+Code that modifies a locked folder calls :func:`confirm_ownership` first. No file system checks and writes atomically,
+so a process that is suspended between the two still makes that one write.
 """
 
 from collections.abc import Callable, Iterator
@@ -12,7 +13,7 @@ _checks: Final[list[Callable[[], None]]] = []
 
 @contextmanager
 def fenced(check: Callable[[], None]) -> Iterator[None]:
-    """Have :func:`confirm` call a function, which returns only if this process still holds its folder."""
+    """Register a check for :func:`confirm_ownership`. It must return only if this process still holds its lock."""
     _checks.append(check)
     try:
         yield
@@ -21,6 +22,6 @@ def fenced(check: Callable[[], None]) -> Iterator[None]:
 
 
 def confirm() -> None:
-    """Return only if this process still holds all folders that it has locked. Call it before a file is changed."""
+    """Return only if this process still holds all folders that it has locked. Call this before modifying a file."""
     for check in tuple(_checks):
         check()

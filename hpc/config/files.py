@@ -1,4 +1,4 @@
-"""Search for the files of a data set before any rank starts, with advice if they are missing."""
+"""Locate the files of a data set before any rank starts, with advice if they are missing."""
 
 import os
 import re
@@ -17,32 +17,32 @@ DEBIAN: Final = {"fashion-mnist": Path("/usr/share/datasets/fashion-mnist")}
 
 
 SIDE_FILES: Final = (".jsonl", ".ndjson", ".xlsx", ".json")
-"""Endings of tables that notes and logs have, too: in a folder they count only where no other table fits."""
+"""Table suffixes that notes and logs also use. In a folder, such files count only if no other table matches."""
 TABLES: Final = (".csv", ".tsv", ".txt", ".data", ".parquet", ".npz", *SIDE_FILES)
-"""Endings of tables; those of text may be followed by .gz."""
+"""Suffixes of table files; those of text formats may be followed by .gz."""
 OTHERS: Final = (
     ".xls", ".ods", ".zip", ".tar", ".xml", ".html", ".pdf", ".arff", ".mat", ".h5", ".hdf5", ".npy", ".pkl",
     ".pickle", ".pt", ".feather", ".sav", ".dta", ".db", ".sqlite",
 )  # fmt: skip
-"""Endings of files that hold tables in a form that is not read. A single file with any other ending may be text."""
+"""Suffixes of table formats that cannot be read. A single file with any other suffix is assumed to be text."""
 WORDS: Final[Mapping[str, tuple[str, ...]]] = {
     "train": ("train", "training"),
     "valid": ("valid", "validation", "val", "dev"),
     "test": ("test", "testing"),
 }
-"""Words in the names of files that say which part they hold, the one in messages first."""
+"""Words in file names that identify each split. The first one is used in messages."""
 
 
 @dataclass(frozen=True)
 class Published:
-    """The form in which a data set of images is published.
+    """The file layout in which an image data set is published.
 
     Attributes:
-        about: what the data are.
-        files: the purpose of each file, and its possible names, the preferred one first.
-        folders: sub-folders in which archives and other tools leave the files.
+        about: a short description.
+        files: the possible names of each file, by its role, with the preferred name first.
+        folders: subfolders in which archives and other tools put the files.
         advice: how to get the files.
-        labels: name of the file with the names of the classes; the data set can be read without it.
+        labels: name of the optional file with the class names.
     """
 
     about: str
@@ -159,7 +159,7 @@ def _images(config: ImageFiles) -> dict[str, Path]:
 
 
 def usual_places(name: str) -> Iterator[Path]:
-    """Yield the folders in which a data set of images is looked for."""
+    """Yield the folders that are searched for an image data set if ``data.root`` is not given."""
     if shared := os.environ.get("STRUCTLEARN_DATA"):
         yield Path(shared).expanduser() / name
     yield Path("~/.cache/structlearn").expanduser() / name
@@ -197,12 +197,12 @@ def _table(config: Tabular) -> dict[str, Path]:
 
 
 def is_table(path: Path) -> bool:
-    """Return whether a file is a table by its name."""
+    """Return whether a file's suffix is that of a table."""
     return _ending(path) in TABLES
 
 
 def _ending(path: Path) -> str:
-    """Return the ending of a name, without that of gzip."""
+    """Return a file's suffix, ignoring a final .gz."""
     return Path(path.name.lower().removesuffix(".gz")).suffix
 
 
@@ -217,7 +217,7 @@ def _must_be_folder(root: Path, needed: str) -> None:
 
 
 def _fitting(files: list[Path], word: str, training: Path | None) -> list[Path]:
-    """Return the files of a part: not notes or copies beside a table, and not dev_train.csv for the validation."""
+    """Return the candidate files for a split, ignoring notes and copies, and dev_train.csv for validation."""
     usual = [path for path in files if path.suffix.lower() in {".csv", ".npz"}]
     if word == "valid" and training is not None:
         files = [path for path in files if path in usual or _ending(path) == _ending(training)]
@@ -234,9 +234,9 @@ def _fitting(files: list[Path], word: str, training: Path | None) -> list[Path]:
 def _by_words(
     root: Path, endings: tuple[str, ...], needed: tuple[str, ...], welcome: tuple[str, ...] = ()
 ) -> dict[str, Path]:
-    """Return one file for each part, found by a word in its name. No file may have the words of two parts.
+    """Return one file for each split, identified by a word in its name. No file may match two splits.
 
-    Files that are hidden, or that macOS and Excel leave beside others (._train.csv, ~$train.xlsx), are passed over.
+    Hidden files and those that macOS and Excel leave behind (._train.csv, ~$train.xlsx) are skipped.
     """
     files = sorted(
         path

@@ -29,12 +29,12 @@ def try_lock(descriptor: int, kind: int = fcntl.LOCK_EX) -> bool | None:
 
 
 def lock(descriptor: int, patience_s: float = 0.0, kind: int = fcntl.LOCK_EX) -> bool:
-    """Lock an open file, and return whether no other process is seen to have the lock.
+    """Lock an open file; return False if another process is seen to hold the lock.
 
     Args:
-        descriptor: the file's.
-        patience_s: longest wait for another process that has it.
-        kind: LOCK_EX, or LOCK_SH for a lock that several processes may have.
+        descriptor: the file descriptor.
+        patience_s: how long to wait for another process to release the lock.
+        kind: LOCK_EX, or LOCK_SH for a shared lock.
     """
     until = time.monotonic() + patience_s
     while try_lock(descriptor, kind) is False:
@@ -45,9 +45,9 @@ def lock(descriptor: int, patience_s: float = 0.0, kind: int = fcntl.LOCK_EX) ->
 
 
 def scope(descriptor: int, *, locks: bool) -> str:
-    """Return a word that is equal for processes that are sure to see each other's locks on an open file.
+    """Return an identifier that is equal for processes that are sure to see each other's locks on an open file.
 
-    Without `locks`, it is equal for processes that see each other's process ids.
+    If `locks` is false, it is equal for processes that see each other's process ids.
     """
     if locks and (word := common_scope(*_mount(descriptor))):
         return word
@@ -60,10 +60,10 @@ def scope(descriptor: int, *, locks: bool) -> str:
 
 
 def common_scope(kind: str, options: set[str]) -> str:
-    """Return a word for a mount whose locks are seen wherever it is mounted like this; empty if that is not known.
+    """Return an identifier for a mount whose locks are visible wherever it is mounted this way; empty if unknown.
 
-    NFS shows `local_lock` since Linux 2.6.37 (nfs(5)); Lustre has `flock` since 1.6. The server of an NFS does not see
-    its clients' locks as flocks, and so has another word. `structlearn doctor --test-job` tries this between two nodes.
+    NFS shows `local_lock` since Linux 2.6.37 (nfs(5)); Lustre has `flock` since 1.6. An NFS server does not see its
+    clients' locks as flocks, so it gets another identifier. `structlearn doctor --test-job` tests this on two nodes.
     """
     if kind in {"nfs", "nfs4"} and options & {"local_lock=none", "local_lock=posix"} and "nolock" not in options:
         return kind
@@ -73,7 +73,7 @@ def common_scope(kind: str, options: set[str]) -> str:
 
 
 def _mount(descriptor: int) -> tuple[str, set[str]]:
-    """Return the type and the options of an open file's file system; empty if Linux (3.15 or later) does not say."""
+    """Return the type and mount options of an open file's file system; empty if unavailable (needs Linux 3.15)."""
     with contextlib.suppress(OSError, ValueError):
         about = Path(f"/proc/self/fdinfo/{descriptor}").read_text(encoding="ascii").split()
         number = about[about.index("mnt_id:") + 1]

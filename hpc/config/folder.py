@@ -1,14 +1,16 @@
-"""The run folder: the names of its files, the frozen configuration, the status.
+"""The layout of a run folder: file names, status, checkpoint listing and locks.
 
-config.yaml     the resolved configuration, frozen when the run first starts
-status.json     state, epoch, step, heartbeat; replaced atomically
-record.h5       what the run measured
-samples.npz     which samples it trains on and holds out, for runs that start from its weights
-inherited.npz   the same, with scaling, columns and classes, of the weights that it started from
-checkpoints/    what the run resumes from, and the configurations that it had before (RUN_ID.yaml)
-masks/          the weights that a sparse run keeps, a file for each level
-landscapes/     results of structlearn landscape, a folder each
-logs/           one file for each rank: its last sign of life, and its traceback if it failed
+Only this module names the files of a run folder::
+
+    config.yaml     the resolved configuration, frozen when the run first starts
+    status.json     state, epoch, step, heartbeat; replaced atomically
+    record.h5       the run's metrics
+    samples.npz     which samples were trained on and held out, for runs that start from this run's weights
+    inherited.npz   the same, plus scaling, columns and classes, for the weights that this run started from
+    checkpoints/    checkpoints to resume from, and the run's previous configurations (RUN_ID.yaml)
+    masks/          the masks of a sparse run, one file for each level
+    landscapes/     results of structlearn landscape, one folder each
+    logs/           one file for each rank: its last heartbeat, and its traceback if it failed
 """
 
 import errno
@@ -50,9 +52,9 @@ def write_atomically(path: Path, content: str | bytes, *, durable: bool = True) 
 
 @contextmanager
 def open_atomically(path: Path, *, durable: bool = True) -> Iterator[BinaryIO]:
-    """Open a file that replaces `path` in one step: a reader sees the old content or the new, never half of one.
+    """Open a file that atomically replaces `path`: a reader sees the old content or the new, never a part of either.
 
-    ``durable`` also waits until the content is on the disk; a heartbeat does not need that.
+    ``durable`` also waits until the content is on disk; a heartbeat does not need that.
     """
     confirm()
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}.tmp")
@@ -74,13 +76,13 @@ def open_atomically(path: Path, *, durable: bool = True) -> Iterator[BinaryIO]:
 
 
 def append_line(path: Path, line: str) -> None:
-    """Append a line to a file in one write, and wait for the disk. An unfinished last line is ended first.
+    """Append a line to a file in a single write, and sync it to disk. An unterminated last line is terminated first.
 
-    Writers take turns: each client of an NFS writes where it last saw the end of the file, over another's line
-    (open(2), O_APPEND; all versions). If a writer hangs, the line is written out of turn, and not dropped.
+    Writers take turns, because each NFS client writes where it last saw the end of the file and could overwrite another
+    client's line (open(2), O_APPEND; all versions). If a writer hangs, the line is written out of turn, not dropped.
 
     Raises:
-        OSError: the line cannot be written, or not all of it.
+        OSError: the line cannot be written completely.
     """
     confirm()
     with Lease(path) as lease:
@@ -90,7 +92,7 @@ def append_line(path: Path, line: str) -> None:
 
 
 def _append(path: Path, line: str) -> None:
-    """Append a line. The file is opened anew, which makes a network file system ask for its size."""
+    """Append a line. Reopening the file makes a network file system refresh its size."""
     descriptor = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o644)
     try:
         size = os.fstat(descriptor).st_size
@@ -113,12 +115,12 @@ def sync_folder(folder: Path) -> None:
 
 
 def frozen(run_dir: Path) -> Config | None:
-    """Return the configuration frozen in a run folder, or None where there is none."""
+    """Load the configuration frozen in a run folder; None if there is none."""
     return _config_in(run_dir / CONFIG)
 
 
 def earlier(run_dir: Path, identifier: str) -> Config | None:
-    """Return the configuration with a ``run_id`` that a run had before it was changed; None if it had none such."""
+    """Load the configuration that a run had under a previous ``run_id``; None if there is none."""
     return _config_in(run_dir / CHECKPOINTS / f"{identifier}.yaml")
 
 
@@ -134,7 +136,7 @@ def _config_in(path: Path) -> Config | None:
 
 
 def configured(values: Mapping[str, Any]) -> Config:
-    """Return the configuration of the run that a user's values start, or resume. Raises ConfigError."""
+    """Resolve user input to the configuration of the run that it starts or resumes. Raises ConfigError."""
     config = understood(values)
     run_dir = Path(config.run_dir)
     try:
@@ -145,9 +147,9 @@ def configured(values: Mapping[str, Any]) -> Config:
 
 
 def check_folder(config: Config) -> None:
-    """Refuse a run folder that cannot be written or that holds a run of another configuration.
+    """Raise ConfigError if the run folder is not writable or holds a run with another configuration.
 
-    A folder whose run failed before it saved anything (by a mistake in the configuration, say) may be used again with
+    If a run failed before it saved anything (because of a configuration mistake, say), its folder may be reused with
     another configuration.
     """
     run_dir = Path(config.run_dir)
@@ -171,7 +173,7 @@ def check_folder(config: Config) -> None:
 
 
 def check_same(config: Config) -> None:
-    """Raise ConfigError, with the keys that differ, if the folder's frozen configuration is another experiment's."""
+    """Raise ConfigError, listing the differing keys, if the folder's frozen configuration is another experiment's."""
     run_dir = Path(config.run_dir)
     before = frozen(run_dir)
     lines = [] if before is None else differences(before, config)
@@ -184,7 +186,7 @@ def check_same(config: Config) -> None:
 
 
 def check_goes_on(config: Config) -> None:
-    """Raise ConfigError if no epoch of the folder's run is left to train with the values that have changed."""
+    """Raise ConfigError if the changed values leave no epoch of the folder's run to train."""
     run_dir = Path(config.run_dir)
     newest = max(complete(run_dir), default=None)
     if newest is None:
@@ -199,19 +201,19 @@ def check_goes_on(config: Config) -> None:
 def _written_with(checkpoint: Path, run_dir: Path) -> Config | None:
     """Return the configuration that the run had when it wrote a checkpoint.
 
-    The file of an earlier one is looked for only where it must be. On a network file system, a file that a rank has
-    missed may stay missing for that rank after rank 0 has written it.
+    The file of a previous configuration is only looked up if it must exist: on a network file system, a rank may keep
+    seeing a file as missing after rank 0 has written it.
     """
     now = frozen(run_dir)
     try:
         identifier = json.loads((checkpoint / MANIFEST).read_text(encoding="utf-8"))["manifest"]["run_id"]
-    except (OSError, ValueError, KeyError, TypeError):  # it will be passed over
+    except (OSError, ValueError, KeyError, TypeError):  # a damaged checkpoint is skipped later
         return now
     return now if now is not None and run_id(now) == identifier else earlier(run_dir, identifier) or now
 
 
 def _begun(run_dir: Path) -> bool:
-    """Return whether a run has begun in a folder: it has a checkpoint, a record, or a process that trains."""
+    """Return whether a run has started in a folder: it has a checkpoint, a record, or a training process."""
     return trained(run_dir) or locked(run_dir)
 
 
@@ -221,12 +223,12 @@ def trained(run_dir: Path) -> bool:
 
 
 def locked(run_dir: Path, name: str = LOCK) -> bool:
-    """Return whether a process has locked the folder, or another file in it. The call changes nothing in it."""
+    """Return whether a process has locked the folder, or the given file in it. Nothing is modified."""
     return owned(run_dir / name)
 
 
 def watch_locks(run_dirs: Iterable[Path]) -> None:
-    """Prepare to ask whether many folders are locked: silent owners on other machines then cost one wait in all."""
+    """Prepare to query the locks of many folders, so that the waits for silent owners on other machines overlap."""
     for run_dir in run_dirs:
         for name in (LOCK, CONFIG):
             watch(run_dir / name)
@@ -234,10 +236,10 @@ def watch_locks(run_dirs: Iterable[Path]) -> None:
 
 @contextmanager
 def held(run_dir: Path) -> Iterator[Lease | None]:
-    """Lock a run's folder, as a run does while it trains there; yield None if another process has locked it.
+    """Lock a run folder as a training run does; yield None if another process holds the lock.
 
     Raises:
-        OSError: the folder cannot be written to.
+        OSError: the folder is not writable.
     """
     with Lease(run_dir / LOCK, os.O_NOFOLLOW) as lease:
         yield lease if lease.take() else None
@@ -245,9 +247,9 @@ def held(run_dir: Path) -> Iterator[Lease | None]:
 
 @contextmanager
 def starting_ranks(run_dir: Path) -> Iterator[None]:
-    """Show that this process starts ranks, which take a second or more until one of them locks the run's folder.
+    """Mark the run as starting: its ranks need a second or more before one of them locks the folder.
 
-    A lock on the configuration says so, for it ends however the process ends. It keeps no other process out.
+    The mark is a lock on the configuration file, so it disappears however this process ends. It excludes nobody.
     """
     os.utime(run_dir / CONFIG)
     with Lease(run_dir / CONFIG) as lease:
@@ -256,9 +258,9 @@ def starting_ranks(run_dir: Path) -> Iterator[None]:
 
 
 def under_way(run_dir: Path) -> Literal["", "starting", "running"]:
-    """Return what a run's processes do, by their locks; empty if there are none.
+    """Return the state of a run's processes according to their locks; empty if there are none.
 
-    They start as long as the status is older than their lock. After that, the status says what they do.
+    They are starting as long as the status file is older than their lock. After that, the status file has the details.
     """
     for name in (LOCK, CONFIG):
         if locked(run_dir, name):
@@ -271,13 +273,13 @@ def under_way(run_dir: Path) -> Literal["", "starting", "running"]:
 
 
 def freeze(config: Config) -> Path:
-    """Make the run folder, write the resolved configuration into it, and return the folder's path.
+    """Create the run folder, write the resolved configuration into it, and return the folder's path.
 
-    :func:`check_folder` has compared it with a frozen one that is there already: keys that may differ take the new
-    value. Checkpoints name the configuration that they were written with, so the earlier one is kept beside them.
+    :func:`check_run_folder` has already compared it with any existing frozen configuration; keys that may change take
+    their new values. Checkpoints refer to the configuration they were written with, so that one is kept beside them.
 
     Raises:
-        RunError: the folder cannot be written, though :func:`check_folder` found no reason (a full disk, say).
+        RunError: the folder cannot be written although :func:`check_run_folder` passed (a full disk, say).
     """
     run_dir = Path(config.run_dir)
     try:
@@ -303,7 +305,7 @@ def read_status(run_dir: Path) -> dict[str, Any]:
 
 
 def ended(run_dir: Path, state: str, error: str, exit_code: int) -> None:
-    """Add the way a run ended to its last status. Any rank that fails may call this, or the launcher."""
+    """Add how a run ended to its last status. Any failing rank, or the launcher, may call this."""
     how = {"state": state, "error": error, "exit_code": exit_code, "heartbeat": time.time()}
     before = {key: value for key, value in read_status(run_dir).items() if key not in {"ended_by", "failed"}}
     status = {**before, **how}

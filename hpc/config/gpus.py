@@ -1,6 +1,6 @@
-"""The GPUs that torch would find on this machine, counted without importing it: that takes seconds.
+"""Count the GPUs that torch would find on this machine, without importing torch (which takes seconds).
 
-torch calls AMD's GPUs CUDA devices, too.
+As in torch, AMD GPUs count as CUDA devices.
 """
 
 import os
@@ -29,17 +29,17 @@ def cuda_devices(environ: Mapping[str, str] = os.environ) -> int:
 
 
 def chooser(environ: Mapping[str, str] = os.environ) -> str:
-    """Return the name of the variable that chooses among the devices.
+    """Return the name of the environment variable that selects the visible devices.
 
-    ROCm (5.4 to 7.1, "GPU isolation techniques") has one of its own, which comes before CUDA's. Both number the devices
-    that ROCR_VISIBLE_DEVICES has left.
+    ROCm (5.4 to 7.1, "GPU isolation techniques") has its own, which takes precedence over CUDA's. Both index the
+    devices that ROCR_VISIBLE_DEVICES leaves visible.
     """
     return _HIP if _HIP in environ and built_for() == "hip" else _CUDA
 
 
 @cache
 def built_for() -> str:
-    """Return what the installed torch is built for, "hip" or "cuda"; empty: only for the CPU, or there is none."""
+    """Return the platform of the installed torch, "hip" or "cuda"; empty for a CPU-only build or without torch."""
     spec = PathFinder.find_spec("torch")
     try:
         text = Path(spec.origin).with_name("version.py").read_text("utf-8") if spec and spec.origin else ""
@@ -49,7 +49,7 @@ def built_for() -> str:
 
 
 def _shown(present: int, visible: str | None) -> int:
-    """Return how many devices a list of them leaves. It ends at the first entry that is no device, such as -1."""
+    """Count the devices in a visibility list. The list ends at its first invalid entry, such as -1."""
     if visible is None or not present:
         return present
     chosen = [entry.strip() for entry in visible.split(",")]
@@ -70,7 +70,7 @@ def _amd() -> int:
 
 @cache
 def _ask_torch() -> int:
-    """Return the number of all devices, as torch counts them in a process of its own; 0 if it fails."""
+    """Count all devices by running torch in a subprocess; 0 if that fails."""
     command = [sys.executable, "-P", "-c", "import torch; print(torch.cuda.device_count())"]
     environ = {key: value for key, value in os.environ.items() if key not in {_CUDA, _HIP}}
     try:

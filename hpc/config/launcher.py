@@ -1,6 +1,6 @@
-"""The number of ranks that a launcher (mpiexec, srun) promised to this process, and whether MPI finds as many.
+"""Detect the MPI launcher (mpiexec, srun) that started this process, and the world size that it announced.
 
-Launchers of torch.distributed (torchrun, accelerate, deepspeed) start no MPI ranks, and are refused.
+Launchers of torch.distributed (torchrun, accelerate, deepspeed) do not start MPI ranks, and are rejected.
 """
 
 import os
@@ -16,13 +16,13 @@ OUR_LAUNCHER: Final = "STRUCTLEARN_RANKS"
 
 @dataclass(frozen=True)
 class Promise:
-    """The number of ranks that a launcher promised."""
+    """The world size and rank that a launcher announced in the environment."""
 
     variable: str
     """Environment variable that gives the number of ranks."""
     ranks: int
     rank: int | None
-    """This process's rank, if the launcher says so."""
+    """This process's rank, if the launcher provides it."""
     certain: bool = True
     """False if the number may be that of a SLURM allocation, seen by a batch script that starts its own ranks."""
 
@@ -45,10 +45,10 @@ TORCH_VARIABLES: Final = ("WORLD_SIZE", "RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE"
 
 
 def promise(environ: Mapping[str, str] = os.environ) -> Promise | None:
-    """Return what the launcher promised, or None if the process was started alone.
+    """Return what the launcher announced, or None if the process was started without one.
 
-    A wrong pairing of launcher and MPI library (srun without ``--mpi=pmi2``, one library's mpiexec with the other's
-    wheel) would otherwise silently give N runs of one rank each, all writing the same checkpoint.
+    Without this check, a mismatch of launcher and MPI library (srun without ``--mpi=pmi2``, one library's mpiexec with
+    the other's wheel) would silently start N single-rank runs that all write the same checkpoint.
 
     Raises:
         ConfigError: a variable is invalid, or a launcher of torch.distributed has started several processes.
@@ -94,11 +94,11 @@ def _mpi_promise(environ: Mapping[str, str]) -> Promise | None:
 
 
 class BrokenPromiseError(ConfigError):
-    """MPI found another number of ranks than the launcher promised. This error is raised on every rank."""
+    """MPI's world size differs from the one that the launcher announced. Every rank raises this error."""
 
 
 def broken(made: Promise, found: int) -> BrokenPromiseError:
-    """Return the error for a promised number of ranks that MPI did not find."""
+    """Return the error for an announced world size that MPI did not find."""
     remedies = {
         "SLURM_NTASKS": "start with srun --mpi=pmi2 (MPICH) or --mpi=pmix (Open MPI), "
         "or with --ranks N to use this machine alone",

@@ -1,4 +1,4 @@
-"""What can be told of YAML text before its values are made: limits, keys given twice, numbers with a decimal comma."""
+"""Check YAML text before constructing its values: size limits, duplicate keys, numbers with a decimal comma."""
 
 import re
 from dataclasses import dataclass, field
@@ -9,11 +9,11 @@ import yaml
 MAX_BYTES: Final = 5_000_000
 MAX_DEPTH: Final = 100
 MAX_VALUES: Final = 200_000
-"""Limits of a file: its size, its levels, and its values, of which those behind an alias count each time."""
+"""Limits on a file's size, nesting depth and number of values. Values behind an alias count each time it is used."""
 
 
 class LayoutError(Exception):
-    """Text that is not taken, and the line where that shows, from 1."""
+    """The text is rejected. ``line`` is the 1-based line of the problem."""
 
     def __init__(self, message: str, event: Any) -> None:
         super().__init__(message)
@@ -22,28 +22,28 @@ class LayoutError(Exception):
 
 @dataclass
 class _Open:
-    """A list or mapping whose end has not come yet."""
+    """A list or mapping whose end has not been parsed yet."""
 
     event: Any
     size: int = 1
     depth: int = 0
-    """Levels below it."""
+    """Nesting depth below it."""
     entries: int = 0
     keys: set[str] = field(default_factory=set)
     in_brackets: list[Any] = field(default_factory=list)
     """Entries of a list or mapping in brackets."""
 
     def add(self, inner: "_Open") -> None:
-        """Count a list or mapping that is one of its entries."""
+        """Account for a nested list or mapping."""
         self.size += inner.size
         self.depth = max(self.depth, inner.depth + 1)
 
 
 def verify(text: str, loader: Any) -> None:
-    """Raise LayoutError, or what PyYAML raises, if a text is not taken.
+    """Raise YamlStructureError, or one of PyYAML's errors, if the text is not acceptable.
 
-    Events come one by one. To make values of them, PyYAML calls itself for each level, and aliases of aliases multiply:
-    a few lines could take all memory.
+    This works on the parser's event stream. When PyYAML constructs values it recurses for each level, and aliases of
+    aliases multiply, so a few lines could exhaust the memory.
     """
     anchors: dict[str | None, _Open] = {}
     levels = [_Open(None)]
@@ -70,7 +70,7 @@ def verify(text: str, loader: Any) -> None:
 
 
 def _enter(level: _Open, event: Any) -> None:
-    """Note an entry of a list or mapping. Raise LayoutError for a key that cannot be, or a number cut in two."""
+    """Register an entry of a list or mapping. Raise YamlStructureError for an invalid key or a number split in two."""
     level.entries += 1
     if level.event is None:
         return
@@ -97,7 +97,7 @@ def _verify_key(keys: set[str], event: Any) -> None:
 
 
 def _leave(level: _Open) -> None:
-    """Raise LayoutError for [0,1, 0,01], which is a list of four whole numbers."""
+    """Raise YamlStructureError for [0,1, 0,01], which YAML reads as four integers."""
     firsts, seconds = level.in_brackets[::2], level.in_brackets[1::2]
     if isinstance(level.event, yaml.MappingStartEvent) or not firsts or len(firsts) != len(seconds):
         return
@@ -110,7 +110,7 @@ def _leave(level: _Open) -> None:
 
 
 def _digits(event: Any) -> str | None:
-    """Return digits without quotes, and their exponent, as written, and nothing as ""; None: something else."""
+    """Return unquoted digits with their exponent as written, "" for an empty value, and None for anything else."""
     if not isinstance(event, yaml.ScalarEvent) or event.style:
         return None
     text = event.value.lstrip("+-")
@@ -128,7 +128,7 @@ def _comma_error(first: Any, second: Any) -> LayoutError:
 
 
 def comma(number: str) -> str:
-    """Return what to write instead of a number with a comma."""
+    """Return what to write instead of a number with a decimal comma."""
     whole, _, rest = number.partition(",")
     plain = f"{whole.replace('.', '')}.{rest}"
     thousands = f"{whole}{rest}, or " if len(rest) == 3 and whole.strip("+-0") else ""

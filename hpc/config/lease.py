@@ -1,16 +1,16 @@
-"""A lock on a file that holds between machines, even where the kernel's lock (flock) does not.
+"""A file lock that holds between machines, even where the kernel's lock (flock) does not.
 
 FILE                                 locked with flock, as far as that reaches
-.FILE.owner/SCOPE-PID-RANDOM-TIME    the owner's token: an empty file, renamed every few seconds as a sign of life
+.FILE.owner/SCOPE-PID-RANDOM-TIME    the owner's token: an empty file, renamed every few seconds as a heartbeat
 
-A process becomes the owner by renaming a folder with its token to .FILE.owner, which fails while another token is in
-there. It removes another's token at once if the kernel knows that its owner is dead (`flocks.scope`), and else after it
-has watched one name for SILENT_S on its own clock. No name comes twice. So either the owner's next renaming fails or
-the removal does, and a listing that is out of date does no harm.
+A process becomes the owner by renaming a folder that contains its token to .FILE.owner, which fails while another
+token is in there. It removes another process's token immediately if the kernel knows that the owner is dead
+(`flock.lock_scope`), and otherwise after it has seen the same name for TAKEOVER_S on its own clock. No name is used
+twice, so either the owner's next rename fails or the removal does, and a stale listing is harmless.
 
-It is assumed that the file server makes rename, unlink and rmdir atomic, as POSIX demands, and that a file which is
-opened shows what the last owner wrote (NFS 3 and 4 without `nocto`). Rejected: the age of a file, which takes clocks
-that agree; one name for all owners, under which a slow process removes the next owner's file.
+This assumes that the file server makes rename, unlink and rmdir atomic, as POSIX requires, and that opening a file
+shows what the last owner wrote (NFS 3 and 4 without `nocto`). Rejected: the age of a file, which needs synchronized
+clocks; one name for all owners, with which a slow process could remove the next owner's file.
 """
 
 import contextlib
@@ -28,28 +28,28 @@ from typing import Final, NamedTuple, Self
 from structlearn.hpc.config import flocks
 
 BEAT_S: Final = 2.0
-"""Seconds between an owner's signs of life."""
+"""Seconds between an owner's heartbeats."""
 LATE_S: Final = 6.0
-"""Seconds without a sign of life after which a process that only asks counts the owner as dead."""
+"""Seconds without a heartbeat after which a process that only queries the lock considers the owner dead."""
 SILENT_S: Final = 30.0
-"""Seconds without a sign of life after which another process may replace the owner."""
+"""Seconds without a heartbeat after which another process may take over the lock."""
 POLL_S: Final = 0.1
 _TOKEN: Final = re.compile(r"(?P<scope>\w+)-(?P<pid>\d+)-\w+-(?P<time>\d+)")
 _TAKEN: Final = frozenset({errno.ENOENT, errno.ESTALE, errno.EEXIST, errno.ENOTEMPTY, errno.EBUSY})
-"""Errors that show that another process was quicker."""
+"""Errors that mean that another process was faster."""
 _NO_TOKEN: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.ENOSYS, errno.EOPNOTSUPP, errno.EXDEV, errno.EPERM})
-"""Errors of a full disk, which `clean` must still empty, and of one that renames no folders. Only flock holds then."""
+"""Errors of a full disk, which `clean` must still free, or of one that cannot rename folders. Only flock holds then."""
 
 
 class Lease:
-    """The lock on a file, not taken yet. It is released at the end of its context.
+    """A lock on a file. It is acquired explicitly, and released when the context exits.
 
     Args:
-        path: the file, which is made if there is none.
-        flags: further flags for opening it.
+        path: the file, which is created if it does not exist.
+        flags: additional flags for opening it.
 
     Raises:
-        OSError: the file cannot be written to.
+        OSError: the file is not writable.
     """
 
     def __init__(self, path: Path, flags: int = 0) -> None:
@@ -74,7 +74,7 @@ class Lease:
         os.close(self.descriptor)
 
     def take(self, patience_s: float = 0.0, *, force: bool = False) -> bool:
-        """Take the lock; return False if its owner is still alive after `patience_s`. That may take SILENT_S more."""
+        """Acquire the lock; return False if its owner is still alive after `patience_s`. May take TAKEOVER_S longer."""
         until = time.monotonic() + patience_s
         while not (taken := self.attempt(force=force)):
             if taken is False and time.monotonic() >= until:
@@ -83,10 +83,10 @@ class Lease:
         return True
 
     def attempt(self, *, force: bool = False) -> bool | None:
-        """Try once to take the lock; return False if its owner is alive, and None if that is not known yet.
+        """Try once to acquire the lock; return False if its owner is alive, and None if that is not known yet.
 
         Args:
-            force: replace an owner that flock does not show, without watching it.
+            force: replace an owner that flock does not show, without waiting for its heartbeat.
         """
         locks = flocks.try_lock(self.descriptor)
         if locks is False:
@@ -107,10 +107,10 @@ class Lease:
         return True
 
     def kept(self) -> bool:
-        """Return whether this process is still the owner. If so, it stays the owner for almost SILENT_S at least.
+        """Return whether this process still owns the lock. If so, it keeps it for at least almost TAKEOVER_S.
 
         Raises:
-            OSError: the file system does not say.
+            OSError: the file system does not respond.
         """
         with self._renewing:
             now = time.monotonic(), time.time()  # the first stands still while a machine sleeps, the second may be set
@@ -125,7 +125,7 @@ class Lease:
             return True
 
     def _enter(self) -> None:
-        """Put this process's token in place. Raises OSError if there is another."""
+        """Install this process's token. Raises OSError if there is another one."""
         token = self._new_token()
         made = self._folder.with_name(f"{self._folder.name}.{secrets.token_hex(8)}.tmp")
         made.mkdir()
@@ -144,15 +144,15 @@ class Lease:
 
     def _beat(self) -> None:
         while not self._over.wait(BEAT_S):
-            with contextlib.suppress(OSError):  # the next one may come through
+            with contextlib.suppress(OSError):  # the next heartbeat may succeed
                 self.kept()
 
 
 def owned(path: Path) -> bool:
-    """Return whether a living process has the lock on a file. The call changes nothing.
+    """Return whether a live process holds the lock on a file. Nothing is modified.
 
-    A token whose time is recent by this machine's clock is believed. Any other is watched for LATE_S at most, for its
-    owner may be dead or have another clock.
+    A token whose timestamp is recent by this machine's clock is trusted. Any other is observed for up to
+    PRESUMED_DEAD_S, because its owner may be dead or have a different clock.
     """
     folder = _folder_of(path)
     try:
@@ -176,12 +176,12 @@ def owned(path: Path) -> bool:
 
 
 def watch(path: Path) -> None:
-    """Begin to watch the owner of a file, so that the waits of :func:`owned` for many files overlap."""
+    """Start observing a file's owner, so that the waits of :func:`has_live_owner` for many files overlap."""
     _look(_folder_of(path))
 
 
 class _Seen(NamedTuple):
-    """The tokens in a folder, for how long they have been the same, and whether a recent look found others."""
+    """The tokens in a folder, how long they have been unchanged, and whether a recent observation found others."""
 
     names: list[str]
     silent_s: float
@@ -222,7 +222,7 @@ def _ended(process: int) -> bool:
 
 
 def _start(thread: threading.Thread) -> None:
-    """Start a thread that takes no signals: the main thread blocks them at times, to get them later."""
+    """Start a thread with all signals blocked: the main thread sometimes blocks them in order to handle them later."""
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     try:
         thread.start()
@@ -231,7 +231,7 @@ def _start(thread: threading.Thread) -> None:
 
 
 def _rename(old: Path, new: Path, token: Path) -> None:
-    """Rename. NFS may report an error for a renaming that it has made (rename(2)), so the new token decides."""
+    """Rename a path. NFS may report an error for a rename that succeeded (rename(2)), so check for the new token."""
     try:
         old.rename(new)
     except OSError:

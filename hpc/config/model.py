@@ -49,7 +49,7 @@ class Network:
 
 
 OF_THE_RUN: Final = ("weights", "initialisation", "residual_scale")
-"""Keys of a network that the run acts on, and that its builder does not know."""
+"""Model keys that the run applies itself, and does not pass to the model's builder."""
 
 
 @section
@@ -190,7 +190,7 @@ MEMBERS: Final[Mapping[str, str]] = {
     "resnet50": "ResNet of 16 residual blocks, each of three convolutions",
     "densenet121": "DenseNet: each layer of a block gets the outputs of all before it",
 }
-"""What the networks are that share a section."""
+"""One-line descriptions of the models that share a section."""
 
 ModelConfig = Annotated[
     Annotated[Mlp, Tag("mlp")]
@@ -211,19 +211,19 @@ ModelConfig = Annotated[
 
 
 def own_norm(model: Network) -> Norm:
-    """Return the normalisation that a network has without the key ``norm``."""
+    """Return the normalization that a model has if ``norm`` is not given."""
     return "batch" if isinstance(model, Vgg | Pooled) or (isinstance(model, Mlp) and model.batch_norm) else "none"
 
 
 def norm_of(model: ModelConfig) -> Norm | None:
-    """Return the normalisation of a network; None for a user's own."""
+    """Return the normalization that a model uses; None for a custom model."""
     return None if isinstance(model, Custom) else model.norm or own_norm(model)
 
 
 # --- the sizes of images that networks take ------------------------------------------------------------
 
 IMAGENET_SIDE: Final = 96
-"""Shorter side of an image, in pixels, from which on ``stem: auto`` takes the form for large images."""
+"""From this shorter image side on, in pixels, ``stem: auto`` selects the variant for large images."""
 
 LEAST_SIDES: Final[Mapping[str, tuple[int, int]]] = {
     "cvnn": (16, 16),
@@ -232,17 +232,18 @@ LEAST_SIDES: Final[Mapping[str, tuple[int, int]]] = {
     **dict.fromkeys(("vgg11", "vgg16", "vgg19"), (32, 32)),
     "densenet121": (8, 29),
 }
-"""Shorter side of the smallest image that a network's poolings do not reduce to nothing: in the form for small images,
-and in that for large ones. Networks that are not listed take any size. The builders check the same by their layers."""
+"""The smallest image side that survives a model's pooling layers, in its variants for small and for large images.
+Models that are not listed accept any size. The builders derive the same limits from their layers.
+"""
 
 
 def small_form(model: AlexNet | Vgg | Convolutional, side: int) -> bool:
-    """Return whether images with this shorter side get the form for small images."""
+    """Return whether images with this shorter side get the model's variant for small images."""
     return side < IMAGENET_SIDE if model.stem == "auto" else model.stem == "cifar"
 
 
 def least_side(model: ModelConfig, side: int) -> int:
-    """Return the shorter side of the smallest image that a network takes, in the form that images of ``side`` get."""
+    """Return the smallest image side that a model accepts, in the variant that images of ``side`` get."""
     small = not isinstance(model, AlexNet | Vgg | Convolutional) or small_form(model, side)
     if isinstance(model, AlexNet) and small and model.pool % 2 == 0:
         return 8  # three poolings that round down; those of odd sides round up

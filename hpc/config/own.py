@@ -1,4 +1,4 @@
-"""Sections for a function or class of the user's own."""
+"""The base class of sections that name a custom function or class, as ``package.module:function``."""
 
 import importlib.util
 import sys
@@ -23,7 +23,7 @@ class Own:
     @model_validator(mode="before")
     @classmethod
     def _gather(cls, given: Any) -> Any:
-        """Collect every key that the section does not have as an option of the user's function."""
+        """Collect all keys that the section does not define as options of the custom function."""
         values = given.kwargs if hasattr(given, "kwargs") else given
         if not isinstance(values, dict):
             return given
@@ -37,7 +37,7 @@ class Own:
 
 
 def missing(key: str, section: Own) -> str | None:
-    """Return what to do about a function whose module is neither installed nor in this folder; None if it is there."""
+    """Return a message if the function's module is neither installed nor in the current folder; otherwise None."""
     top = section.name.partition(":")[0].partition(".")[0]
     if Path(f"{top}.py").exists() or Path(top).is_dir() or top in sys.modules or importlib.util.find_spec(top):
         return None

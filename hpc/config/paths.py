@@ -1,12 +1,12 @@
-"""Paths that are arguments of a command or function."""
+"""Expand ``~`` and environment variables in paths that are passed to a command or function."""
 
 import os
 from pathlib import Path
 
 
 def expanded(path: Path | str) -> Path:
-    """Return a path with ``~`` and variables replaced, unless a file has just that name.
+    """Expand ``~`` and environment variables in a path, unless a file has exactly that name.
 
-    A shell leaves them in ``--out=~/report``, and in quotes.
+    A shell does not expand them in ``--out=~/report`` or inside quotes.
     """
     return Path(path if os.path.lexists(path) else os.path.expanduser(os.path.expandvars(path)))  # noqa: PTH111 - never raises

@@ -1,8 +1,8 @@
-"""The number of samples and the size of images, from the headers of a data set's files.
+"""Read the number of samples and the image size from the headers of a data set's files.
 
-This is quick enough for a login node: neither pixels nor rows are read (a text's characters are counted). Numbers that
+This is fast enough for a login node: neither pixels nor rows are read (a text's characters are counted). Numbers that
 the headers do not give stay unknown. So do those of a file that looks damaged: its reader in ``structlearn.hpc.data``
-reports what is wrong with it.
+reports the damage.
 """
 
 import gzip
@@ -24,12 +24,12 @@ _CIFAR_RECORD: Final = {"cifar10": 1 + 3072, "cifar100": 2 + 3072}
 
 @dataclass(frozen=True)
 class Heads:
-    """Sizes of a data set that are known before it is read.
+    """The sizes of a data set that are known before it is loaded.
 
     Attributes:
-        samples: numbers of published samples for training, for validation (None: to be held out) and for the test
-            (None: to be held out); None: not known.
-        image: height and width of the images; None: not known, or no images.
+        samples: numbers of published training, validation and test samples, or None if unknown. A count of None means
+            that the split has to be held out.
+        image: height and width of the images; None if unknown or if the samples are not images.
     """
 
     samples: tuple[int, int | None, int | None] | None = None
@@ -41,7 +41,7 @@ class _Unknown(Exception):  # noqa: N818 - not an error for the user
 
 
 def peek(config: DataConfig, files: Mapping[str, Path]) -> Heads:
-    """Return the sizes of a data set whose files ``structlearn.hpc.config.files.locate`` has found."""
+    """Return the sizes of a data set, given the files that ``locate_data_files`` has found."""
     try:
         match config:
             case Digits():
@@ -77,7 +77,7 @@ def _images(name: str, files: Mapping[str, Path]) -> Heads:
 
 
 def _some(train: int, valid: int | None, test: int | None) -> tuple[int, int | None, int | None]:
-    """Return the counts. Raise _Unknown if a part is empty: its reader reports that."""
+    """Return the counts. Raise _UnknownSize if a split is empty: its reader reports that."""
     if any(count is not None and count < 1 for count in (train, valid, test)):
         raise _Unknown
     return train, valid, test

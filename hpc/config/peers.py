@@ -1,4 +1,4 @@
-"""The user's matrix of the probabilities with which ranks gossip, read and checked before any rank starts."""
+"""Read and check ``exchange.matrix``, the probabilities with which ranks gossip, before any rank starts."""
 
 import math
 from pathlib import Path
@@ -11,13 +11,13 @@ _KEY = "exchange.matrix"
 
 
 def read_matrix(path: str, size: int) -> Matrix:
-    """Read a square matrix from a text file: row r holds the probabilities that rank r pushes to each of the ranks.
+    """Read a square matrix from a text file: row r holds the probabilities that rank r pushes to each rank.
 
-    Numbers are separated by spaces or commas; ``#`` starts a comment. Each row adds up to 1, and no rank pushes to
-    itself. What one rank knows must be able to reach all others.
+    Numbers are separated by spaces or commas; ``#`` starts a comment. Each row must sum to 1, no rank may push to
+    itself, and every rank must be reachable from every other.
 
     Raises:
-        ConfigError: the file cannot be read, or holds no such matrix for ``size`` ranks.
+        ConfigError: the file cannot be read, or does not hold such a matrix for ``size`` ranks.
     """
     try:
         text = Path(path).read_text(encoding="utf-8")
@@ -43,7 +43,7 @@ def read_matrix(path: str, size: int) -> Matrix:
 
 
 def _reached(graph: Matrix) -> set[int]:
-    """Return the ranks that rank 0 reaches."""
+    """Return the ranks that are reachable from rank 0."""
     reached, fresh = {0}, [0]
     while fresh:
         rank = fresh.pop()

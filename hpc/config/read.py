@@ -1,4 +1,4 @@
-"""Conversion of a YAML file and command-line overrides to a checked :class:`Config`, and back to text."""
+"""Load a :class:`Config` from a YAML file and command-line overrides, and serialize it again."""
 
 import hashlib
 import json
@@ -30,10 +30,10 @@ def _adapter() -> TypeAdapter[Config]:
 
 
 def read(path: Path | None, overrides: Sequence[str] = ()) -> Config:
-    """Return the configuration in a file (None: all defaults), with ``--KEY.SUBKEY VALUE`` overrides.
+    """Load the configuration from a file (None: all defaults) and apply ``--KEY.SUBKEY VALUE`` overrides.
 
     Raises:
-        ConfigError: one message for every problem found, each with its key.
+        ConfigError: one message for each problem found, each with its key.
     """
     return understood(values_in(path, overrides))
 
@@ -46,7 +46,7 @@ def understood(values: Mapping[str, Any]) -> Config:
 
 
 def values_in(path: Path | None, overrides: Sequence[str] = ()) -> dict[str, Any]:
-    """Return the plain values of a file (None: none), with overrides, not yet validated. Raises ConfigError."""
+    """Load a file (None: no keys) and apply overrides, without validating the result. Raises ConfigError."""
     values: Any = {}
     if path is not None:
         try:
@@ -76,7 +76,7 @@ def validate(values: Mapping[str, Any]) -> Config:
 
 
 def parse_overrides(arguments: Sequence[str]) -> list[tuple[str, Any]]:
-    """Return ``["--data.name", "digits", "--seed=3"]`` as pairs of dotted key and value (read as YAML)."""
+    """Parse ``["--data.name", "digits", "--seed=3"]`` into pairs of dotted key and value. Values are read as YAML."""
     pairs: list[tuple[str, Any]] = []
     rest = list(arguments)
     while rest:
@@ -93,7 +93,7 @@ def parse_overrides(arguments: Sequence[str]) -> list[tuple[str, Any]]:
 
 
 def put(values: dict[str, Any], dotted: str, value: Any) -> None:
-    """Set a dotted key, however it is spelled. A new ``name`` clears its section: the old keys are the old choice's."""
+    """Set a dotted key, in any spelling. A new ``name`` clears its section, whose keys belong to the old choice."""
     *path, last = dotted.split(".")
     node = values
     for depth, word in enumerate(path, 1):
@@ -116,12 +116,12 @@ def put(values: dict[str, Any], dotted: str, value: Any) -> None:
 
 
 def _same(name: Any, other: Any) -> bool:
-    """Return whether two names choose the same section. Those of a user's own functions have their letter case."""
+    """Return whether two names select the same section. Names of custom functions are case-sensitive."""
     return name == other or (":" not in str(other) and alike(str(other), [str(name)]) is not None)
 
 
 def _there(node: Mapping[str, Any], word: str) -> str:
-    """Return the key that a section has for a word; in that of a user's own function, letter case matters."""
+    """Return the spelling under which a section holds a key. Options of custom functions are case-sensitive."""
     if word in node:
         return word
     known = [] if ":" in str(node.get("name")) else map(str, node)
@@ -129,7 +129,7 @@ def _there(node: Mapping[str, Any], word: str) -> str:
 
 
 def _whole(dotted: str, where: str, rest: Sequence[str], value: Any) -> str:
-    """Return the message for a key that is below a list."""
+    """Return the error message for an override that addresses an element of a list."""
     given = _short(value)
     named = "" if rest[-1] == "name" else "name: ..., "
     whole = f"[{{{named}{rest[-1]}: {given}}}]" if len(rest) > 1 or not rest[0].isdigit() else f"[{given}]"
@@ -141,7 +141,7 @@ def _short(value: Any) -> str:
 
 
 def to_values(config: Config) -> dict[str, Any]:
-    """Return the resolved configuration as plain values (dicts, lists, numbers, text)."""
+    """Convert a configuration to plain values (dicts, lists, numbers, strings)."""
     plain: dict[str, Any] = json.loads(json.dumps(asdict(config)))
     return {section: _choice_first(value) for section, value in plain.items()}
 
@@ -154,7 +154,7 @@ def _choice_first(value: Any) -> Any:
 
 
 def to_yaml(config: Config) -> str:
-    """Return the resolved configuration as YAML; reading it back gives an equal one."""
+    """Serialize a configuration as YAML. Loading the text gives an equal configuration."""
     return yamls.dump(to_values(config))
 
 
@@ -173,7 +173,7 @@ def schema() -> dict[str, Any]:
 
 
 def flatten(values: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Return nested values as ``{"data.name": "digits", ...}``."""
+    """Flatten nested mappings to ``{"data.name": "digits", ...}``. Lists and empty mappings stay single values."""
     flat: dict[str, Any] = {}
     for key, value in values.items():
         if isinstance(value, Mapping) and value:

@@ -1,7 +1,7 @@
-"""The epoch at which a start of a run pauses, in a sweep with successive halving.
+"""The epoch at which a run pauses in a sweep with successive halving.
 
-A job tells it to the ranks in their environment. It is no part of the configuration or of the run's folder: the run
-keeps its identity and its schedule, and ``structlearn train`` by hand takes it to its end.
+A job passes it to the ranks in an environment variable. It is not part of the configuration or the run folder: the run
+keeps its identity and its schedule, and running ``structlearn train`` by hand trains it to the end.
 """
 
 import os
@@ -12,11 +12,11 @@ from structlearn.hpc.errors import ConfigError
 
 VARIABLE: Final = "STRUCTLEARN_RUNG"
 RUNG: Final = "rung"
-"""``ended_by`` of a run that is paused, in its record and its status; its state is ``stopped``."""
+"""``ended_by`` in the record and status of a paused run, whose state is ``stopped``."""
 
 
 def asked_rung() -> int:
-    """Return the number of epochs after which this process is to pause; 0: none. Raises ConfigError."""
+    """Return the number of epochs after which this process should pause, or 0 for no pause. Raises ConfigError."""
     text = os.environ.get(VARIABLE) or "0"
     if not text.isdecimal():
         raise ConfigError(f"{VARIABLE}: got {text!r}, not a number of epochs; jobs set it themselves, so unset it")
@@ -24,5 +24,5 @@ def asked_rung() -> int:
 
 
 def paused_at(status: Mapping[str, Any]) -> int:
-    """Return the epochs that a paused run has trained, by its status; 0 if it is not paused."""
+    """Return the number of epochs that a paused run has trained, given its status; 0 if it is not paused."""
     return int(status.get("epoch", 0)) if status.get("ended_by") == RUNG else 0

@@ -1,7 +1,7 @@
-"""Numbers of samples for training, validation and test, and checks that there are enough.
+"""Compute the sizes of the training, validation and test splits, and check that there are enough samples.
 
-``check.py`` calls these functions before a rank starts, with the counts of ``peek.py``. ``structlearn.hpc.data`` calls
-them again for the samples in memory, and splits these by the same numbers.
+The configuration checks call these functions before any rank starts, with the counts from ``dataset_metadata.py``.
+``structlearn.hpc.data`` calls them again for the loaded samples, and splits them by the same numbers.
 """
 
 from structlearn.hpc.config.data import CustomData, DataConfig, Images, Tabular
@@ -12,19 +12,19 @@ DIGITS_TEST = 0.2  # scikit-learn has only the published test part: a fifth of i
 
 
 def divide(config: DataConfig, train: int, valid: int | None, test: int | None) -> tuple[int, int, int]:
-    """Return the numbers of samples for training, validation and test, in this order.
+    """Return the numbers of training, validation and test samples.
 
-    The test set is the published one, else a share of all samples. Validation is held out next, then ``train_size`` is
-    drawn from the rest: so neither depends on ``train_size``.
+    The test set is the published one, or else a fraction of all samples. The validation set is held out next, and
+    ``train_size`` samples are drawn from the rest, so neither held-out set depends on ``train_size``.
 
     Args:
         config: the section ``data``.
-        train: published training samples; all samples where there is no test.
-        valid: published validation samples; None: to be held out.
-        test: published test samples; None: to be held out.
+        train: number of published training samples; of all samples if there is no test set.
+        valid: number of published validation samples; None to hold some out.
+        test: number of published test samples; None to hold some out.
 
     Raises:
-        ConfigError: more samples are asked for than there are.
+        ConfigError: more samples are requested than exist.
     """
     if test is None:
         share = config.test if isinstance(config, Tabular | CustomData | ImageFolders) else DIGITS_TEST
@@ -48,7 +48,7 @@ def divide(config: DataConfig, train: int, valid: int | None, test: int | None) 
 
 
 def _count(samples: int, share: float, key: str) -> int:
-    """Return the size of a share of samples: at least one where the share is not zero, never all."""
+    """Return the size of a held-out fraction: at least one sample unless the fraction is zero, and never all."""
     count = max(1, round(samples * share)) if share else 0
     if count >= samples:
         raise ConfigError(f"{key}: {share} of {samples} samples leaves none to train on; lower it or give more samples")
@@ -56,16 +56,16 @@ def _count(samples: int, share: float, key: str) -> int:
 
 
 def steps_per_epoch(samples: int, batch_size: int, world_size: int, accumulate: int = 1) -> int:
-    """Return the number of whole global batches in an epoch; left-over samples, others in every epoch, are dropped.
+    """Return the number of full global batches in an epoch. The remaining samples, which vary by epoch, are dropped.
 
     Args:
         samples: number of training samples.
-        batch_size: samples of a batch.
+        batch_size: samples in a mini-batch.
         world_size: number of ranks that train.
-        accumulate: batches of each rank in a step.
+        accumulate: gradient accumulation steps.
 
     Raises:
-        ConfigError: there is not one whole global batch.
+        ConfigError: there is not even one full global batch.
     """
     steps = samples // (batch_size * world_size * accumulate)
     if steps == 0 and accumulate > 1:
@@ -84,7 +84,7 @@ def steps_per_epoch(samples: int, batch_size: int, world_size: int, accumulate: 
 
 
 def check_padding(config: Images, height: int, width: int) -> None:
-    """Raise ConfigError where a crop could hold nothing of the image."""
+    """Raise ConfigError if a random crop could contain only padding."""
     side = min(height, width)
     if config.augment.pad >= side:
         raise ConfigError(

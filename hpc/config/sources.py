@@ -1,4 +1,4 @@
-"""Checksums of the modules that hold functions of the user's own. No module is imported."""
+"""Checksums of the modules that define custom functions, computed without importing them."""
 
 import io
 import sys
@@ -14,13 +14,13 @@ from structlearn.hpc.config.root import Config
 
 _INSTALLED: Final = ("site-packages", "dist-packages")
 _SILENT: Final = frozenset({tokenize.COMMENT, tokenize.NL})
-"""Tokens that change no program: comments, and line breaks within a statement or between two."""
+"""Tokens that do not affect a program: comments, and line breaks within or between statements."""
 
 
 def sources(configs: Iterable[Config]) -> dict[str, str]:
-    """Return a checksum of each module of the user's own that configurations name, less its comments.
+    """Return a checksum, ignoring comments, of each custom module that the configurations name.
 
-    Packages that are installed are left out, and modules that are not found.
+    Installed packages and modules that cannot be found are skipped.
     """
     named = {
         section.name.partition(":")[0]: None
@@ -50,7 +50,7 @@ def _checksum(path: Path) -> str:
     content = path.read_bytes()
     try:
         tokens = list(tokenize.tokenize(io.BytesIO(content).readline))
-    except (tokenize.TokenError, SyntaxError):  # whoever imports it will be told
+    except (tokenize.TokenError, SyntaxError):  # the import will report it
         return f"{zlib.crc32(content):08x}"
     text = "".join(token.string for token in tokens if token.type not in _SILENT)
     return f"{zlib.crc32(text.encode()):08x}"

@@ -14,7 +14,7 @@ RESIDUAL: Final = ("mobilenet_v2", "resnet18", "resnet50", "wideresnet28_10")
 
 
 def check_start(config: Config) -> Iterator[str]:
-    """Yield the problems of a built-in network's start. Those of a user's own show when its function is loaded."""
+    """Check a built-in model's initialization. A custom model is checked when its function is loaded."""
     model = config.model
     if isinstance(model, Custom):
         return
@@ -52,7 +52,7 @@ def _norm(config: Config, model: Network) -> Iterator[str]:
 
 
 def overwritten(config: Config, start: str, *, trained: bool) -> Iterator[str]:
-    """Yield a sentence if the weights that a start draws would be replaced before the first step."""
+    """Yield a problem if the weights from an initialization scheme would be replaced before the first step."""
     if trained:
         yield f"model.initialisation: got {start}, but model.weights gives trained ones; leave one of them out"
     elif is_scaled(config):
@@ -63,6 +63,6 @@ def overwritten(config: Config, start: str, *, trained: bool) -> Iterator[str]:
 
 
 def is_scaled(config: Config) -> bool:
-    """Return whether a run puts its layers behind ScaLa's scalings."""
+    """Return whether a run wraps its layers in ScaLa's scaling layers."""
     pruning = config.pruning
     return isinstance(pruning, Scaled) or (isinstance(pruning, methods.bn_lasso) and pruning.scaling is not None)

@@ -1,6 +1,6 @@
-"""The stem of trained weights: a model with two forms takes that of ``model.weights``, whatever the images' size.
+"""Infer ``model.stem`` from pretrained weights: a model with two variants follows them, whatever the image size.
 
-Only headers and configurations are read, so that this works on a login node.
+Only headers and configurations are read, so this works on a login node.
 """
 
 import json
@@ -26,13 +26,13 @@ _FIRST_KERNELS: Final = {"alexnet": 11, "densenet121": 7, "googlenet": 7, "resne
 
 
 def follows_weights(config: Config) -> bool:
-    """Return whether a model has trained weights, and a stem that is left to them."""
+    """Return whether the model has pretrained weights and ``stem: auto``."""
     model = config.model
     return isinstance(model, AlexNet | Vgg | Convolutional) and model.stem == "auto" and model.weights is not None
 
 
 def stem_for_weights(config: Config) -> str | None:
-    """Return the stem of a model's trained weights, unless the size of the images gives it anyway, or it is unknown."""
+    """Return the stem of the model's pretrained weights; None if it is unknown or the image size implies it anyway."""
     if not follows_weights(config):
         return None
     path = Path(str(getattr(config.model, "weights", "")))
@@ -48,7 +48,7 @@ def _of_side(side: int) -> str:
 
 
 def _of_data(name: str, size: int | None) -> str | None:
-    """Return what `stem: auto` means for a data set; None if only its samples tell."""
+    """Return what `stem: auto` means for a data set; None if that depends on the loaded samples."""
     if name in {"digits", *IMAGE_FILES}:
         return "cifar"
     return None if size is None else _of_side(size)
@@ -78,7 +78,7 @@ def _of_file(path: Path, name: str) -> str | None:
 
 
 def _of_shapes(name: str, shapes: Iterable[Sequence[int]]) -> str | None:
-    """Return the stem that tensors of these shapes belong to. The forms of mobilenet_v1 differ in a stride alone."""
+    """Return the stem that has tensors of these shapes. The two variants of mobilenet_v1 differ only in a stride."""
     matrices = [shape for shape in shapes if len(shape) > 1]
     filters = [shape for shape in matrices if len(shape) == 4]
     if not filters or name == "mobilenet_v1":

@@ -1,4 +1,4 @@
-"""Times as SLURM takes them, for keys that hold minutes or seconds."""
+"""Durations in SLURM's notation, for keys that hold minutes or seconds."""
 
 import re
 from typing import Any, Final
@@ -10,7 +10,7 @@ _TIME: Final = re.compile(r"(\d+)-(\d+)(?::(\d+)(?::(\d+))?)?|(?:(\d+):)?(\d+):(
 
 
 def seconds(time: Any) -> Any:
-    """Return the seconds of mm:ss, h:mm:ss, d-hh, d-hh:mm or d-hh:mm:ss. What is no text stays as it is."""
+    """Convert mm:ss, h:mm:ss, d-hh, d-hh:mm or d-hh:mm:ss to seconds. Values that are not strings pass through."""
     if not isinstance(time, str):
         return time
     if (found := _TIME.fullmatch(time)) is None:
@@ -20,7 +20,7 @@ def seconds(time: Any) -> Any:
 
 
 def minutes(time: Any) -> Any:
-    """Return the minutes of such a time, rounded up as SLURM does."""
+    """Convert such a duration to minutes, rounding up as SLURM does."""
     return -(-seconds(time) // 60) if isinstance(time, str) else time
 
 

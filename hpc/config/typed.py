@@ -1,7 +1,7 @@
-"""What users type, as the sections have it.
+"""Normalize what users type to the spelling and types that the sections expect.
 
-The letter case and hyphens of names do not matter; a word such as 042, yes or 1:30 is what its key wants; ``~`` and
-``$HOME`` in paths are replaced. The configuration in a run's folder is not typed: it means just what it says.
+Letter case, hyphens and underscores in names do not matter. An unquoted word such as 042, yes or 1:30 is interpreted
+by the type of its key. ``~`` and ``$HOME`` are expanded in paths. A run's frozen configuration is not normalized.
 """
 
 import os
@@ -26,17 +26,17 @@ _BOOLEANS = {"yes": True, "on": True, "no": False, "off": False}
 
 @dataclass(frozen=True)
 class Refused:
-    """A value that no key takes: what was given, and what to write instead. Validation tells it with its key."""
+    """A placeholder for an invalid value, with advice. It fails validation, which reports it together with its key."""
 
     given: str
     advice: str
 
 
 def meant(values: Any, hint: Any = Config) -> Any:
-    """Return values that a user typed as the sections have them. What is wrong is left for validation to tell.
+    """Return user input in canonical form. Invalid values are left for validation to report.
 
     Args:
-        values: what the YAML file or the command line holds.
+        values: the content of the YAML file or the command line.
         hint: type of the section or key that the values are for.
     """
     if isinstance(values, Mapping):
@@ -49,7 +49,7 @@ def meant(values: Any, hint: Any = Config) -> Any:
 
 
 def alike(word: str, known: Iterable[str]) -> str | None:
-    """Return the one word that another is but for letter case, hyphens, underscores and spaces; None: there is none."""
+    """Return the only known word that equals ``word`` up to letter case, hyphens, underscores and spaces, or None."""
     known = list(known)
     if word in known:
         return word
@@ -78,7 +78,7 @@ def _section(values: dict[Any, Any], hint: Any) -> Any:
 
 
 def _chosen(values: dict[Any, Any], hint: Any) -> Any:
-    """Return the section that values are for, and give them the released spelling of its name; None: no section."""
+    """Return the section type that the values select, or None. Their ``name`` is normalized in place."""
     kinds = sections_of(hint)
     chooser = next((each for each in getattr(hint, "__metadata__", ()) if isinstance(each, Discriminator)), None)
     if chooser is None:
@@ -92,7 +92,7 @@ def _chosen(values: dict[Any, Any], hint: Any) -> Any:
 
 
 _OPTIONS: Any = "options"
-"""Type of values that go to a function of the user's own."""
+"""Stands for the type of values that are passed to a custom function."""
 
 
 @cache
@@ -114,7 +114,7 @@ def _text(value: str, hint: Any) -> Any:
 
 
 def _word(word: Word, kinds: list[Any]) -> Any:
-    """Return what a word without quotes means for a key of some types."""
+    """Interpret an unquoted word for a key that accepts the given types."""
     options, text = _OPTIONS in kinds, str in kinds
     if word == "None" and (options or text):
         null = "write null, or " if options or NoneType in kinds else "write "
@@ -134,7 +134,7 @@ def _metadata(hint: Any) -> list[Any]:
 
 
 def _place(path: str) -> Any:
-    """Return a path without ``~`` and variables."""
+    """Expand ``~`` and environment variables in a path."""
     unset = [name for name in re.findall(r"\$\{?(\w+)", path) if name not in os.environ]
     if unset and not os.path.exists(path):  # noqa: PTH110 - a name may be too long
         return Refused(repr(str(path)), f"the variable {unset[0]} is not set here; set it, or write the path out")

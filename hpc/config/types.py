@@ -1,4 +1,4 @@
-"""Sections of which the user chooses one by its name."""
+"""Unions of sections from which the key ``name`` selects one, and helpers to inspect them."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import is_dataclass
@@ -11,7 +11,7 @@ from structlearn import methods
 from structlearn.methods.method import Method
 
 OWN: Final = "custom"
-"""Tag of the section for a function or class of the user's own, whose name has a colon."""
+"""Tag of the section for a custom function or class, whose name contains a colon."""
 
 
 # Sections are pydantic's unions, chosen by `name`. Rejected: jsonargparse. With a dozen methods it lists the complaints
@@ -20,9 +20,9 @@ def by_name(default: str, families: Mapping[str, str] = MappingProxyType({}), *,
     """Return a discriminator that reads ``name``.
 
     Args:
-        default: the name where it is left out.
-        families: tags of sections that serve several names, by these names.
-        own: whether a function or class of the user's own is allowed, too: a name with a colon has the tag OWN.
+        default: the name to use if it is omitted.
+        families: for sections that serve several names, the tag of each name.
+        custom: whether a custom function or class is allowed: a name with a colon then gets CUSTOM_TAG.
     """
 
     def choose(value: Any) -> str:
@@ -35,13 +35,13 @@ def by_name(default: str, families: Mapping[str, str] = MappingProxyType({}), *,
 
 
 def any_of(key: str, default: str = "", *others: type[Method], own: type[Method] | None = None) -> Any:
-    """Return the type of a section that takes any method of a key.
+    """Return the union of all methods that belong to a configuration key.
 
     Args:
-        key: the key, as the methods of :mod:`structlearn.methods` name it.
-        default: the name where it is left out.
-        *others: more sections.
-        own: the section for a class of the user's own, whose name has a colon.
+        key: the key, as declared by the methods in :mod:`structlearn.methods`.
+        default: the name to use if it is omitted.
+        *others: additional sections.
+        custom: the section for a custom class, whose name contains a colon.
     """
     known = [each for each in vars(methods).values() if isinstance(each, type) and issubclass(each, Method)]
     found = [each for each in known if each.key == key]
@@ -68,12 +68,12 @@ def members(hint: Any) -> Iterator[tuple[str | None, Any]]:
 
 
 def tags_of(hint: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the types inside a union that have a tag, each with it."""
+    """Yield (tag, type) for the tagged members of a union."""
     return ((tag, kind) for tag, kind in members(hint) if tag is not None)
 
 
 def sections_of(hint: Any) -> list[Any]:
-    """Return the sections that a key takes."""
+    """Return the section types that a key accepts."""
     return [kind for _, kind in members(hint) if is_dataclass(kind)]
 
 

@@ -1,4 +1,4 @@
-"""Trained weights that a network starts from (``model.weights``): what can be checked before they are read."""
+"""Check pretrained weights (``model.weights``) as far as possible without loading them."""
 
 from pathlib import Path
 from typing import Final
@@ -8,11 +8,11 @@ from structlearn.hpc.errors import ConfigError
 
 SAFETENSORS: Final = ".safetensors"
 PICKLES: Final = (".pt", ".pth", ".bin", ".ckpt", ".pkl", ".pickle", ".tar")
-"""Endings of files that torch.save writes."""
+"""Suffixes of files written by torch.save."""
 
 
 def check_weights(given: str) -> None:
-    """Raise ConfigError unless a path is a run that has ended, or may be a file of weights."""
+    """Raise ConfigError unless the path is a finished run or looks like a weights file."""
     path = Path(given)
     if path.is_dir():
         if frozen(path) is None:

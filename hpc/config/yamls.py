@@ -1,4 +1,4 @@
-"""YAML text and plain values: reading with line numbers in errors, writing in a stable order."""
+"""Read YAML with line numbers in error messages, and write it with a stable key order."""
 
 import json
 import re
@@ -12,9 +12,9 @@ from structlearn.hpc.errors import ConfigError
 
 
 class Word(str):
-    """Text without quotes that can mean something else, as its key wants it: 042, yes, None, 1:30, 0,5.
+    """Unquoted text whose meaning depends on the type of its key: 042, yes, None, 1:30, 0,5.
 
-    YAML 1.1, which PyYAML speaks, takes these for 34, true, a text, 90 and a text, whatever the key.
+    YAML 1.1, which PyYAML implements, would read these as 34, true, a string, 90 and a string, whatever the key.
     """
 
     __slots__ = ()
@@ -26,7 +26,7 @@ _FastDumper: Any = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
 
 
 class _Loader(_FastLoader):  # type: ignore[misc]
-    """YAML's safe loader with these differences: ``1e-3`` is a number, a date is text, and there are Words."""
+    """YAML's safe loader, except that ``1e-3`` is a number, a date is a string, and ambiguous words are marked."""
 
 
 class _Dumper(_FastDumper):  # type: ignore[misc]
@@ -59,7 +59,7 @@ for _kind in (_Loader, _Dumper):
 
 
 def parse(text: str, source: str) -> Any:
-    """Return the value of YAML text. ``source`` names the text in errors. Raises ConfigError with the line."""
+    """Parse YAML text. ``source`` names the text in error messages. Raises ConfigError with the line number."""
     try:
         verify(text, _Loader)
         return yaml.load(text, _Loader)  # noqa: S506 - a safe one
@@ -83,11 +83,11 @@ _SLIPS: Final = {
     r" *(-|[^#'\"]*:)?\xa0": "it has a no-break space, as text from a web page may; type its spaces again",
     r"```": "it is a fence of Markdown; remove the lines with ```",
 }
-"""Starts of lines whose fault PyYAML does not name, and what to say."""
+"""Patterns of faulty lines for which PyYAML's message does not help, and the advice for each."""
 
 
 def _slip(text: str, line: int) -> str | None:
-    """Return the message for the first such line up to one (from 0); None if there is none."""
+    """Return advice for the first common mistake up to a 0-based line; None if there is none."""
     for number, each in enumerate(text.splitlines()[: line + 1], 1):
         for start, advice in _SLIPS.items():
             if re.match(start, each[:200]):
@@ -96,7 +96,7 @@ def _slip(text: str, line: int) -> str | None:
 
 
 def load(path: Path) -> Any:
-    """Return a file's value. Raises ConfigError with the line, and OSError if the file cannot be read."""
+    """Load a YAML file. Raises ConfigError with the line number, and OSError if the file cannot be read."""
     with path.open("rb") as file:
         content = file.read(MAX_BYTES + 1)
     if len(content) > MAX_BYTES:
@@ -123,5 +123,5 @@ _Dumper.add_representer(Word, _text)
 
 
 def dump(values: Any) -> str:
-    """Return the YAML text of plain values, with keys in the order given."""
+    """Serialize plain values as YAML, keeping the order of keys."""
     return yaml.dump(values, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=100)

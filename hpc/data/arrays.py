@@ -1,6 +1,6 @@
-"""Arrays that a user's function returns, as tensors of the types that a network is trained on.
+"""Conversion of the arrays that a user's function returns into tensors of the dtypes used in training.
 
-| given | kept as | the network gets |
+| given | stored as | model input |
 |---|---|---|
 | floating point | float32 | float32 |
 | uint8 | uint8 | float32, divided by 255 |
@@ -21,25 +21,28 @@ from structlearn.hpc.errors import ConfigError
 
 Array = npt.NDArray[Any]
 WHOLE: Final = (torch.uint8, torch.int64)
-"""Types of whole numbers that are kept: pixels and tokens."""
+"""Integer dtypes that are not converted to float32: pixels and tokens."""
 
 
 def is_array(value: Any) -> bool:
-    """Return whether a value is an array of any library or a list of numbers, text or arrays, and no list of pairs."""
+    """Return whether a value is array-like: an array of any library, or a list of numbers, strings or arrays.
+
+    A list of (input, target) pairs is not.
+    """
     if isinstance(value, list):
         return not value or isinstance(value[0], int | float | str) or is_array(value[0])
     return isinstance(value, Tensor) or hasattr(value, "__array__")
 
 
 def array(values: Any, what: str) -> Array:
-    """Return values of any library as a numpy array of numbers or text, with one axis or more.
+    """Convert array-like values to a numpy array of numbers or strings with at least one axis.
 
     Args:
         values: a tensor, an array, or a list.
-        what: name of the values, for errors: "m:load: the training inputs".
+        what: name of the values in error messages, such as "m:load: the training inputs".
 
     Raises:
-        ConfigError: they are not plain numbers or text, or their samples differ in size.
+        ConfigError: the values are neither numbers nor strings, or the samples differ in size.
     """
     if isinstance(values, list | tuple) and values and isinstance(values[0], Tensor):
         values = [_on_host(each) for each in values]
@@ -59,7 +62,7 @@ def array(values: Any, what: str) -> Array:
 
 
 def _on_host(values: Any) -> Any:
-    """Return a tensor in a form that numpy takes, and anything else as it is."""
+    """Move a tensor to the CPU in a dtype that numpy supports. Other values pass through."""
     if not isinstance(values, Tensor):
         return values
     values = values.detach().to("cpu")
@@ -67,16 +70,16 @@ def _on_host(values: Any) -> Any:
 
 
 def column_names(values: Any) -> list[str]:
-    """Return the names of a data frame's columns; empty for other values, and for columns that are only numbered."""
+    """Return the column names of a DataFrame; empty for other values and for columns that are only numbered."""
     names = list(getattr(values, "columns", ()))
     return names if all(isinstance(name, str) for name in names) and len(set(names)) == len(names) else []
 
 
 def select_columns(values: Any, names: Sequence[str], what: str) -> Any:
-    """Return the columns of a data frame that have these names, in their order; values without any as they are.
+    """Select the named columns of a DataFrame, in the given order. Values with none of these columns pass through.
 
     Raises:
-        ConfigError: it has only some of them.
+        ConfigError: only some of the columns are present.
     """
     there = set(column_names(values))
     if there.isdisjoint(names):
@@ -87,7 +90,7 @@ def select_columns(values: Any, names: Sequence[str], what: str) -> Any:
 
 
 def _text(made: Array, what: str) -> Array:
-    """Return an array of Python's strings as text. Raises ConfigError for all other objects."""
+    """Convert an object array of Python strings to a string array. Raises ConfigError for any other objects."""
     odd = [each for each in made.flat if not isinstance(each, str)]
     if not odd:
         return made.astype(np.str_)
@@ -105,9 +108,9 @@ def _text(made: Array, what: str) -> Array:
 
 
 def inputs(values: Any, what: str, *, single: bool = False) -> Tensor:
-    """Return inputs (N, ...) as float32, uint8 or int64; single numbers as (N, 1). Raises ConfigError.
+    """Convert inputs (N, ...) to float32, uint8 or int64; scalar samples become (N, 1). Raises ConfigError.
 
-    With `single`, the values are those of one sample, which `what` names.
+    With `single`, the values belong to one sample, which `what` names.
     """
     if isinstance(values, Tensor) and values.dtype in {torch.float32, *WHOLE} and not values.is_cuda and values.dim():
         kept = values.detach()
@@ -125,9 +128,9 @@ def inputs(values: Any, what: str, *, single: bool = False) -> Tensor:
 
 
 def finite(values: Tensor, what: str, *, single: bool = False) -> Tensor:
-    """Return numbers as float32. Raises ConfigError for one that is not finite there; `single` as for `inputs`."""
+    """Convert to float32, and raise ConfigError if a value is then not finite. `single` is as in `to_input_tensor`."""
     floats = values.float()
-    if floats.sum().isfinite():  # then all are, which takes a tenth of the time to tell
+    if floats.sum().isfinite():  # implies that all are finite, and is ten times as fast to check
         return floats
     bad = ~torch.isfinite(floats)
     if bad.any():
@@ -141,14 +144,14 @@ def finite(values: Tensor, what: str, *, single: bool = False) -> Tensor:
 
 
 def tensor(made: Array) -> Tensor:
-    """Return an array of numbers as a tensor, without a copy where torch has the type."""
+    """Convert a numeric array to a tensor, without a copy if torch has its dtype."""
     odd = made.dtype.itemsize > 8 or (made.dtype.kind == "u" and made.dtype.itemsize > 1)  # long double; uint16 to 64
     made = made.astype(np.float64 if odd else made.dtype.newbyteorder("="), copy=False)
     return torch.from_numpy(np.require(made, requirements=["C", "W"]))
 
 
 def check_alike(found: Mapping[PartName, Tensor], name: str) -> None:
-    """Raise ConfigError if the inputs of a part have another shape or type than those of the training."""
+    """Raise ConfigError if the inputs of a part differ from the training inputs in shape or dtype."""
     first = found["train"]
     for part, values in found.items():
         if values.shape[1:] != first.shape[1:] or values.dtype != first.dtype:

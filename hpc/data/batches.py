@@ -1,4 +1,4 @@
-"""Batches for one rank, epoch after epoch: what all feeds have in common."""
+"""The base class of all loaders: one rank's batches, epoch after epoch."""
 
 import copy
 from abc import ABC, abstractmethod
@@ -17,17 +17,19 @@ EVALUATION_BATCH = 256
 
 
 class Batches(ABC):
-    """Batches of a data set for one rank, on its device.
+    """Load the batches of a dataset for one rank, onto its device.
+
+    Every batch is a pure function of the seed and the step, so a loader has no state to checkpoint.
 
     Args:
         samples: number of training samples.
-        batch_size: samples in a batch.
+        batch_size: samples per batch.
         seed: the master seed.
-        rank: this rank, among those that train; None: it does not train, and has no share of the samples.
-        world_size: number of ranks that train.
+        rank: this rank's index among the training ranks; None: it does not train and gets no samples.
+        world_size: number of training ranks.
 
     Attributes:
-        steps_per_epoch: steps in an epoch, the same on every rank.
+        steps_per_epoch: steps per epoch, the same on every rank.
 
     Raises:
         ConfigError: there are too few samples for one global batch.
@@ -38,26 +40,26 @@ class Batches(ABC):
         self._samples, self._batch_size, self._seed = samples, batch_size, seed
         self._rank, self._world_size = rank, world_size
         self._each = 1
-        """Batches in a step."""
+        """Batches per optimizer step."""
 
     def accumulated(self, batches: int) -> Self:
-        """Return a feed of the same samples that gives several batches for each step.
+        """Return a loader of the same samples that yields several batches per step, for gradient accumulation.
 
-        A step has the samples that it would have with one batch as large as these together.
+        A step covers the same samples as it would with one batch of the combined size.
         """
         other = copy.copy(self)
         other._each = batches  # noqa: SLF001 - one of this class
         return other.among(self._rank, self._world_size)
 
     def among(self, rank: int | None, world_size: int) -> Self:
-        """Return a feed of the same samples for another number of ranks. The samples are not copied."""
+        """Return a loader of the same samples for another rank and world size. The samples are not copied."""
         other = copy.copy(self)
         other._rank, other._world_size = rank, world_size  # noqa: SLF001 - one of this class
         other.steps_per_epoch = steps_per_epoch(self._samples, self._batch_size, world_size, self._each)
         return other
 
     def batches(self, step: int) -> Iterator[Batch]:
-        """Yield this rank's batches after its first ``step`` steps, epoch after epoch, without end."""
+        """Yield this rank's training batches endlessly, skipping the first ``step`` steps."""
         epoch, start = divmod(step, self.steps_per_epoch)
         while True:
             yield from self.epoch(epoch, start)
@@ -65,35 +67,35 @@ class Batches(ABC):
 
     @abstractmethod
     def epoch(self, epoch: int, start: int = 0) -> Iterator[Batch]:
-        """Return the epoch's training batches from step ``start`` on, each of ``batch_size`` samples.
+        """Return an epoch's training batches from step ``start`` on, each of ``batch_size`` samples.
 
-        Samples, their order and their augmentation depend on seed, epoch, step, rank and the number of ranks
-        only: starting at step k gives, bit for bit, what a whole epoch gives from k on.
+        The samples, their order and their augmentation depend only on seed, epoch, step, rank and world size.
+        Starting at step k gives, bit for bit, what a whole epoch gives from k on.
         """
 
     @abstractmethod
     def evaluation(
         self, part: Literal["valid", "test"], *, whole: bool = False, batch_size: int | None = None
     ) -> Iterator[Batch]:
-        """Return this rank's share of a part in order, unaugmented; every sample is in one rank's share.
+        """Return this rank's shard of a part, in order and unaugmented. Each sample is in exactly one shard.
 
-        With ``whole``, return all of the part instead. Without a ``batch_size``, the feed chooses one.
+        With ``whole``, return the entire part. Without a ``batch_size``, the loader chooses one.
         """
 
     @abstractmethod
     def chosen(self, batches: Sequence[npt.NDArray[np.int64]]) -> Iterator[Batch]:
-        """Return batches of the training samples with these indices, unaugmented."""
+        """Return unaugmented batches of the training samples with these indices."""
 
     def unaugmented(self, count: int) -> Iterator[Batch]:
-        """Return this rank's first ``count`` training batches, or those of one epoch, as they are in evaluation."""
+        """Return this rank's first ``count`` training batches (one epoch at most), without augmentation."""
         return self.chosen(list(self._order(0, 0)[:count]))
 
     def some(self) -> Tensor:
-        """Return the inputs of a batch of validation samples, the same on every rank."""
+        """Return the inputs of one validation batch, the same on every rank."""
         return next(iter(self.evaluation("valid", whole=True)))[0]
 
     def _order(self, epoch: int, start: int) -> npt.NDArray[np.int64]:
-        """Return the training samples of this rank from step ``start`` of an epoch on, (batches, batch_size)."""
+        """Return this rank's sample indices from step ``start`` of an epoch on, (batches, batch_size)."""
         assert self._rank is not None, "a rank that does not train has no batches"
         assert 0 <= start <= self.steps_per_epoch, f"step {start} of {self.steps_per_epoch}"
         order = rank_batches(
@@ -107,6 +109,6 @@ class Batches(ABC):
         return order[start:].reshape(-1, self._batch_size)
 
     def _share(self, samples: int, *, whole: bool) -> range:
-        """Return this rank's samples of a part in an evaluation, or all of them."""
+        """Return the indices that this rank evaluates in a part; with ``whole``, all of them."""
         rank, ranks = (0, 1) if whole else (self._rank, self._world_size)
         return range(0) if rank is None else evaluation_share(samples, rank, ranks)

@@ -1,4 +1,4 @@
-"""Cells of tables: texts that stand for numbers, or for nothing."""
+"""Parsing of table cells: numbers, amounts, booleans, times of day and missing values."""
 
 import re
 import unicodedata
@@ -22,7 +22,7 @@ _NOTHING: Final = _MISSING | {
     "none", "nat", "n.a.", "-", "--", "\u2013", "\u2014", ".", "..", "#div/0!", "#value!", "#ref!", "#null!", "#num!",
     "#name?",
 }  # fmt: skip
-"""Cells that hold nothing among numbers and dates; among words, None and - are words."""
+"""Cells that count as missing among numbers and dates. In a column of words, None and - are ordinary values."""
 _TRUTH: Final = ({"false": 0.0, "true": 1.0}, {"no": 0.0, "yes": 1.0}, {"f": 0.0, "t": 1.0}, {"n": 0.0, "y": 1.0})
 _WORDS: Final = {word: value for words in _TRUTH for word, value in words.items()}
 
@@ -36,7 +36,7 @@ _TIME: Final = re.compile(
 
 
 class UnclearError(Exception):
-    """Raised for a text that is no value of its column, or may be two."""
+    """A cell is invalid for its column, or ambiguous."""
 
     def __init__(self, text: str, advice: str) -> None:
         super().__init__(text, advice)
@@ -44,15 +44,15 @@ class UnclearError(Exception):
 
 
 class Texts(NamedTuple):
-    """A column of texts."""
+    """A factorized column of strings, as ``pandas.factorize`` returns it."""
 
     places: npt.NDArray[np.intp]
-    """(N,), where each row's text is among the different ones; -1: the cell is missing."""
+    """(N,), the index of each row's string in `uniques`; -1: the cell is missing."""
     found: list[str]
-    """The different texts, without blanks around them."""
+    """The distinct strings, stripped of surrounding whitespace."""
 
     def each(self, value: Callable[[str], float]) -> Floats:
-        """Return a number for each row's text, NaN where the cell is missing."""
+        """Map each row's string to a number; missing cells become NaN."""
         return np.array([*map(value, self.found), np.nan], np.float64)[self.places]
 
 
@@ -60,12 +60,12 @@ Contents = Floats | Texts
 
 
 def missing_cells(told: Sequence[str] | None) -> frozenset[str]:
-    """Return the cells that hold nothing in any column: the usual ones, or those that the user has listed."""
+    """Return the strings that mean "missing" in any column: the defaults, or those configured in ``data.missing``."""
     return _MISSING if told is None else frozenset(["", *told])
 
 
 def contents(series: "pd.Series[Any]", missing: Sequence[str] | None) -> Contents:
-    """Return the cells of a column of any type: numbers, dates as days since 1970, or texts."""
+    """Convert a pandas column to numbers (dates as days since 1970) or to factorized strings."""
     kind = series.dtype.kind
     if kind == "M":
         return since_1970(pd.to_datetime(series, utc=True))
@@ -84,12 +84,12 @@ def contents(series: "pd.Series[Any]", missing: Sequence[str] | None) -> Content
 
 
 def since_1970(times: "pd.Series[Any]") -> Floats:
-    """Return times of pandas as days since 1970."""
+    """Convert pandas timestamps to days since 1970."""
     return np.asarray((times.to_numpy("datetime64[us]") - np.datetime64(0, "us")) / np.timedelta64(1, "D"), np.float64)
 
 
 def as_texts(cells: Contents) -> Texts:
-    """Return cells as texts."""
+    """Return cells as factorized strings, formatting numbers if necessary."""
     if isinstance(cells, Texts):
         return cells
     places, found = pd.factorize(cells)
@@ -97,17 +97,17 @@ def as_texts(cells: Contents) -> Texts:
 
 
 def is_missing(text: str) -> bool:
-    """Return whether a text among numbers or dates stands for nothing."""
+    """Return whether a string means "missing" in a column of numbers or dates."""
     return text.lower() in _NOTHING
 
 
 def folded(text: str) -> str:
-    """Return what is common to spellings of a word: in any letter case and form of Unicode, with a full stop."""
+    """Normalize a word for comparison: ignore letter case, Unicode form and a trailing period."""
     return unicodedata.normalize("NFKC", text).strip().casefold().removesuffix(".")
 
 
 def short(text: str) -> str:
-    """Return a text in quotation marks, cut where it is long."""
+    """Quote a string for a message, truncating it if it is long."""
     return repr(text if len(text) <= 40 else f"{text[:40]}...")
 
 
@@ -115,17 +115,17 @@ def short(text: str) -> str:
 
 
 def is_truth(texts: Sequence[str]) -> bool:
-    """Return whether texts are truth values."""
+    """Return whether the strings are boolean values."""
     return any({text.lower() for text in texts} <= words.keys() for words in _TRUTH)
 
 
 def is_amount(text: str) -> bool:
-    """Return whether a text is a number, which may have a currency, a % or marks between thousands, or a time."""
+    """Return whether a string is a time of day or a number, optionally with a currency, % or thousands separators."""
     return bool(_bare(text) or _TIME.fullmatch(text))
 
 
 def no_number(text: str) -> UnclearError:
-    """Return the error for a text among numbers."""
+    """Return the error for a non-numeric cell in a numeric column."""
     return UnclearError(
         text,
         "where a finite number is needed; mend it, list it in data.missing if it means a missing cell, or name the "
@@ -134,10 +134,10 @@ def no_number(text: str) -> UnclearError:
 
 
 def mark(texts: Sequence[str], decimal: Mark | None) -> Mark:
-    """Return the decimal mark of a column of numbers, if need be that of its file.
+    """Return the decimal mark of a numeric column, falling back on `decimal`, that of its file.
 
     Raises:
-        UnclearError: it is in doubt.
+        CellError: the mark is ambiguous.
     """
     bare = [_bare(text) for text in texts]
     sure, doubtful = marks(bare)
@@ -149,7 +149,7 @@ def mark(texts: Sequence[str], decimal: Mark | None) -> Mark:
 
 
 def numbers(cells: Texts, decimal: Mark) -> Floats:
-    """Return texts as numbers: truth values as 0 and 1, times as hours, NaN where a cell is missing."""
+    """Parse strings as numbers: booleans as 0 and 1, times of day as hours, missing cells as NaN."""
     other = "." if decimal == "," else ","
 
     def number(text: str) -> float:
@@ -170,7 +170,7 @@ def numbers(cells: Texts, decimal: Mark) -> Floats:
 
 
 def _bare(text: str) -> str:
-    """Return a number without its unit and blanks; "" if the text is none."""
+    """Strip the unit and whitespace from a number; return "" if the string is not a number."""
     if is_number(text):
         return text
     text = text.translate(_TYPED)

@@ -1,7 +1,7 @@
-"""Random numbers that a user's code draws from global generators, as a function of a seed.
+"""Seeding of the global random generators that a user's data code draws from.
 
-Code that makes samples draws from the global generators of Python, numpy and torch. A run must draw the same again when
-it resumes, and torch's generator on the host is also that of dropout: a thread that draws from it would change the
+Code that produces samples draws from the global generators of Python, numpy and torch. A resumed run must draw the same
+numbers again. Also, dropout uses torch's global CPU generator, so a loader thread that drew from it would change the
 training.
 """
 
@@ -21,14 +21,14 @@ _FUNCTIONS: Final = frozenset(
     | {torch.Tensor.uniform_, torch.Tensor.normal_, torch.Tensor.random_, torch.Tensor.bernoulli_}
     | {torch.Tensor.exponential_, torch.Tensor.log_normal_, torch.Tensor.cauchy_, torch.Tensor.geometric_}
 )
-"""Functions of torch that draw, and take a generator."""
+"""Random functions of torch that accept a generator."""
 _LIKE: Final[Mapping[Any, str]] = {torch.rand_like: "uniform_", torch.randn_like: "normal_"}
-"""Functions that take no generator in some versions, and what fills a tensor in the same way."""
+"""Functions that accept no generator in some versions of torch, with the equivalent in-place methods."""
 
 
 @contextmanager
 def seeded(seed: int) -> Iterator[None]:
-    """Seed the global generators, and put them back afterwards. For the main thread."""
+    """Seed the global generators, and restore their states on exit. For the main thread only."""
     before, old = random.getstate(), np.random.get_state()  # noqa: NPY002 - users draw from it
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
@@ -41,10 +41,10 @@ def seeded(seed: int) -> Iterator[None]:
 
 
 class Apart(TorchFunctionMode):
-    """Within it, this thread draws torch's random numbers from a generator of its own.
+    """Make the current thread draw torch's random numbers from a private generator.
 
-    Python's and numpy's generators are seeded, too. They are shared by all threads, so that their numbers repeat only
-    where one thread draws.
+    Python's and numpy's generators are seeded too. All threads share those, so their numbers are reproducible only if a
+    single thread draws.
     """
 
     def __init__(self, seed: int) -> None:
@@ -55,7 +55,7 @@ class Apart(TorchFunctionMode):
     def __torch_function__(
         self, function: Callable[..., Any], types: Iterable[type], args: Any = (), kwargs: Any = None
     ) -> Any:
-        """Call a function of torch, with the generator if it draws and has been given none."""
+        """Call a torch function, passing the private generator to random functions that were given none."""
         options = dict(kwargs or {})
         if function in _LIKE:
             return getattr(torch.empty_like(*args, **options), _LIKE[function])(generator=self._generator)

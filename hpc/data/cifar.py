@@ -16,16 +16,16 @@ PIXELS = 3 * 32 * 32
 
 
 def read(name: str, files: Mapping[str, Path]) -> Source:
-    """Read a CIFAR data set: images uint8 (N, 3, 32, 32), classes int64 (N,).
+    """Read CIFAR-10 or CIFAR-100: images uint8 (N, 3, 32, 32), classes int64 (N,).
 
-    The names of the classes are read if their file lies beside the others; else they are numbers.
+    Class names are read from their file if it is present; otherwise the classes are numbered.
 
     Args:
         name: ``cifar10`` or ``cifar100``.
-        files: as ``structlearn.hpc.config.files.locate`` returns them.
+        files: the path of each of the dataset's files, by its role.
 
     Raises:
-        RunError: a file is damaged, or of another form than expected.
+        RunError: a file is damaged or has an unexpected format.
     """
     classes, label_bytes = (10, 1) if name == "cifar10" else (100, 2)
     parts = {

@@ -1,4 +1,4 @@
-"""Class names of a user's datasets, and the matching of parts that number their classes differently."""
+"""Class names of a user's datasets, and matching of parts that number their classes differently."""
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -16,14 +16,14 @@ Names = dict[int, str]
 
 
 class Named(NamedTuple):
-    """Class numbers and their names; no names if the dataset gives none for them."""
+    """Class numbers and their names. `names` is empty if the dataset does not name them."""
 
     numbers: Array
     names: Names
 
 
 def stored_targets(dataset: Any) -> Any:
-    """Return the attribute ``targets`` of a dataset, also behind torch's Subset; None if it has none."""
+    """Return a dataset's ``targets`` attribute, looking through torch's Subset; None if it has none."""
     if is_subset(dataset):
         inner = stored_targets(dataset.dataset)
         return None if inner is None else np.asarray(inner)[np.asarray(dataset.indices)]
@@ -38,17 +38,17 @@ def encode_classes(
     *,
     scoring: bool,
 ) -> tuple[Encoded, tuple[str, ...]]:
-    """Return the targets of a classification, matched by name, and notes for the user.
+    """Encode classification targets, matching the classes of the parts by name. Also return notes for the user.
 
     Args:
-        datasets: the object of each part.
-        targets: the classes that their samples have.
-        name: name of the function that made them, for errors.
-        known: the classes of a run that has begun, or of a trained model.
-        scoring: the samples are for a trained model.
+        datasets: the user's object for each part.
+        targets: the classes of their samples.
+        name: name of the user's function, for errors.
+        known: the classes of a resumed run or a trained model.
+        scoring: whether a trained model is evaluated on these samples.
 
     Raises:
-        ConfigError: the targets are no classes, or cannot be matched.
+        ConfigError: the targets are not classes, or cannot be matched.
     """
     matched, names = _matched(datasets, targets, name, new_classes=scoring)
     encoded = encode("classification", matched, {}, name, known, scoring=scoring)
@@ -68,10 +68,10 @@ def is_subset(dataset: Any) -> bool:
 def _matched(
     datasets: Mapping[PartName, Any], targets: Mapping[PartName, Array], name: str, *, new_classes: bool
 ) -> tuple[dict[PartName, Array], Names]:
-    """Return the targets of all parts in the numbering of the training part, and the names of these numbers.
+    """Renumber the targets of all parts like the training part, and return them with the class names.
 
-    A part without names is taken to be numbered like the training part. With `new_classes`, a part may have classes
-    that no training sample has.
+    A part without names is assumed to be numbered like the training part. With `new_classes`, a part may contain
+    classes that no training sample has.
     """
     if any(values.dtype.kind not in "iuf" or values.size != len(values) for values in targets.values()):
         return dict(targets), {}
@@ -90,7 +90,7 @@ def _matched(
 
 
 def _named(dataset: Any, numbers: Array, rows: Array, name: str) -> Named:
-    """Return the class numbers of the samples `rows` of a dataset in one numbering, with their names."""
+    """Return the class numbers of a dataset's samples `rows` in a single numbering, with their names."""
     if names := _declared(dataset, numbers, rows):
         return Named(numbers, names)
     if is_subset(dataset):
@@ -130,7 +130,7 @@ def _declared(dataset: Any, numbers: Array, rows: Array) -> Names:
 
 
 def _renumbered(own: Named, names: Names, name: str) -> Named:
-    """Return class numbers as `names` has them; classes that it lacks get new numbers."""
+    """Renumber classes according to `names`. Classes that are not in it get new numbers."""
     if not names or own.names.items() <= names.items():
         return Named(own.numbers, names)
     position = {label: number for number, label in names.items()}

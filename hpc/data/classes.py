@@ -1,4 +1,4 @@
-"""The classes of a table: the distinct values of its target, unless these look like measurements."""
+"""The classes of a table: the distinct values of its target column, unless they look like measurements."""
 
 import re
 from collections.abc import Sequence
@@ -14,20 +14,20 @@ from structlearn.hpc.data.tables import Table
 from structlearn.hpc.errors import RunError
 
 MOST: Final = 20
-"""Different numbers in a target that are taken for classes without a doubt."""
+"""Up to this many distinct numbers in a target are accepted as classes without further checks."""
 _CLASS: Final = re.compile(r"class|label|categor", re.IGNORECASE)
 _QUANTITY: Final = re.compile(r"score|price|points|percent|(?<![a-z])(age|count)(?![a-z])", re.IGNORECASE)
 
 
 def found(table: Table) -> tuple[str, ...]:
-    """Return the distinct values of the target as text, in order: numbers by size, else alphabetically."""
+    """Return the target's distinct values as sorted strings: numerically if all are numbers, else alphabetically."""
     assert isinstance(table.targets, Texts)
     names = sorted({plain(text) for text in table.targets.found})
     return tuple(sorted(names, key=float) if all(map(_is_float, names)) else names)
 
 
 def check(table: Table, names: Sequence[str], *, sure: bool) -> None:
-    """Raise RunError if there is one class only, or if the values look like none and the user is not `sure`."""
+    """Raise RunError if there is only one class or, unless `sure` is set, if the values do not look like classes."""
     target, rows = f"{table.path}: the target {table.target_names[0]!r}", len(table.inputs)
     if len(names) < 2:
         raise RunError(f"{target} is {names[0]!r} in every row; name a column with two classes or more")
@@ -47,7 +47,7 @@ def check(table: Table, names: Sequence[str], *, sure: bool) -> None:
 
 
 def as_trained(names: Sequence[str], known: Sequence[str]) -> tuple[str, ...]:
-    """Return classes as a network calls them, where it knows them; earlier versions called 01 and 0.50 1 and 0.5."""
+    """Spell classes as the trained model does, if it knows them. Earlier versions stored 01 as 1 and 0.50 as 0.5."""
     numbers = {float(name): name for name in known if _is_float(name)}
     return tuple(
         known[i] if i >= 0 else numbers.get(float(name), name) if _is_float(name) else name
@@ -56,7 +56,7 @@ def as_trained(names: Sequence[str], known: Sequence[str]) -> tuple[str, ...]:
 
 
 def numbered(table: Table, names: Sequence[str], training: Table) -> npt.NDArray[np.int64]:
-    """Return the number of each row's class. Raises RunError for one that is not among the names."""
+    """Return the class index of each row. Raises RunError for a class that is not in `names`."""
     assert isinstance(table.targets, Texts)
     places, texts = table.targets
     numbers = among(texts, names)
@@ -75,7 +75,7 @@ def _is_float(name: str) -> bool:
 def _measured(table: Table, amounts: list[str]) -> bool:
     """Return whether the distinct numbers of a target look like measurements.
 
-    Many classes are numbered without gaps and are of similar sizes; scores, ages and counts thin out at their ends.
+    Numerous classes are usually numbered without gaps and have similar sizes. Scores, ages and counts have thin tails.
     """
     assert isinstance(table.targets, Texts)
     values = cells.numbers(Texts(np.arange(len(amounts)), amounts), table.layout.decimal or ".")

@@ -1,7 +1,7 @@
-"""What the columns of a table hold, and how they become the inputs of a network.
+"""Type inference for table columns, and their encoding as model inputs.
 
-Numbers stay as they are. Dates become days, and texts with few values an input for each value. In place of a missing
-cell stands the median of the training samples, and a further input says that it was missing.
+Numbers are used as they are, dates become days, and strings with few distinct values are one-hot encoded. A missing
+cell is filled with the median of the training samples, and an extra input indicates that it was missing.
 """
 
 import re
@@ -19,26 +19,26 @@ from structlearn.hpc.data.marks import Mark
 
 Rows = npt.NDArray[np.float32]
 MOST: Final = 100
-"""Different texts in a column that is taken for categories."""
+"""Maximum number of distinct strings in a column that is inferred to be categorical."""
 LONG: Final = 200
-"""Characters of a text that is no category."""
+"""A string with more characters than this is not a category."""
 SOME: Final = 1000
-"""Rows, evenly spread, that stand for all: for a column's kind, and for its median if no cell of it is missing."""
+"""Evenly spaced rows that are used to infer a column's type, and for its median if it has no missing cells."""
 _BLOCK: Final = 6000  # rows that are encoded at once, in a CPU's cache
 
 
 @dataclass(frozen=True)
 class Column:
-    """A column of a table, and how it becomes inputs.
+    """A table column and its encoding. The fields are stored in a run's metadata.
 
     Attributes:
-        name: its name.
-        kind: what it holds; truth values are numbers, too.
-        form: the decimal mark of numbers that are written as texts; of dates, which of day and month is first.
+        name: the column's name.
+        kind: its type; booleans count as numbers.
+        form: for numbers stored as strings, the decimal mark; for dates, whether "day" or "month" comes first.
         values: the categories.
-        minus: subtracted from each number, so that float32 keeps the digits that differ.
-        fill: stands for a missing cell.
-        flag: whether a further input says that a cell is missing.
+        minus: an offset subtracted from each number, so that float32 keeps the digits that vary.
+        fill: the value for missing cells.
+        flag: whether an extra input indicates missing cells.
     """
 
     name: str
@@ -51,36 +51,36 @@ class Column:
 
     @classmethod
     def of(cls, about: Mapping[str, Any]) -> "Column":
-        """Return the column that :meth:`about` describes."""
+        """Rebuild a column from the result of :meth:`to_dict`."""
         return cls(**{**about, "values": tuple(about.get("values", ()))})
 
     def about(self) -> dict[str, Any]:
-        """Return what is not usual, as plain values."""
+        """Return the fields that differ from their defaults, as JSON-compatible values."""
         found = {key: value for key, value in vars(self).items() if value != getattr(Column, key, ...)}
         return found | ({"values": list(self.values)} if self.values else {})
 
     def inputs(self) -> list[str]:
-        """Return the names of its inputs."""
+        """Return the names of the model inputs that this column becomes."""
         own = [f"{self.name}={value}" for value in self.values] if self.kind == "category" else [self.name]
         return [*own, f"{self.name} is missing"] if self.flag else own
 
     def centred(self, values: Floats) -> "Column":
-        """Return the column with what to subtract from these values."""
+        """Return the column with the offset (`minus`) that suits these values."""
         minus = float(np.nanmin(values)) if self.kind == "date" else _origin(values)
         return replace(self, minus=minus) if minus else self
 
 
 def understood(name: str, found: Contents, decimal: Mark | None, day_first: bool | None) -> Column | str:
-    """Return what a column holds, or why it is left out.
+    """Infer the type of a column. Return the column, or the reason why it is skipped.
 
     Args:
-        name: its name.
+        name: the column's name.
         found: its cells.
-        decimal: the decimal mark of the file, if it is known.
-        day_first: whether 1/2/2024 is in February, if that is known.
+        decimal: the decimal mark of the file, if known.
+        day_first: whether 1/2/2024 is in February, if known.
 
     Raises:
-        UnclearError: a cell is no number, but almost all others are; or it can be read in two ways.
+        CellError: a cell is ambiguous, or is not a number although almost all others are.
     """
     if not isinstance(found, Texts):
         return "empty" if np.isnan(found[0]) and np.isnan(found).all() else Column(name)
@@ -103,7 +103,7 @@ def understood(name: str, found: Contents, decimal: Mark | None, day_first: bool
 
 
 def _of_texts(name: str, texts: Sequence[str], rows: int) -> Column | str:
-    """Return a column of categories, or why it is left out."""
+    """Return a categorical column, or the reason why these strings are skipped."""
     if max(map(len, texts)) > LONG:
         return "long texts"
     if len(texts) > max(10, min(MOST, rows // 4)):
@@ -112,12 +112,12 @@ def _of_texts(name: str, texts: Sequence[str], rows: int) -> Column | str:
 
 
 def categories(name: str, texts: Sequence[str]) -> Column:
-    """Return a column whose values are categories."""
+    """Return a categorical column with these values."""
     return Column(name, "category", values=tuple(sorted({plain(text) for text in texts})))
 
 
 def plain(text: str) -> str:
-    """Return the name of a category or class: a whole number in its shortest form, so that 1 and 1.0 are one."""
+    """Return the canonical name of a category or class. Integers get their shortest form, so 1 and 1.0 are equal."""
     if whole := re.fullmatch(r"([-+]?(?:0|[1-9]\d{0,30}))(\.0*|,00?)?", text):
         return str(int(whole[1]))
     if re.fullmatch(r"-?\d\.\d+[eE][-+]\d\d", text):  # as numpy writes all numbers
@@ -126,14 +126,14 @@ def plain(text: str) -> str:
 
 
 def among(texts: Sequence[str], values: Sequence[str]) -> list[int]:
-    """Return the place of each text among categories or classes, or of the one that is spelled alike; else -1."""
+    """Return the index of each string in `values`, or of the only value that is spelled similarly; otherwise -1."""
     place = {value: i for i, value in enumerate(values)}
     alike = {key: place[group[0]] for key, group in spellings(values).items() if len(group) == 1}
     return [place.get(plain(text), alike.get(cells.folded(text), -1)) for text in texts]
 
 
 def spellings(values: Sequence[str]) -> dict[str, list[str]]:
-    """Return the words among categories or classes, grouped by what their spellings have in common."""
+    """Group the words among categories or classes by their normalized spelling."""
     found: dict[str, list[str]] = {}
     for value in values:
         if len(value) > 2:  # a and A are two letters, Aa and AA two genotypes
@@ -142,12 +142,12 @@ def spellings(values: Sequence[str]) -> dict[str, list[str]]:
 
 
 def numbers(column: Column, found: Contents, decimal: Mark | None) -> Floats:
-    """Return the cells of a column as numbers, NaN where they are missing: of categories, their places in its values.
+    """Convert a column's cells to numbers, with NaN for missing cells.
 
-    A category that is not among these is -1.
+    Categories become indices into ``column.values``; an unknown category becomes -1.
 
     Raises:
-        UnclearError: a cell is of another kind than the column.
+        CellError: a cell does not have the column's type.
     """
     if column.kind == "category":
         texts = cells.as_texts(found)
@@ -163,7 +163,7 @@ def numbers(column: Column, found: Contents, decimal: Mark | None) -> Floats:
 
 
 def _by_value(numbers: Sequence[str], places: Sequence[int], values: Sequence[str]) -> list[int]:
-    """Return the places of numbers among categories; for -1, that of the one category with their value, as 1.50 has."""
+    """Replace each index of -1 by that of the only category with the same numeric value, such as 1.50 for 1.5."""
     equal: dict[float, list[int]] = {}
     for i, value in enumerate(values):
         if re.fullmatch(r"[-+]?\d{1,30}([.,]\d+)?", value):
@@ -175,7 +175,7 @@ def _by_value(numbers: Sequence[str], places: Sequence[int], values: Sequence[st
 
 
 def _origin(values: Floats) -> float:
-    """Return what to subtract from numbers before they become float32: 0 where that keeps all digits that matter."""
+    """Return the offset to subtract before converting to float32; 0 if the conversion keeps all relevant digits."""
     first = values[:8].tolist()
     if max(first) - min(first) > 2e-4 * len(values) ** 0.5 * abs(first[0]):  # they alone make the deviation large
         return 0.0
@@ -188,11 +188,11 @@ def _origin(values: Floats) -> float:
 
 
 def learnt(columns: Sequence[Column], rows: Rows) -> tuple[Column, ...]:
-    """Return columns with what training samples tell: categories that occur, medians, and where cells are missing.
+    """Fit columns to the training samples: the categories that occur, the medians, and the missing-value flags.
 
     Args:
-        columns: what the columns hold.
-        rows: (N, C), what :func:`numbers` made of the training samples.
+        columns: the inferred columns.
+        rows: (N, C), the training samples as :func:`column_values` returns them.
     """
     some = rows[:: -(-len(rows) // SOME)].T.copy()
     some.sort()
@@ -211,12 +211,12 @@ def learnt(columns: Sequence[Column], rows: Rows) -> tuple[Column, ...]:
 
 
 def encoded(rows: Rows, columns: Sequence[Column], learnt: Sequence[Column]) -> tuple[Rows, dict[str, int]]:
-    """Return the inputs of a network, and of columns with categories that it does not know, the number of their rows.
+    """Encode rows as model inputs. Also return, for each column, the number of rows with an unknown category.
 
     Args:
-        rows: (N, C), what :func:`numbers` made of the cells.
-        columns: those by which it did.
-        learnt: the same, with what the training samples tell.
+        rows: (N, C), the cells as :func:`column_values` returns them.
+        columns: the columns that were passed to it.
+        fitted: the same columns after :func:`fit_columns`.
     """
     gaps = _gaps(rows)
     if not any(gaps) and not any(column.flag or column.kind == "category" for column in learnt):

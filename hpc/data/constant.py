@@ -1,4 +1,4 @@
-"""Scores of the best constant answer, the same for every sample: a network that knows nothing gets no better ones."""
+"""Scores of the best constant prediction: the baseline that a model which has learned nothing cannot beat."""
 
 from typing import Any
 
@@ -9,9 +9,9 @@ from torch import Tensor
 
 
 def of_classes(targets: npt.NDArray[np.int64]) -> dict[str, Any]:
-    """Return the number of targets, the share of the most frequent class, and the entropy of the classes in nats.
+    """Return the number of targets, the frequency of the most common class, and the class entropy in nats.
 
-    Targets that are ignored, the negative ones, do not count.
+    Ignored (negative) targets do not count.
     """
     counts = np.bincount(targets[targets >= 0])
     samples = int(counts.sum())
@@ -21,6 +21,6 @@ def of_classes(targets: npt.NDArray[np.int64]) -> dict[str, Any]:
 
 
 def of_numbers(targets: Tensor, training: Tensor) -> dict[str, Any]:
-    """Return the number of samples, and the mean squared distance of targets from the mean of the training targets."""
+    """Return the number of samples, and the mean squared error of predicting the mean of the training targets."""
     distances = (targets - training.mean(0)).square_()
     return {"samples": len(targets), "loss": distances.mean(dtype=torch.float64).item()}

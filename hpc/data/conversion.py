@@ -1,4 +1,4 @@
-"""Numbers and classes from the columns of a frame, with errors that name the line and column of a cell."""
+"""Conversion of a frame's columns to numbers and classes, with errors that name the line and column of a bad cell."""
 
 import re
 from collections.abc import Callable, Iterable, Sequence
@@ -18,15 +18,15 @@ from structlearn.hpc.errors import RunError
 
 T = TypeVar("T")
 UNLABELLED: Final = "without a target"
-"""The end of the note on rows that `data.unlabelled: drop` leaves out."""
+"""The end of the note about rows that `data.unlabelled: drop` skips."""
 _TOTAL: Final = re.compile(r"((grand )?totals?|sum|summe|gesamt|totale|totaal):?", re.IGNORECASE)
 _FINITE: Final = "where a finite number is needed; mend it or remove the row"
 _BLOCK: Final = (4000, 64)
-"""Rows and columns that are turned from columns into rows at once: they fit into a CPU's cache."""
+"""Rows and columns that are transposed at once, so that they fit into the CPU's cache."""
 
 
 class Reading(NamedTuple):
-    """How to read a table; see the keys of the same names in the section ``data``."""
+    """Options for reading a table; see the keys of the same names in the ``data`` section."""
 
     ignore: Sequence[str] = ()
     categorical: Sequence[str] = ()
@@ -36,13 +36,13 @@ class Reading(NamedTuple):
     unlabelled: Literal["refuse", "drop"] = "refuse"
     header: bool | None = None
     plain: bool = False
-    """Take the inputs as numbers, just as they are: for a trained network whose columns are not known."""
+    """Use the inputs as numbers without any encoding, for a trained model whose columns are unknown."""
     every_row: bool = False
-    """Keep rows without any value, and rows of sums: each input row gets a prediction."""
+    """Keep empty rows and totals rows, so that each input row gets a prediction."""
 
     @classmethod
     def of(cls, config: DataConfig) -> "Reading":
-        """Return what a section ``data`` says."""
+        """Return the options that a ``data`` section sets."""
         if not isinstance(config, Tabular):
             return cls()
         return cls(
@@ -56,14 +56,14 @@ class UnlabelledError(RunError):
 
 
 class Converter:
-    """Converts the columns of a frame.
+    """Convert the columns of a frame to inputs and targets.
 
     Attributes:
-        notes: what was guessed or left out, for the user.
+        notes: what was guessed or skipped, for the user.
     """
 
     def __init__(self, path: str, frame: Frame, roles: Roles, reading: Reading, *, numeric: bool) -> None:
-        """Take the rows that have targets, which are `numeric` or classes; `path` names the frame in errors."""
+        """Keep the rows that have targets, which are `numeric` or classes. `path` names the frame in errors."""
         self._path, self._frame, self._roles, self._reading = path, frame, roles, reading
         self.notes = list(frame.notes)
         self._types = {number: each.kind for number, each in frame.cells.dtypes.items()}
@@ -80,7 +80,7 @@ class Converter:
             self._cells = self._contents()
 
     def inputs(self, known: Sequence[Column] | None) -> tuple[tuple[Column, ...], Rows]:
-        """Return what the columns of the inputs hold, unless that is known, and their values, NaN where missing."""
+        """Return the input columns (inferred, unless `known` is given) and their values, with NaN where missing."""
         places = self._roles.inputs
         kinds = self._understood() if known is None else dict(zip(places, known, strict=True))
         values = [self._numbers(number, column) for number, column in kinds.items()]
@@ -95,7 +95,7 @@ class Converter:
         return tuple(found), rows
 
     def target(self, number: int) -> Floats:
-        """Return a target of a regression."""
+        """Return the values of a regression target."""
         column = self._kind(number)
         if not isinstance(column, Column) or column.kind == "category":
             column = Column(self._frame.names[number])
@@ -109,7 +109,7 @@ class Converter:
         return values
 
     def classes(self, number: int) -> Texts:
-        """Return the target of a classification."""
+        """Return the values of a classification target."""
         return cells.as_texts(self._cells[number])
 
     def _contents(self) -> dict[int, Contents]:
@@ -118,7 +118,7 @@ class Converter:
         return {number: cells.contents(series, self._reading.missing) for number, series in every if number in used}
 
     def _understood(self) -> dict[int, Column]:
-        """Return what the columns hold that can be trained on, by their places."""
+        """Infer the usable input columns, and return them by position."""
         found, left = {}, dict[str, list[str]]()
         for number in self._roles.inputs:
             name, there = self._frame.names[number], self._cells[number]
@@ -150,7 +150,7 @@ class Converter:
         return self._made(number, lambda there: columns.numbers(column, there, self._frame.decimal))
 
     def _made(self, number: int, make: Callable[[Contents], T]) -> T:
-        """Return what is made of a column. Raises RunError with the place of a cell that does not fit."""
+        """Apply `make` to a column's cells. Raises RunError with the location of a cell that it rejects."""
         try:
             return make(self._cells[number])
         except UnclearError as error:
@@ -179,7 +179,7 @@ class Converter:
         )
 
     def _refuse_total(self) -> None:
-        """Raise RunError if the last row has the sums of the others."""
+        """Raise RunError if the last row holds the totals of the others."""
         first = self._cells.get(0)
         if not isinstance(first, Texts) or len(first.places) < 3 or (last := first.places[-1]) < 0:
             return
@@ -189,12 +189,12 @@ class Converter:
 
 
 def counted(count: int, noun: str) -> str:
-    """Return a number with its noun: 1 row, 2,000 rows."""
+    """Format a number with its noun: 1 row, 2,000 rows."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def _absent(there: Contents, *, numeric: bool, told: bool) -> npt.NDArray[np.bool_]:
-    """Return where a target is missing. Among words, or if the user has `told` what is missing, None is a class."""
+    """Return a mask of missing targets. "None" is a class among words, and if ``data.missing`` is `configured`."""
     if not isinstance(there, Texts):
         return np.isnan(there)
     others = [text for text in there.found if not cells.is_missing(text)]
@@ -204,7 +204,7 @@ def _absent(there: Contents, *, numeric: bool, told: bool) -> npt.NDArray[np.boo
 
 
 def _is_index(there: Contents) -> bool:
-    """Return whether a column has whole numbers that seldom come again, as the index of joined frames has."""
+    """Return whether a column has integers that rarely repeat, like the index of concatenated DataFrames."""
     if isinstance(there, Texts):
         return False
     return _counts(there) or (bool((there == np.floor(there)).all()) and 4 * len(np.unique(there)) >= len(there))
@@ -215,7 +215,7 @@ def _counts(there: Contents) -> bool:
 
 
 def _as_rows(values: Sequence[Floats], count: int) -> Rows:
-    """Return columns as the rows of a float32 array; numbers beyond its range become infinite."""
+    """Stack columns into a row-major float32 array. Numbers beyond its range become infinite."""
     rows = np.empty((count, len(values)), np.float32)
     height, width = _BLOCK
     with np.errstate(over="ignore"):

@@ -1,4 +1,4 @@
-"""Data sets: samples in memory, or read when they are needed, and what a network needs to know about them."""
+"""Dataset types: samples in memory or read lazily, before and after the split, with their metadata."""
 
 import zlib
 from collections.abc import Callable, Mapping, Sequence
@@ -23,9 +23,9 @@ class Part:
     """Samples in memory.
 
     Attributes:
-        inputs: (N, ...), such as images uint8 (N, C, H, W), rows float32 (N, F), text int64 (N, T).
-        targets: classes int64 (N,), regression float (N, D) or with more axes, text int64 (N, T): the character after
-            each.
+        inputs: (N, ...), such as images uint8 (N, C, H, W), rows float32 (N, F) or text int64 (N, T).
+        targets: classes int64 (N,); for regression float (N, D) or with more axes; for text int64 (N, T), the next
+            character at each position.
     """
 
     inputs: Tensor
@@ -41,7 +41,7 @@ class Part:
         return self.inputs.index_select(0, index), self.targets.index_select(0, index)
 
     def at(self, index: Tensor) -> "Part":
-        """Return the samples with these indices as a part."""
+        """Return the samples with these indices."""
         return Part(*self[index])
 
     def to(self, device: torch.device) -> "Part":
@@ -55,34 +55,34 @@ class Part:
 
 
 Samples = Part | Items
-"""Samples in memory, or read when they are needed."""
+"""Samples in memory, or read lazily."""
 
 
 class Finished(NamedTuple):
-    """Samples after what the training samples tell about their inputs."""
+    """The parts after an encoding that was fitted to the training samples."""
 
     parts: Sequence[Part]
     """Training, validation and test samples."""
     details: Mapping[str, Any]
-    """What a user of the trained network has to know to prepare inputs."""
+    """What is needed to prepare inputs for the trained model."""
     notes: tuple[str, ...]
-    """Sentences on what was found, for the user."""
+    """Notes for the user on what was found."""
 
 
 @dataclass(frozen=True, eq=False)
 class Source:
-    """Samples that a reader has found, as they are published, before any split.
+    """Samples as a reader found them, in their published parts, before any split.
 
     Attributes:
-        train: the published training samples; all samples where there is no ``test``.
+        train: the published training samples; all samples if there is no ``test``.
         valid: published validation samples; None: to be held out from ``train``.
         test: published test samples; None: to be held out from ``train``.
-        labels: names of the outputs: of the classes, the regression's targets, or the characters.
-        task: what is learned.
-        notes: sentences on what was found and left out, for the user.
-        details: what else a user of the trained network has to know to prepare inputs.
-        finish: makes the network's inputs of the training, validation and test samples, once they are split; None: they
-            are its inputs.
+        labels: names of the outputs: classes, regression targets or characters.
+        task: the kind of task.
+        notes: notes for the user on what was found and skipped.
+        details: further metadata that is needed to prepare inputs for the trained model.
+        finish: encodes the training, validation and test samples as model inputs after the split; None: they need no
+            encoding.
     """
 
     train: Samples
@@ -97,28 +97,28 @@ class Source:
 
 @dataclass(frozen=True, eq=False)
 class DataSet:
-    """A data set that has been split, with what a network needs to know about it.
+    """A dataset after the split, with the metadata that a model needs.
 
     Attributes:
         name: its name in the configuration.
-        task: what is learned; it decides the loss.
-        train: samples to train on.
-        valid: samples held out from training; empty where the run has no validation.
+        task: the kind of task, which determines the loss.
+        train: training samples.
+        valid: validation samples; empty if the run has no validation.
         test: samples for the final test.
         input_shape: shape of one sample, such as (C, H, W), (F,) or (T,).
-        outputs: number of outputs that a network needs: classes, regression targets, or characters.
-        mean: mean of the training inputs, float32: (C, 1, 1), (F,), or a 0 for text; 0 where ``normalize`` is none. It
-            is subtracted from inputs before they are divided by ``std``.
-        std: standard deviation of the training inputs, float32, of the same shape; 1 for text, where an input is
-            constant, or where ``normalize`` is none.
+        outputs: number of model outputs: classes, regression targets or characters.
+        mean: mean of the training inputs, float32: (C, 1, 1), (F,), or a scalar 0 for text; 0 if ``normalize`` is
+            none. Inputs are normalized as ``(x - mean) / std``.
+        std: standard deviation of the training inputs, float32, of the same shape; 1 for text, for a constant input,
+            and if ``normalize`` is none.
         labels: names of the outputs.
-        input_type: type of the inputs that a network gets; int64 stands for tokens, which are not scaled.
-        notes: sentences on what was found and left out, for the user.
-        details: what else a user of the trained network has to know to prepare inputs.
-        scaler: standardises the targets of a regression in batches; here they are in their own units. None: they stay
-            as they are.
-        content: checksum of the files of samples whose own fingerprint covers their names only; else empty.
-        split: where the parts come from; None if they were not split from a source.
+        input_type: dtype of the model's inputs; int64 means tokens, which are not normalized.
+        notes: notes for the user on what was found and skipped.
+        details: further metadata that is needed to prepare inputs for the trained model.
+        scaler: standardizes regression targets in batches (here they are in their original units); None: they are not
+            standardized.
+        content: checksum of the files' content, for samples whose fingerprint covers only their names; else empty.
+        split: the origin of each part; None if the parts were not split from a ``RawDataset``.
     """
 
     name: str
@@ -144,13 +144,13 @@ class DataSet:
 
     @property
     def answers(self) -> int:
-        """Number of answers in the mean loss of all training samples: one for each sample, in a text each character."""
+        """Number of terms in the mean training loss: one per sample, or one per token in a sequence task."""
         if self.task == "sequence" and isinstance(self.train, Part):
             return self.train.targets.numel()
         return len(self.train) * (self.input_shape[0] if self.task == "sequence" else 1)
 
     def about(self) -> dict[str, Any]:
-        """Return what a user of the trained network has to know, as plain values, without the samples."""
+        """Return what is needed to use the trained model, as JSON-compatible values, without the samples."""
         return {
             "name": self.name,
             "task": self.task,
@@ -167,9 +167,9 @@ class DataSet:
         }
 
     def constant(self) -> dict[str, dict[str, Any]]:
-        """Return what the best constant answer scores on the validation and on the test samples.
+        """Return the validation and test scores of the best constant prediction.
 
-        Parts without samples are left out, and those whose targets are only known once they are read.
+        Empty parts are omitted, as are parts whose targets are unknown until they are read.
         """
         found = {}
         for name, part in (("valid", self.valid), ("test", self.test)):

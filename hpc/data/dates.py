@@ -1,4 +1,4 @@
-"""Dates in the cells of tables, as days since 1970."""
+"""Parsing of dates in table cells into days since 1970."""
 
 import re
 from collections.abc import Sequence
@@ -27,7 +27,7 @@ _ISO: Final = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:[-+:.\dZ]+)?")
 
 
 def is_date(text: str) -> bool:
-    """Return whether a text has the form of a date."""
+    """Return whether a string looks like a date."""
     parts = _parts(text)
     if "first" in parts:
         low, high = sorted((int(parts["first"]), int(parts["second"])))
@@ -36,10 +36,10 @@ def is_date(text: str) -> bool:
 
 
 def order(texts: Sequence[str], day_first: bool | None) -> str:
-    """Return which is first in dates such as 1/2/2024, "day" or "month"; "" if none is of this form.
+    """Return what comes first in dates such as 1/2/2024: "day" or "month"; "" if no date has this form.
 
     Raises:
-        UnclearError: it may be either.
+        CellError: the order is ambiguous.
     """
     doubtful = None
     for text in texts:
@@ -58,14 +58,14 @@ def order(texts: Sequence[str], day_first: bool | None) -> str:
 
 
 def days(cells: Texts, first: str) -> Floats:
-    """Return dates as days since 1970, NaN where a cell is missing.
+    """Parse dates as days since 1970, with NaN for missing cells.
 
     Args:
         cells: the dates.
-        first: as :func:`order` returned it for the training samples; dates that leave no doubt overrule it.
+        first: the result of :func:`day_month_order` for the training samples. Unambiguous dates override it.
 
     Raises:
-        UnclearError: a cell is no date, or may be two.
+        CellError: a cell is not a date, or is ambiguous.
     """
     first = order(cells.found, {"day": True, "month": False}.get(first))
     plain = pd.Series([text if _ISO.fullmatch(text) else _iso(text, first) for text in cells.found], dtype=object)
@@ -85,7 +85,7 @@ def _parts(text: str) -> dict[str, str]:
 
 
 def _iso(text: str, first: str) -> str | None:
-    """Return a date in the form of ISO 8601; None if the text is none."""
+    """Convert a date to ISO 8601; None if the string is not a date."""
     if not (parts := _parts(text)):
         return None
     if "first" in parts:

@@ -1,4 +1,4 @@
-"""How a text file writes its table: its encoding, separator, decimal mark and header, found from its first part."""
+"""Detection of a text table's dialect (encoding, separator, decimal mark, header) from the start of the file."""
 
 import codecs
 import csv
@@ -20,17 +20,17 @@ from structlearn.hpc.data.names import Layout
 from structlearn.hpc.errors import ConfigError, RunError
 
 BLANKS: Final = r"\s+"
-"""The separator of columns that any number of blanks and tabs divide."""
+"""The separator for columns that are divided by any number of spaces and tabs."""
 _SEPARATORS: Final = ("\t", ";", "|", ",")  # a comma may be a decimal mark
 _NAMES: Final = {"\t": "tabs", ";": "semicolons", BLANKS: "blanks"}
 _TOLD: Final = re.compile(r"sep=(.)\s*")  # Excel's way to name the separator
 _PART: Final = 1 << 16  # bytes
 FIRST_ROWS: Final = 200
-"""Rows from which the form of a table is taken."""
+"""Number of rows from which the dialect is detected."""
 _COLUMNS: Final = 100_000
 _CELLS: Final = 1000  # of which the decimal mark is taken
 COMMENT: Final = re.compile(r"\s*(```|#(?!(N/A|NA|REF|VALUE|DIV|NAME|NUM|NULL)\b))")
-"""The start of a line that may be a comment, or the fence of Markdown; the exceptions are errors of Excel."""
+"""The start of a line that may be a comment or a Markdown fence. The exceptions are Excel's error values."""
 _FOREIGN: Final = {
     b"PK\x03\x04": "a workbook that is damaged or not xlsx, or a zip file",
     b"\xd0\xcf\x11\xe0": "a workbook of Excel",
@@ -44,23 +44,23 @@ _FOREIGN: Final = {
     b"<html": "a web page",
     b"version https://git-lfs": "a pointer to a file in Git LFS: git lfs pull gets it",
 }
-"""First bytes of files that are no text tables, and what they are."""
+"""Magic bytes of files that are not text tables, with a description of each format."""
 
 
 @dataclass(frozen=True)
 class Dialect:
-    """The form of a text table.
+    """The dialect of a text table.
 
     Attributes:
-        encoding: its encoding, as Python calls it.
+        encoding: Python's name for its encoding.
         separator: the character between cells, or ``BLANKS``.
-        decimal: the decimal mark; None: no number of the first part tells it.
-        skipped: lines before the first row of values.
-        hashes: whether the first column has texts, so that a row may begin with #, as #1 or #ff0000 do.
-        names: the names of the columns; numbers from 0 where the file has none.
+        decimal: the decimal mark; None: no number at the start of the file shows it.
+        skipped: number of lines before the first row of values.
+        hashes: whether the first column holds strings, so that a row may begin with #, such as #1 or #ff0000.
+        names: the column names; numbers from 0 if the file has none.
         notes: what was guessed, for the user.
         units: whether there is a row of units below the names.
-        every_row: whether rows without any value count; in a table of one column these are the blank lines.
+        every_row: whether empty rows count. In a table with one column these are the blank lines.
     """
 
     encoding: str
@@ -77,18 +77,18 @@ class Dialect:
 def find(
     path: Path, decimal: Mark | None, usual: Mark | None, *, header: bool | None, expected: Layout | None = None
 ) -> Dialect:
-    """Return the form of a text table.
+    """Detect the dialect of a text table.
 
     Args:
-        path: the file; it may be compressed with gzip.
-        decimal: the decimal mark, if the user has said it.
-        usual: the decimal mark where the file leaves doubt.
-        header: whether it has a row of names, if the user has said it.
-        expected: the table that a model was trained on, if the file has inputs for it: then every row counts.
+        path: the file, optionally compressed with gzip.
+        decimal: the decimal mark, if configured.
+        usual: the decimal mark to assume if the file is ambiguous.
+        header: whether there is a row of names, if configured.
+        expected: the schema that a model was trained on, if the file holds inputs for it. Every row counts then.
 
     Raises:
         RunError: the file holds no table, or its first line is neither names nor values.
-        ConfigError: the decimal mark is in doubt.
+        ConfigError: the decimal mark is ambiguous.
     """
     encoding, lines = _lines(path)
     told = _TOLD.fullmatch(lines[0]) if lines else None
@@ -132,7 +132,7 @@ def _unusual(encoding: str, separator: str, mark: Mark | None) -> Iterator[str]:
 
 
 def _is_one_column(lines: Sequence[str], separator: str, expected: Layout, decimal: Mark | None) -> bool:
-    """Return whether the separator is part of the cells of a model's only input: 1,5 or New York."""
+    """Return whether the apparent separator belongs to the cells of a model's only input, as in 1,5 or New York."""
     if len(expected.columns) != 1 or not lines:
         return False
     column, named = expected.columns[0], folded(lines[0]) == folded(expected.columns[0].name)
@@ -142,12 +142,12 @@ def _is_one_column(lines: Sequence[str], separator: str, expected: Layout, decim
 
 
 def first_characters(path: Path) -> str:
-    """Return the start of a text file. Raises RunError if it is no text."""
+    """Return the start of a text file. Raises RunError if it is not text."""
     return "".join(_lines(path)[1])
 
 
 def whole_text(path: Path) -> str:
-    """Return all of a text file. Raises RunError if it is no text."""
+    """Return the content of a text file. Raises RunError if it is not text."""
     with binary(path) as file:
         content = file.read()
     try:
@@ -157,7 +157,7 @@ def whole_text(path: Path) -> str:
 
 
 def _lines(path: Path) -> tuple[str, list[str]]:
-    """Return the encoding of a file and its first lines. Raises RunError if it is no text."""
+    """Return the encoding of a file and its first lines. Raises RunError if it is not text."""
     head, whole = _head(path)
     for magic, kind in _FOREIGN.items():
         if head.lstrip().startswith(magic):
@@ -171,7 +171,7 @@ def _lines(path: Path) -> tuple[str, list[str]]:
 
 
 def _head(path: Path) -> tuple[bytes, bool]:
-    """Return the first part of a file, with some lines however long they are; and whether it is the whole."""
+    """Return the start of a file, with several lines however long they are, and whether this is the whole file."""
     parts, lines = list[bytes](), 0
     with binary(path) as file:
         while len(parts) < 1024 and lines < (FIRST_ROWS if len(parts) < 8 else 12):
@@ -204,7 +204,7 @@ def opened(path: Path, dialect: Dialect) -> IO[str]:
 
 
 def records(path: Path, dialect: Dialect) -> Iterator[Row]:
-    """Yield the rows of values one by one, with their lines: slower than pandas, which does not know these."""
+    """Yield the rows of values with their line numbers. Slower than pandas, which does not track lines."""
     with opened(path, dialect) as file:
         width = len(dialect.names)
         for row in _split(file, dialect.separator, dialect.hashes * width, blanks=dialect.every_row and width == 1):
@@ -239,7 +239,7 @@ def _encoding(path: Path, head: bytes) -> str:
 
 
 def _split(lines: Iterable[str], separator: str, width: int | None = None, *, blanks: bool = False) -> Iterator[Row]:
-    """Yield the rows, with lines from 1, and blank ones if asked; given a width for `_is_comment`, no comments."""
+    """Yield rows with line numbers from 1. `blanks` keeps blank rows; `width` (see `_is_comment`) drops comments."""
     csv.field_size_limit(2**31 - 1)  # pandas takes cells of any length, too
     ended, comments = 0, set[int]()
 
@@ -261,7 +261,7 @@ def _split(lines: Iterable[str], separator: str, width: int | None = None, *, bl
 
 
 def _is_comment(line: str, separator: str, width: int) -> bool:
-    """Return whether a line is a comment. One with `width` cells and no blank behind its # is a row."""
+    """Return whether a line is a comment. A line with `width` cells and no space after its # is a row."""
     if not COMMENT.match(line):
         return False
     return line.lstrip().startswith("# ") or len(next(_split([line], separator)).cells) != width
@@ -280,13 +280,13 @@ def _first(lines: Sequence[str], separator: str, expected: Layout | None) -> tup
 
 
 def _width(rows: Sequence[Row]) -> int:
-    """Return the number of cells that most rows have; of several, the largest."""
+    """Return the most common number of cells in a row; of several, the largest."""
     counts = Counter(len(row.cells) for row in rows[len(rows) // 2 if len(rows) > 10 else 0 :])  # below titles
     return max(counts, key=lambda width: (counts[width], width), default=1)
 
 
 def _separator(lines: Sequence[str]) -> str:
-    """Return the separator that makes the most numbers of the lines, and rows of one width."""
+    """Return the separator that yields the most numeric cells, and rows of equal width."""
 
     def score(separator: str) -> tuple[int, int, int]:
         """Return the numbers, rows and cells in the rows that have the usual width."""
@@ -308,7 +308,7 @@ def _separator(lines: Sequence[str]) -> str:
 
 
 def _decimal(path: Path, rows: Iterable[Row], separator: str, usual: Mark | None) -> Mark | None:
-    """Return the decimal mark of a file's numbers, if one tells it."""
+    """Return the decimal mark of a file, if one of its numbers shows it."""
     marked = (cell.strip() for row in rows for cell in row.cells if "." in cell or "," in cell)
     numbers = list(islice(filter(is_number, marked), _CELLS))
     sure, doubtful = marks(numbers)

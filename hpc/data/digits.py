@@ -25,7 +25,7 @@ def read() -> Source:
 
 
 def _rows() -> NDArray[np.uint8]:
-    """Return pixels and class of each sample, from scikit-learn's file: its import takes as long as that of torch."""
+    """Return the pixels and class of each sample from scikit-learn's file. Importing it takes as long as torch does."""
     spec = find_spec("sklearn")
     if spec is not None and spec.origin and (path := Path(spec.origin).parent / FILE).is_file():
         return np.loadtxt(path, delimiter=",", dtype=np.uint8)

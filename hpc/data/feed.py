@@ -1,6 +1,6 @@
-"""The engine's view of data: batches on the device, ready for the network.
+"""The loader for datasets that fit into memory.
 
-Samples are kept on the device as tensors, so that a step only selects rows; or on the host, where a thread selects them
+Samples are kept either on the device, so that a step only selects rows, or on the host, where a thread selects them
 ahead of the step. Both give bit-identical batches.
 """
 
@@ -26,29 +26,29 @@ from structlearn.seeding import generator
 
 
 class Feed(Batches):
-    """Batches of samples that are in memory.
+    """Load batches of samples that are in memory.
 
-    Inputs are float32 ``(x - mean) / std``, except tokens, which stay int64; targets are as in ``Part``, those of a
-    regression standardised, too. Images are padded with zeros before they are normalised.
+    Inputs are float32 ``(x - mean) / std``, except tokens, which stay int64. Targets are as in ``TensorSamples``, with
+    regression targets standardized. Images are zero-padded before they are normalized.
 
-    **Memory.** ``placement: auto`` puts all parts on the device when they take at most a quarter of its free memory; on
-    the CPU always, because the device's memory is the host's there. Training inputs on the device that are not
-    augmented are normalised once and kept as float32, when that takes at most a quarter of what is still free: a step
-    is then one ``index_select``. (On the CPU the limit is a quarter of the host's memory divided by ``world_size``,
-    because all ranks may share the host, and at most 1 GiB, because a job may be allowed less than its host has.)
-    Otherwise every batch is normalised by itself, with the same result, bit for bit.
+    **Memory.** ``placement: auto`` puts all parts on the device if they take at most a quarter of its free memory, and
+    always on the CPU, where device memory is host memory. Training inputs on the device that are not augmented are
+    normalized once and kept as float32, if that takes at most a quarter of the remaining free memory; a step is then a
+    single ``index_select``. On the CPU the limit is a quarter of the host's memory divided by ``world_size``, because
+    all ranks may share the host, and at most 1 GiB, because a job may be allowed less than its host has. Otherwise each
+    batch is normalized separately, with bit-identical results.
 
     Args:
         dataset: the samples.
-        config: the section ``data``.
-        device: where batches are wanted.
+        config: the ``data`` section.
+        device: the device of the batches.
         seed: the master seed.
-        rank: this rank, among those that train; None: it does not train, and has no share of the samples.
-        world_size: number of ranks that train.
-        channels_last: give images in torch's channels-last memory format. For images only.
+        rank: this rank's index among the training ranks; None: it does not train and gets no samples.
+        world_size: number of training ranks.
+        channels_last: return images in torch's channels-last memory format. For images only.
         sharing: number of ranks that share the device.
-        keep: on a CPU, normalise validation and test inputs once, if each part takes a quarter of that limit at most.
-            Only for code that never writes into its inputs.
+        keep: on a CPU, cache the normalized validation and test inputs, if each part takes at most a quarter of that
+            limit. Only for code that never modifies its inputs in place.
 
     Raises:
         ConfigError: there are too few samples for one global batch.
@@ -106,7 +106,7 @@ class Feed(Batches):
     def evaluation(
         self, part: Literal["valid", "test"], *, whole: bool = False, batch_size: int | None = None
     ) -> Iterator[Batch]:
-        """Return this rank's share of a part in order, or all of it; of a text whose state is carried, by stretches."""
+        """Return this rank's shard of a part in order, or all of it. A text with carried state comes in stretches."""
         if self._carry:
             rank, ranks = (0, 1) if whole or self._rank is None else (self._rank, self._world_size)
             batches = evaluation_stretches(len(self._parts[part]), batch_size or EVALUATION_BATCH, rank, ranks)
@@ -119,7 +119,7 @@ class Feed(Batches):
         return self._batches(part, torch.split(index, size) if share else (), repeat(None))
 
     def _normalised(self, part: PartName, share: range, size: int, *, room: int) -> Iterator[Batch]:
-        """Return batches of samples that follow each other, and keep them if they fit into `room` bytes."""
+        """Return batches of consecutive samples, and cache them if they fit into `cache_bytes`."""
         if part not in self._kept or self._kept[part][0] != (share, size):
             samples, own = self._parts[part], slice(share.start, share.stop)
             pairs = zip(samples.inputs[own].split(size), samples.targets[own].clone().split(size), strict=True)
@@ -130,12 +130,12 @@ class Feed(Batches):
         return iter(self._kept[part][1])
 
     def chosen(self, batches: Sequence[npt.NDArray[np.int64]]) -> Iterator[Batch]:
-        """Return batches of the training samples with these indices, unaugmented."""
+        """Return unaugmented batches of the training samples with these indices."""
         index = [torch.from_numpy(each).to(self._home) for each in batches]
         return self._batches("train", index, repeat(None)) if self._ready is None else self._select(*self._ready, index)
 
     def some(self) -> Tensor:
-        """Return the inputs of a batch of validation samples, the same on every rank."""
+        """Return the inputs of one validation batch, the same on every rank."""
         if not self._carry:
             return super().some()
         first = torch.arange(min(len(self._parts["valid"]), EVALUATION_BATCH), device=self._home)
@@ -152,14 +152,14 @@ class Feed(Batches):
         return order[start * self._each :]
 
     def _select(self, inputs: Tensor, targets: Tensor, index: Iterable[Tensor]) -> Iterator[Batch]:
-        """Yield batches of inputs that are already normalised and on the device."""
+        """Yield batches of inputs that are already normalized and on the device."""
         for chosen in index:
             batch = inputs.index_select(0, chosen)
             # Stored (N, H, W, C): seen as (N, C, H, W), that is channels last.
             yield batch.permute(0, 3, 1, 2) if self._channels_last else batch, targets.index_select(0, chosen)
 
     def _batches(self, part: PartName, index: Iterable[Tensor], changes: Iterable[Tensor | None]) -> Iterator[Batch]:
-        """Yield batches in the general way: select, copy to the device, augment, normalise."""
+        """Yield batches by the general path: select, copy to the device, augment, normalize."""
         samples = self._parts[part]
         if self._resident:
             for chosen, change in zip(index, changes, strict=False):
@@ -173,7 +173,7 @@ class Feed(Batches):
                 yield self._finish(moved, change), targets.to(self._device, non_blocking=True)
 
     def _finish(self, inputs: Tensor, change: Tensor | None) -> Tensor:
-        """Turn stored samples into the network's inputs."""
+        """Turn stored samples into model inputs."""
         if change is not None and self._augment is not None:
             inputs = augment(inputs, self._augment.pad, change)
         if self._scaled:
@@ -182,7 +182,7 @@ class Feed(Batches):
         return inputs.contiguous(memory_format=torch.channels_last) if self._channels_last else inputs
 
     def _normalise_all(self) -> Batch | None:
-        """Return the training part as ``_select`` wants it; None where it cannot be prepared in advance."""
+        """Normalize the training part for ``_select_normalized``; None if that cannot be done in advance."""
         if not self._resident or self._augment is not None:
             return None
         part = self._parts["train"]

@@ -1,4 +1,4 @@
-"""Files of rows and columns, read by pandas: text tables of any form, and parquet."""
+"""Reading of delimited text files and parquet files with pandas."""
 
 import csv
 import io
@@ -23,23 +23,23 @@ from structlearn.hpc.errors import RunError
 
 
 class Frame(NamedTuple):
-    """The rows of a file."""
+    """The rows of a file, parsed by pandas."""
 
     names: tuple[str, ...]
     """Names of the columns."""
     cells: pd.DataFrame
-    """The columns that were read, named by their places."""
+    """The columns that were read, labelled by position."""
     decimal: Mark | None
     """The decimal mark of the file, if it is known."""
     place: Callable[[int, int], tuple[str, str]]
-    """Returns where a row is, such as "line 7", and the text of its cell in a column."""
+    """Returns the location of a row, such as "line 7", and the text of its cell in a column."""
     notes: tuple[str, ...] = ()
     """What was guessed, for the user."""
     units: bool = False
     """Whether the file has a row of units below the names."""
 
     def at(self, rows: npt.NDArray[np.intp]) -> "Frame":
-        """Return some of the rows."""
+        """Return the frame with only these rows."""
         return self._replace(cells=self.cells.iloc[rows], place=lambda row, column: self.place(int(rows[row]), column))
 
     def empty_rows(self) -> npt.NDArray[np.intp]:
@@ -57,11 +57,11 @@ class Wanted(NamedTuple):
     """The cells to read of a text table."""
 
     columns: Collection[int]
-    """Places of the columns that are needed."""
+    """Positions of the columns that are needed."""
     texts: Collection[int]
-    """Places of the columns that are to stay texts."""
+    """Positions of the columns that must stay strings."""
     missing: Sequence[str] | None
-    """Cells that hold nothing; None: the usual ones."""
+    """Strings that mean "missing"; None: the defaults."""
 
 
 def parquet(path: Path) -> Frame:
@@ -76,7 +76,7 @@ def parquet(path: Path) -> Frame:
 
 
 def of(cells: pd.DataFrame) -> Frame:
-    """Return a frame of pandas as one that was read."""
+    """Wrap a pandas DataFrame as a frame."""
     index = cells.index
     if all(name is not None and name not in cells.columns for name in cells.index.names):
         cells = cells.reset_index()
@@ -120,7 +120,7 @@ def text(path: Path, dialect: Dialect, wanted: Wanted) -> Frame:
 def parse_rows(
     rows: Iterable[Sequence[str]], names: tuple[str, ...], decimal: Mark | None, wanted: Wanted
 ) -> pd.DataFrame:
-    """Return rows of texts, with a cell for each name, as pandas reads them from a csv file."""
+    """Parse rows of strings, with one cell per name, as pandas would parse them from a csv file."""
     tidy = io.StringIO(newline="")
     csv.writer(tidy, delimiter=";").writerows(rows)
     dialect = Dialect("utf-8", ";", decimal, skipped=0, hashes=False, names=names, notes=())
@@ -128,9 +128,9 @@ def parse_rows(
 
 
 def _regular(path: Path, dialect: Dialect, wanted: Wanted) -> pd.DataFrame | None:
-    """Return the cells of a file; None if it has comments among its rows, or rows of other widths."""
+    """Parse a file directly with pandas; None if it has comments among its rows, or rows of different widths."""
     width = len(dialect.names)
-    with dialects.binary(path) as raw:  # to skip blanks takes pandas up to half as long again
+    with dialects.binary(path) as raw:  # skipping spaces slows pandas down by up to 50 %
         if dialect.skipped and not raw.readline(1 << 20).endswith(b"\n"):  # those in the names do not count
             raw.seek(0)
         skip = dialect.separator != BLANKS and any(b" " in part for part in _parts(raw))
@@ -153,7 +153,7 @@ def _regular(path: Path, dialect: Dialect, wanted: Wanted) -> pd.DataFrame | Non
 
 
 def _tidied(path: Path, dialect: Dialect) -> Iterator[list[str]]:
-    """Yield the rows without comments and spare separators. Raises RunError for a row of another width."""
+    """Yield the rows without comments and trailing separators. Raises RunError for a row of the wrong width."""
     width = len(dialect.names)
     least = next((i for i in range(width, 0, -1) if not dialect.names[i - 1].startswith(UNNAMED)), width)
     for line, cells in dialects.records(path, dialect):
@@ -168,9 +168,9 @@ def _parts(file: IO[AnyStr]) -> Iterator[AnyStr]:
 
 
 def _parsed(opened: Callable[[], IO[str]], dialect: Dialect, wanted: Wanted, *, skip: bool = False) -> pd.DataFrame:
-    """Return the cells as pandas reads them, which may `skip` blanks before them.
+    """Parse cells with pandas, optionally `skip`ping leading spaces.
 
-    The first column is always among them: it tells comments.
+    The first column is always read, because it reveals comments.
     """
     width, used = len(dialect.names), sorted({0, *wanted.columns})
     options: dict[str, Any] = {"usecols": used} if len(used) < width else {}

@@ -1,4 +1,4 @@
-"""Rows of typed cells, from JSON or a workbook, as the frame that the same table gives as csv."""
+"""Conversion of typed cells from JSON or a workbook into the frame that the same table would give as csv."""
 
 import json
 from collections.abc import Sequence
@@ -17,7 +17,7 @@ from structlearn.hpc.errors import RunError
 
 
 class Grid(NamedTuple):
-    """Rows of one length, with cells of any type."""
+    """Rows of equal length, with cells of any type."""
 
     rows: Sequence[Sequence[Any]]
     positions: Sequence[int]
@@ -31,7 +31,7 @@ class Grid(NamedTuple):
 
 
 def find_header(path: Path, grid: Grid, *, told: bool | None, expected: Layout | None) -> Header:
-    """Return the header of a grid. Arguments and errors are those of :func:`structlearn.hpc.data.header.find`."""
+    """Detect the header of a grid. Arguments and errors are those of ``header_detection.detect_header``."""
     if not (grid.rows and grid.rows[0]):
         raise RunError(f"{path}: empty; give it one row for each sample")
     if grid.names is not None:
@@ -64,7 +64,7 @@ def to_frame(grid: Grid, top: Header, wanted: Wanted, decimal: Mark | None, *, e
 
 
 def _cell_text(cell: Any, decimal: Mark) -> str:
-    """Return a cell as a csv file has it."""
+    """Format a cell as in a csv file."""
     match cell:
         case str():
             return cell.encode(errors="replace").decode()  # JSON can hold half of a surrogate pair

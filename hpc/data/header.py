@@ -1,4 +1,4 @@
-"""The top of a text table: which rows are titles, names of columns, units, and values."""
+"""Header detection: which of a table's first rows are titles, column names, units and values."""
 
 import re
 from collections.abc import Sequence
@@ -14,13 +14,13 @@ from structlearn.hpc.data.names import UNNAMED, Layout
 from structlearn.hpc.errors import RunError
 
 SKIPPED: Final = "passed over"
-"""The start of a note on a part of a file that is not read."""
+"""The start of a note about a part of a file that is not read."""
 NUMBERED: Final = "the first row names the columns by numbers"
 _YEAR: Final = re.compile(r"(19|20)\d\d")
 _UNIT: Final = re.compile(r".{1,3}|[(\[].*[)\]]|.*[/%°^²³].*")
-"""A cell that looks like a unit: short, in brackets, or with a sign that units have."""
+"""A cell that looks like a unit: short, in brackets, or with a typical symbol."""
 _EDGE: Final = 20
-"""Columns at each side of a wide table that are looked at."""
+"""Number of columns that are inspected at each side of a wide table."""
 
 
 class Row(NamedTuple):
@@ -38,7 +38,7 @@ class Header(NamedTuple):
     rows: int
     """Number of these rows."""
     passed: Sequence[Row]
-    """The rows among them that are not the names."""
+    """Those of these rows that are skipped: all but the names."""
     units: bool = False
     """Whether the last of them has units."""
 
@@ -54,16 +54,16 @@ class Header(NamedTuple):
 def find(
     path: Path, rows: Sequence[Row], width: int, comment: Sequence[str], *, told: bool | None, expected: Layout | None
 ) -> Header:
-    """Return the header of a table.
+    """Detect the header of a table.
 
     Args:
         path: the file, for errors.
         rows: its first rows.
         width: the number of its columns.
-        comment: the cells of a comment line right above the rows, where numpy writes names.
-        told: whether there is a row of names, if the user has said it.
-        expected: the table that a model was trained on, if these rows are inputs for it. Its names and categories
-            decide what a few rows leave open.
+        comment: the cells of a comment line directly above the rows, where numpy writes names.
+        has_header: whether there is a row of names, if configured.
+        expected: the schema that a model was trained on, if these rows are inputs for it. Its names and categories
+            resolve what a few rows leave ambiguous.
 
     Raises:
         RunError: the first row is neither names nor values.
@@ -90,7 +90,7 @@ def find(
 
 
 def _guessed(path: Path, rows: Sequence[Row], width: int, comment: Sequence[str], *, told: bool | None) -> Header:
-    """Return the header that the rows themselves suggest."""
+    """Guess the header from the rows alone."""
     start = next((i for i, row in enumerate(rows) if _fits(row.cells, width)), 0)
     body = _Body(rows[start + 1 :], width)
     for i, row in enumerate(takewhile(lambda row: not body.has(row.cells), rows[start:]), start):
@@ -123,15 +123,16 @@ def _with_names(rows: Sequence[Row], start: int, width: int, expected: Layout | 
 
 
 def _has_category(cells: Sequence[str], expected: Layout) -> bool:
-    """Return whether a word among the cells is a category of the training."""
+    """Return whether one of the cells is a category that was seen in training."""
     words = [cell for cell in map(str.strip, cells) if cell and not _is_value(cell)]
     return any(max(among(words, column.values), default=-1) >= 0 for column in expected.columns if column.values)
 
 
 def _is_sample(cells: Sequence[str], width: int, expected: Layout, *, forced: bool) -> bool:
-    """Return whether a row that was taken for names or a title is an input for a model.
+    """Return whether a row that was taken for names or a title is actually a sample.
 
-    Numbers alone can name columns; they are a sample if only the position of the row, or `data.header`, `forced` it.
+    A row of numbers can name columns. It counts as a sample if only its position, or `data.header`, `forced` it into
+    the header.
     """
     there = [cell for cell in map(str.strip, cells) if not is_missing(cell)]
     counted = len(there) >= max(2, width - 1) and there == [str(i) for i in range(len(there))]
@@ -139,7 +140,7 @@ def _is_sample(cells: Sequence[str], width: int, expected: Layout, *, forced: bo
 
 
 class _Body:
-    """The rows below a row that may have the names."""
+    """The rows below a candidate header row."""
 
     def __init__(self, rows: Sequence[Row], width: int) -> None:
         self._rows, self._width = [row.cells for row in rows if len(row.cells) == width], width
@@ -155,18 +156,18 @@ class _Body:
         return not any(self.column(place))
 
     def padded(self, cells: Sequence[str]) -> list[str]:
-        """Return the row above with one cell for each column."""
+        """Pad the header row to one cell per column."""
         first = [cell.strip() for cell in cells[: self._width]]
         while len(first) < self._width:  # R names no column of row names; others end each row with a separator
             first = [*first, ""] if self.is_empty(len(first)) else ["", *first]
         return first
 
     def has(self, cells: Sequence[str]) -> bool:
-        """Return whether cells are a row of values for sure."""
+        """Return whether the cells are certainly a row of values."""
         return len(cells) == self._width and all(_is_value(cells[i].strip()) for i in self.numeric)
 
     def is_words(self, cells: Sequence[str]) -> bool:
-        """Return whether cells have words over the numbers, and nothing that is a value."""
+        """Return whether the cells have words above the numeric columns, and no values."""
         if len(cells) != self._width:
             return False
         there = {i: cell for i in self.places if not is_missing(cell := cells[i].strip())}
@@ -192,7 +193,7 @@ def _fits(cells: Sequence[str], width: int) -> bool:
 
 
 def _are_names(path: Path, row: Row, body: _Body) -> bool:
-    """Return whether a first row has the names of the columns. Raises RunError if it has neither these nor values."""
+    """Return whether a first row holds the column names. Raises RunError if it holds neither names nor values."""
     first = row.cells
     there = [i for i in body.places if not is_missing(first[i])]
     values = [i for i in there if _is_value(first[i])]
@@ -226,7 +227,7 @@ def _are_names(path: Path, row: Row, body: _Body) -> bool:
 
 
 def _is_scale(numbers: Sequence[str], least: int) -> bool:
-    """Return whether so many numbers or more go on in equal steps, as years or wavelengths that name columns do."""
+    """Return whether there are at least `least` numbers in equal steps, like years or wavelengths as column names."""
     try:
         steps = [after - before for before, after in pairwise(float(each.replace(",", ".")) for each in numbers)]
     except ValueError:

@@ -36,14 +36,14 @@ LABELS: Final = {
 
 
 def read(name: str, files: Mapping[str, Path]) -> Source:
-    """Read a data set in MNIST's form: images uint8 (N, 1, H, W), classes int64 (N,).
+    """Read a dataset in MNIST's format: images uint8 (N, 1, H, W), classes int64 (N,).
 
     Args:
         name: ``mnist`` or ``fashion-mnist``.
-        files: as ``structlearn.hpc.config.files.locate`` returns them.
+        files: the path of each of the dataset's files, by its role.
 
     Raises:
-        RunError: a file is damaged, or of another form than expected.
+        RunError: a file is damaged or has an unexpected format.
     """
     train, test = _part(files, "train"), _part(files, "test")
     ours, theirs = tuple(train.inputs.shape[2:]), tuple(test.inputs.shape[2:])
@@ -98,7 +98,7 @@ def read_array(path: Path, axes: int) -> Tensor:
 
 
 def _content(path: Path) -> bytearray:
-    """Return the file's bytes, unpacked if they begin like gzip, whatever the file is called."""
+    """Return a file's bytes, decompressed if they start with gzip's magic number, whatever the file is called."""
     data = path.read_bytes()
     if data[:2] != b"\x1f\x8b":
         return bytearray(data)

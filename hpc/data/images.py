@@ -1,4 +1,4 @@
-"""Images in files as samples: read, decoded, cropped and changed by threads when a batch needs them."""
+"""Datasets of image files. Threads read, decode, crop and augment the images when a batch needs them."""
 
 import os
 import zlib
@@ -43,24 +43,24 @@ from structlearn.memory import Room
 from structlearn.seeding import uniforms
 
 MEASURED: Final = 1000
-"""Images from which the statistics of a data set are taken; a quarter of them with more than 8 bits."""
+"""Images from which mean and standard deviation are computed; a quarter as many if they have more than 8 bits."""
 LOOKED_AT: Final = 100_000
-"""Files of the largest folder that is looked through before a run, which takes a few seconds."""
+"""Folders with up to this many files are checked for damaged images before a run, which takes a few seconds."""
 AT_ONCE: Final = 16
 """Images that a thread takes from a batch at once, at most."""
 TASKS: Final = 4
-"""Pieces of work that a batch is at least; with the batches ahead there are several times as many."""
+"""Minimum number of thread tasks per batch. With prefetching, several times as many are queued."""
 _FLIP, _TRIVIAL, _JITTER, _MIX = CROP, CROP + 1, CROP + 4, CROP + 7  # where the uniform numbers for each change begin
 
 
 class ImageItems:
-    """Some images of a source.
+    """A subset of the images of a source, as ``LazySamples``.
 
     Args:
-        source: where the images are.
-        places: which of them.
-        config: the section ``data``.
-        seed: the master seed, from which all changes follow.
+        source: the folder or packed file.
+        indices: the images' indices in the source.
+        config: the ``data`` section.
+        seed: the master seed, which determines all augmentation.
         keys: returns the content keys of all images of the source; None: they are computed when first needed.
         ranges: black and white of images of more than 8 bits. If there are any, all images are read as float32.
     """
@@ -91,7 +91,7 @@ class ImageItems:
         return type(self)(self.source, self.places[index.numpy()], self.config, self._seed, self._keys, self.ranges)
 
     def fingerprint(self) -> str:
-        """Return a text that changes with the names, the labels and the choice of images."""
+        """Return a string that changes with the names, the labels and the selection of images."""
         return f"{self.source.listing.fingerprint()} {zlib.crc32(self.places.astype('<i8').tobytes()):08x}"
 
     def sample_keys(self) -> npt.NDArray[np.uint64]:
@@ -99,7 +99,7 @@ class ImageItems:
         return self._keys()[self.places]
 
     def some(self, most: int) -> Tensor:
-        """Read some images, evenly spread, as they are in evaluation: (n, 3, size, size), from 0 to 255."""
+        """Read up to `most` evenly spaced images without augmentation: (n, 3, size, size), from 0 to 255."""
         places = self.places[np.linspace(0, len(self) - 1, min(most, len(self))).astype(np.int64)]
         pixels = np.empty((len(places), self.config.size, self.config.size, 3), self._dtype)
         spans = [slice(start, start + AT_ONCE) for start in range(0, len(places), AT_ONCE)]
@@ -108,9 +108,9 @@ class ImageItems:
         return torch.from_numpy(pixels).permute(0, 3, 1, 2)
 
     def begin(self, index: npt.NDArray[np.int64], epoch: int | None, threads: Executor, to: Destination) -> Reading:
-        """Begin to read a batch. In training, the epoch decides on the changes and on the size of the images.
+        """Start reading a batch. In training, the epoch determines the augmentation and the image size.
 
-        The threads also normalise the images, except those of 8 bits for a GPU, which stay small until they are there.
+        The threads also normalize the images, except 8-bit images for a GPU, which are cheaper to transfer as bytes.
         """
         places, changes = self.places[index], None
         draws: npt.NDArray[np.float64] | None = None
@@ -135,7 +135,7 @@ class ImageItems:
         return Reading(tasks, partial(_pinned, read) if pinned else lambda: read)
 
     def _scale(self, to: Destination) -> Scale:
-        """Return the normalisation for the threads; it is made once."""
+        """Return the normalizer that the threads use. It is cached."""
         if self._scaled is None or self._scaled[0] is not to:
             self._scaled = to, Scale(to.mean.flatten().cpu().numpy(), to.std.flatten().cpu().numpy())
         return self._scaled[1]
@@ -147,7 +147,7 @@ class ImageItems:
         draws: npt.NDArray[np.float64] | None,
         scale: Scale | None,
     ) -> None:
-        """Read images into their places in a batch; change them by uniform numbers, if there are any."""
+        """Read images into their slots of a batch, and augment them by the uniform numbers `draws`, if given."""
         size = slots.shape[-2]
         pixels = np.empty((size, size, 3), self._dtype)
         for number, place in enumerate(places.tolist()):
@@ -158,7 +158,7 @@ class ImageItems:
                 scale(pixels, slots[number])
 
     def _one(self, pixels: Values, place: int, row: list[float]) -> None:
-        """Read an image, crop and change it."""
+        """Read, crop and augment one image."""
         augment = self.config.augment
         if row and augment.crop < 1:
             choose = partial(random_box, smallest=augment.crop, draws=row)
@@ -180,7 +180,7 @@ class ImageItems:
             jitter(pixels, augment.jitter, row[_JITTER:_MIX])
 
     def finish(self, read: Read, to: Destination, *, training: bool) -> tuple[Tensor, Tensor]:
-        """Return normalised images and targets; erase and mix images of the training."""
+        """Return normalized images and their targets. In training, apply random erasing, Mixup and CutMix."""
         images = read.inputs
         if not images.is_floating_point():
             images = (images - to.mean).div_(to.std)
@@ -195,13 +195,13 @@ def _advice(config: ImageFolders) -> str:
 
 
 def _pinned(read: Read) -> Read:
-    """Return a batch whose small tensors are in pinned memory, too."""
+    """Move a batch's small tensors to pinned memory, where its images already are."""
     changes = None if read.changes is None else read.changes.pin_memory()
     return Read(read.inputs, read.targets.pin_memory(), changes)
 
 
 def size_in(config: ImageFolders, epoch: int) -> int:
-    """Return the side of the training images in an epoch."""
+    """Return the side length of the training images in an epoch."""
     grow = config.grow
     if grow is None or epoch >= grow.epochs:
         return config.size
@@ -209,7 +209,7 @@ def size_in(config: ImageFolders, epoch: int) -> int:
 
 
 def statistics(images: Part | Items, config: ImageFolders) -> tuple[Tensor, Tensor]:
-    """Return mean and standard deviation of each channel, (3, 1, 1), by which images are normalised."""
+    """Return the per-channel mean and standard deviation, (3, 1, 1), with which images are normalized."""
     if config.normalize == "none":
         return torch.zeros(3, 1, 1), torch.ones(3, 1, 1)
     if config.normalize != "channel":
@@ -220,7 +220,7 @@ def statistics(images: Part | Items, config: ImageFolders) -> tuple[Tensor, Tens
 
 
 def content_checksum(*parts: Part | Items) -> str:
-    """Return a text that changes with the content of any image of these parts."""
+    """Return a checksum of the content of all images of these parts."""
     return checksum(np.concatenate([part.sample_keys() for part in parts if isinstance(part, ImageItems)]))
 
 
@@ -271,12 +271,12 @@ def read(
 
 
 def read_unlabelled(path: Path, config: ImageFolders, about: Mapping[str, Any]) -> tuple[ImageItems, list[str]]:
-    """Return an image, all images below a folder, or those of a packed file, and notes for the user.
+    """Open one image, all images below a folder, or a packed file for prediction. Also return notes for the user.
 
     Args:
-        path: where the images are.
-        config: the section ``data`` of a run.
-        about: facts about the data that the run was trained on.
+        path: the image, folder or packed file.
+        config: the run's ``data`` section.
+        about: the metadata of the run's training data.
 
     Raises:
         ConfigError: there are no images.
@@ -304,7 +304,7 @@ def read_unlabelled(path: Path, config: ImageFolders, about: Mapping[str, Any]) 
 def _ranges(
     source: ImageSource, config: ImageFolders, about: Mapping[str, Any], *, retraining: bool = False
 ) -> tuple[Ranges, list[str]]:
-    """Return black and white of images of more than 8 bits, and a note. Those that a network was trained with stay."""
+    """Return black and white for images of more than 8 bits, and a note. A trained model's ranges take precedence."""
     measured, trained = measure_ranges(source), about.get("pixel_ranges", {})
     if config.legacy_reader:
         return {}, [f"{config.root}: only the upper 8 bits of 16-bit images are used (data.legacy_reader)"] * bool(

@@ -1,4 +1,4 @@
-"""What trained weights bring from the data of their run: split, input scaling, columns and class names."""
+"""What a run inherits from the data of its pretrained weights: split, input scaling, columns and class names."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
@@ -15,17 +15,17 @@ from structlearn.hpc.data.scaling import Scaler
 Scaling = tuple[Tensor, Tensor]
 """Mean and standard deviation."""
 MAX_SCALE_RATIO: Final = 20.0
-"""Unnamed inputs that are typically this many times larger or smaller than the earlier ones are other quantities."""
+"""Unnamed inputs that are typically this many times larger or smaller than before count as different quantities."""
 
 
 @dataclass(frozen=True, eq=False)
 class Inherited:
-    """Facts about the data that the weights of ``model.weights`` were trained on.
+    """The data that the weights of ``model.weights`` were trained on.
 
     Attributes:
         source: the run's folder or the exported file, for messages.
-        about: the result of ``DataSet.about`` in that run, with the key ``split``.
-        history: the samples that the weights have met; None if they are not known.
+        metadata: the result of ``DataSet.metadata`` in that run, with the key ``split``.
+        history: the samples that the weights have seen; None if unknown.
         scaler: the standardization of the model's outputs, if it could not be folded into the last layer.
     """
 
@@ -45,8 +45,8 @@ class Inherited:
         """Return the mean and standard deviation that scale the new run's inputs, and notes for the user.
 
         Args:
-            config: the section ``data`` of the new run.
-            own: the scaling by that section alone.
+            config: the ``data`` section of the new run.
+            configured: the scaling that this section alone would give.
             measured: mean and standard deviation of the inputs.
             columns: names of the inputs, if the data are a table.
         """

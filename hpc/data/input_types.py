@@ -1,7 +1,7 @@
-"""Inputs of any dtype as those that a model was trained on.
+"""Conversion of inputs of any dtype to the dtype and value range that a model was trained on.
 
-Equal values give equal model inputs. The exception is pixels, which come as bytes or divided by 255: where the values
-show that training had one form and the inputs have the other, they are converted.
+Equal values give equal model inputs. The exception is pixels, which come either as bytes or divided by 255: if the
+values show that training used one form and the inputs have the other, they are converted.
 """
 
 import sys
@@ -17,13 +17,13 @@ from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.output import say
 
 ValueRange = Literal["bytes", "bytes/255", "unit"]
-"""Whole numbers from 0 to 255; those divided by 255; other numbers from 0 to 1."""
+"""Integers from 0 to 255; those divided by 255; other numbers from 0 to 1."""
 _ROUNDING: Final = 0.07  # of a byte that was divided by 255 and stored as float16
 _LOOKED_AT: Final = 1 << 18  # values
 
 
 def value_range(inputs: Tensor) -> ValueRange | None:
-    """Return the form of inputs that may be pixels; None for other values, and for 0 and 1 alone."""
+    """Classify inputs that may be pixels; None for other values, and if there are only zeros and ones."""
     if not inputs.numel():
         return None
     least, most = map(float, torch.aminmax(inputs))
@@ -38,7 +38,7 @@ def value_range(inputs: Tensor) -> ValueRange | None:
 
 
 def describe_inputs(inputs: Tensor) -> dict[str, Any]:
-    """Return what :func:`input_converter` needs to know about training inputs, as keys for ``DataSet.about``."""
+    """Return what :func:`input_converter` needs to know about training inputs, as keys for ``DataSet.metadata``."""
     found = value_range(inputs)
     return {"input_range": found} if found and (found != "bytes" or inputs.dtype == torch.uint8) else {}
 
@@ -46,13 +46,13 @@ def describe_inputs(inputs: Tensor) -> dict[str, Any]:
 def input_converter(
     examples: Tensor, config: DataConfig, about: Mapping[str, Any], what: str
 ) -> Callable[[Tensor], Tensor]:
-    """Return the function that turns inputs into those of a run's training, before their normalization.
+    """Return a function that converts inputs to the form of a run's training inputs, before normalization.
 
     Args:
         examples: the inputs, or some of them.
-        config: the section ``data`` of the run.
-        about: facts about the data that the run was trained on.
-        what: name of the inputs, in the plural, for messages.
+        config: the run's ``data`` section.
+        metadata: the metadata of the run's training data.
+        what: name of the inputs in messages, in the plural.
     """
 
     def tokens(inputs: Tensor) -> Tensor:

@@ -1,4 +1,4 @@
-"""Inputs for a trained network, from files or arrays, without targets."""
+"""Inputs without targets for a trained model's predictions, from files or arrays."""
 
 import sys
 from collections.abc import Mapping
@@ -31,20 +31,20 @@ class Inputs(NamedTuple):
     samples: Samples
     """The samples; their targets are zeros."""
     names: npt.NDArray[Any]
-    """Name of each: the path of an image, else its number, from 0."""
+    """The name of each sample: the path of an image, or else its index."""
 
 
 def read(given: Any, config: DataConfig, about: dict[str, Any]) -> Inputs:
-    """Return inputs in the form in which the network of a run was trained on them, not yet normalised.
+    """Read inputs in the form that a run's model was trained on, not yet normalized.
 
     Args:
-        given: a path: a table, an image, a folder of images, or a packed file of them; or an array, or a
-            frame of pandas, whose columns are found by their names.
-        config: the section ``data`` of the run.
-        about: facts about the data that the run was trained on.
+        given: the path of a table, an image, a folder of images or a packed file; an array; or a pandas DataFrame,
+            whose columns are matched by name.
+        config: the run's ``data`` section.
+        metadata: the metadata of the run's training data.
 
     Raises:
-        ConfigError: there is nothing there, or the samples have another form.
+        ConfigError: the path does not exist, or the samples have the wrong shape.
         RunError: a file is damaged.
     """
     known, names = Layout.of(about), about.get("input_names", ())
@@ -69,7 +69,7 @@ def read(given: Any, config: DataConfig, about: dict[str, Any]) -> Inputs:
 
 
 def _encoded(table: Table) -> npt.NDArray[Any]:
-    """Return the rows of a table as model inputs, and report lines that are no rows and rows that have no values."""
+    """Encode the rows of a table as model inputs, and report skipped lines and empty rows."""
     notes = table.row_notes()
     if table.columns and (empty := int(np.isnan(table.inputs).all(axis=1).sum())):
         notes.append(f"{counted(empty, 'row')} without any value, predicted as for missing cells")
@@ -96,7 +96,7 @@ def _table_inputs(given: Any, known: Layout, reading: Reading) -> Any:
 
 
 def _as_frame(given: Any) -> Any:
-    """Return other kinds of named columns as a frame of pandas, and anything else as it is."""
+    """Convert records, dicts of columns and structured arrays to a DataFrame. Other values pass through."""
     records = isinstance(given, list | tuple) and bool(given) and isinstance(given[0], Mapping)
     if records or isinstance(given, Mapping) or getattr(getattr(given, "dtype", None), "names", None):
         try:

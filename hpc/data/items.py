@@ -1,4 +1,13 @@
-"""Samples that are read when a batch needs them: the interface between them and the feed that reads them ahead."""
+"""The interface between samples that are read lazily and the loader that prefetches them.
+
+For each batch, ``StreamingLoader`` calls, in this order:
+
+1. ``LazySamples.start_batch``, several batches ahead, which submits tasks to the loader's threads;
+2. ``PendingBatch.wait``, and then copies the ``RawBatch`` to the device;
+3. ``LazySamples.finish_batch``, which does the remaining work there.
+
+To stream another kind of record from disk, implement ``LazySamples``.
+"""
 
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future, wait
@@ -14,20 +23,20 @@ from structlearn.hpc.data.scaling import Scaler
 
 
 class Read(NamedTuple):
-    """Samples that have been read for a batch, on the host or on the device."""
+    """A batch that has been read but not finished, on the host or on the device."""
 
     inputs: Tensor
     targets: Tensor
     changes: Tensor | None = None
-    """Numbers for random changes that are made on the device, a row for each sample; None: there are none."""
+    """Parameters of the augmentation that runs on the device, one row per sample; None: there is none."""
 
 
 class Reading:
-    """A batch that threads are reading.
+    """A batch that threads are still reading.
 
     Args:
-        tasks: what the threads do.
-        result: returns the batch, once all of them are done.
+        tasks: the threads' tasks.
+        result: returns the batch once all tasks are done.
     """
 
     def __init__(self, tasks: Sequence[Future[Any]], result: Callable[[], Read]) -> None:
@@ -35,27 +44,27 @@ class Reading:
 
     def wait(self) -> Read:
         """Wait for the batch. An error in a thread is raised here."""
-        wait(self._tasks)  # wakes once, not for each task: every waking takes a core and the lock from the threads
+        wait(self._tasks)  # wake up once, not per task: each wake-up takes a core and the GIL from the threads
         for task in self._tasks:
             task.result()
         return self._result()
 
     def cancel(self) -> None:
-        """Leave out what no thread has begun yet."""
+        """Cancel the tasks that have not started yet."""
         for task in self._tasks:
             task.cancel()
 
 
 @dataclass(frozen=True, eq=False)
 class Destination:
-    """Where batches go, and in what form.
+    """The device, normalization and memory format of batches.
 
     Attributes:
         device: the device.
-        mean: subtracted from inputs; on the device.
-        std: by which inputs are then divided; on the device.
-        channels_last: images are wanted in torch's channels-last memory format.
-        scaler: standardises the targets of a regression; on the device. None: they stay as they are.
+        mean: subtracted from the inputs; on the device.
+        std: divides the inputs afterwards; on the device.
+        channels_last: whether images use torch's channels-last memory format.
+        scaler: standardizes regression targets; on the device. None: they are not standardized.
     """
 
     device: torch.device
@@ -70,7 +79,7 @@ class Items(Protocol):
 
     @property
     def strata(self) -> npt.NDArray[np.int64] | None:
-        """The class of each sample, (N,), by which splits are stratified; None: there are none, or not known."""
+        """The class of each sample, (N,), for stratified splits; None if there are no classes or they are unknown."""
 
     def __len__(self) -> int:
         """Return the number of samples."""
@@ -81,20 +90,20 @@ class Items(Protocol):
         ...
 
     def fingerprint(self) -> str:
-        """Return a text that changes with the samples and their order."""
+        """Return a string that changes with the samples and their order."""
         ...
 
     def begin(self, index: npt.NDArray[np.int64], epoch: int | None, threads: Executor, to: Destination) -> Reading:
-        """Begin to read the samples of a batch.
+        """Start reading the samples of a batch.
 
         Args:
-            index: which samples, in this order.
-            epoch: epoch of the training, for random changes; None: as they are in evaluation.
-            threads: does the work.
-            to: where the batch goes. For a CUDA device it is put into pinned memory.
+            index: the samples' indices, in batch order.
+            epoch: the training epoch, which determines the augmentation; None: no augmentation.
+            threads: the executor that does the work.
+            to: the format of the batch. For a CUDA device it is read into pinned memory.
         """
         ...
 
     def finish(self, read: Read, to: Destination, *, training: bool) -> tuple[Tensor, Tensor]:
-        """Return the network's inputs and targets of a batch that was read, and is on its device by now."""
+        """Return the model inputs and targets of a batch that has been read and moved to its device."""
         ...

@@ -1,4 +1,4 @@
-"""Targets that count in loss and accuracy: all but padding and missing labels, which are -100 as in torch."""
+"""The fraction of targets that count in loss and accuracy. Padding and missing labels are -100, as in torch."""
 
 from structlearn.hpc.data.dataset import Part, Samples
 from structlearn.hpc.data.objects import Objects

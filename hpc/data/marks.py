@@ -1,4 +1,4 @@
-"""Decimal marks: which of point and comma a text's numbers have, and where that is in doubt."""
+"""Detection of the decimal mark (point or comma) in numbers, including the ambiguous cases."""
 
 import re
 from collections.abc import Iterable
@@ -13,12 +13,12 @@ _GROUPED: Final = re.compile(r"[-+]?[1-9]\d{0,2}([.,]\d{3})+")
 
 
 def is_number(text: str) -> bool:
-    """Return whether a text is a number, with either mark, and perhaps the other between thousands."""
+    """Return whether a string is a number with either decimal mark, optionally with thousands separators."""
     return _NUMBER.fullmatch(text) is not None
 
 
 def marks(numbers: Iterable[str]) -> tuple[set[Mark], str | None]:
-    """Return the decimal marks that numbers leave no doubt about, and a number that leaves some, such as 1.234."""
+    """Return the decimal marks that the numbers show unambiguously, and one ambiguous number, such as 1.234."""
     sure: set[Mark] = set()
     doubtful = None
     for number in numbers:
@@ -37,7 +37,7 @@ def marks(numbers: Iterable[str]) -> tuple[set[Mark], str | None]:
 
 
 def in_doubt(number: str) -> str:
-    """Return what to do about a number that can be read in two ways."""
+    """Return the advice for a number that can be read in two ways."""
     whole, broken = re.sub(r"[.,]", "", number), number.replace(",", ".")
     first, second = (",", ".") if "." in number else (".", ",")
     return f"may be {whole} or {broken}; set data.decimal: {first!r} for {whole}, {second!r} for {broken}"

@@ -1,8 +1,6 @@
-"""Random changes that a device makes to a whole batch of images: erased rectangles, and mixtures of two images.
+"""Random erasing, Mixup (Zhang 2018) and CutMix (Yun 2019), applied to a whole batch of images on its device.
 
-Mixup is by Zhang 2018, CutMix by Yun 2019.
-
-The numbers are drawn on the host, ahead of the step, so that no step waits for a device.
+The parameters are drawn on the host ahead of the step, so that no step has to synchronize with the device.
 """
 
 from typing import Any, Final
@@ -21,25 +19,25 @@ Numbers = npt.NDArray[np.float64]
 
 
 class Mixing:
-    """Changes to batches of one data set.
+    """Apply random erasing, Mixup and CutMix to batches.
 
     Args:
-        config: which changes.
+        config: the augmentations to apply.
         classes: number of classes.
     """
 
     def __init__(self, config: ImageAugment, classes: int) -> None:
         self._config, self._classes = config, classes
         self.soft = config.mixup > 0 or config.cutmix > 0
-        """Whether targets are probabilities of classes."""
+        """Whether targets become class probabilities."""
         self._any = self.soft or config.erase > 0
 
     def draw(self, uniform: Numbers, size: int) -> Tensor | None:
-        """Return the numbers for a batch, float32 (N, 9); None where nothing is changed.
+        """Return the parameters for a batch, float32 (N, 9); None if no augmentation is enabled.
 
         Args:
-            uniform: uniform numbers in [0, 1), (N, DRAWS).
-            size: side of the images.
+            uniform: uniform numbers in [0, 1), (N, MIXING_DRAWS).
+            size: side length of the images.
         """
         if not self._any:
             return None
@@ -55,10 +53,10 @@ class Mixing:
         return torch.from_numpy(np.concatenate([erased, pasted, kept], 1).astype(np.float32))
 
     def mix(self, images: Tensor, targets: Tensor, changes: Tensor | None) -> tuple[Tensor, Tensor]:
-        """Erase and mix normalised images. Each is mixed with the one before it in the batch.
+        """Erase and mix normalized images. Each image is mixed with its predecessor in the batch.
 
         Returns:
-            Images, and targets: classes, or where images are mixed their probabilities, float32 (N, classes).
+            The images, and their targets: class indices or, if images are mixed, probabilities, float32 (N, classes).
         """
         if changes is None:
             return images, targets
@@ -74,7 +72,7 @@ class Mixing:
 
 
 def _beta(uniform: Numbers, parameter: float) -> Numbers:
-    """Return numbers with a symmetric beta distribution; all 1 for the parameter 0."""
+    """Map uniform numbers to a symmetric beta distribution; all 1 if the parameter is 0."""
     if parameter == 0:
         return np.ones_like(uniform)
     from scipy.special import betaincinv
@@ -84,14 +82,14 @@ def _beta(uniform: Numbers, parameter: float) -> Numbers:
 
 
 def _boxes(height: Numbers, width: Numbers, place: Numbers, size: int) -> Numbers:
-    """Return rectangles (N, 4), top, bottom, left and right in pixels, of sides that are shares of an image's."""
+    """Return boxes (N, 4) as top, bottom, left and right in pixels. Their sides are given as fractions of `size`."""
     sides = np.round(np.clip(np.stack([height, width], 1), 0, 1) * size)
     first = np.floor(place * (size - sides + 1))
     return np.stack([first, first + sides], 2).reshape(-1, 4)
 
 
 def _inside(boxes: Tensor, images: Tensor) -> Tensor:
-    """Return which pixels are in each image's rectangle, bool (N, 1, H, W)."""
+    """Return a mask of the pixels inside each image's box, bool (N, 1, H, W)."""
     top, bottom, left, right = boxes[:, :, None].unbind(1)
     down: Any = torch.arange(images.shape[2], device=images.device)
     across: Any = torch.arange(images.shape[3], device=images.device)

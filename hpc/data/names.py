@@ -1,4 +1,4 @@
-"""Names of a table's columns: which of them a user means, and which are those of the training."""
+"""The schema of a table, and which of its columns are inputs and targets, by configuration or as in training."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -10,11 +10,11 @@ from structlearn.hpc.data.marks import Mark
 from structlearn.hpc.errors import ConfigError, RunError
 
 UNNAMED: Final = "Unnamed: "
-"""With its number, the name of an index column or an empty one, as pandas calls them."""
+"""The prefix that pandas gives to an index column or a column without a name, followed by its position."""
 
 
 class Layout(NamedTuple):
-    """The table that a network is trained on."""
+    """The columns of the table that a model is trained on. The fields are stored in a run's metadata."""
 
     columns: tuple[Column, ...]
     """The columns of the inputs."""
@@ -29,7 +29,7 @@ class Layout(NamedTuple):
 
     @classmethod
     def of(cls, about: Mapping[str, Any]) -> "Layout | None":
-        """Return the table in the facts about a run's data; None if they name no columns."""
+        """Return the schema in a dataset's metadata; None if the metadata name no columns."""
         if "encoding" in about:
             return cls(tuple(map(Column.of, about["encoding"])), **about.get("table", {}))
         if "columns" in about:
@@ -37,7 +37,7 @@ class Layout(NamedTuple):
         return None
 
     def about(self) -> dict[str, Any]:
-        """Return it as plain values."""
+        """Return the schema as JSON-compatible entries for ``DataSet.metadata``."""
         table = {"names": list(self.names), "targets": list(self.targets), "decimal": self.decimal, "units": self.units}
         return {
             "columns": [name for column in self.columns for name in column.inputs()],
@@ -47,7 +47,7 @@ class Layout(NamedTuple):
 
 
 class Roles(NamedTuple):
-    """Places of a file's columns, by what they are for."""
+    """Positions of a file's columns, by role."""
 
     inputs: list[int]
     targets: list[int]
@@ -57,11 +57,11 @@ class Roles(NamedTuple):
 def chosen(
     path: str, names: Sequence[str], targets: Sequence[str] | None, ignore: Sequence[str], categorical: Sequence[str]
 ) -> Roles:
-    """Return the roles that a user gives the columns of a table, called `path` in errors.
+    """Assign roles to columns as configured. `path` names the table in errors.
 
     Raises:
-        ConfigError: there is no column of a name.
-        RunError: two have the same.
+        ConfigError: a configured column does not exist.
+        RunError: two columns have the same name.
     """
     left = set(_meant("data.columns.ignore", path, names, ignore))
     if targets is None:
@@ -73,10 +73,10 @@ def chosen(
 
 
 def matched(path: str, names: Sequence[str], targets: Sequence[str] | None, known: Layout) -> Roles:
-    """Return where the columns of the training are: by their names; where one side has none, by their order.
+    """Find the columns that a model was trained on: by name, or by position if either side has no names.
 
     Raises:
-        RunError: one is missing.
+        RunError: a column is missing.
     """
     wanted = [column.name for column in known.columns]
     if _numbered(names) or _numbered(known.names or wanted) or (_numbered(wanted) and not set(wanted) <= set(names)):
@@ -98,12 +98,12 @@ def matched(path: str, names: Sequence[str], targets: Sequence[str] | None, know
 
 
 def listed(names: Sequence[str]) -> str:
-    """Return names as a text, cut where they are many."""
+    """Join names for a message, truncating a long list."""
     return ", ".join(names[:50]) + (f" and {len(names) - 50} more" if len(names) > 50 else "")
 
 
 def _by_order(path: str, names: Sequence[str], known: Layout) -> Sequence[str]:
-    """Return the names that the columns had in training, if they are all, all but the targets, or the inputs."""
+    """Name columns as in training, if their number matches all columns, all but the targets, or the inputs."""
     own = [i for i, name in enumerate(names) if not name.startswith(UNNAMED)]
     inputs = [column.name for column in known.columns]
     whole = [name for name in known.names if not name.startswith(UNNAMED)] or [*inputs, "target"]
@@ -138,7 +138,7 @@ def _meant(key: str, path: str, names: Sequence[str], wanted: Sequence[str]) -> 
 
 
 def _places(path: str, names: Sequence[str], wanted: Sequence[str]) -> list[int | None]:
-    """Return where names are: as they are spelled, or else the one column that differs in letter case or the like."""
+    """Return the position of each wanted column: by its exact name, or else by a unique match of normalized names."""
     place = {name: i for i, name in enumerate(names)}
     if len(place) < len(names):
         raise RunError(f"{path}: two columns are named {Counter(names).most_common(1)[0][0]!r}; rename one")

@@ -8,12 +8,12 @@ from structlearn.hpc.errors import ConfigError
 
 
 def given_statistics(numbers: MeanStd, sample_shape: tuple[int, ...], white: float) -> tuple[Tensor, Tensor]:
-    """Return mean and standard deviation in the units of the stored samples, shaped as measured ones are.
+    """Convert a configured mean and standard deviation to the units and shape of measured ones.
 
     Args:
         numbers: the value of ``data.normalize``.
-        sample_shape: columns (F,), two axes with one number for all values, or channels first.
-        white: the stored value of a white pixel; 1 for samples that are no pixels.
+        sample_shape: columns (F,); two axes, which share one statistic; or more axes with channels first.
+        white: the stored value of a white pixel; 1 for samples that are not pixels.
 
     Raises:
         ConfigError: the numbers do not fit the channels.

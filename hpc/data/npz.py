@@ -1,8 +1,7 @@
-"""Tables, images and other arrays in npz files, verified value by value.
+"""Reading of tables, images and other arrays from npz files. Every value is validated.
 
-The array ``x`` holds the inputs, (N, F) or with more axes, the array ``y`` (or those that ``data.target`` names) the
-targets, (N,) or (N, D). Arrays of Python objects are refused: unpickling a file may run code that its author has put
-there.
+The array ``x`` holds the inputs, (N, F) or with more axes. The array ``y``, or those that ``data.target`` names, holds
+the targets, (N,) or (N, D). Arrays of Python objects are rejected, because unpickling can execute arbitrary code.
 """
 
 import zipfile
@@ -26,11 +25,11 @@ class Arrays(NamedTuple):
     names: tuple[str, ...]
     """Names of the targets."""
     targets: Array
-    """(N, D): float64, and finite as float32, where numbers were asked for, else the values as they are."""
+    """(N, D): float64 and finite as float32 if numeric targets were requested; otherwise as stored."""
 
 
 def read(path: Path, targets: tuple[str, ...] | None, *, numeric: bool) -> Arrays:
-    """Read a file. Arguments and errors are those of ``structlearn.hpc.data.tables.read_table``."""
+    """Read an npz file. Arguments and errors are those of ``table_file.read_table``."""
     wanted = ("y",) if targets is None else targets
     arrays = _arrays(path, ("x", *wanted))
     inputs = arrays["x"]
@@ -76,7 +75,7 @@ def _arrays(path: Path, wanted: tuple[str, ...]) -> dict[str, Array]:
 
 
 def _check(path: Path, name: str, values: Array) -> None:
-    """Raise RunError for a value that is no finite float32."""
+    """Raise RunError for a value that is not finite as float32."""
     if values.dtype.kind not in "biuf":
         raise RunError(f"{path}: {name} is of type {values.dtype}, but numbers are needed; convert it")
     if values.dtype.kind != "f":

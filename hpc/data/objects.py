@@ -1,4 +1,4 @@
-"""Samples of an object of the user's own, which are read by index when a batch needs them."""
+"""A user's map-style datasets, whose samples are read by index when a batch needs them."""
 
 import zlib
 from collections.abc import Callable, Collection, Mapping
@@ -32,7 +32,7 @@ LOOKED_AT: Final = 16
 
 
 class ByIndex(Protocol):
-    """Samples by index, as in a map-style Dataset of torch."""
+    """A map-style dataset in the sense of ``torch.utils.data``."""
 
     def __len__(self) -> int:
         """Return the number of samples."""
@@ -45,19 +45,19 @@ class ByIndex(Protocol):
 
 @dataclass(frozen=True, eq=False)
 class Origin:
-    """An object of the user's, and what is known of its samples.
+    """A user's map-style dataset, and what is known about its samples.
 
     Attributes:
-        samples: the object.
-        name: name of the function that made it, for errors.
-        part: the part of the data that it is.
-        seed: the master seed, from which follows what the object draws.
-        task: what is learned.
-        outputs: number of outputs of the network.
-        classes: int64 (N,), in a classification; else None.
-        labelled: the fraction of each sample's targets that are not ignored, (N,), of sequences; else None.
+        samples: the user's object.
+        name: name of the function that returned it, for errors.
+        part: the part of the data that it holds.
+        seed: the master seed, which determines the random numbers that the object draws.
+        task: the kind of task.
+        outputs: number of model outputs.
+        classes: int64 (N,) in a classification; else None.
+        labelled: for sequences, the fraction of each sample's targets that are not ignored, (N,); else None.
         unmatched: the classes before they were matched by name, which the fingerprint covers; None: `classes`.
-        convert: turns inputs into those that a trained model takes; None: they stay as they are.
+        convert: converts inputs to the form that a trained model takes; None: no conversion.
     """
 
     samples: ByIndex
@@ -81,14 +81,14 @@ class Origin:
         return f"{self.name}: sample {number} of {self.part!r}{whole}"
 
     def read(self, number: int, draw: int = 0) -> tuple[Tensor, Any]:
-        """Return a sample's input as a tensor, and its target as it is.
+        """Return a sample's input as a tensor, and its target unchanged.
 
         Args:
-            number: the sample.
-            draw: seed of what the object draws meanwhile.
+            number: the sample's index.
+            draw: seed of the random numbers that the dataset draws meanwhile.
 
         Raises:
-            RunError: the object fails, or returns something else than an input and a target.
+            RunError: the dataset raises an error, or does not return an (input, target) pair.
         """
         what = self.describe(number)
         try:
@@ -104,7 +104,7 @@ class Origin:
         return found if self.convert is None else self.convert(found), sample[1]
 
     def sample(self, number: int, draw: int) -> tuple[Tensor, Tensor]:
-        """Return a sample, its target as the loss takes it."""
+        """Return a sample, with its target in the form that the loss takes."""
         found, given = self.read(number, draw)
         if self.classes is not None:
             return found, self.classes[number]
@@ -119,11 +119,11 @@ class Origin:
 
 
 class Objects:
-    """Some samples of an object.
+    """A subset of a user's map-style dataset, as ``LazySamples``.
 
     Args:
-        origin: the object.
-        places: which of its samples.
+        origin: the dataset.
+        indices: the samples' indices in it.
     """
 
     def __init__(self, origin: Origin, places: npt.NDArray[np.int64]) -> None:
@@ -138,7 +138,7 @@ class Objects:
         return type(self)(self.origin, self.places[index.numpy()])
 
     def fingerprint(self) -> str:
-        """Return a text that changes with the choice of samples, and with the values of a few."""
+        """Return a string that changes with the selection of samples, and with the values of a few of them."""
         digest = zlib.crc32(self.places.astype("<i8").tobytes())
         origin = self.origin if self.origin.unmatched is None else replace(self.origin, classes=self.origin.unmatched)
         for values in Objects(origin, self.places).some(LOOKED_AT)[:2] if len(self) else ():
@@ -151,13 +151,13 @@ class Objects:
         return type(self)(replace(self.origin, convert=convert), self.places)
 
     def some(self, count: int) -> Read:
-        """Read some samples, evenly spread, as they are in evaluation."""
+        """Read up to `count` evenly spaced samples, as in evaluation."""
         index = np.linspace(0, len(self) - 1, min(count, len(self))).astype(np.int64)
         with seeded(0):
             return self._batch(self._read(*self._draws(index, None)), self.places[index])
 
     def begin(self, index: npt.NDArray[np.int64], epoch: int | None, threads: Executor, to: Destination) -> Reading:
-        """Begin to read a batch. What the object draws depends on the seed, the epoch and the sample alone."""
+        """Start reading a batch. The dataset's random numbers depend only on the seed, the epoch and the sample."""
         chosen, draws = self._draws(index, epoch)
         parts = [slice(start, start + AT_ONCE) for start in range(0, len(chosen), AT_ONCE)]
         tasks = [threads.submit(self._read, chosen[part], draws[part]) for part in parts]
@@ -173,12 +173,12 @@ class Objects:
         return Reading([*tasks, last], last.result)
 
     def finish(self, read: Read, to: Destination, *, training: bool) -> tuple[Tensor, Tensor]:
-        """Return the network's inputs and targets."""
+        """Return the model inputs and targets."""
         inputs = read.inputs if read.inputs.dtype == torch.int64 else (read.inputs - to.mean).div_(to.std)
         return inputs, learnt(read.targets, to.scaler)
 
     def _draws(self, index: npt.NDArray[np.int64], epoch: int | None) -> tuple[list[int], list[int]]:
-        """Return samples by their numbers in the object, and the seed of what it draws for each."""
+        """Return the samples' indices in the user's dataset, and the random seed for each."""
         chosen = self.places[index]
         shares = uniforms(self.origin.seed, "data", 0 if epoch is None else 1 + epoch, chosen, 1)[:, 0]
         return chosen.tolist(), (shares * 2.0**53).astype(np.int64).tolist()
@@ -187,7 +187,7 @@ class Objects:
         return [self.origin.sample(number, draw) for number, draw in zip(chosen, draws, strict=True)]
 
     def _batch(self, samples: list[tuple[Tensor, Tensor]], chosen: Any) -> Read:
-        """Return samples as one batch. Raises RunError if they differ in size or type."""
+        """Stack samples into a batch. Raises RunError if they differ in shape or dtype."""
         for kind, values in zip(("inputs", "targets"), zip(*samples, strict=True), strict=True):
             forms = [(str(value.dtype)[6:], tuple(value.shape)) for value in values]
             odd = next((number for number, form in enumerate(forms) if form != forms[0]), None)
@@ -295,7 +295,7 @@ def _targets(origin: Origin, threads: int) -> tuple[Array, int]:
 
 
 def _row(value: Any) -> Any:
-    """Return a value with an axis before its own; an image of PIL as (1, channels, height, width)."""
+    """Add a leading batch axis to a value. A PIL image becomes (1, channels, height, width)."""
     if hasattr(value, "getbands"):
         pixels = np.asarray(value if value.mode in {"L", "RGB"} else value.convert("RGB"))
         return np.atleast_3d(pixels).transpose(2, 0, 1)[None]

@@ -1,11 +1,11 @@
-"""The samples of each step: a pure function of seed, epoch, step, rank and the number of ranks.
+"""The samples of each step, as a pure function of seed, epoch, step, rank and world size.
 
-An epoch is one permutation of all samples, cut into global batches of ``world_size * batch_size``; rank r
-takes the r-th slice of each. So W ranks with batches of B walk through the same global batches as one rank
-with batches of W * B, and a resumed run needs no state to find its place again.
+An epoch is one permutation of all samples, cut into global batches of ``world_size * batch_size``. Rank r takes the
+r-th slice of each. So W ranks with batches of B see the same global batches as one rank with batches of W * B, and a
+resumed run needs no saved loader state.
 
-An epoch has whole global batches only. The samples that are left over are dropped, other ones in each epoch. With a
-smaller last batch, the mean over ranks would not be the mean over samples.
+An epoch has only whole global batches. The remaining samples, different ones in each epoch, are dropped: with a smaller
+last batch, the mean over ranks would not be the mean over samples.
 """
 
 from typing import Any, Final
@@ -17,13 +17,13 @@ from structlearn.hpc.config.sizes import steps_per_epoch
 from structlearn.seeding import generator
 
 LONG: Final = 64
-"""Samples that a stretch of a text has at least in an evaluation."""
+"""Minimum number of samples in a stretch of text during evaluation."""
 
 
 def rank_batches(
     samples: int, batch_size: int, *, seed: int, epoch: int, rank: int, world_size: int
 ) -> npt.NDArray[np.int64]:
-    """Return the samples of one rank in one epoch: int64 (steps, batch_size), row s for step s."""
+    """Return one rank's sample indices in one epoch: int64 (steps, batch_size), row s for step s."""
     permutation = generator(seed, "order", epoch).permutation(samples)
     return rank_share(permutation, batch_size, rank, world_size)
 
@@ -39,11 +39,10 @@ def rank_share(values: npt.NDArray[Any], batch_size: int, rank: int, world_size:
 def rank_stretches(
     samples: int, batch_size: int, steps: int, *, seed: int, epoch: int, rank: int, world_size: int
 ) -> npt.NDArray[np.int64]:
-    """Return the samples of one rank in one epoch if each batch goes on where the one before it has ended.
+    """Return one rank's sample indices in one epoch, such that each batch continues the text of the previous one.
 
-    All ranks' batches together are at ``world_size * batch_size`` places of a text, each the start of a stretch of
-    ``steps`` samples. Samples that are left over are those before the first stretch and after the last, other ones in
-    each epoch.
+    The global batch reads ``world_size * batch_size`` stretches of the text in parallel, each of ``steps`` consecutive
+    samples. The samples before the first stretch and after the last are dropped, different ones in each epoch.
 
     Returns:
         int64 (steps, batch_size).
@@ -54,15 +53,15 @@ def rank_stretches(
 
 
 def evaluation_stretches(samples: int, most: int, rank: int, world_size: int) -> list[npt.NDArray[np.int64]]:
-    """Return one rank's samples in an evaluation, batch by batch, if each goes on where the one before it has ended.
+    """Return one rank's evaluation batches, such that each batch continues the text of the previous one.
 
-    Every sample is on one rank. The stretches are the same for any number of ranks, and so are the scores. They are
-    long, because a state of zeros at their start costs accuracy. Only the last ones may be shorter: so a batch that has
-    fewer samples than the one before lacks some at its end.
+    Each sample is on exactly one rank. The stretches, and therefore the scores, do not depend on the world size. They
+    are long because the zero state at their start costs accuracy. Only the last stretches may be shorter, so a batch
+    that is smaller than its predecessor lacks samples only at its end.
 
     Args:
         samples: number of samples.
-        most: the largest number of stretches.
+        max_stretches: the largest number of stretches.
         rank: this rank.
         world_size: number of ranks.
     """
@@ -75,5 +74,5 @@ def evaluation_stretches(samples: int, most: int, rank: int, world_size: int) ->
 
 
 def evaluation_share(samples: int, rank: int, world_size: int) -> range:
-    """Return one rank's samples in an evaluation: contiguous, of nearly equal size, every sample on one rank."""
+    """Return one rank's evaluation shard. Shards are contiguous, disjoint, complete and of nearly equal size."""
     return range(rank * samples // world_size, (rank + 1) * samples // world_size)

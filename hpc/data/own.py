@@ -1,4 +1,4 @@
-"""Samples that a function of the user's own returns."""
+"""Custom data: call the user's function (``data.name: "module:function"``) and validate what it returns."""
 
 from collections.abc import Collection, Mapping
 from dataclasses import replace
@@ -23,7 +23,7 @@ from structlearn.seeding import seed_for
 NAMES: Final[Mapping[str, PartName]] = {
     "train": "train", "valid": "valid", "val": "valid", "validation": "valid", "test": "test",
 }  # fmt: skip
-"""Names that a function may give to the parts, and ours."""
+"""The names that a function may give to the parts, mapped to the canonical ones."""
 FORMS: Final = (
     "return (inputs, targets), an object with a length and samples by index, or a dict of these with the keys train, "
     "valid and test"
@@ -79,7 +79,7 @@ def read(
 
 
 def _inherited_order(names: list[str], earlier: Mapping[str, Any]) -> tuple[list[str], tuple[str, ...]]:
-    """Return the input columns in the order in which trained weights take them, and a note if it is another."""
+    """Return the input columns in the order that pretrained weights expect, and a note if the order changes."""
     before = list(earlier.get("input_names") or earlier.get("columns", ()))
     if names == before or len(names) != len(before):
         return names, ()
@@ -92,7 +92,7 @@ def _inherited_order(names: list[str], earlier: Mapping[str, Any]) -> tuple[list
 def _arrays(
     pairs: Mapping[PartName, tuple[Any, Any]], name: str, about: Mapping[str, Any]
 ) -> tuple[dict[PartName, Tensor], dict[PartName, Array], dict[str, Any]]:
-    """Return inputs, targets and facts about them. Data frames get the column order of the training."""
+    """Return inputs, targets and their metadata. DataFrames get the column order that was used in training."""
     input_names = about.get("input_names") or column_names(pairs["train"][0])
     target_names = about.get("target_names") or column_names(pairs["train"][1])
     found, targets = {}, {}
@@ -106,7 +106,7 @@ def _arrays(
 
 
 def _parts(made: Any, name: str) -> dict[PartName, Any]:
-    """Return what a function returned, by our names for the parts."""
+    """Return the function's result as a dict with canonical part names."""
     if made is None:
         raise ConfigError(f"{name} returned nothing (None); {FORMS}")
     if not isinstance(made, Mapping):
@@ -122,7 +122,7 @@ def _parts(made: Any, name: str) -> dict[PartName, Any]:
 
 
 def _form(made: Any, returned: str, part: PartName) -> tuple[Any, Any] | ByIndex:
-    """Return what a function returned for a part: a pair of arrays, or an object with samples by index."""
+    """Return a part as a pair of arrays or as a map-style dataset. Raises ConfigError for anything else."""
     if isinstance(made, TensorDataset) and len(made.tensors) == 2:
         return made.tensors[0], made.tensors[1]
     if isinstance(made, tuple | list) and len(made) == 2 and all(map(is_array, made)):

@@ -1,4 +1,9 @@
-"""The division of a source into training, validation and test samples."""
+"""Splitting a dataset into training, validation and test samples.
+
+A run that starts from pretrained weights must not be scored on samples that these were trained on. It recognizes them
+by their hashes (``sample_history.py``). The earlier run's seed alone would not do: it gives the same split only for the
+same samples in the same order, but files grow, are shuffled and are renamed.
+"""
 
 import math
 from collections.abc import Sequence
@@ -25,16 +30,16 @@ class Partition(NamedTuple):
 
 
 def partition(source: Source, config: DataConfig, seed: int, inherited: Inherited | None = None) -> Partition:
-    """Split a source. With inherited weights, samples that these were trained on are neither validated nor tested on.
+    """Split a dataset. Samples that pretrained weights were trained on are kept out of validation and test.
 
     Args:
-        source: the samples as they are published.
-        config: the section ``data``.
+        source: the samples in their published parts.
+        config: the ``data`` section.
         seed: the master seed.
         inherited: the data of the weights that the run starts from.
 
     Raises:
-        ConfigError: the data have fewer samples than are asked for.
+        ConfigError: the data have fewer samples than requested.
     """
     splitter = _Splitter(source, config)
     indices, split_seed, notes = splitter.by_seed(seed), seed, list[str]()
@@ -54,7 +59,7 @@ def partition(source: Source, config: DataConfig, seed: int, inherited: Inherite
 
 
 def subset(part: Samples, count: int, config: DataConfig, task: Task, rng: np.random.Generator) -> Samples:
-    """Return some of the samples, stratified by class; of a text whose state is carried, one piece."""
+    """Draw a subset that is stratified by class. For a text with carried state, draw one contiguous piece."""
     return part.at(torch.from_numpy(_subset_indices(_strata(part, task), count, config, rng)))
 
 
@@ -76,7 +81,7 @@ def _strata(part: Samples, task: Task) -> Indices:
 
 
 class _Splitter:
-    """Draws splits of a source, as indices into its published training, validation and test samples in a row."""
+    """Draw splits as indices into the concatenation of the published training, validation and test samples."""
 
     def __init__(self, source: Source, config: DataConfig) -> None:
         self.config, self.labels = config, list(source.labels)
@@ -108,9 +113,9 @@ class _Splitter:
         return self._training_subset(train, seed), valid, test
 
     def by_roles(self, roles: Roles, seed: int) -> tuple[Indices, Indices, Indices]:
-        """Hold out what was held out before, and fill up with samples that the weights have never met.
+        """Hold out the samples that were held out before, and fill up with samples that the weights have never seen.
 
-        A part is smaller than asked for if there are too few of these. Only if there are none does it get others.
+        If there are too few of these, a part is smaller than requested. It gets other samples only if there are none.
         """
         wanted = {Role.TEST: self.test_size * (self.test is None), Role.VALID: self.valid_size * (self.valid is None)}
         roles, held = roles[self.pool], dict[Role, Indices]()
@@ -183,7 +188,7 @@ def _inherit_split(
 
 
 def _edited(history: SampleHistory, keys: Keys, roles: Roles, pool: Indices) -> Indices:
-    """Return the unknown samples that stand where an earlier sample is lacking: cleaned rows, or resized images."""
+    """Return the unknown samples at positions where an earlier sample is missing: cleaned rows or resized images."""
     if not history.has_order_of(keys):
         return pool[:0]
     return np.intersect1d(pool, np.flatnonzero((roles == Role.UNUSED) & history.lacking_in(keys)))

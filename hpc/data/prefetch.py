@@ -1,4 +1,4 @@
-"""Selection of samples on the host, in a thread, ahead of the step that needs them."""
+"""Prefetching of in-memory samples: a thread gathers batches on the host ahead of the step that needs them."""
 
 from collections import deque
 from collections.abc import Generator, Iterable
@@ -15,17 +15,17 @@ Batch = tuple[Tensor, Tensor]
 def prefetched(
     samples: Part, batches: Iterable[Tensor], ahead: int, device: torch.device
 ) -> Generator[Batch, None, None]:
-    """Yield the batches that indices name, prepared by a thread while the caller works on an earlier one.
+    """Yield batches by their indices. A thread prepares the next ones while the caller works.
 
-    An error in the thread is raised here, in the place of its batch. When the generator ends or is closed, the thread
-    finishes its current batch, and ends before this returns.
+    An error in the thread is raised here, when its batch is due. When the generator ends or is closed, the thread
+    finishes its current batch and is joined.
 
     Args:
-        samples: where batches come from; only ever used from that one thread.
-        batches: 1-D int64 indices, one for each batch.
-        ahead: number of batches that may be ready or in preparation beyond the one handed out.
-        device: where batches go next; for a CUDA device they are put into pinned memory, so that the caller need not
-            wait for the copies.
+        samples: the samples; only that one thread accesses them.
+        batches: 1-D int64 indices for each batch.
+        ahead: number of batches that may be ready or in preparation beyond the current one.
+        device: the batches' next destination. For a CUDA device they are put into pinned memory, so that the caller
+            need not wait for the copies.
     """
 
     def pick(index: Tensor) -> Batch:

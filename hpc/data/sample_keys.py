@@ -33,12 +33,12 @@ class Role(IntEnum):
 
 @dataclass(frozen=True, eq=False)
 class SampleHistory:
-    """The samples that a model's weights have met.
+    """The samples that a model's weights have seen.
 
     Attributes:
-        keys: a key for each sample of the last run, in the order of its files (0 where unused); then the keys of the
-            other samples that earlier runs trained these weights on.
-        roles: the :class:`Role` of each.
+        keys: a key for each sample of the last run, in file order (0 if unused), followed by the keys of the other
+            samples that earlier runs trained these weights on.
+        roles: the :class:`SampleRole` of each.
         count: number of samples of the last run.
     """
 
@@ -85,11 +85,11 @@ class SampleHistory:
         return roles
 
     def lacking_in(self, keys: Keys) -> npt.NDArray[np.bool_]:
-        """Return whether each sample of the last run was used, and is not among these."""
+        """Return a mask of the last run's samples that were used and are not among `keys`."""
         return np.isin(self.keys[: self.count], keys, invert=True) & self.roles[: self.count].astype(np.bool_)
 
     def has_order_of(self, keys: Keys) -> bool:
-        """Return whether these are as many samples as in the last run, and most of the known ones are in place."""
+        """Return whether there are as many keys as in the last run, and most known ones are at their old positions."""
         if len(keys) != self.count:
             return False
         known = np.isin(keys, self.keys[: self.count])

@@ -1,4 +1,4 @@
-"""Statistics of the training samples, by which inputs, and the targets of a regression, are scaled."""
+"""Means and standard deviations for standardizing inputs and regression targets: measured or configured."""
 
 from dataclasses import dataclass
 from typing import Any, Final, Self
@@ -11,11 +11,11 @@ _PIECE: Final = 1 << 16  # numbers that fit into a CPU's cache
 
 @dataclass(frozen=True, eq=False)
 class Scaler:
-    """Mean and standard deviation of training targets, by which the targets of a regression are standardised.
+    """Standardize regression targets with the mean and standard deviation of the training targets.
 
     Attributes:
-        mean: float64, in a shape that fits a sample's target: see :func:`exact_statistics`.
-        std: float64, of the same shape; 1 for a constant.
+        mean: float64, broadcastable to one sample's target: see :func:`exact_mean_std`.
+        std: float64, of the same shape; 1 for a constant target.
     """
 
     mean: Tensor
@@ -23,44 +23,44 @@ class Scaler:
 
     @classmethod
     def of(cls, targets: Tensor) -> Self:
-        """Return the statistics of training targets, (N, ...)."""
+        """Fit a scaler to training targets, (N, ...)."""
         return cls(*exact_statistics(targets))
 
     def to(self, device: torch.device) -> "Scaler":
-        """Return the same on a device."""
+        """Return the scaler on a device."""
         return Scaler(self.mean.to(device), self.std.to(device))
 
     def apply(self, targets: Tensor) -> Tensor:
-        """Return targets as a network learns them, float32.
+        """Return standardized targets as float32.
 
-        The difference is taken in float64: of a year or a time, float32 would have lost the digits that matter.
+        The mean is subtracted in float64: for a year or a timestamp, float32 would lose the digits that matter.
         """
         return ((targets.double() - self.mean) / self.std).float()
 
     def about(self) -> dict[str, Any]:
-        """Return both as plain values."""
+        """Return mean and standard deviation as JSON-compatible values."""
         return {"mean": self.mean.tolist(), "std": self.std.tolist()}
 
 
 def learnt(targets: Tensor, scaler: Scaler | None = None) -> Tensor:
-    """Return targets as a loss takes them: classes as they are, numbers as float32, standardised by a scaler."""
+    """Return targets as the loss takes them: classes unchanged, numbers as float32, standardized by the scaler."""
     if scaler is not None:
         return scaler.apply(targets)
     return targets.float() if targets.is_floating_point() else targets
 
 
 def statistics(inputs: Tensor) -> tuple[Tensor, Tensor]:
-    """Return mean and standard deviation of inputs, as :func:`exact_statistics` does, in float32."""
+    """Return the mean and standard deviation of inputs as :func:`exact_mean_std` does, but in float32."""
     mean, std = _of_rows(inputs) if inputs.dim() == 2 and inputs.numel() > _PIECE else exact_statistics(inputs)
     return mean.float(), std.float()
 
 
 def exact_statistics(samples: Tensor) -> tuple[Tensor, Tensor]:
-    """Return mean and standard deviation as float64, in a shape that fits a sample; 1 for a constant's deviation.
+    """Return mean and standard deviation in float64, broadcastable to one sample. A constant has the deviation 1.
 
     Args:
-        samples: (N, F): of each column, (F,); (N, A, B): of all values, (1, 1); with more axes, such as (N, C, H, W):
-            of each channel, (C, 1, 1).
+        samples: for (N, F), the statistics are per column, (F,); for (N, A, B) over all values, (1, 1); with more axes,
+            such as (N, C, H, W), per channel, (C, 1, 1).
     """
     if samples.dim() == 2:
         exact = samples.double()
@@ -74,7 +74,7 @@ def exact_statistics(samples: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _of_rows(rows: Tensor) -> tuple[Tensor, Tensor]:
-    """Return both for each column, some rows at a time: only these are copied in double precision."""
+    """Compute per-column statistics in blocks of rows, so that only one block is copied to float64."""
     pieces = rows.split(max(1, _PIECE // rows.shape[1]))
     mean, squares = torch.zeros(2, rows.shape[1], dtype=torch.float64)
     for piece in pieces:
@@ -86,7 +86,7 @@ def _of_rows(rows: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _of_pixels(channels: tuple[Tensor, ...]) -> tuple[Tensor, Tensor]:
-    """Return both from a histogram of the 256 values: exact, and without a copy of all pixels in floating point."""
+    """Compute per-channel statistics from a histogram, which is exact and needs no floating-point copy."""
     counts = torch.stack([torch.bincount(channel.flatten(), minlength=256) for channel in channels]).double()
     values, total = torch.arange(256.0, dtype=torch.float64), counts.sum(1, keepdim=True)
     mean = (counts * values).sum(1, keepdim=True) / total
@@ -95,7 +95,7 @@ def _of_pixels(channels: tuple[Tensor, ...]) -> tuple[Tensor, Tensor]:
 
 
 def _of_numbers(channels: tuple[Tensor, ...]) -> tuple[Tensor, Tensor]:
-    """Return both, a channel at a time: only one is copied in double precision."""
+    """Compute per-channel statistics one channel at a time, so that only one is copied to float64."""
     found = []
     for channel in channels:
         std, mean = torch.std_mean(channel.double(), correction=0)

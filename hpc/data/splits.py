@@ -1,4 +1,4 @@
-"""Splits and subsets, drawn from the seed: stratified, so that classes have the same shares in every part."""
+"""Stratified sampling, so that every part of a split has the same class proportions."""
 
 from typing import NamedTuple
 
@@ -9,10 +9,10 @@ Indices = npt.NDArray[np.int64]
 
 
 class Split(NamedTuple):
-    """How a source was divided into training, validation and test samples."""
+    """How a dataset was split into training, validation and test samples."""
 
     indices: tuple[Indices, Indices, Indices]
-    """The samples of each part, numbered through the published training, validation and test samples."""
+    """Each part's indices into the concatenation of the published training, validation and test samples."""
     samples: int
     """Number of samples of the source."""
     seed: int
@@ -20,26 +20,26 @@ class Split(NamedTuple):
     data_seed: int
     """Seed with which the source was read."""
     inherited: bool
-    """Whether the run started from the weights of another, whose data it follows."""
+    """Whether the run started from another run's weights, and follows that run's split."""
 
     def about(self) -> dict[str, int | bool]:
-        """Return all but the indices as plain values."""
+        """Return all fields but the indices."""
         return {key: value for key, value in self._asdict().items() if key != "indices"}
 
 
 def hold_out(strata: Indices, count: int, generator: np.random.Generator) -> tuple[Indices, Indices]:
-    """Divide samples into those that are kept and those that are held out.
+    """Split samples into those that are kept and those that are held out.
 
-    Each stratum gives its share of ``count``, rounded so that the sum is exact, and keeps at least one sample
-    where that is possible at all (``count`` leaves as many samples as there are strata).
+    Each stratum contributes in proportion to its size, rounded so that the total is exactly ``count``. It keeps at
+    least one sample if possible, that is, if at least as many samples remain as there are strata.
 
     Args:
-        strata: (N,) int64, the class of each sample; all equal for a plain random split.
-        count: how many to hold out, 0 to N.
-        generator: source of the random numbers.
+        strata: (N,) int64, the class of each sample; all equal for an unstratified split.
+        count: number of samples to hold out, 0 to N.
+        generator: the random generator.
 
     Returns:
-        Indices kept and indices held out, int64, each in increasing order: disjoint, and together all.
+        The kept and the held-out indices, int64, each sorted. They are disjoint and cover all samples.
     """
     samples = len(strata)
     assert 0 <= count <= samples, f"{count} of {samples} samples"
@@ -49,14 +49,14 @@ def hold_out(strata: Indices, count: int, generator: np.random.Generator) -> tup
     by_stratum = shuffled[np.argsort(places[shuffled], kind="stable")]
     sizes = np.bincount(places)
     sizes = sizes[sizes > 0]
-    rank = np.arange(samples) - np.repeat(np.cumsum(sizes) - sizes, sizes)  # place within its stratum
+    rank = np.arange(samples) - np.repeat(np.cumsum(sizes) - sizes, sizes)  # position within its stratum
     held = np.zeros(samples, np.bool_)
     held[by_stratum[rank < np.repeat(shares(sizes, count), sizes)]] = True
     return np.flatnonzero(~held), np.flatnonzero(held)
 
 
 def shares(sizes: Indices, count: int) -> Indices:
-    """Return how many of ``count`` each stratum gives: by largest remainders, sparing each one's last sample.
+    """Distribute ``count`` over the strata by the largest remainder method, sparing the last sample of each.
 
     Args:
         sizes: (S,) int64, samples in each stratum, at least 1.

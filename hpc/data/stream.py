@@ -1,7 +1,7 @@
-"""Batches of samples that are read when they are needed: by threads of the rank, ahead of the step.
+"""The loader for samples that are read lazily. Threads of the rank read them ahead of the step.
 
-There are no further processes: a fork after MPI has started is unsafe, and a process that imports MPI by accident ends
-the run. What reads and decodes images releases the interpreter's lock, so that threads use all cores.
+Unlike torch's DataLoader it starts no worker processes: forking after MPI has started is unsafe, and a process that
+imports MPI by accident ends the run. Reading and decoding images releases the GIL, so threads use all cores.
 """
 
 from collections import deque
@@ -20,18 +20,18 @@ from structlearn.hpc.data.items import Destination, Items, Read, Reading
 
 
 class Stream(Batches):
-    """Batches of samples that stay where they are, on disk or with the user.
+    """Load batches of samples that stay on disk or in the user's dataset.
 
     Args:
-        dataset: the samples; those of all parts are read by threads.
-        batch_size: samples in a batch.
-        device: where batches are wanted.
+        dataset: the samples; all parts are read by threads.
+        batch_size: samples per batch.
+        device: the device of the batches.
         seed: the master seed.
-        rank: this rank, among those that train; None: it does not train, and has no share of the samples.
-        world_size: number of ranks that train.
-        channels_last: give images in torch's channels-last memory format.
-        threads: number of threads that read.
-        ahead: batches that are read, or being read, beyond the one in work.
+        rank: this rank's index among the training ranks; None: it does not train and gets no samples.
+        world_size: number of training ranks.
+        channels_last: return images in torch's channels-last memory format.
+        threads: number of reader threads.
+        ahead: number of batches that are prefetched beyond the current one.
     """
 
     def __init__(
@@ -62,14 +62,14 @@ class Stream(Batches):
     def evaluation(
         self, part: Literal["valid", "test"], *, whole: bool = False, batch_size: int | None = None
     ) -> Iterator[Batch]:
-        """Return this rank's share of a part in order, or all of it."""
+        """Return this rank's shard of a part in order, or all of it."""
         share = self._share(len(self._parts[part]), whole=whole)
         size = batch_size or self._batch_size
         starts = range(share.start, share.stop, size)
         return self._read(part, (np.arange(start, min(start + size, share.stop)) for start in starts), None)
 
     def chosen(self, batches: Sequence[npt.NDArray[np.int64]]) -> Iterator[Batch]:
-        """Return batches of the training samples with these indices, unaugmented."""
+        """Return unaugmented batches of the training samples with these indices."""
         return self._read("train", batches, None)
 
     def _read(self, part: PartName, batches: Iterable[npt.NDArray[np.int64]], epoch: int | None) -> Iterator[Batch]:
@@ -99,7 +99,7 @@ class Stream(Batches):
                 reading.cancel()
 
     def _moved(self, reads: Iterator[Read]) -> Generator[Read, None, None]:
-        """Yield what was read, on the device. A CUDA device copies each batch while it works on the one before."""
+        """Yield batches on the device. A CUDA device copies each batch while it computes on the previous one."""
         if self._copies is None:
             yield from reads
             return
@@ -116,7 +116,7 @@ class Stream(Batches):
 
 
 def _arrived(read: Read, event: torch.cuda.Event) -> Read:
-    """Return a batch to the stream of the steps, which waits for the copy by itself."""
+    """Hand a batch over to the compute stream, which waits for the copy without blocking the host."""
     steps = torch.cuda.current_stream()
     steps.wait_event(event)
     for each in read:

@@ -1,4 +1,9 @@
-"""Tables from files: csv and its kin, JSON, xlsx, parquet, and npz, which may also hold images or other arrays."""
+"""Reading one table file: csv and other delimited text, JSON, xlsx, parquet, or npz, which may also hold images.
+
+A text table passes through ``csv_dialect`` and ``header_detection`` (its format), ``column_roles`` (the columns that
+are needed), ``csv_parquet_reader`` (parsing by pandas) and ``frame_converter`` (cells to numbers). JSON and xlsx become
+a ``cell_grid`` first, which then takes the same header detection and parser.
+"""
 
 import zlib
 from dataclasses import dataclass
@@ -27,10 +32,10 @@ class Table:
 
     Attributes:
         path: the file.
-        layout: its columns; inputs with more axes have none.
-        inputs: float32 (N, C), NaN where a cell is missing; or with more axes, where uint8 stay as they are.
-        targets: float64 (N, D), finite as float32, where numbers were asked for; else the classes.
-        notes: what was guessed or left out, for the user.
+        layout: its schema; inputs with more than two axes have no columns.
+        inputs: float32 (N, C) with NaN for missing cells; or with more axes, in which case uint8 is kept.
+        targets: float64 (N, D) and finite as float32 if numeric targets were requested; otherwise the classes.
+        notes: what was guessed or skipped, for the user.
     """
 
     path: Path
@@ -62,18 +67,18 @@ def read_table(
     known: Layout | None = None,
     reading: Reading = NOTHING_SAID,
 ) -> Table:
-    """Read a file.
+    """Read a table file.
 
     Args:
-        path: the file; .npz holds arrays, .parquet columns; all others are text, JSON or xlsx, by their content.
-        targets: names of the target columns (npz: arrays); None: the last column (npz: ``y``); empty: there are none.
-        numeric: whether targets must be numbers.
-        known: the table of the training, whose inputs are wanted; None: all columns but the targets.
-        reading: what the user has said about the table.
+        path: the file. .npz and .parquet are recognized by extension; text, JSON and xlsx by content.
+        targets: names of the target columns (npz: arrays); None: the last column (npz: ``y``); empty: no targets.
+        numeric: whether the targets must be numbers.
+        known: the schema used in training, whose input columns are read; None: all columns but the targets.
+        options: the user's options for this table.
 
     Raises:
-        ConfigError: no column has the name of a target, or the file can be read in two ways.
-        RunError: the file is unreadable, or has a value that is not of its column's kind.
+        ConfigError: a target column does not exist, or the file is ambiguous.
+        RunError: the file is unreadable, or a value does not have its column's type.
     """
     if path.suffix.lower() == ".npz":
         return _arrays(path, targets, known, numeric=numeric, plain=reading.plain)
@@ -118,7 +123,7 @@ def of_frame(
     known: Layout | None = None,
     reading: Reading = NOTHING_SAID,
 ) -> Table:
-    """Return the table in a frame, called ``path`` in errors. Arguments and errors are those of :func:`read_table`."""
+    """Convert a frame, called ``path`` in errors, to a table. Arguments and errors are those of :func:`read_table`."""
     roles = _roles(path, frame.names, targets, known, reading)
     if reading.every_row and reading.plain:  # no median can fill empty rows, and at the end they move no other
         frame = frame.at(np.arange(np.flatnonzero(frame.cells.notna().any(axis=1)).max(initial=-1) + 1))
@@ -173,7 +178,7 @@ def _arrays(path: Path, targets: tuple[str, ...] | None, known: Layout | None, *
 
 
 def _distinct(path: Path, arrays: npz.Arrays) -> Texts:
-    """Return the classes of arrays."""
+    """Factorize the targets of an npz file into classes."""
     if arrays.targets.shape[1] == 0:
         return Texts(np.empty(0, np.intp), [])
     if len(arrays.names) > 1:
@@ -195,6 +200,6 @@ def _distinct(path: Path, arrays: npz.Arrays) -> Texts:
 
 
 def to_float32(values: npt.NDArray[Any]) -> Floats:
-    """Return any numbers as float32; those beyond its range become infinite, and are refused as such by the callers."""
+    """Convert numbers to float32. Those beyond its range become infinite, which the callers reject."""
     with np.errstate(over="ignore"):
         return values.astype(np.float64, copy=False).astype(np.float32)

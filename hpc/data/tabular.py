@@ -1,6 +1,7 @@
-"""Tables as data sets: classification into the distinct values of a target, or regression on targets.
+"""Tables as datasets: classification into the distinct values of a target column, or regression on target columns.
 
-Targets of a regression keep the values of the file; `load` standardises them.
+Classes are found before the split (``target_classes``). Categories and medians are fitted after it, on the training
+samples (``column_encoding``). Regression targets keep the file's values here; ``load_dataset`` standardizes them.
 """
 
 import sys
@@ -27,7 +28,7 @@ from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.output import say
 
 MOST_BYTES: Final = 8 << 30
-"""Memory that the inputs of one column of categories may take."""
+"""Memory limit for the one-hot encoding of one categorical column."""
 
 
 def read(
@@ -90,7 +91,7 @@ def read(
     notes = list(main.notes)
     for table in list(tables.values())[1:]:
         notes += [f"{table.path.name}: {note}" for note in table.notes if note not in main.notes]
-    if inherited:  # encoded before the split, so that rows are recognized as those that the weights have met
+    if inherited:  # encoded before the split, so that rows are recognized as those that the weights have seen
         made = {part: encoded(table.inputs, table.columns, table.columns) for part, table in tables.items()}
         parts = {part: Part(torch.from_numpy(rows), parts[part].targets) for part, (rows, _) in made.items()}
         if unknown := sum((Counter(each) for _, each in made.values()), Counter[str]()):
@@ -109,7 +110,7 @@ def _unused_columns(layout: Layout, reading: Reading) -> list[str]:
 
 
 def as_inputs(table: Table) -> npt.NDArray[Any]:
-    """Return the inputs of the network whose columns a table was read by; tell the user of categories it lacks."""
+    """Encode a table that was read with a trained model's schema, and report categories that are new to the model."""
     if not table.columns:
         return table.inputs
     rows, unknown = encoded(table.inputs, table.columns, table.columns)
@@ -119,7 +120,7 @@ def as_inputs(table: Table) -> npt.NDArray[Any]:
 
 
 def _tables(config: Tabular, files: Mapping[str, Path], known: Layout | None, reading: Reading) -> dict[str, Table]:
-    """Return the table of each part, that of the training first."""
+    """Read the table of each part, the training table first."""
     targets = (config.target,) if isinstance(config.target, str) else config.target or None
     one = partial(read_table, targets=targets, numeric=config.task == "regression", reading=reading)
     first = "train" if "train" in files else "all"
@@ -135,7 +136,7 @@ def _tables(config: Tabular, files: Mapping[str, Path], known: Layout | None, re
 def _tables_like(
     config: Tabular, files: Mapping[str, Path], earlier: Layout, reading: Reading
 ) -> dict[str, Table] | None:
-    """Return the tables read by the columns of an earlier run; None if the configuration means other inputs."""
+    """Read the tables with an earlier run's schema; None if the configuration asks for different inputs."""
     try:
         tables = _tables(config, files, earlier, reading)
     except (ConfigError, RunError):  # a column is missing, or holds something else
@@ -167,7 +168,7 @@ def _same_form(one: Table, other: Table) -> None:
 def _finish(
     path: Path, layout: Layout, labels: Sequence[str], notes: Sequence[str], parts: Sequence[Part], *, learn: bool
 ) -> Finished:
-    """Return the parts with the inputs of a network; with ``learn``, the training samples decide their encoding."""
+    """Encode the parts as model inputs. With ``learn``, the encoding is first fitted to the training samples."""
     details: dict[str, Any] = {} if learn else layout.about()
     if not layout.columns:
         details |= describe_inputs(parts[0].inputs)
@@ -190,7 +191,7 @@ def _finish(
 
 
 def _told(columns: Sequence[Column], unknown: Mapping[str, int]) -> list[str]:
-    """Return sentences on what has become of columns that are not just numbers."""
+    """Return notes on how the columns that are not plain numbers were encoded."""
     notes = []
     for kind, text in (("category", "a column for each value of"), ("date", "days for")):
         if names := [column.name for column in columns if column.kind == kind]:
@@ -209,7 +210,7 @@ def _where(unknown: Mapping[str, int]) -> str:
 
 
 def _summary(layout: Layout, labels: Sequence[str], parts: Sequence[Part]) -> str:
-    """Return what a table was understood as."""
+    """Summarize how a table was interpreted."""
     shape = tuple(parts[0].inputs.shape[1:])
     inputs = counted(shape[0], "input") if len(shape) == 1 else f"inputs {shape}"
     names = [f"column {name}" if name.isdecimal() else _some([name]) for name in layout.targets]
@@ -223,7 +224,7 @@ def _summary(layout: Layout, labels: Sequence[str], parts: Sequence[Part]) -> st
 
 
 def _some(names: Sequence[str], longest: int = 40) -> str:
-    """Return the first of some names, on one line."""
+    """Join the first few names on one line."""
     shown = [name if name.isprintable() else repr(name) for name in names[:5]]
     more = f", ... ({len(names)})" if len(names) > 5 else ""
     return ", ".join(name if len(name) <= longest else f"{name[:longest]}..." for name in shown) + more

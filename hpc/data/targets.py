@@ -1,4 +1,4 @@
-"""Targets that a user's function returns: the task that they are of, and their form for its loss."""
+"""The targets that a user's function returns: inferring the task from them, and encoding them for its loss."""
 
 from collections.abc import Collection, Mapping
 from typing import Final, Literal, NamedTuple
@@ -26,16 +26,16 @@ class Encoded(NamedTuple):
 
 
 def task_of(asked: Literal["auto"] | Task, targets: Array, inputs: Tensor, what: str) -> Task:
-    """Return the task that is asked for, or the one that the types of targets and inputs leave no doubt about.
+    """Return the configured task, or infer it from the targets and inputs.
 
     Args:
-        asked: the key ``task``.
-        targets: training targets, as the function returned them.
-        inputs: training inputs.
+        asked: the value of ``data.task``.
+        targets: the training targets, as the function returned them.
+        inputs: the training inputs.
         what: name of the targets, for errors.
 
     Raises:
-        ConfigError: there is doubt.
+        ConfigError: the task is ambiguous.
     """
     if asked != "auto":
         return asked
@@ -64,24 +64,24 @@ def encode(
     *,
     scoring: bool = False,
 ) -> Encoded:
-    """Return targets as the loss of a task takes them.
+    """Encode targets for the loss of a task.
 
-    - classification: int64 (N,), places in the sorted distinct values of the training targets;
-    - sequence: int64 (N, T) as they are; the outputs are all numbers up to the largest in any part, of inputs, too;
-    - regression: float64, of any shape (float32 where they were given so); single numbers are (N, 1).
+    - classification: int64 (N,), indices into the sorted distinct values of the training targets;
+    - sequence: int64 (N, T), unchanged; the outputs are all numbers up to the largest target or input token;
+    - regression: float64 of any shape (float32 if given as float32); scalars become (N, 1).
 
-    A class of -100 marks padding or a sample without a label, and stays as it is.
+    The class -100 marks padding or an unlabelled sample, and is kept.
 
     Args:
         task: the task.
-        targets: those of each part.
-        inputs: those of each part.
-        name: name of the function, for errors.
-        known: the classes of a run that has begun. Earlier versions took -100 for one, and their runs keep it.
-        scoring: the samples are for a trained model, so the classes are those of all parts, however few.
+        targets: the targets of each part.
+        inputs: the inputs of each part.
+        name: name of the user's function, for errors.
+        known: the classes of a resumed run. Earlier versions treated -100 as a class, and their runs keep it.
+        scoring: whether a trained model is evaluated. The classes then come from all parts, however few they are.
 
     Raises:
-        ConfigError: a target is none of this task, or a class does not occur in training.
+        ConfigError: a target does not suit the task, or a class does not occur in training.
     """
     what = {part: f"{name}: the targets of {part!r}" for part in targets}
     match task:
@@ -162,13 +162,13 @@ def tokens(values: Array, what: str) -> Tensor:
 
 
 def numbers(values: Array, what: str, *, single: bool = False) -> Tensor:
-    """Return the targets of a regression as they are given, single ones as (N, 1).
+    """Return regression targets in their original units; scalars become (N, 1).
 
-    All types but float32 become float64, so that large numbers with small differences, such as years, keep them.
-    With `single`, the values are those of one sample, which `what` names.
+    All dtypes but float32 become float64, which preserves small differences between large numbers, such as years.
+    With `single`, the values belong to one sample, which `what` names.
 
     Raises:
-        ConfigError: they are no numbers, or not finite as float32.
+        ConfigError: they are not numbers, or not finite as float32.
     """
     if values.dtype.kind == "U":
         raise ConfigError(

@@ -20,18 +20,18 @@ Codes = npt.NDArray[np.uint32]
 
 
 def read(files: Mapping[str, Path], length: int, *, all_characters: bool = False) -> Source:
-    """Read windows of characters: inputs int64 (N, T), targets int64 (N, T), the character after each.
+    """Read windows of characters: inputs int64 (N, T), and as targets the next character at each position.
 
-    Windows follow each other without overlap, so every character but the first is a target exactly once. Characters at
-    the end that do not fill a window are left out.
+    Windows are consecutive and do not overlap, so every character but the first is a target exactly once. Trailing
+    characters that do not fill a window are dropped.
 
     Args:
-        files: as ``structlearn.hpc.config.files.locate`` returns them.
-        length: T, characters in a window.
+        files: the path of each part's file.
+        length: T, the characters per window.
         all_characters: take the vocabulary from all files, for a trained model that has its own.
 
     Raises:
-        RunError: a file is not UTF-8, is too short, or has a character that the training file does not have.
+        RunError: a file is not UTF-8, is too short, or has a character that is not in the training file.
     """
     codes = {part: _codes(path) for part, path in files.items()}
     vocabulary = np.unique(np.concatenate(list(codes.values())) if all_characters else codes["train"])
@@ -40,7 +40,7 @@ def read(files: Mapping[str, Path], length: int, *, all_characters: bool = False
 
 
 def _codes(path: Path) -> Codes:
-    """Return the file's characters as their Unicode numbers."""
+    """Return a file's characters as Unicode code points."""
     try:
         text = path.read_text(encoding="utf-8-sig")
     except UnicodeDecodeError as error:
@@ -49,7 +49,7 @@ def _codes(path: Path) -> Codes:
 
 
 def _ids(codes: Codes, vocabulary: Codes, files: Mapping[str, Path], part: str) -> npt.NDArray[np.int64]:
-    """Return each character's place in the vocabulary."""
+    """Return each character's index in the vocabulary."""
     unknown = np.setdiff1d(codes, vocabulary)
     if len(unknown):
         line = 1 + np.count_nonzero(codes[: np.argmax(codes == unknown[0])] == ord("\n"))

@@ -1,4 +1,4 @@
-"""A few training samples that stand for all: to measure a network, and to score its weights."""
+"""Small representative samples of the training data, to calibrate a model and to compute its weights' saliency."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -14,24 +14,24 @@ from structlearn.hpc.data.dataset import DataSet, Part
 from structlearn.seeding import generator
 
 SAMPLES: Final = (8, 256)
-"""Least and largest number of samples on which a network is measured."""
+"""Minimum and maximum number of calibration samples."""
 VALUES: Final = 2**17
-"""Numbers in all these samples together, within those bounds: the host holds the outputs of all layers for them."""
+"""Total input values of these samples, within those bounds. The host holds the outputs of all layers for them."""
 EACH: Final = 10
-"""Samples of each class."""
+"""Saliency samples per class."""
 WITHOUT_CLASSES: Final = 100
-"""Samples of a regression or a text, or where classes are not known before the samples are read."""
+"""Saliency samples for a regression or a text, or if the classes are unknown until the samples are read."""
 
 
 def typical(dataset: DataSet, feed: Batches, seed: int) -> Tensor:
-    """Return the inputs of some training samples, on the host. They depend on neither ranks nor batch size."""
+    """Return the inputs of a few training samples on the host. They depend on neither world size nor batch size."""
     count = min(max(SAMPLES[0], VALUES // prod(dataset.input_shape)), SAMPLES[1], len(dataset.train))
     ((inputs, _),) = feed.chosen([generator(seed, "init", 1).choice(len(dataset.train), count, replace=False)])
     return inputs.cpu().contiguous()
 
 
 def for_scores(dataset: DataSet, batch_size: int, seed: int) -> list[npt.NDArray[np.int64]]:
-    """Return the indices of ten training samples of each class, in batches of nearly one size, whatever the ranks."""
+    """Return the indices of ten training samples per class, in batches of nearly equal size, for any world size."""
     train, order = dataset.train, generator(seed, "sparsity", 3).permutation(len(dataset.train))
     classes = None
     if dataset.task == "classification":
@@ -48,7 +48,7 @@ def for_scores(dataset: DataSet, batch_size: int, seed: int) -> list[npt.NDArray
 
 @dataclass(frozen=True)
 class Chosen:
-    """Batches of training samples that are read anew in each pass."""
+    """A fixed list of training batches that is read again on each iteration."""
 
     feed: Batches
     indices: list[npt.NDArray[np.int64]]

@@ -1,4 +1,8 @@
-"""Exchange strategies: what ranks send each other, and when. One strategy a file; ``base`` defines their interface."""
+"""Distributed training strategies: what ranks send each other, and when.
+
+Each strategy is one file, and ``strategy.py`` defines their interface. ``messages/`` has the transports and message
+formats. ``study/`` has the same strategies as mixing matrices, without MPI.
+"""
 
 from torch import nn
 from torch.optim import Optimizer
@@ -22,7 +26,7 @@ from structlearn.methods.pruning import UnitPruning
 
 
 def build(config: Config, comm: Communicator, model: nn.Module, optimizer: Optimizer, agenda: Agenda) -> Exchange:
-    """Return the exchange strategy that a configuration asks for."""
+    """Build the exchange strategy that a configuration selects."""
     seed, deadline_s = config.seed, config.compute.deadline_s
     drops_heads = isinstance(config.optimizer, PerUnit) and config.optimizer.drop_heads_after is not None
     match config.exchange:

@@ -1,4 +1,4 @@
-"""Elastic averaging (EASGD): workers and a centre pull each other closer.
+"""Elastic averaging SGD (EASGD): the workers and a center variable pull each other closer.
 
 See Blot 2018, section 2.3.3.2, and Zhang, Choromanska, LeCun 2015.
 """
@@ -27,22 +27,22 @@ if TYPE_CHECKING:
 
 
 class SyncEasgd(InStep):
-    """Synchronous elastic averaging: all ranks and the centre meet every ``tau`` steps.
+    """Synchronous elastic averaging, every ``tau`` steps.
 
-    They set ``w_m += a (w_0 - w_m)`` and ``w_0 += a sum_m (w_m - w_0)``, both from the old values. There is no master:
-    w_0 needs only a sum over all ranks, so every rank holds the same centre, bit for bit. The ranks sum the differences
-    ``d_m = a (w_m - w_0)`` themselves. So what a worker loses is what it gives into the sum (to the rounding of their
-    mean, times their number), and rounding affects small numbers instead of weights.
+    The update is ``w_m += a (w_0 - w_m)`` and ``w_0 += a sum_m (w_m - w_0)``, both from the old values. No server is
+    needed: w_0 depends only on a sum over ranks, so every rank holds a bit-identical center. The ranks all-reduce the
+    differences ``d_m = a (w_m - w_0)`` rather than the weights. So each worker loses what it contributes (up to the
+    rounding of the mean, times the world size), and rounding affects small numbers instead of weights.
 
-    The centre starts as rank 0's weights. Buffers are treated like the weights; momentum stays as it is, as in
-    Blot 2018. A single rank trains by itself.
+    The center starts as rank 0's weights. Buffers are treated like weights; momentum stays local, as in Blot 2018.
+    A single rank trains without any exchange.
 
     Args:
         comm: the communicator of all ranks.
-        model: this rank's network.
-        agenda: when the ranks pause.
+        model: this rank's model.
         config: the section ``exchange``.
-        seed: the master seed.
+        pause_schedule: when the ranks pause.
+        seed: the run's seed.
     """
 
     replicated: ClassVar[bool] = False
@@ -56,7 +56,7 @@ class SyncEasgd(InStep):
         self._buffer: Parcels | None = None
 
     def resume(self, epoch: int, step: int) -> None:
-        """Start training, with rank 0's weights as the centre, or go on after a pause. Collective."""
+        """Start training with rank 0's weights as the center, or resume after a pause. Collective."""
         super().resume(epoch, step)
         if self.comm.size == 1 or self._buffer is not None:
             return
@@ -64,14 +64,14 @@ class SyncEasgd(InStep):
         self._make_room()
         if not self._centre:
             self._centre = [wide(value).clone() for value in self._values]
-            start = self._flat_buffer(self._centre)  # through the host: only sums and means take device memory
+            start = self._flat_buffer(self._centre)  # broadcasts need host memory
             flat = start.pack(self._centre)
             with self._blocked():
                 self.comm.broadcast_(flat, "agree on the centre")
             start.unpack(self._centre)
             for centre, value in zip(
                 self._centre, self._values, strict=True
-            ):  # a float64 table may have come as float32
+            ):  # a float64 constant may have been sent as float32
                 if is_constant(value, centre.to(flat.dtype)):
                     centre.copy_(value)
 
@@ -81,7 +81,7 @@ class SyncEasgd(InStep):
         self._buffer = self._parcels(self._pulls)
 
     def restructure(self, carry: Carry) -> None:
-        """Cut the centre like the weights."""
+        """Prune the center like the weights."""
         super().restructure(carry)
         keys = list(keyed(self.model))
         if self._centre:
@@ -92,11 +92,11 @@ class SyncEasgd(InStep):
             self._make_room()
 
     def start_again(self) -> None:
-        """Take the centre from the new weights, when training goes on."""
+        """Reinitialize the center from the new weights at the next :meth:`resume`."""
         self._centre, self._buffer = [], None
 
     def meet(self, step: int) -> None:
-        """Move the weights and the centre towards each other, every ``tau`` steps."""
+        """Move the weights and the center towards each other, every ``tau`` steps."""
         if step % self._tau or self.comm.size == 1:
             return
         buffer, pulls = self._buffer, self._pulls
@@ -118,21 +118,21 @@ class SyncEasgd(InStep):
         self.counters.bytes_sent += buffer.nbytes
 
     def _agree(self, values: list[torch.Tensor]) -> None:
-        """Replace values by the centre, which every rank holds once it has begun to train."""
+        """Replace values by the center, which every rank holds once training has started."""
         self.put_centre(self.state_dict(), values)
 
     def _unite(self, values: list[torch.Tensor]) -> None:
-        """Replace values by their mean over the ranks that train: the centre has none."""
+        """Average over the workers: the center has no weight average."""
         self._mean_of_workers(values)
 
     def put_centre(self, state: dict[str, Any], values: list[torch.Tensor]) -> None:
-        """Copy the centre into values; a single rank has none."""
+        """Copy the center into values. A single rank has none."""
         if state["centre"]:
             with Untrained(self.model).keeping_constants(values, state["centre"]):
                 copy_all(values, state["centre"])
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state with the centre."""
+        """Return the state, including the center."""
         return {**super().state_dict(), "centre": list(self._centre)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -145,19 +145,19 @@ class SyncEasgd(InStep):
 
 
 class AsyncEasgd(WithMaster):
-    """Asynchronous elastic averaging: a worker and the centre meet after every ``tau`` of the worker's own steps.
+    """Asynchronous elastic averaging: each worker contacts the parameter server after every ``tau`` of its own steps.
 
-    The master serves one worker at a time. A worker sends its weights x. When it is this request's turn, the master
-    computes ``d = a (x - w_0)``, sets ``w_0 <- w_0 + d`` and answers d. When d comes, the worker sets
-    ``w_m <- w_m - d``. Both move by the same d, so that ``w_0 + sum_m w_m`` (less all d under way) is kept. If the
-    worker makes no step between asking and taking, this is the matrix of Blot 2018 with one worker awake.
+    The server handles one request at a time. A worker sends its weights x. The server computes ``d = a (x - w_0)``,
+    sets ``w_0 <- w_0 + d`` and replies with d. The worker then sets ``w_m <- w_m - d``. Both move by the same d, so
+    ``w_0 + sum_m w_m`` (minus the d in flight) is conserved. If the worker makes no step between request and reply,
+    this is the matrix of Blot 2018 with one worker awake.
 
-    mpiT, the program of the method's authors, fetches w_0, waits for it, and computes d at the worker. Here the master
-    sends d instead: a worker that trains on would have to keep x until the answer comes, and two devices might round
-    the difference differently.
+    The authors' implementation, mpiT, fetches w_0, waits for it, and computes d on the worker. Here the server sends d
+    instead: a worker that keeps training would have to store x until the reply, and two devices might round the
+    difference differently.
 
-    Statistics: the master sets ``s_0 <- s_0 + a (s - s_0)`` and answers its old s_0; the worker sets
-    ``s_m <- s_m + a (s_0 - s_m)``. Both sides hold means of values.
+    Running statistics: the server sets ``s_0 <- s_0 + a (s - s_0)`` and replies with its old s_0; the worker sets
+    ``s_m <- s_m + a (s_0 - s_m)``. Both remain convex combinations.
     """
 
     def __init__(
@@ -191,7 +191,7 @@ def moving_rate(config: EasgdConfig, workers: int) -> float:
 def build(
     comm: Communicator, model: nn.Module, config: EasgdConfig, agenda: Agenda, *, seed: int, deadline_s: float
 ) -> SyncEasgd | AsyncEasgd:
-    """Return elastic averaging in its synchronous or asynchronous form."""
+    """Build the synchronous or the asynchronous form of elastic averaging."""
     if config.mode == "sync":
         return SyncEasgd(comm, model, config, agenda, seed=seed)
     return AsyncEasgd(comm, model, config, agenda, seed=seed, deadline_s=deadline_s)

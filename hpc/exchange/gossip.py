@@ -1,6 +1,6 @@
-"""Gossip: each rank pushes its weights to another now and then, and waits for no other.
+"""Gossip SGD: each rank occasionally pushes its weights to a peer, and never waits.
 
-The method is GoSGD (Blot 2018, algorithms 3 and 4).
+The method is GoSGD (Blot 2018, algorithms 3 and 4). ``messages/gossip_transport.py`` gives the order of its messages.
 """
 
 from collections.abc import Sequence
@@ -33,32 +33,31 @@ from structlearn.hpc.exchange.pace import OwnPace
 from structlearn.hpc.exchange.study.replay import Kind
 
 INBOXES = 2
-"""Messages that can wait to be mixed. A third sender waits, and skips its next pushes: memory stays bounded."""
+"""Number of received messages that can wait to be mixed. Further senders skip their pushes, which bounds memory."""
 
 
 class Gossip(OwnPace):
-    """Sum-weight gossip with integer masses (see :mod:`structlearn.hpc.exchange.mass`).
+    """Push-sum gossip with integer weights (see :mod:`structlearn.hpc.exchange.push_sum`).
 
-    A rank that pushes halves its mass and sends the other half with its weights. Before its next step, the receiver
-    takes the mean of both weights, weighted by their masses, and adds the masses. The masses of all ranks and of all
-    messages always add up to the same whole. Without gradients, the weighted sum of the weights is constant, too. With
-    ``slices``, each slice of the weights has a mass of its own.
+    A sender halves its push-sum weight, and sends one half along with its parameters. Before its next step, the
+    receiver averages both sets of parameters in proportion to their push-sum weights, and adds the weights. The total
+    push-sum weight of all ranks and messages is constant. Without gradients, so is the weighted sum of the parameters.
+    With ``slices``, each slice of the model has its own push-sum weight.
 
-    A network that is cut keeps its masses: each number that remains stays in its slice. The engine completes all
-    messages before a cut, so that in its runs no message meets a network of another structure. A cut with messages
-    under way must not lose their masses either, so each message says how often its sender's network had been cut. An
-    older message is carried over the cut and mixed, neither dropped nor refused; a newer one waits for the receiver's
-    own cut.
+    Pruning keeps the push-sum weights, because every remaining element stays in its slice. The engine quiesces before
+    pruning, so in its runs a message never meets a model of another structure. Other callers may prune with messages in
+    flight, so each message carries its sender's structure version. An older message is pruned on arrival and mixed, so
+    that its weight is not lost; a newer one is deferred until the receiver has pruned too.
 
     Args:
         comm: the communicator of all ranks.
-        model: this rank's network.
-        optimizer: its optimiser; its running averages are sent with the weights under ``momentum: mix``.
+        model: this rank's model.
+        optimizer: its optimizer, whose running averages are sent with the parameters under ``momentum: mix``.
         config: the section ``exchange``.
-        agenda: when the ranks pause.
-        seed: the master seed.
+        pause_schedule: when the ranks pause.
+        seed: the run's seed.
         deadline_s: longest wait for another rank, in seconds.
-        shrinks: whether the network will be cut. Slices then end where tensors end.
+        shrinks: whether the model will be pruned. Slices then end at tensor boundaries.
     """
 
     replicated: ClassVar[bool] = False
@@ -79,11 +78,11 @@ class Gossip(OwnPace):
         self._ends = borders(weights_and_buffers(model), config.slices) if shrinks else config.slices
         self._at_rest = True
         self._older: dict[int, tuple[list[Form], Carry, list[Layout]]] = {}
-        """Forms to read messages from before a cut, and the way over it, by version of the structure."""
+        """By structure version: the layouts to read its messages, and the transform to the next version."""
         self._forms: list[Form] = []
         self._inboxes: list[Message] = []
         self._early: list[Message] = []
-        """Messages from after a cut that this rank has not made yet."""
+        """Messages from a newer structure version than this rank's."""
         self._optimizer, self._config, self._deadline_s = optimizer, config, deadline_s
         double = config.payload == "float32" and message_dtype(model, []) == torch.float64
         self._payload: Payload = "float64" if double else config.payload
@@ -94,14 +93,14 @@ class Gossip(OwnPace):
         self._channel = comm.channel(threaded=config.progress == "thread") if comm.size > 1 else None
         self._traffic: Post | None = None
         self.events: list[tuple[Kind, int, int, int, int]] | None = None
-        """If a list is set here, it gets this rank's events, in the form that ``replay`` reads."""
+        """If set to a list, collects this rank's events in the format of ``replay_schedule``."""
         self.deliveries: list[tuple[int, int, int]] | None = None
-        """If a list is set here, it gets when each message was sent, had arrived, and was mixed (``time.time_ns``)."""
+        """If set to a list, collects when each message was sent, received and mixed (``time.time_ns``)."""
 
     # --- one step --------------------------------------------------------------------------------------
 
     def resume(self, epoch: int, step: int) -> None:
-        """Start training, or go on after a pause. Collective."""
+        """Start training, or resume after a pause. Collective."""
         super().resume(epoch, step)
         self._at_rest = False
 
@@ -133,7 +132,7 @@ class Gossip(OwnPace):
     def _push(self, post: Post, step: int, to: int) -> None:
         part = self.counters.sent % self._config.slices
         if self._config.progress == "inline" and not post.free():
-            post.pump()  # the last message may have been taken during this step
+            post.pump()  # the last send may have completed during this step
         if not post.free() or self.masses[part] < mass.LEAST:
             self.counters.skipped += 1
             return
@@ -176,9 +175,9 @@ class Gossip(OwnPace):
 
     @torch.no_grad()
     def _mix_older(self, message: Message, letter: Letter, share: float) -> None:
-        """Carry a message over all cuts since it was sent, and move the weights towards it.
+        """Apply all pruning steps since a message was sent, and mix it in.
 
-        Only needed if the network was cut without :meth:`quiesce`, which the engine never does.
+        Only needed if the model was pruned without :meth:`quiesce`, which the engine never does.
         """
         if letter.structure not in self._older:
             letter.check(self.structure)
@@ -202,7 +201,7 @@ class Gossip(OwnPace):
 
     @property
     def _mixed(self) -> Optimizer | None:
-        """The optimiser, if its running averages are sent."""
+        """The optimizer if its running averages are sent, else None."""
         return self._optimizer if self._config.momentum == "mix" else None
 
     def _views(self) -> list[list[torch.Tensor]]:
@@ -227,14 +226,14 @@ class Gossip(OwnPace):
         )
 
     def _read_off(self) -> list[Form]:
-        """Return how to read a message of each slice of the current network; nothing if it is never cut."""
+        """Return the layout of each slice of the current model; empty if the model is never pruned."""
         if isinstance(self._ends, int):
             return []
         tensors = keyed(self.model, self._mixed)
         return [Form({key: tensors[key] for key in keys}) for keys in in_slices(list(tensors), self._ends)]
 
     def restructure(self, carry: Carry) -> None:
-        """Read and write messages of the cut network; remember how to read older ones that are under way."""
+        """Switch messages to the pruned model, and keep the old layouts for messages in flight."""
         if not self._at_rest:
             self._older[self.structure] = self._forms, carry, self._inboxes[0].layouts if self._inboxes else []
         super().restructure(carry)
@@ -242,20 +241,20 @@ class Gossip(OwnPace):
         if post is None:
             return
         self._forms, slices, untrained = self._read_off(), self._views(), self._untrained()
-        post.outbox = Message(slices, self._payload, untrained)  # the old one may be on its way
+        post.outbox = Message(slices, self._payload, untrained)  # the old one may be in flight
         for message in self._inboxes:
             message.fit(slices, untrained)
         post.arrived.extendleft(reversed(self._early))
         self._early.clear()
 
-    # --- the consensus network -------------------------------------------------------------------------
+    # --- the consensus model ---------------------------------------------------------------------------
 
     def slices(self, values: list[torch.Tensor]) -> list[list[torch.Tensor]]:
-        """Return the slices that are sent in turn. Each has a mass of its own."""
+        """Return the slices that are sent in turn. Each has its own push-sum weight."""
         return slices_of(values, self._ends)
 
     def _agree(self, values: list[torch.Tensor]) -> None:
-        """Replace values by their mean over all ranks, weighted by mass."""
+        """Average values over all ranks, weighted by the push-sum weights."""
         whole = mass.UNITS * self.comm.size
         for part, own in zip(self.slices(values), self.masses, strict=True):
             if part:
@@ -267,17 +266,17 @@ class Gossip(OwnPace):
         buffer.unpack(values)
 
     def shares(self, state: dict[str, Any], rank: int, ranks: int) -> list[float]:
-        """Return the rank's masses, as parts of the whole."""
+        """Return the rank's push-sum weights as fractions of the total."""
         return [units / (mass.UNITS * ranks) for units in state["masses"]]
 
     def let_go(self) -> None:
-        """Mix the messages that have arrived; those under way are lost."""
+        """Mix the messages that have arrived. Those in flight are lost."""
         if self._traffic is not None:
             self._traffic.let_go()
             self._mix()
 
     def survive(self, states: Sequence[dict[str, Any]], rank: int, ranks: int) -> tuple[dict[str, Any], float]:
-        """Scale the remaining masses up in proportion, until those of each slice add up to the whole again."""
+        """Rescale the survivors' push-sum weights, so that those of each slice add up to the full total again."""
         held = list(zip(*(state["masses"] for state in states), strict=True))
         whole = mass.UNITS * len(states)
         masses = [mass.renormalise(units, whole)[rank] for units in held]
@@ -287,7 +286,7 @@ class Gossip(OwnPace):
         return state, (before - sum(map(sum, held))) / before
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state with the masses. Called after :meth:`quiesce`, with no message under way."""
+        """Return the state, including the push-sum weights. Call :meth:`quiesce` first."""
         return {**super().state_dict(), "masses": list(self.masses), "matrix": self._matrix, "ends": self._ends}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""Base class of the strategies whose ranks train in step, and hold networks of their own."""
+"""Base class of the synchronous strategies in which each rank has its own weights: local SGD, EASGD, no exchange."""
 
 from abc import abstractmethod
 from typing import Final
@@ -17,18 +17,17 @@ _WHAT: Final = "measure how far apart the ranks are"
 
 
 class InStep(Exchange):
-    """A strategy whose ranks make the same number of steps, and need not hold the same weights.
+    """A strategy whose ranks make the same number of steps, but may hold different weights.
 
-    The ranks measure how far apart they are right before they exchange, when the distance is largest. The sum is
-    computed while they train on, and read when the next measurement is due. So the record does not depend on which
-    rank was faster.
+    The consensus error is measured right before an exchange, when it is largest. The all-reduce for it overlaps with
+    training, and is read only when the next measurement is due. So the record does not depend on timing.
 
     Args:
         comm: the communicator of all ranks.
-        model: this rank's network.
-        agenda: when the ranks pause.
-        seed: the master seed.
-        consensus_every: steps between two measurements of how far apart the ranks are; None: never.
+        model: this rank's model.
+        pause_schedule: when the ranks pause.
+        seed: the run's seed.
+        consensus_every: steps between two measurements of the consensus error; None: never.
     """
 
     def __init__(
@@ -39,26 +38,26 @@ class InStep(Exchange):
         self._adding: tuple[Mean, torch.Tensor] | None = None
 
     def resume(self, epoch: int, step: int) -> None:
-        """Start training, or go on after a pause. Collective."""
+        """Start training, or resume after a pause. Collective."""
         super().resume(epoch, step)
         if self._survey is not None:
             self._survey.resume(step)
 
     def after_step(self, step: int) -> None:
-        """Measure how far apart the ranks are, if that is due; then call :meth:`meet`."""
+        """Measure the consensus error if that is due, then call :meth:`synchronize`."""
         if self._survey is not None:
             self._measure(self._survey, step)
         self.meet(step)
 
     def restructure(self, carry: Carry) -> None:
-        """Measure the cut network from now on."""
+        """Measure the pruned model from now on."""
         super().restructure(carry)
         if self._survey is not None:
-            self._survey.restructure()  # at rest, nothing has to be corrected
+            self._survey.restructure()  # after quiesce() there is no summand to replace
 
     @abstractmethod
     def meet(self, step: int) -> None:
-        """Exchange, if it is due after this step."""
+        """Exchange weights, if that is due after this step."""
 
     def quiesce(self) -> None:
         """Wait for the last measurement. Collective."""
@@ -69,7 +68,7 @@ class InStep(Exchange):
         if step % survey.every == 0:
             self._collect(survey)
         elif self._adding is not None:
-            self._adding[0].done()  # asking moves the mean on
+            self._adding[0].done()  # drives MPI's progress
         survey.due(step, step)
         self._add(survey.give(wait=True))  # in the same step on all ranks: means are matched by their order
 

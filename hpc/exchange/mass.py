@@ -1,24 +1,24 @@
-"""Masses: how much a rank's weights, or a message's, count in a mean (lambda in Blot 2018, algorithms 3 and 4).
+"""Push-sum weights: how much a rank's model, or a message, counts in a mean (lambda in Blot 2018, algorithms 3 and 4).
 
-Masses are integers, because halving and adding floats drifts. Counted in units, the masses of all ranks and of all
-messages under way add up to the whole exactly, however long a run is.
+They are integers, because repeatedly halving and adding floats drifts. So the weights of all ranks and of all messages
+in flight add up to exactly the initial total, however long the run. Records and checkpoints call them ``mass``.
 """
 
 from collections.abc import Sequence
 from typing import Final
 
 UNITS: Final = 1 << 40
-"""Units that each rank starts with: enough for forty halvings in a row, and fewer than 2^23 ranks fit into 63 bits."""
+"""Initial weight of each rank. It allows 40 halvings in a row, and the total of under 2^23 ranks fits into 63 bits."""
 
 LEAST: Final = 2
-"""Smallest mass that a rank can halve: neither half may be zero."""
+"""Smallest weight that can be split: neither half may be zero."""
 
 
 def halve(mass: int) -> tuple[int, int]:
-    """Return (the part that the sender keeps, the part that it gives away). The sender keeps the odd unit.
+    """Split a weight into (kept, sent). The sender keeps the odd unit.
 
     Raises:
-        ValueError: the mass is less than :data:`LEAST`.
+        ValueError: the weight is less than :data:`MIN_SPLIT_WEIGHT`.
     """
     if mass < LEAST:
         raise ValueError(f"a mass of {mass} cannot be halved; it must be at least {LEAST}")
@@ -27,18 +27,17 @@ def halve(mass: int) -> tuple[int, int]:
 
 
 def share(own: int, received: int) -> float:
-    """Return the part c of the received weights in ``w <- (1 - c) w + c w_s`` (Blot 2018, algorithm 4)."""
+    """Return c in ``w <- (1 - c) w + c w_s``, for two push-sum weights (Blot 2018, algorithm 4)."""
     return received / (own + received)
 
 
 def renormalise(masses: Sequence[int], whole: int) -> list[int]:
-    """Return masses in the same proportions that add up to ``whole`` exactly.
+    """Rescale weights so that they add up to exactly ``target``, by the largest remainder method.
 
-    Each is rounded down, and the units left over go to the largest remainders, the first of equal ones first. The
-    arithmetic is in integers: ranks that know the same masses get the same result.
+    Ties go to the lower index. The arithmetic is in integers, so all ranks get the same result.
 
     Raises:
-        ValueError: the masses add up to zero or less.
+        ValueError: the weights add up to zero or less.
     """
     total = sum(masses)
     if total <= 0:

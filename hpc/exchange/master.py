@@ -1,4 +1,7 @@
-"""Base class of the strategies with a master, from which workers request answers at their own pace."""
+"""Base class of the asynchronous strategies with a parameter server: Downpour and asynchronous EASGD.
+
+``messages/server_transport.py`` gives the order of their messages.
+"""
 
 from abc import abstractmethod
 from typing import Any, ClassVar, Final, Literal
@@ -22,29 +25,28 @@ from structlearn.hpc.exchange.messages.wire import Envelope, Letter, Message, no
 from structlearn.hpc.exchange.pace import OwnPace
 
 SLOTS: Final = 4
-"""Requests that the master can hold. More take memory; with fewer, workers that take answers slowly hold up others."""
+"""Requests that the server can hold at once. More cost memory; with fewer, a slow worker blocks the others."""
 
 
 class WithMaster(OwnPace):
-    """A strategy with a centre w_0 on rank 0. Workers exchange with it after every ``tau`` of their own steps.
+    """A strategy with a center variable w_0 on rank 0, which each worker contacts after every ``tau`` of its steps.
 
-    A worker sends its values as they are after that step, and trains on. It takes in the answer after the first step
-    that finds it there. A worker has one request at a time: if the last is not answered yet when the next is due, the
-    next is skipped and counted. The master answers requests in the order in which they come.
+    A worker sends its values after that step, and keeps training. It applies the reply after the first step at which it
+    has arrived. A worker has at most one request in flight: if the next is due before the reply, it is skipped and
+    counted. The server handles requests in order of arrival.
 
-    A message is a flat vector of two parts: the weights, and the statistics (float buffers: BatchNorm's running means
-    and variances). They are treated differently, because a statistic is a value and no sum of updates: added up over M
-    workers, changes of a variance overshoot, and can make it negative. So statistics only ever become weighted means of
-    statistics, at the master as in the workers.
+    A message is a flat vector with two parts: the weights, and the statistics (float buffers, such as BatchNorm's
+    running means and variances). A statistic is not a sum of updates: changes of a variance, added over M workers,
+    overshoot and can make it negative. So statistics are only ever averaged, on the server and on the workers.
 
-    The consensus network is w_0: it is evaluated, and it is the result of the run. A single rank trains by itself.
+    The consensus model, which is evaluated and is the run's result, is w_0. A single rank trains without any exchange.
 
     Args:
         comm: the communicator of all ranks.
-        model: this rank's network.
+        model: this rank's model.
         config: the section ``exchange``.
-        agenda: when the ranks pause.
-        seed: the master seed.
+        pause_schedule: when the ranks pause.
+        seed: the run's seed.
         deadline_s: longest wait for another rank, in seconds.
     """
 
@@ -74,10 +76,10 @@ class WithMaster(OwnPace):
         self._centre: torch.Tensor | None = None
         """w_0, flat, in host memory; only on rank 0."""
         self.events: list[tuple[str, int]] | None = None
-        """If a list is set here, it gets ("ask" or "take", the step before it) for each request and each answer."""
+        """If set to a list, collects ("ask", step) for each request and ("take", step) for each reply."""
 
     def _look(self) -> None:
-        """Read the layout of the network as it is now."""
+        """Read the layout of the current model."""
         weights = named_weights(self.model)
         self._weights = slices_of(list(weights.values()), 1)[0]
         self._untrained = Untrained(self.model)
@@ -86,21 +88,21 @@ class WithMaster(OwnPace):
         self._form = Form(keyed(self.model))
         self._weights_form = Form({(name, OWN): weight for name, weight in weights.items()})
 
-    # --- what a strategy defines -----------------------------------------------------------------------
+    # --- defined by subclasses -- -----------------------------------------------------------------------
 
     @abstractmethod
     def _answer(self, centre: Floats, message: Floats) -> None:
-        """Answer a request at the master: change the centre, and turn the request into its answer.
+        """On the server: update the center with a request, and overwrite the request with the reply.
 
-        Called by the thread that moves the messages, one request at a time. :meth:`_parts` splits both arguments.
+        Called by the progress thread, one request at a time. :meth:`_split_statistics` splits both arguments.
         """
 
     @abstractmethod
     def _take(self, weights: list[torch.Tensor], statistics: list[torch.Tensor]) -> None:
-        """Take in an answer, given as views in the shapes of the worker's own."""
+        """On a worker: apply a reply, given as views that match the worker's own."""
 
     def _base(self) -> torch.Tensor | None:
-        """Return the values from which weights are sent as differences; None if the weights themselves are sent."""
+        """Return the values to subtract from the weights before sending, or None to send the weights themselves."""
         return None
 
     def _parts(self, flat: Floats) -> tuple[Floats, Floats]:
@@ -110,7 +112,7 @@ class WithMaster(OwnPace):
     # --- one step --------------------------------------------------------------------------------------
 
     def after_step(self, step: int) -> None:
-        """Take in the master's answer, if it has come; send a request, if one is due."""
+        """Apply the server's reply if it has arrived, and send a request if one is due."""
         if self.comm.size == 1:
             return
         star = self._traffic
@@ -125,7 +127,7 @@ class WithMaster(OwnPace):
             star.pump()
 
     def attend(self) -> None:
-        """Serve the workers for a moment: all that a master does on a rank of its own."""
+        """Serve the workers briefly. A dedicated server rank does nothing else."""
         assert self._traffic is not None
         self._traffic.attend()
         self._measure(0)
@@ -163,14 +165,14 @@ class WithMaster(OwnPace):
     # --- pauses ----------------------------------------------------------------------------------------
 
     def quiesce(self) -> None:
-        """Wait until every request is answered, and every answer taken in. Collective."""
+        """Wait until every request has been handled, and every reply applied. Collective."""
         super().quiesce()
         if self._traffic is not None:
             self.counters.bytes_sent += self._traffic.bytes_sent
             self._traffic.bytes_sent = 0
 
     def restructure(self, carry: Carry) -> None:
-        """Cut the centre like the weights. No message is under way; new, shorter ones are set up at the next start."""
+        """Prune the center like the weights. Nothing is in flight; the next :meth:`resume` allocates new messages."""
         if self._traffic is not None:
             self._traffic.close()
             self._traffic = None
@@ -183,7 +185,7 @@ class WithMaster(OwnPace):
             self._centre = flat_of(carry(before.named(self._centre)), self._form, self._centre)
 
     def start_again(self) -> None:
-        """Take the centre from the new weights, when the messages are set up again."""
+        """Reinitialize the center from the new weights when the transport is reopened."""
         self._centre = None
 
     def _open(self) -> Star:
@@ -204,16 +206,16 @@ class WithMaster(OwnPace):
             self.comm.size,
             self._deadline_s,
             self._decide,
-            threaded=self._progress == "thread" and self.trains,  # a master on its own rank has nothing else to do
+            threaded=self._progress == "thread" and self.trains,  # a dedicated server polls inline
             box=box,
             desk=desk,
             slots=slots,
         )
 
-    # --- the consensus network -------------------------------------------------------------------------
+    # --- the consensus model ---------------------------------------------------------------------------
 
     def _agree(self, values: list[torch.Tensor]) -> None:
-        """Replace values by the centre."""
+        """Replace values by the center."""
         self.put_centre(self.state_dict(), values)
         buffer = self._flat_buffer(values)
         flat = buffer.pack(values)
@@ -222,11 +224,11 @@ class WithMaster(OwnPace):
         buffer.unpack(values)
 
     def _unite(self, values: list[torch.Tensor]) -> None:
-        """Replace values by their mean over the ranks that train: the centre has none."""
+        """Average over the workers: the center has no weight average."""
         self._mean_of_workers(values)
 
     def put_centre(self, state: dict[str, Any], values: list[torch.Tensor]) -> None:
-        """Copy the centre into values; a single rank has none. Updates that workers have not sent yet are not in it."""
+        """Copy the center, which excludes unsent updates, into values. A single rank has none."""
         if state["centre"] is not None:
             views = slices_of(values, 1)[0]
             centre = split(state["centre"], views)
@@ -234,7 +236,7 @@ class WithMaster(OwnPace):
                 copy_all(views, centre)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state, with the centre on rank 0. Called after :meth:`quiesce`, with no message under way."""
+        """Return the state, including the center on rank 0. Call :meth:`quiesce` first."""
         return {**super().state_dict(), "centre": self._centre}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -246,7 +248,7 @@ class WithMaster(OwnPace):
 
 
 def replace_non_finite(statistics: Floats, measured: Floats) -> None:
-    """Take a worker's statistics where the centre's are not finite: masks, and minima that start at inf."""
+    """Copy a worker's statistics wherever the center's are not finite: in masks, and in minima that start at inf."""
     np.copyto(statistics, measured, where=~np.isfinite(statistics))
 
 

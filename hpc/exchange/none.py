@@ -10,7 +10,7 @@ from structlearn.hpc.exchange.instep import InStep
 class NoExchange(InStep):
     """Baseline without exchange: each rank trains alone on its share of the batches.
 
-    The consensus network is rank 0's: a mean of networks that never exchanged anything would represent none of them.
+    The consensus model is rank 0's, because the mean of independently trained models is meaningless.
     """
 
     replicated: ClassVar[bool] = False
@@ -26,7 +26,7 @@ class NoExchange(InStep):
         buffer.unpack(values)
 
     def _merge_vectors(self, same: set[int]) -> None:
-        """Take rank 0's vectors of spectral norm, which belong to its weights."""
+        """Broadcast rank 0's spectral norm vectors, which match its weights."""
         if vectors := self._vectors():
             self._agree(vectors)
 

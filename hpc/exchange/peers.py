@@ -1,4 +1,4 @@
-"""The choice of the rank that a gossip message goes to."""
+"""Gossip topologies: which peer a message goes to."""
 
 import zlib
 from typing import Protocol
@@ -9,11 +9,11 @@ from structlearn.hpc.config.peers import read_matrix
 from structlearn.hpc.config.training import Gossip
 from structlearn.seeding import generator
 
-_BLOCK = 1024  # draws made at a time: a generator for every step would cost as much as a small step
+_BLOCK = 1024  # creating a generator in every step would cost as much as a small step
 
 
 class Peers(Protocol):
-    """Chooses the rank that a push goes to. Every choice is a pure function of its arguments."""
+    """Selects the receiver of a push, as a pure function of the arguments."""
 
     def choose(self, chance: float, pushes: int) -> int:
         """Return the receiver of push number ``pushes`` (from 0), given a number drawn from [0, 1)."""
@@ -44,7 +44,7 @@ class Ring:
 
 
 class Exponential:
-    """The ranks 1, 2, 4, ... places on, in turn: what one rank knows reaches all others in log2(size) pushes."""
+    """The ranks at distances 1, 2, 4, ... in turn: information reaches all ranks in log2(size) pushes."""
 
     def __init__(self, rank: int, size: int) -> None:
         self._rank, self._size = rank, size
@@ -63,12 +63,12 @@ class Drawn:
         self._edges = np.cumsum([row[rank] for rank in self._ranks])[:-1]
 
     def choose(self, chance: float, pushes: int) -> int:
-        """Return the rank in whose part of the summed probabilities the draw falls."""
+        """Return a rank by inverse transform sampling."""
         return self._ranks[int(np.searchsorted(self._edges, chance, side="right"))]
 
 
 def build(config: Gossip, rank: int, size: int) -> Peers:
-    """Return the choice of receivers that a configuration asks for."""
+    """Build the peer selector that a configuration names."""
     match config.peers:
         case "uniform":
             return Uniform(rank, size)
@@ -87,7 +87,7 @@ def digest(config: Gossip, size: int) -> int:
 
 
 class Draws:
-    """Random numbers of a rank for each step: pure functions of seed, rank and step, so there is no state to save."""
+    """A rank's random numbers for each step. They depend only on seed, rank and step, so there is no state to save."""
 
     def __init__(self, seed: int, rank: int) -> None:
         self._seed, self._rank, self._block = seed, rank, -1

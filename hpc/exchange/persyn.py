@@ -1,4 +1,4 @@
-"""Periodic synchronisation: now and then the weights are replaced by their mean (Blot 2018, algorithm 2)."""
+"""Local SGD (``persyn``): the weights are periodically averaged over all ranks (Blot 2018, algorithm 2)."""
 
 from fractions import Fraction
 from typing import TYPE_CHECKING, ClassVar
@@ -22,22 +22,22 @@ if TYPE_CHECKING:
 
 
 class PerSyn(InStep):
-    """Ranks train alone for some steps, then all take the mean of their weights and float buffers.
+    """Ranks train independently for some steps, then average their weights and float buffers.
 
     In the terms of Blot 2018, section 2.3.3.1, the frequency is ``rate``, or 1/tau, and the matrix K is the identity or
-    the mean. It is the mean after each step t where floor(t rate) grows: a function of t alone, so that all ranks meet,
-    and a resumed run finds its place.
+    the mean. Ranks average after each step t at which floor(t rate) increases. This depends only on t, so all ranks
+    agree, also after a resume.
 
-    ``momentum: keep``: each rank keeps its running averages, as in Blot 2018; ``mix``: they are averaged with the
-    weights; ``reset``: they become zero.
+    ``momentum: keep`` leaves the optimizer's running averages local, as in Blot 2018; ``mix`` averages them with the
+    weights; ``reset`` zeroes them.
 
     Args:
         comm: the communicator of all ranks.
-        model: this rank's network.
-        optimizer: its optimiser.
+        model: this rank's model.
+        optimizer: its optimizer.
         config: the section ``exchange``.
-        agenda: when the ranks pause.
-        seed: the master seed.
+        pause_schedule: when the ranks pause.
+        seed: the run's seed.
     """
 
     replicated: ClassVar[bool] = False
@@ -58,12 +58,12 @@ class PerSyn(InStep):
         self._buffer: Parcels | None = None
 
     def restructure(self, carry: Carry) -> None:
-        """Discard the buffer: the cut network needs another one."""
+        """Discard the buffer, which no longer fits the pruned model."""
         super().restructure(carry)
         self._buffer = None
 
     def meet(self, step: int) -> None:
-        """Take the mean, if it is due."""
+        """Average the weights, if that is due."""
         if int(step * self._rate) == int((step - 1) * self._rate) or self.comm.size == 1:
             return
         values = weights_and_buffers(self.model)
@@ -73,7 +73,7 @@ class PerSyn(InStep):
             values += running_averages(self._optimizer)
         elif self._momentum == "reset":
             forget(self._optimizer)
-        if self._buffer is None:  # made late: the optimiser has no state before its first step
+        if self._buffer is None:  # lazily: the optimizer has no state before its first step
             self._buffer = self._parcels(values)
             self._compare(self._buffer.numbers)
         self._average(self._buffer, values, "average weights")
@@ -84,7 +84,7 @@ class PerSyn(InStep):
         self.counters.bytes_sent += self._buffer.nbytes
 
     def _constants(self, values: list[Tensor]) -> list[Tensor]:
-        """Return the constants among values. BatchNorms that train are skipped, which saves most models a round."""
+        """Return the constants among values. Skipping BatchNorms in training mode saves most models a collective."""
         norms = [norm for norm in batch_norms(self.model).values() if norm.training]
         untrained = Untrained(self.model, (each for norm in norms for each in (norm.running_mean, norm.running_var)))
         return same_on_all_ranks([each for each in values if each in untrained], self.comm)

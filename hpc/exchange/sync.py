@@ -1,4 +1,7 @@
-"""Synchronous training: gradients are averaged at every step (Blot 2018, algorithm 1)."""
+"""Synchronous data-parallel training (``sync``), as in DDP: gradients are all-reduced in every step.
+
+See Blot 2018, algorithm 1.
+"""
 
 import time
 from collections.abc import Callable, Sequence
@@ -19,24 +22,23 @@ _MIB: Final = 2**20
 
 
 class Sync(Exchange):
-    """All ranks step with the mean of their gradients, so they hold one network at all times.
+    """All ranks step with the mean of their gradients, so their models stay identical.
 
-    Each rank's gradient is the mean over its mini-batch, and all mini-batches are of one size b; the mean over
-    W ranks is then the gradient of the mean loss over the global batch of W b samples. W ranks with batch b
-    therefore follow one rank with batch W b, to rounding.
+    Each rank's gradient is the mean over its mini-batch, and all mini-batches have the same size b. The mean over
+    W ranks is then the gradient of the mean loss over the global batch of W b samples. So W ranks with batch b match
+    one rank with batch W b, up to rounding.
 
-    A hook on each parameter tells :class:`Buckets` that its gradient is there, in every ``backward`` on this network.
-    Code that needs gradients for another purpose calls ``torch.autograd.grad``, which runs no hooks. A single rank has
-    no hooks.
+    A hook on each parameter notifies the :class:`GradientReducer` in every ``backward`` on this model. Code that needs
+    gradients for another purpose calls ``torch.autograd.grad``, which runs no hooks. A single rank has no hooks.
 
     Args:
         comm: the communicator of all ranks.
-        model: this rank's network.
-        agenda: when the ranks pause.
+        model: this rank's model.
+        pause_schedule: when the ranks pause.
         config: the section ``exchange``.
-        beside: returns other tensors that are summed over all ranks in every step, after the gradients: the likelihoods
-            of Alrao's heads. The ranks hold one network, and the posterior over its heads is part of it, so there is
-            not one for each rank. (Other strategies mix it like the weights.)
+        extra_sums: returns further tensors to sum over ranks in every step, after the gradients: the likelihoods of
+            Alrao's heads. The posterior over the heads is part of the model, so it must be the same on all ranks.
+            (Other strategies mix it like the weights.)
     """
 
     replicated: ClassVar[bool] = True
@@ -54,12 +56,12 @@ class Sync(Exchange):
         self._buckets: Buckets | None = None
         self._hooks: list[Any] = []
         self.whole = True
-        """Whether each gradient of the last step was sent in one piece; else some came late, in a second round."""
+        """Whether the last step needed only one round, that is, no gradient arrived late."""
         if comm.size > 1:
             self._hook()
 
     def _hook(self) -> None:
-        """Register a hook on each parameter that reports when its gradient is there."""
+        """Register a hook on each parameter that reports when its gradient is ready."""
         parameters = [parameter for parameter in self.model.parameters() if parameter.requires_grad]
         limit, payload = int(self._config.bucket_mb * _MIB), getattr(torch, self._config.payload)
         self._buckets = Buckets(self.comm, parameters, limit, payload)
@@ -72,17 +74,17 @@ class Sync(Exchange):
         self._hooks = []
 
     def show_gradients(self, look: Look) -> None:
-        """Show this rank's gradients of the present step before they are averaged. A single rank shows none."""
+        """Pass this step's local gradients to ``observer`` before they are averaged. Does nothing on a single rank."""
         if self._buckets is not None:
             self._buckets.look = look
 
     def before_backward(self, *, last: bool) -> None:
-        """Let gradients leave only in the last backward pass of a step: before it, more is added to them."""
+        """Send gradients only in the last backward pass of a step; earlier passes accumulate, as in DDP's no_sync."""
         if self._buckets is not None:
             self._buckets.complete = last
 
     def after_backward(self) -> None:
-        """Wait for the mean gradients. A parameter that took no part on this rank contributes zero."""
+        """Wait for the averaged gradients. A parameter that was unused on this rank contributes zero."""
         if self._buckets is None:
             return
         start = time.perf_counter()
@@ -99,15 +101,15 @@ class Sync(Exchange):
         self.counters.bytes_sent += rounds * self._buckets.nbytes
 
     def after_step(self, step: int) -> None:
-        """Do nothing: the ranks hold one network already."""
+        """Do nothing: the models are already identical."""
 
     def close(self) -> None:
-        """End the exchange, and remove the hooks from the network. Collective."""
+        """Shut down, and remove the hooks from the model. Collective."""
         super().close()
         self._unhook()
 
     def restructure(self, carry: Carry) -> None:
-        """Make new buckets and hooks for the gradients of the cut network."""
+        """Rebuild the buckets and hooks for the pruned model."""
         super().restructure(carry)
         if self.comm.size > 1:
             self._unhook()

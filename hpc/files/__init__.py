@@ -1,1 +1,1 @@
-"""Files that a run writes and reads: its record, checkpoints, signs of life and lock."""
+"""Files that a run writes and reads: its record, checkpoints, heartbeats, lock and done marker."""

@@ -1,20 +1,29 @@
-"""Checkpoints: one file for each rank, and a manifest that is written last.
+"""Sharded checkpoints: one file per rank, and a manifest that commits them.
 
     checkpoints/step-000000120-epoch-00004/shared.h5       state shared by all ranks, written by rank 0
     checkpoints/step-000000120-epoch-00004/rank-0000.h5    state of one rank
     checkpoints/step-000000120-epoch-00004/manifest.json   written last: it marks the checkpoint as complete
-    checkpoints/0f3a6b9c2d51.yaml                          a configuration that the run had before, by its run_id
+    checkpoints/0f3a6b9c2d51.yaml                          an earlier configuration of the run, by its run_id
 
-Names sort in the order of writing. If a run goes on with another number of ranks or a changed configuration, steps may
-restart at a lower number. The names then begin with step-r and a number that grows each time: step-r00001-. Sorted by
-steps alone, a run that has got more ranks would remove its newest checkpoint, and resume from an older one.
+Names sort in the order of writing. If a run resumes with another world size or a changed configuration, its step count
+may drop. Names then get a prefix that increases each time: step-r00001-. If they were sorted by step alone, a run that
+gained ranks would delete its newest checkpoint, and resume from an older one.
 
-A file is written under a temporary name, synced to the disk (fsync) and renamed; then the rename is synced. The
-manifest holds checksums of every byte of the other files, and one of itself. Loading takes the newest checkpoint that
-is intact on every rank, and reports which ones it passed over and why.
+Order of events in a save:
 
-While the run goes on, a thread of each rank writes its files from a copy of the state. That of rank 0 adds the manifest
-once it has the receipts of all others. One checkpoint is under way at most, so there is one copy.
+1. Every rank finishes the previous save, so only one is in flight, and hands a snapshot of its state to its writer
+   thread. ``async_save`` returns here.
+2. Each writer writes its files under temporary names, fsyncs and renames them, and fsyncs the folder.
+3. The writers of ranks 1, 2, ... each leave a shard marker with the checksums of their files. They may not call MPI.
+4. Rank 0's writer polls for all markers, removes them, and writes the manifest atomically. This is the commit.
+5. It deletes the oldest checkpoints, each manifest first.
+6. In ``wait_for_save`` the ranks all-gather their writers' errors, first for step 2 and then for step 4. After an
+   error the checkpoint is discarded, and every rank raises. If the file system has not shown all markers by then, the
+   checksums are all-gathered instead, and rank 0 commits with those.
+
+The manifest holds checksums of every byte of the other files, and of itself. Loading takes the newest checkpoint that
+is intact on every rank, and reports which ones it skipped and why. Checkpoints hold only plain values and tensors, so
+loading one never runs code.
 """
 
 import errno
@@ -55,34 +64,34 @@ class Loaded:
     read: Callable[[int], Any]
     """Reads the state of one of these ranks."""
     passed_over: tuple[str, ...] = ()
-    """Newer checkpoints that were damaged, one sentence each."""
+    """One message for each newer checkpoint that could not be used."""
     run_id: str = ""
-    """Names the configuration that the run had when it wrote the checkpoint."""
+    """Identifies the configuration with which the checkpoint was written."""
 
 
 @dataclass(frozen=True)
 class _UnderWay:
-    """A checkpoint that this rank's writer has been given."""
+    """A checkpoint that has been submitted to this rank's writer thread."""
 
     folder: Path
     step: int
     written: Future[dict[str, Any]]
-    """Entries of this rank's files."""
+    """The manifest entries of this rank's files."""
     completed: Future[bool] | None
-    """Whether the manifest is written; on rank 0."""
+    """Whether the manifest was written; None except on rank 0."""
     enough: threading.Event
-    """Ends the wait for receipts."""
+    """Ends the wait for shard markers."""
 
 
 class Checkpoints:
-    """The checkpoints of one run. Methods are collective, unless they say otherwise.
+    """Saves and loads the checkpoints of one run. Methods are collective unless they say otherwise.
 
     Args:
         folder: the run's ``checkpoints`` folder.
-        comm: the ranks.
-        run_id: names the configuration; a checkpoint of another one is refused, unless the run had that one before.
-        keep: how many of the newest complete checkpoints stay.
-        tell: called on rank 0 with a sentence the user should read.
+        comm: the communicator.
+        run_id: identifies the configuration. Checkpoints of another one are refused, unless the run had it earlier.
+        keep: how many of the newest complete checkpoints to keep.
+        notify: called on rank 0 with a message for the user.
         deadline_s: longest wait for the disk.
     """
 
@@ -102,21 +111,21 @@ class Checkpoints:
 
     @property
     def failed(self) -> bool:
-        """Whether this rank has failed to write the checkpoint under way: :meth:`finish` raises. Not collective."""
+        """Whether this rank's pending write has failed, so that :meth:`wait_for_save` will raise. Not collective."""
         return self._under_way is not None and self._writer.failed
 
     def save(self, step: int, epoch: int, shared: Any, own: Any, resized: int = 0) -> None:
-        """Write a checkpoint; returns when it is on the disk and complete on every rank.
+        """Write a checkpoint, and block until it is committed.
 
         Args:
             step: steps made.
-            epoch: epochs finished, evaluation included.
+            epoch: epochs finished, including their evaluation.
             shared: state shared by all ranks; rank 0 writes it.
             own: this rank's state.
-            resized: grows each time that the run continues with another number of ranks or a changed configuration.
+            resized: increases whenever the run resumes with another world size or a changed configuration.
 
         Raises:
-            RunError: on every rank, when one of them could not write. Older checkpoints are untouched.
+            RunError: on every rank, if any rank could not write. Older checkpoints are untouched.
         """
         self.finish()
         self._copies = {}
@@ -127,9 +136,9 @@ class Checkpoints:
             self.leave(0.0)
 
     def begin(self, step: int, epoch: int, shared: Any, own: Any, resized: int = 0) -> None:
-        """Have a checkpoint written in the background, as by :meth:`save`; returns when the state is copied.
+        """Like :meth:`save`, but return once the state is copied, and write in the background.
 
-        It first waits for the checkpoint before, and raises the errors of that one.
+        It first waits for the previous checkpoint, and raises any error from that.
         """
         self.finish()
         for name, state in self._files(shared, own).items():
@@ -137,12 +146,12 @@ class Checkpoints:
         self._submit(step, epoch, resized, self._copies)
 
     def finish(self) -> None:
-        """Wait until the checkpoint under way, if there is one, is complete. Raises RunError as :meth:`save` does."""
+        """Wait until the pending checkpoint, if any, is committed. Raises RunError like :meth:`save`."""
         if (job := self._under_way) is None:
             return
         self._agree(job, job.written, "write a checkpoint")
         job.enough.set()
-        if not self._agree(job, job.completed, "complete a checkpoint"):  # the file system shows receipts late
+        if not self._agree(job, job.completed, "complete a checkpoint"):  # the markers were not visible yet
             everyone = self._comm.gather(job.written.result(), "list the files of a checkpoint")
             files = {name: entry for entries in everyone for name, entry in entries.items()}
             commit = partial(self._commit, job.folder, job.step, files)
@@ -150,10 +159,10 @@ class Checkpoints:
         self._under_way = None
 
     def leave(self, patience_s: float = 1.0) -> None:
-        """Let the checkpoint under way become complete if it can, and end the thread. Not collective; raises nothing.
+        """Let the pending checkpoint commit if it can, and stop the writer thread. Not collective; never raises.
 
         Args:
-            patience_s: longest wait for other ranks, which may be lost, once this one's files are written.
+            timeout_s: longest wait for other ranks, which may have failed, after this rank's files are written.
         """
         if (job := self._under_way) is not None:
             with suppress(Exception):
@@ -166,10 +175,10 @@ class Checkpoints:
         self._writer.close()
 
     def load(self, unfit: Callable[[Loaded], str] = lambda _: "") -> Loaded | None:
-        """Load the newest checkpoint that is intact on every rank; None if no complete one was ever written.
+        """Load the newest checkpoint that is intact on every rank; None if none was ever committed.
 
         Args:
-            unfit: returns why a run cannot go on from an intact checkpoint; empty if it can.
+            why_unusable: returns why the run cannot resume from an intact checkpoint, or "" if it can.
 
         Raises:
             RunError: there are checkpoints, but none is intact, or they belong to another run.
@@ -193,10 +202,10 @@ class Checkpoints:
     def read_shared(self) -> tuple[Any, tuple[str, ...]] | None:
         """Read the shared state from the newest checkpoint in which it is intact; None if there is no checkpoint.
 
-        For programs that only read: it needs no other rank, and changes nothing in the folder.
+        For read-only tools: it needs no other rank, and changes nothing in the folder.
 
         Returns:
-            The state, and the newer checkpoints that are damaged, one sentence each.
+            The state, and one message for each newer checkpoint that is damaged.
 
         Raises:
             RunError: there are checkpoints, but none is intact, or they belong to another run.
@@ -214,7 +223,7 @@ class Checkpoints:
             raise RunError(self._none_whole(names, passed_over))
         return None
 
-    # --- a checkpoint under way ------------------------------------------------------------------------
+    # --- the pending checkpoint ------------------------------------------------------------------------
 
     def _files(self, shared: Any, own: Any) -> dict[str, Any]:
         """Return the states that this rank writes, by the names of their files."""
@@ -238,7 +247,7 @@ class Checkpoints:
         self._under_way = _UnderWay(folder, step, written, completed, enough)
 
     def _agree(self, job: _UnderWay, future: Future[Any] | None, what: str) -> bool:
-        """Wait for the writers of all ranks, and return whether rank 0's has a result. If one has failed, all raise."""
+        """Wait for a job of every rank's writer, and return whether rank 0's result is true. All raise if one fails."""
         problem, result = None, None
         try:
             result = future and self._writer.wait(future)
@@ -271,7 +280,7 @@ class Checkpoints:
             confirm()
             temporary.replace(path)
         except BaseException:
-            confirm()  # the name may be another run's by now
+            confirm()  # another run may own the folder by now
             temporary.unlink(missing_ok=True)
             raise
         sync_folder(path.parent)
@@ -294,11 +303,11 @@ class Checkpoints:
         sync_folder(self._folder)
         try:
             self._prune()
-        except OSError as error:  # not as an error of writing, for which the new checkpoint would be discarded
+        except OSError as error:  # an OSError would count as a failed write, and discard the new checkpoint
             raise RunError(f"{self._folder}: an old checkpoint cannot be removed ({error}); remove it") from error
 
     def _try(self, folder: Path) -> tuple[Loaded | None, str | None]:
-        """Return a checkpoint, or what is wrong with this rank's part. Raises RunError if it is of another run."""
+        """Return (checkpoint, None), or (None, the damage to this rank's part). Raises RunError for another run's."""
         try:
             manifest = _read_manifest(folder / MANIFEST)
             self._refuse_foreign(manifest, folder)

@@ -1,4 +1,4 @@
-"""A model's state as safetensors holds it: dense tensors by name, and text."""
+"""Conversion of a ``state_dict`` to and from what safetensors can store: named dense tensors and text metadata."""
 
 import json
 from collections.abc import Mapping
@@ -14,7 +14,7 @@ NESTED: Final = "structlearn.nested"
 
 
 def to_flat_state(state: Mapping[str, Any]) -> tuple[dict[str, Tensor], dict[str, str]]:
-    """Return the tensors and the metadata for a `state_dict`. What safetensors cannot hold is split into parts."""
+    """Return the tensors and the metadata for a `state_dict`. Unsupported values are split into dense parts."""
     nested = {name: value for name, value in state.items() if not _is_supported(value)}
     skeleton, parts = flatten(nested)
     tensors = {name: value for name, value in state.items() if name not in nested} | parts
@@ -32,7 +32,7 @@ def from_flat_state(tensors: dict[str, Tensor], metadata: Mapping[str, str]) -> 
 
 
 def _is_supported(value: Any) -> bool:
-    """Return whether the installed safetensors holds a value as it is; newer versions know complex64."""
+    """Return whether the installed safetensors can store a value directly; newer versions support complex64."""
     from safetensors.torch import save
 
     if not isinstance(value, Tensor) or value.layout != torch.strided:

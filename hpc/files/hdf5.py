@@ -1,9 +1,9 @@
-"""Writing of HDF5 files to a disk that may be full.
+"""Creation of HDF5 files on a disk that may be full. Nothing else lets the HDF5 library write.
 
 The HDF5 library does not survive a failed write: h5py raises RuntimeError instead of OSError, complains about every
-open object, and the process may crash when it ends (seen with HDF5 2.0). So HDF5 does not use its own driver, but
-writes through a file object whose writes never fail. The first error is kept, and raised once HDF5 is done. This costs
-nothing: h5py passes its buffers without a copy.
+open object, and the process may crash at exit (seen with HDF5 2.0). So HDF5 writes through a file object whose writes
+never fail, instead of its own driver. The first error is stored, and raised once HDF5 is done. This is free: h5py
+passes its buffers without a copy.
 """
 
 import os
@@ -19,16 +19,16 @@ from structlearn.hpc.files.packed import append
 
 @contextmanager
 def new_file(path: Path, newest: str = "v110", packed: IO[bytes] | None = None) -> Iterator[Any]:
-    """Open a new HDF5 file for writing; it is on the disk when the context ends.
+    """Create an HDF5 file, and fsync it when the context exits.
 
     Args:
         path: the file's path.
         newest: the newest HDF5 version that may be needed to read the file. Objects created here need 1.10; copied
             objects may need a later one.
-        packed: holds the packed copy to append (`packed.py`) by the time the context ends.
+        packed: holds the packed copy to append (`record_packed_copy.py`) by the time the context exits.
 
     Raises:
-        OSError: the file cannot be written (a full disk, for instance), or it exists. A part already written stays.
+        OSError: the file exists, or cannot be written (a full disk, for instance). A partial file is left behind.
     """
     with path.open("x+b", buffering=0) as raw:
         file = _Unfailing(raw)

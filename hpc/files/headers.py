@@ -1,10 +1,10 @@
-"""The bytes that make an HDF5 file of contiguous arrays: its superblock, and a header for each dataset and group.
+"""A minimal HDF5 writer for contiguous arrays: the superblock, and a header for each dataset and group.
 
-The structures are those of the HDF5 File Format Specification 3.0, whose sections are named below: superblock 0, object
-headers 1, groups of link messages. They have no checksums; a checkpoint has its own.
+The structures follow the HDF5 File Format Specification 3.0, whose sections are cited below: superblock version 0,
+object headers version 1, groups as link messages. They have no checksums; a checkpoint has its own.
 
-Rejected: h5py. It takes 0.3 ms for each dataset, however small, and holds the interpreter's lock and its own meanwhile:
-a thread that writes with it stops the training.
+h5py is not used because it takes 0.3 ms per dataset, however small, and holds the GIL and its own lock meanwhile. A
+background thread that wrote with it would stall training.
 """
 
 from collections.abc import Mapping
@@ -21,11 +21,11 @@ _SUPERBLOCK, _HEAP = 96, 4096
 _DATASPACE, _LINK_INFO, _DATATYPE, _FILL, _LINK, _LAYOUT, _GROUP_INFO, _ATTRIBUTE = 1, 2, 3, 5, 6, 8, 10, 12
 """Types of messages (IV.A.2)."""
 _MOST: Final = 65_000
-"""Members of a group, and bytes of a name: headers count in 16 bits."""
+"""Limit on the members of a group and the bytes of a name: headers use 16-bit counts."""
 
 
 class Frame(NamedTuple):
-    """The bytes before and after the arrays of a file, which follow each other without a gap, and each one's offset."""
+    """The bytes before and after a file's arrays, which are stored back to back, and each array's offset."""
 
     before: bytes
     after: bytes
@@ -33,13 +33,13 @@ class Frame(NamedTuple):
 
 
 def frame(arrays: Mapping[str, npt.NDArray[Any]], group: str, form: str, version: int) -> Frame:
-    """Return what surrounds arrays of integers or floats in an HDF5 file.
+    """Build the HDF5 metadata that surrounds arrays of integers or floats.
 
     Args:
-        arrays: the datasets by their paths, in the order of the file.
-        group: a group at the root that is there even without members.
-        form: the root's attribute ``format``, a short text.
-        version: the root's attribute ``version``.
+        arrays: the datasets by path, in file order.
+        group: a top-level group that exists even if it is empty.
+        format_name: the root attribute ``format``, a short string.
+        version: the root attribute ``version``.
 
     Raises:
         TypeError: a group has too many members, or a name is too long.
@@ -110,7 +110,7 @@ def _link(name: str) -> tuple[bytes, bytes]:
 
 @lru_cache(maxsize=1024)
 def _dataset(dtype: np.dtype[Any], shape: tuple[int, ...]) -> bytes:
-    """Return the header of a contiguous dataset, but for its last 22 bytes: address, size and padding (IV.A.2.i)."""
+    """Return a contiguous dataset's header without its last 22 bytes: address, size and padding (IV.A.2.i)."""
     return _header(
         _message(_DATASPACE, _dataspace(shape)),
         _message(_DATATYPE, _datatype(dtype)),
@@ -136,7 +136,7 @@ def _datatype(dtype: np.dtype[Any]) -> bytes:
 
 @lru_cache(maxsize=1)
 def _attributes(form: bytes, version: int) -> tuple[bytes, tuple[bytes, bytes]]:
-    """Return the global heap (III.E), in which a text of variable length lies, and the two attributes."""
+    """Return the global heap (III.E), which stores the variable-length string, and the two root attributes."""
     heap = b"GCOL" + pack("<B3xQH6xQ", 1, _HEAP, 1, len(form)) + _padded(form)
     heap += pack("<8xQ", _HEAP - len(heap))  # the rest is free
     text = pack("<BBBxI", 0x19, 1, 1, 16) + _datatype(np.dtype("u1"))

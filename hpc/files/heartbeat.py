@@ -1,7 +1,7 @@
-"""Signs of life: ``status.json`` for the run, ``logs/rank-0000.json`` for each rank.
+"""Heartbeats: ``status.json`` for the run, and ``logs/rank-0000.json`` for each rank.
 
-A rank that has waited too long for another reads the files of all ranks, and reports what each did last. While a rank
-writes no heartbeat, a thread adds samples of its stack to its file: they tell a rank that hangs from those that wait.
+A rank that times out reads the files of all ranks, and reports what each did last. While a rank writes no heartbeat, a
+thread adds samples of its stack to its file. These distinguish a rank that hangs from those that wait for it.
 """
 
 import contextlib
@@ -21,14 +21,14 @@ from structlearn.hpc.config.folder import LOGS, STATUS, write_atomically
 EVERY_S: Final = 5.0
 SPACING_S: Final = 0.5
 BURST: Final = 8
-"""The status is written once in SPACING_S on average, and BURST times in a row at most: the pauses of an epoch."""
+"""The status is rate-limited to one write per spacing on average, with bursts this long for the pauses of an epoch."""
 GONE: Final = "that process is gone"
 _WRITING: Final = threading.Lock()
 """Keeps a stack sample from replacing a newer heartbeat."""
 
 
 class Heartbeat:
-    """Writes the signs of life of one rank, at most every few seconds.
+    """Writes one rank's heartbeat, at most every few seconds.
 
     Args:
         run_dir: the run's folder.
@@ -48,17 +48,17 @@ class Heartbeat:
         }
         self._next = 0.0
         self._spent = 0.0
-        """Time until which the statuses so far would have lasted, SPACING_S each."""
+        """State of the rate limit: the time until which the status writes so far have used up their budget."""
 
     def due(self) -> bool:
-        """Return whether the next sign of life is due. In most steps, this check is the only cost."""
+        """Return whether the next heartbeat is due. In most steps, this check is the only cost."""
         return time.monotonic() >= self._next
 
     def beat(self, state: str, doing: str, **progress: Any) -> None:
-        """Write a sign of life: the run's ``state`` and what this rank is ``doing``.
+        """Write a heartbeat with the run's ``state`` and what this rank is ``doing``.
 
-        Where epochs are very short, the status leaves some out. A rank's own file leaves none out if there are other
-        ranks, which tell by it where this one was lost.
+        With very short epochs, status updates are throttled. The per-rank file is not throttled if there are other
+        ranks, because they use it to report where this rank failed.
         """
         clock = time.monotonic()
         spared = self._spent - clock > (BURST - 1) * SPACING_S
@@ -69,7 +69,7 @@ class Heartbeat:
             return
         now = {"heartbeat": time.time(), "doing": doing, **progress}
         mine = {"rank": self._rank, "pid": self._facts["pid"], "host": self._facts["host"], **now}
-        # A disk that is full this moment must not end the training; the next checkpoint will say so if it still is.
+        # A briefly full disk must not end training. The next checkpoint reports it if it is still full.
         with contextlib.suppress(OSError):
             with _WRITING:
                 _write_sign(self._run_dir, mine)
@@ -85,12 +85,12 @@ class Heartbeat:
 
 
 def rank_file(run_dir: Path, rank: int) -> Path:
-    """Return the file for a rank's signs of life."""
+    """Return the path of a rank's heartbeat file."""
     return run_dir / LOGS / f"rank-{rank:04d}.json"
 
 
 def announce(run_dir: Path, rank: int, size: int) -> None:
-    """Replace this rank's heartbeat of an earlier start; rank 0 also removes those of ranks that are gone."""
+    """Replace this rank's heartbeat from an earlier attempt. Rank 0 also removes those of surplus ranks."""
     (run_dir / LOGS).mkdir(exist_ok=True)
     process = {"rank": rank, "pid": os.getpid(), "host": socket.gethostname()}
     _write_sign(run_dir, {**process, "heartbeat": time.time(), "doing": "setting up"})
@@ -99,11 +99,11 @@ def announce(run_dir: Path, rank: int, size: int) -> None:
 
 
 def add_sample(run_dir: Path, rank: int, silent_s: float, describe: Callable[[], tuple[str, bool]]) -> None:
-    """Add what this process is doing to its heartbeat file, if its last heartbeat is older than `silent_s`.
+    """Add a stack sample to this process's heartbeat file, if its last heartbeat is older than `silent_s`.
 
     Args:
         run_dir: the run's folder.
-        rank: the rank that this process started as. It has another after the loss of a rank.
+        rank: this process's rank at launch. It changes after a rank failure.
         silent_s: in seconds.
         describe: returns what the process is doing, and whether it is waiting for other ranks.
     """
@@ -132,7 +132,7 @@ def _is_own(sign: dict[str, Any]) -> bool:
 
 
 def forget_from(run_dir: Path, size: int) -> None:
-    """Remove the signs of life of ranks from number ``size`` on: there are fewer now."""
+    """Remove the heartbeat files of ranks ``size`` and above, after the world size has shrunk."""
     confirm()
     for path in (run_dir / LOGS).glob("rank-*.json"):
         if int(path.stem.removeprefix("rank-")) >= size:
@@ -140,20 +140,20 @@ def forget_from(run_dir: Path, size: int) -> None:
 
 
 def signs(run_dir: Path) -> list[dict[str, Any]]:
-    """Return the last sign of life of every rank, in the order of ranks."""
+    """Return every rank's last heartbeat, in rank order."""
     return [sign for path in sorted((run_dir / LOGS).glob("rank-*.json")) if (sign := _read_sign(path))]
 
 
 def doing(sign: dict[str, Any]) -> str:
-    """Describe what a rank did at the time of a sign of life, and in which step."""
+    """Describe what a rank was doing at a heartbeat, and at which step."""
     place = f"step {sign['step']}" if "step" in sign else "start"
     return f"{sign['doing']} at {place}"
 
 
 def unresponsive(run_dir: Path, rank: int, size: int, deadline_s: float) -> list[int]:
-    """Return the ranks that a rank has waited for until its deadline: the silent ones that are not waiting themselves.
+    """Return the ranks that caused this rank's timeout: those that are silent, and not waiting themselves.
 
-    If none of them has been silent for long, those that are still working are too slow.
+    If none has been silent for long, return all that are still working: they are too slow.
     """
     now, found = time.time(), {sign["rank"]: sign for sign in signs(run_dir)}
     silence = {
@@ -171,15 +171,15 @@ def _sample(sign: dict[str, Any], now: float, deadline_s: float) -> dict[str, An
 
 
 def last_seen(run_dir: Path, clock: Callable[[], float] = time.time, *, deadline_s: float = math.inf) -> str:
-    """Describe what every rank did last, for the error of a rank that has waited too long.
+    """Describe what every rank did last, for a timeout error.
 
-    Ranks that this machine knows to be stopped or gone come first, and those that wait for others last. Among equals,
-    the one that has been silent for longest comes first.
+    Ranks that are known to be stopped or gone come first, and those that wait for others last. Ties are sorted by
+    decreasing time since the last heartbeat.
     """
     seen, found = [], signs(run_dir)
     begun = any(map(_is_own, found))
     for sign in found:
-        ago, trouble = clock() - sign["heartbeat"], _trouble(sign) if begun else ""  # else signs of an earlier start
+        ago, trouble = clock() - sign["heartbeat"], _trouble(sign) if begun else ""  # else from an earlier attempt
         text = f"rank {sign['rank']} ({sign['host']}, pid {sign['pid']}): {doing(sign)}, {ago:.0f} s ago"
         sample = _sample(sign, clock(), deadline_s)
         if trouble or sample:
@@ -190,7 +190,7 @@ def last_seen(run_dir: Path, clock: Callable[[], float] = time.time, *, deadline
 
 
 def _trouble(sign: dict[str, Any]) -> str:
-    """Return why a rank on this machine cannot continue, as far as Linux knows; else an empty text."""
+    """Return why a rank on this machine cannot continue, according to /proc; "" if there is no known reason."""
     if sign["host"] != socket.gethostname() or not Path("/proc/self/stat").exists():
         return ""
     try:

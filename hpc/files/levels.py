@@ -1,4 +1,4 @@
-"""The record's group /sparsity."""
+"""The record's groups that are not plain tables of fixed columns."""
 
 from collections.abc import Mapping
 from typing import Any, Final
@@ -11,7 +11,7 @@ BY_LAYER: Final = {"kept": np.int64, "live": np.int64, "guarded": np.int64, "fac
 
 
 class SparsityTable:
-    """The weights that each layer has kept, level by level."""
+    """The group /sparsity: the number of weights that each layer keeps, at each sparsity level."""
 
     def __init__(self) -> None:
         self.weights: dict[str, int] = {}

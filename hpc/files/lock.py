@@ -17,14 +17,14 @@ from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.output import say
 
 _marks: Final[dict[Path, str]] = {}
-"""The mark in the lock file of each folder that this rank trains in. It stays when another rank becomes rank 0."""
+"""The token in the lock file of each folder that this rank trains in. It is kept when another rank becomes rank 0."""
 
 
 @contextmanager
 def alone_in(run_dir: Path, comm: Communicator) -> Iterator[None]:
     """Lock the run folder: two runs in one folder would overwrite each other's checkpoints.
 
-    If the run is suspended and another takes the folder, each rank ends before its next write.
+    If the run is suspended and another takes over the folder, each rank exits before its next write.
     """
     with ExitStack() as stack:
         lease, folder = None, run_dir.absolute()
@@ -46,10 +46,10 @@ def alone_in(run_dir: Path, comm: Communicator) -> Iterator[None]:
 
 
 def _lock(lease: Lease | None, run_dir: Path, comm: Communicator, patience_s: float = 10.0) -> str:
-    """Have rank 0 take the lock, and return the mark of this start. Collective.
+    """Acquire the lock on rank 0, and return this attempt's token on all ranks. Collective.
 
-    It tries for a while: a killed run needs a moment to release its lock. The ranks meet after each attempt, for the
-    wait for a silent owner may be longer than their deadline.
+    It retries for a while, because a killed run needs a moment to release its lock. The ranks synchronize after each
+    try, because waiting out a silent owner may take longer than their deadline.
     """
     began = alive = time.monotonic()
     told = False
@@ -76,7 +76,7 @@ def _lock(lease: Lease | None, run_dir: Path, comm: Communicator, patience_s: fl
 
 
 def _new_mark(descriptor: int) -> str:
-    """Write a new mark over the old one: the ranks of a replaced run must never find the file empty."""
+    """Overwrite the token in place: the ranks of a replaced run must never find the file empty."""
     mark = secrets.token_hex(8)
     os.truncate(descriptor, os.write(descriptor, mark.encode()))
     os.fsync(descriptor)
@@ -84,7 +84,7 @@ def _new_mark(descriptor: int) -> str:
 
 
 def _end_if_replaced(run_dir: Path, mark: str, lease: Lease | None) -> None:
-    """End this process if its run has lost the folder. An exception would clean up the other run's files on its way."""
+    """Exit if this run has lost the folder. Raising would run cleanup code that deletes the other run's files."""
     found = _read(run_dir)
     if found and (found != mark or (lease is not None and not lease.kept())):
         say(
@@ -96,9 +96,9 @@ def _end_if_replaced(run_dir: Path, mark: str, lease: Lease | None) -> None:
 
 
 def _share(run_dir: Path, mark: str, comm: Communicator, patience_s: float = 10.0) -> None:
-    """Check that every rank sees the folder of rank 0: a checkpoint spread over several nodes is useless.
+    """Check that every rank sees rank 0's folder: a checkpoint spread over node-local disks is useless.
 
-    It compares what rank 0 has just written, not the folder's inode number, which a network file system may change.
+    It compares the token that rank 0 has just written, not the inode number, which a network file system may change.
     """
     until = time.monotonic() + (patience_s if comm.rank else 0.0)
     seen = _read(run_dir)

@@ -1,4 +1,4 @@
-"""Files of masks: ``masks/level-00.safetensors``, with a tensor of true and false for each layer."""
+"""Sparsity mask files: ``masks/level-00.safetensors``, with one boolean tensor per layer."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -24,7 +24,7 @@ def write(run_dir: Path, level: int, masks: Mapping[str, Tensor]) -> None:
 
 
 def read(file: str) -> dict[str, Tensor]:
-    """Return the masks in a file. Raises ConfigError if it is none."""
+    """Load the masks in a file. Raises ConfigError if it cannot be read."""
     from safetensors import SafetensorError
     from safetensors.torch import load_file
 

@@ -1,9 +1,9 @@
-"""The packed copy that follows the HDF5 part of a record or a collected file, from which `analysis` loads quickly.
+"""The packed copy that is appended to a record or a collected file, so that `analysis` can load it quickly.
 
-Through h5py and PyYAML a short record takes milliseconds, nearly all for its many small objects. Its copy is a line
-of JSON and the bytes of its arrays. HDF5 ignores what follows its own end. A checksum covers the whole file, so the
-copy counts only as long as no byte of the original has changed. docs/record.md has the layout, and
-`analysis/packed.py` is the reader.
+Through h5py and PyYAML a short record takes about 7 ms, nearly all for its many small objects. The copy is one line of
+JSON followed by the raw arrays. HDF5 ignores data after its own end. A checksum covers the whole file, so the copy is
+used only while the HDF5 part is unchanged; a separate cache file would be slow the first time, and could go stale.
+docs/record.md has the layout, and `analysis/packed.py` is the reader.
 """
 
 import json
@@ -22,7 +22,7 @@ from structlearn.hpc.config.layout import LayoutError, verify
 
 MARK: Final = b"SLPACK1\n"
 MOST_BYTES: Final = 2**20
-"""Size of a record's arrays above which it gets no copy, which would save little and double what is written."""
+"""Size of a record's arrays above which it gets no copy, which would save little and double the bytes written."""
 _HEAD: Final = struct.Struct("<8sQ")
 _CHECKSUM: Final = struct.Struct("<I")
 _LOADER: Final[Any] = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
@@ -32,14 +32,14 @@ Nodes = Mapping[str, "np.ndarray[Any, Any] | None"]
 
 
 def pack(about: Mapping[str, Any], nodes: Nodes) -> bytes:
-    """Return a line of JSON with `about` and the type and shape of each array, followed by the arrays' bytes."""
+    """Return a JSON line with `metadata` and each array's dtype and shape, followed by the arrays' bytes."""
     layout = {name: None if array is None else (array.dtype.str, array.shape) for name, array in nodes.items()}
     line = json.dumps({**about, "nodes": layout}, separators=(",", ":")).encode()
     return b"".join([line, b"\n", *(array.tobytes() for array in nodes.values() if array is not None)])
 
 
 def pack_record(attributes: Mapping[str, Any], nodes: Nodes) -> bytes:
-    """Return the copy of a record; empty if it is large, or holds anything but numbers and texts of fixed length."""
+    """Return a record's packed copy; empty if it is large, or holds more than numbers and fixed-length strings."""
     plain = {name: _plain(value) for name, value in attributes.items()}
     arrays = [array for array in nodes.values() if array is not None]
     if (
@@ -68,7 +68,7 @@ def append(file: IO[bytes], copy: IO[bytes]) -> None:
 
 
 def copy_in(content: bytes) -> bytes:
-    """Return the copy in a file; empty if it has none, or has changed since. Raises ValueError if it is cut off."""
+    """Return a file's packed copy; empty if there is none or the file has changed. Raises ValueError if truncated."""
     end = int.from_bytes(content[28:36], "little")  # of the HDF5 part, by its superblock
     head, copy = content[end : end + _HEAD.size], content[end + _HEAD.size : -_CHECKSUM.size]
     if not head or not MARK.startswith(head[: len(MARK)]):
@@ -86,7 +86,7 @@ def _plain(value: Any) -> Any:
 
 @lru_cache(maxsize=1)
 def _parsed(config: str) -> Any:
-    """Return the value of a YAML text as `analysis` would parse it; None if it has none that JSON can hold."""
+    """Parse a YAML text as `analysis` would; None if that fails, or the value does not survive a JSON round trip."""
     with suppress(yaml.YAMLError, LayoutError, ValueError, TypeError, LookupError, AttributeError, RecursionError):
         verify(config, _LOADER)
         value = yaml.load(config, _LOADER)  # noqa: S506 - a safe one

@@ -1,6 +1,7 @@
-"""Receipts: files by which the ranks' writers tell rank 0's that their part of a checkpoint is on the disk.
+"""Shard markers: files by which each rank's writer thread tells rank 0's that its shard is on disk.
 
-The writers may not call MPI, and the ranks themselves meet next at the next checkpoint, perhaps hours later.
+Files are used because writer threads may not call MPI, and the ranks may not synchronize again until the next
+checkpoint, perhaps hours later.
 """
 
 import json
@@ -15,14 +16,14 @@ from structlearn.hpc.config.folder import write_atomically
 
 
 def give(folder: Path, rank: int, files: dict[str, Any]) -> None:
-    """Leave the manifest's entries for the files of a rank."""
+    """Write a rank's marker, which holds the manifest entries of its files."""
     write_atomically(folder / _name(rank), json.dumps(files), durable=False)
 
 
 def collect(folder: Path, size: int, enough: threading.Event, patience_s: float) -> dict[str, Any] | None:
-    """Return the entries of all ranks but 0; None if some are missing after a time, or when ``enough`` is set.
+    """Return the manifest entries of ranks 1, 2, ...; None if some are missing at the timeout or at ``stop_waiting``.
 
-    It lists the folder: a network file system may remember for a minute that a single name was not there.
+    It lists the folder, because a network file system may cache a failed lookup of a single name for a minute.
     """
     names = {_name(rank) for rank in range(1, size)}
     try:
@@ -34,14 +35,14 @@ def collect(folder: Path, size: int, enough: threading.Event, patience_s: float)
 
 
 def remove(folder: Path, size: int) -> None:
-    """Remove all receipts."""
+    """Remove all markers."""
     for rank in range(1, size):
         confirm()
         (folder / _name(rank)).unlink(missing_ok=True)
 
 
 def poll(there: Callable[[], bool], enough: threading.Event, patience_s: float) -> bool:
-    """Return whether something is there within a time, or when ``enough`` is set. It asks less and less often."""
+    """Poll a condition with backoff until it holds, the time is up, or ``stop_waiting`` is set. Return its value."""
     began = time.monotonic()
     while not there():
         waited = time.monotonic() - began

@@ -1,18 +1,19 @@
-"""The record of a run's measurements, ``record.h5``.
+"""The record of a run's metrics, ``record.h5``.
 
-The tables are kept in memory and in every checkpoint, so that a resumed run has no row twice and none missing. The
-file is written anew from them and renamed into place, so a reader never sees half a file. (An HDF5 file that is
-appended to in place can become unreadable if its writer is killed.) HDF5's own checksums cover the whole file, so that
-a damaged record gives an error and not a wrong figure. The columns have fletcher32 checksums. The structure has those
-of the HDF5 1.10 format, which older formats lack. Texts have a fixed length (UTF-8 bytes), because HDF5 stores texts of
-variable length without a checksum.
+The tables are kept in memory and in every checkpoint, so that a resumed run has no duplicate or missing rows. The file
+is rewritten from them and renamed into place, so a reader never sees a partial file. (An HDF5 file that is appended to
+in place can become unreadable if its writer is killed.) HDF5's own checksums cover the whole file, so that a damaged
+record gives an error and not a wrong figure. The columns have fletcher32 checksums. The structure has those of the
+HDF5 1.10 format, which older formats lack. Strings have a fixed length (UTF-8 bytes), because HDF5 stores
+variable-length strings without a checksum.
 
 Schema 1: attributes ``schema_version``, ``run_id``, ``config`` (YAML), ``versions`` (JSON), ``world_size``,
 ``state``, ``ended_by``, ``answer_epoch``; groups ``epochs``, ``exchange``, ``profile`` and, where they apply,
 ``steps``, ``consensus``, ``ranks``, ``resized``, ``lost``, ``noise`` and ``smoothness``, each with a one-dimensional
-dataset for each column, all of equal length; and ``alrao`` (:class:`AlraoTable`), ``structure``
-(:class:`StructureTable`), ``changes`` (:class:`ChangesTable`) and ``sparsity`` (`levels.py`). A packed copy follows
-(`packed.py`).
+dataset for each column, all of equal length; and ``alrao``, ``structure``, ``changes`` and ``sparsity``
+(`record_tables.py`). A packed copy follows (`record_packed_copy.py`).
+
+To add a table, add it to :data:`COLUMNS` and to the copy of the schema in `analysis`.
 """
 
 import io
@@ -88,11 +89,11 @@ SPARSE: Final = frozenset({"valid_task_loss", "test_task_loss"})
 """Columns that only runs with a custom loss fill. Rows may omit them, and files lack them while they are all nan."""
 
 ADDED: Final = SPARSE | {"valid_top5_accuracy", "test_top5_accuracy"}
-"""Columns that checkpoints of earlier versions lack; a run that goes on from one has nan there."""
+"""Columns that checkpoints of earlier versions lack. A run that resumes from one has nan there."""
 
 
 class _Converted:
-    """Makes arrays of a list that grows, of which only the last entry may change. Earlier ones are converted once."""
+    """Converts a growing list to an array, converting old entries only once. Only the last entry may change."""
 
     def __init__(self, kind: type) -> None:
         self._dtype = np.int64 if kind is int else np.float64
@@ -122,7 +123,7 @@ class Table:
         row = dict.fromkeys(SPARSE & self.columns.keys(), math.nan) | row
         if row.keys() != self.columns.keys():
             raise KeyError(f"got the columns {sorted(row)}, but the table has {sorted(self.columns)}")
-        values = {name: self._types[name](value) for name, value in row.items()}  # all of them fit, or none is added
+        values = {name: self._types[name](value) for name, value in row.items()}  # convert all before appending any
         for name, value in values.items():
             self.columns[name].append(value)
 
@@ -147,7 +148,7 @@ class Table:
 
 
 class AlraoTable:
-    """The group /alrao: the posterior over the heads of an Alrao network, and the rates of its units."""
+    """The group /alrao: the posterior over the heads of an Alrao model, and the learning rates of its units."""
 
     def __init__(self) -> None:
         self.rates: dict[str, torch.Tensor] = {}
@@ -186,11 +187,11 @@ class AlraoTable:
 
 
 class StructureTable:
-    """The group /structure: the number of units in each coupled set of a pruned network, after each epoch."""
+    """The group /structure: the number of units in each dependency group of a pruned model, after each epoch."""
 
     def __init__(self) -> None:
         self.layers: tuple[str, ...] = ()
-        """Names of the sets; each is named after its first layer."""
+        """Names of the dependency groups; each is named after its first layer."""
         self._widths: list[list[int]] = []
         self._phases: list[str] = []
         self._digests: list[str] = []
@@ -209,10 +210,10 @@ class StructureTable:
         """Add an epoch.
 
         Args:
-            widths: units of each set.
+            widths: number of units in each dependency group.
             phase: the epoch's phase.
-            digest: checksum of all cuts since the start.
-            floor: number of sets that would have lost all their units, but kept one.
+            digest: checksum of all pruning steps so far.
+            floor: number of groups that would have lost all their units, but kept one.
         """
         self.layers = tuple(widths)
         self._widths.append(list(widths.values()))
@@ -252,7 +253,7 @@ class StructureTable:
 
 
 class ChangesTable:
-    """The group /changes: keys of the configuration that have changed between two starts of the run."""
+    """The group /changes: configuration keys that were changed when the run was resumed."""
 
     def __init__(self) -> None:
         self._rows: list[tuple[int, int, str, str, str]] = []
@@ -290,10 +291,10 @@ class Record:
         self.changes = ChangesTable()
         self.sparsity = SparsityTable()
         self.answer_epoch = 0
-        """Epoch whose network is the run's result; 0: the last epoch."""
+        """Epoch of the selected model, which is the run's result; 0: the last epoch."""
 
     def answer(self) -> dict[str, Any]:
-        """Return the row of /epochs for the network that is the run's result; empty if there is none."""
+        """Return the row of /epochs for the selected model; empty if there is none."""
         epochs = self["epochs"]
         if not self.answer_epoch:
             return epochs.last()
@@ -333,7 +334,7 @@ class Record:
         self.answer_epoch = int(state["answer"]["epoch"])
 
     def contents(self, attributes: Mapping[str, Any]) -> "Contents":
-        """Return what the record's file would hold now. Later rows do not change it."""
+        """Return a snapshot of the file's contents, which later rows do not change."""
         groups: dict[str, Table | AlraoTable | StructureTable | ChangesTable | SparsityTable] = {
             **self.tables, "alrao": self.alrao, "structure": self.structure, "changes": self.changes,
             "sparsity": self.sparsity,
@@ -345,7 +346,7 @@ class Record:
         )
 
     def write(self, path: Path, attributes: Mapping[str, Any]) -> None:
-        """Replace the record's file: see :meth:`Contents.write`."""
+        """Replace the record's file; see :meth:`RecordContents.write`."""
         self.contents(attributes).write(path)
 
 
@@ -373,7 +374,7 @@ class Contents(NamedTuple):
             confirm()
             temporary.replace(path)
         except BaseException:
-            confirm()  # the name may be another run's by now
+            confirm()  # another run may own the folder by now
             temporary.unlink(missing_ok=True)
             raise
         sync_folder(path.parent)

@@ -1,4 +1,4 @@
-"""The record's file while a run trains: written in the background, and once for several epochs that are short."""
+"""Background writing of the record during training, rate-limited when epochs are short."""
 
 import time
 from collections.abc import Callable, Mapping
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
 
 EVERY_S: Final = 2.0
-"""Least seconds between two files of a run that goes on. One takes 10 ms, and checkpoints hold all rows anyway."""
+"""Minimum seconds between two writes during training. One takes 10 ms, and checkpoints hold all rows anyway."""
 
 
 class RecordFile:
@@ -41,18 +41,18 @@ class RecordFile:
         return self._writer.failed
 
     def offer(self, record: Record) -> None:
-        """Have the record of a run that goes on written, unless the last file is recent or not complete yet."""
+        """Start writing the record in the background, unless the last write is recent or still in progress."""
         self._take(record, "running", "")
         if time.monotonic() >= self._next and (self._writing is None or self._writing.done()):
             self._begin()
 
     def write(self, record: Record, state: str, ended_by: str) -> None:
-        """Write the record, and wait until it is on the disk. Raises RunError if it, or an earlier one, is not."""
+        """Write the record, and wait until it is on disk. Raises RunError if this or an earlier write failed."""
         self._take(record, state, ended_by)
         self._flush()
 
     def leave(self) -> None:
-        """Write the last record that was offered, if that is possible: the run has met with an error of its own."""
+        """Write the latest record if possible, ignoring errors. Called when the run has already failed."""
         with suppress(Exception):
             self._flush()
 

@@ -1,8 +1,9 @@
-"""The seal of a run that is done: while it is unbroken, the same command knows the result without loading torch.
+"""The done marker, which lets a repeated command report a finished run's result without loading torch.
 
-A second start compares samples and network with the checkpoint, and the checkpoint with its checksums. The seal is a
-checksum of all that these comparisons depend on: the configuration, and the place, size and times of each file. If any
-of it differs, the run starts and compares. A run with code of the user's own has no seal: that code may read anything.
+Restarting a run compares its data and model with the checkpoint, and the checkpoint with its checksums. The marker is
+a fingerprint of everything that these comparisons depend on: the configuration, and the path, size and timestamps of
+each file. If any of it differs, the run starts and compares. A run with custom code gets no marker, because that code
+may read anything.
 """
 
 import contextlib
@@ -23,25 +24,25 @@ from structlearn.hpc.errors import ConfigError
 
 SEAL: Final = Path(LOGS, "seal")
 MOST_FILES: Final = 1000
-"""With more files there is no seal: on a network file system, to look at them takes longer than to load torch."""
+"""With more files there is no marker: on a network file system, checking them takes longer than loading torch."""
 
 
 def inputs_of(config: Config) -> str:
-    """Return a checksum of what a run would read now; empty if that cannot be known."""
+    """Return a fingerprint of what a run would read now; empty if that cannot be known."""
     if any(isinstance(each, Own) for each in (config.data, config.model, config.loss, *config.regularizers)):
         return ""
     data = config.data
     try:
         paths = [Path(data.root).expanduser()] if isinstance(data, ImageFolders) else locate(data).values()
-    except (ConfigError, OSError):  # whoever reads the data says so
+    except (ConfigError, OSError):  # the data loader reports this
         return ""
     return _checksum(repr(to_values(config) | {"run_dir": None}), paths)
 
 
 def seal(run_dir: Path, inputs: str) -> None:
-    """Seal a run that is done. `inputs` is the answer of :func:`inputs_of` from before the run read them."""
+    """Mark a run as done. `inputs` is the result of :func:`fingerprint_inputs` from before the run read them."""
     if whole := _whole(run_dir, inputs):
-        with contextlib.suppress(OSError):  # a second start is only slower then
+        with contextlib.suppress(OSError):  # without the marker, a restart is only slower
             write_atomically(run_dir / SEAL, whole, durable=False)
 
 
@@ -60,7 +61,7 @@ def _whole(run_dir: Path, inputs: str) -> str:
 
 
 def _checksum(text: str, paths: Iterable[Path]) -> str:
-    """Return a checksum of a text, and of the files at and below paths; empty if there are too many, or one is gone."""
+    """Hash a text and the metadata of all files under the paths; empty if there are too many, or one is missing."""
     try:
         files = list(islice(chain.from_iterable(_files(path.resolve()) for path in paths), MOST_FILES + 1))
         if len(files) > MOST_FILES:

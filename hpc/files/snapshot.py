@@ -1,4 +1,4 @@
-"""A nested state as plain values and arrays on the host, which a thread can write without torch."""
+"""Snapshots of a nested state as plain values and host arrays, which a thread can write without torch."""
 
 from typing import Any, Final, NamedTuple
 
@@ -21,7 +21,7 @@ NAMES: Final = {
 
 
 class Snapshot(NamedTuple):
-    """The skeleton of a state, its tensors as contiguous arrays, and the names of their types in torch."""
+    """The skeleton of a state, its tensors as contiguous arrays, and their torch dtype names."""
 
     skeleton: Any
     arrays: dict[str, npt.NDArray[Any]]
@@ -38,12 +38,12 @@ def storable(state: Any) -> tuple[Any, dict[str, torch.Tensor]]:
 
 
 def snapshot(state: Any, spare: dict[str, npt.NDArray[Any]] | None = None) -> Snapshot:
-    """Return a state in the form in which it is written.
+    """Convert a state to the form in which it is written.
 
     Args:
         state: plain values and tensors, on any device.
-        spare: arrays of an earlier copy, or none yet. The state is copied into those that fit, which is quicker than
-            into new memory; the dictionary is emptied. None: the arrays may share the memory of the tensors.
+        spare: the arrays of an earlier snapshot, possibly none. The state is copied, into those that fit, which is
+            faster than into fresh memory; the dictionary is emptied. None: the arrays may alias the tensors.
 
     Raises:
         TypeError: the state holds something other than plain values and tensors.

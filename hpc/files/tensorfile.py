@@ -3,8 +3,8 @@
 The file is plain HDF5, which any HDF5 reader can open. The tensors are under /tensors, contiguous and uncompressed
 (weights barely compress, and it costs a factor of ten in speed); the state's structure is in /skeleton, as JSON text.
 HDF5 reads a flipped bit without complaint, and its library may crash on damaged metadata. So the checksums are outside
-the file, in the entry that :func:`write` returns and the checkpoint's manifest keeps: a crc32 of each tensor, and one
-of all bytes between the tensors. :func:`read` checks the latter before HDF5 opens the file.
+the file, in the entry that :func:`write_state` returns and the manifest stores: a crc32 of each tensor, and one
+of all bytes between the tensors. :func:`read_state` checks the latter before HDF5 opens the file.
 """
 
 import json
@@ -27,18 +27,18 @@ VERSION: Final = 1
 
 _TYPES: Final = {name: kind for kind, name in NAMES.items()}
 _LARGE: Final = 1 << 24
-"""Bytes of a file from which a second thread for its checksums is worth its start."""
+"""File size from which it pays to compute the checksums in a second thread."""
 
 
 class DamagedFileError(Exception):
-    """A file is not what its entry says: truncated, altered, foreign, or of another version."""
+    """A file does not match its manifest entry: it is truncated, altered, foreign, or of another version."""
 
 
 def write(path: Path, state: Any) -> dict[str, Any]:
-    """Write a nested state, or its :class:`Snapshot`, to a new file and wait until it is on the disk.
+    """Write a nested state, or its :class:`Snapshot`, to a new file, and fsync it.
 
     Returns:
-        The entry that :func:`read` needs: size, checksums, place and shape of each tensor (plain JSON).
+        The manifest entry that :func:`read_state` needs: size, checksums, and each tensor's offset and shape (JSON).
 
     Raises:
         OSError: the file cannot be written (a full disk, for instance).
@@ -51,7 +51,7 @@ def write(path: Path, state: Any) -> dict[str, Any]:
     size = offsets["skeleton"] + len(text) + len(after)
     contents = [array.data for array in arrays.values()]
     with ThreadPoolExecutor(1) as pool, path.open("xb", buffering=1 << 16) as file:
-        # zlib releases the interpreter's lock: checksums while the disk writes
+        # zlib releases the GIL, so the checksums overlap with the write
         checksums = pool.map(zlib.crc32, contents) if size >= _LARGE else map(zlib.crc32, contents)
         file.writelines([before, *contents, text, after])
         file.flush()
@@ -70,10 +70,10 @@ def write(path: Path, state: Any) -> dict[str, Any]:
 
 
 def read(path: Path, entry: dict[str, Any]) -> Any:
-    """Read the nested state in a file, and check it against the file's entry.
+    """Read the nested state in a file, and verify it against the file's manifest entry.
 
     Raises:
-        DamagedFileError: names what is wrong.
+        DamagedFileError: says what is wrong.
     """
     try:
         size = path.stat().st_size

@@ -88,7 +88,7 @@ def unflatten(skeleton: Any, tensors: dict[str, torch.Tensor]) -> Any:
 
 
 def _sparse(layout: str, shape: list[int], coalesced: bool, parts: list[Any]) -> torch.Tensor:
-    """Return a sparse tensor. Its indices are checked: torch would read outside of its memory for wrong ones."""
+    """Build a sparse tensor. Its indices are checked, because torch would read out of bounds for wrong ones."""
     if layout not in _LAYOUTS:
         raise ValueError(f"not a skeleton: unknown layout {layout!r}")
     if layout == "sparse_coo":
@@ -100,7 +100,7 @@ def _sparse(layout: str, shape: list[int], coalesced: bool, parts: list[Any]) ->
 
 @lru_cache(maxsize=4096)
 def _word(key: str | int) -> str:
-    """Return a key as one part of an HDF5 path: no slash, no NUL, not empty, not a dot alone, no clash of 1 and "1"."""
+    """Escape a key as an HDF5 path component: no slash or NUL, not empty or only dots, and 1 differs from "1"."""
     if isinstance(key, int):
         return f"#{key}"
     word = key.replace("%", "%25").replace("/", "%2F").replace("#", "%23").replace("\0", "%00")

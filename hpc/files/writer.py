@@ -1,6 +1,6 @@
 """A thread that writes files while its rank trains. It calls neither MPI nor torch.
 
-Rejected: a process. It needs a core of its own to gain anything, and may outlive a rank that was killed.
+A process would need its own core to gain anything, and might outlive a killed rank.
 """
 
 import signal
@@ -14,17 +14,17 @@ from typing import Any, Final, TypeVar
 from structlearn.hpc.errors import RunError
 
 LEAST_S: Final = 60.0
-"""Seconds that a disk is given at least, however short the deadline for other ranks is."""
+"""Minimum deadline for the disk, however short the deadline for other ranks is."""
 
 T = TypeVar("T")
 _Jobs = SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None]
 
 
 class Writer:
-    """Does jobs one after the other, in a thread that starts with the first.
+    """Runs jobs in order, in a thread that starts with the first job.
 
     Args:
-        what: the file or folder that is written, for the error of a wait that is too long.
+        target: the file or folder that is written, for timeout errors.
         deadline_s: longest wait for a job.
     """
 
@@ -34,13 +34,13 @@ class Writer:
         self.failed = False
         """Whether a job has raised an error, which :meth:`wait` raises again."""
         self.given_up = False
-        """Whether a wait has passed its deadline. There is no second such wait."""
+        """Whether a wait has timed out. Later waits then fail at once."""
         self._jobs: _Jobs = SimpleQueue()
         self._thread: threading.Thread | None = None
         weakref.finalize(self, self._jobs.put, None)
 
     def submit(self, job: Callable[[], T]) -> Future[T]:
-        """Have a job done after all earlier ones."""
+        """Queue a job, and return its future."""
 
         def watched() -> T:
             try:
@@ -69,7 +69,7 @@ class Writer:
         return future.result()
 
     def close(self) -> None:
-        """End the thread, after all jobs have been waited for. Another job starts a new one."""
+        """Stop the thread, after all jobs have been waited for. A later job starts a new one."""
         if self._thread is not None and not self.given_up:
             self._jobs.put(None)
             self._thread.join(self.deadline_s)
@@ -77,7 +77,7 @@ class Writer:
 
 
 def _work(jobs: _Jobs) -> None:
-    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # they are for the main thread
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # signals go to the main thread
     while (each := jobs.get()) is not None:
         _do(*each)
         del each  # an idle thread keeps neither its writer nor any state alive

@@ -1,1 +1,1 @@
-"""Image files on disk: found, read, decoded, changed at random, packed into one file. No torch, and no MPI."""
+"""Image files on disk: listing, decoding, per-image augmentation, and packing into one file. Needs no torch or MPI."""

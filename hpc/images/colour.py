@@ -1,4 +1,4 @@
-"""Colours of images: random changes, and normalised values."""
+"""Color jitter and normalization of single images."""
 
 import cv2
 import numpy as np
@@ -7,14 +7,15 @@ import numpy.typing as npt
 from structlearn.hpc.images.decode import Values
 
 DRAWS = 3
-"""Uniform numbers for each image that is jittered."""
+"""Uniform numbers that color jitter needs per image."""
 _GREY = np.array([0.299, 0.587, 0.114])
 
 
 def jitter(pixels: Values, most: float, draws: list[float]) -> None:
-    """Change brightness, then contrast, then saturation, in place, each by a factor from ``1 - most`` to ``1 + most``.
+    """Scale brightness, then contrast, then saturation in place, each by a factor within ``1 ± strength``.
 
-    The three are one linear map of the colours: contrast moves them from their mean grey, saturation from their own.
+    Together they are one affine map of the colors: contrast scales the distance from the image's mean gray, saturation
+    the distance from each pixel's own gray.
     """
     bright, contrast, saturation = (1 + most * (2 * draw - 1) for draw in draws)
     mean = float(_GREY @ cv2.mean(pixels)[:3])
@@ -25,9 +26,7 @@ def jitter(pixels: Values, most: float, draws: list[float]) -> None:
 
 
 class Scale:
-    """Normalisation of images by a table of all 256 values.
-
-    This takes a tenth of the time that arithmetic takes.
+    """Normalize images through a lookup table of all 256 values, which is ten times as fast as arithmetic.
 
     Args:
         mean: mean of each channel, (3,).
@@ -41,7 +40,7 @@ class Scale:
         self._together = np.stack(self._tables, 1)[:, None]
 
     def __call__(self, pixels: Values, out: npt.NDArray[np.float32]) -> None:
-        """Normalise an image into `out`, which is (height, width, 3) or (3, height, width)."""
+        """Normalize an image into `out`, which is (height, width, 3) or (3, height, width)."""
         if pixels.dtype != np.uint8:
             normalized = (pixels - self._mean) / self._std
             out[...] = normalized if out.shape == pixels.shape else normalized.transpose(2, 0, 1)

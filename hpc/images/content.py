@@ -36,7 +36,7 @@ CACHE_FROM_BYTES: Final = 1 << 26
 """Bytes that must have been read for the cache to be written; a file counts as ``MIN_FILE_BYTES`` at least."""
 MIN_FILE_BYTES: Final = 1 << 14
 SETTLED_NS: Final = 2_000_000_000
-"""Age from which a file's key is cached: a younger file could change again without getting other times."""
+"""Minimum age of a file whose key is cached. A younger file could change again and keep its timestamps."""
 FILES_PER_ROUND: Final = 1024
 """Files that a rank hashes between two gathers, so that no rank waits until its deadline."""
 FILES_PER_TASK: Final = 32
@@ -51,7 +51,7 @@ def content_key(data: bytes) -> int:
 
 
 def checksum(keys: Keys) -> str:
-    """Return sixteen hexadecimal digits that change with any key and with their order."""
+    """Return sixteen hexadecimal digits that depend on every key and on their order."""
     return hashlib.sha256(keys.astype("<u8").tobytes()).hexdigest()[:16]
 
 
@@ -90,7 +90,7 @@ def content_keys(
 
 
 def _hash_all(source: ImageSource, rank: int, ranks: int, gather: Gather, report: Callable[[str], None]) -> Keys:
-    """Hash all images in rounds, a share on each rank. Rank 0 saves the cache, also while it is under way."""
+    """Hash all images in rounds, sharded over the ranks. Rank 0 saves the cache, also periodically on the way."""
     count, cache = len(source.listing), _KeyCache(source)
     found = np.zeros((count, 2), np.uint64)  # stamp and key
     unsaved, next_report = 0, time.monotonic() + REPORT_EVERY_S
@@ -123,7 +123,7 @@ def _read_key(source: ImageSource, index: int) -> tuple[int, int]:
 
 
 class _KeyCache:
-    """Keys by stamp, a number that changes whenever a file may have. A missing or damaged cache only costs time."""
+    """A cache from file stamps, which change whenever a file may have, to keys. Losing the cache only costs time."""
 
     def __init__(self, source: ImageSource) -> None:
         self._source = source

@@ -1,6 +1,6 @@
-"""Crops of images, at random or from the middle, for training and evaluation.
+"""Random resized crops for training, and center crops for evaluation.
 
-Every choice follows from uniform numbers that are given, so that an image changes in the same way wherever it is read.
+The caller passes the uniform random numbers, so an image gets the same crop on whichever rank or thread reads it.
 """
 
 import math
@@ -10,20 +10,20 @@ from typing import Final
 from structlearn.hpc.images.decode import Box
 
 CROP: Final = 40
-"""Uniform numbers for a crop: 4 for each of ten attempts."""
+"""Uniform numbers per crop: four for each of ten attempts."""
 _RATIOS = (math.log(3 / 4), math.log(4 / 3))
 
 
 def random_box(height: int, width: int, smallest: float, draws: Sequence[float]) -> Box:
-    """Return a random rectangle, as in Szegedy 2015: of a random area, and of a ratio between 3:4 and 4:3.
+    """Return a box of random area and an aspect ratio between 3:4 and 4:3, as in Szegedy 2015.
 
-    If ten attempts do not fit into the image, it is the largest one in the middle with such a ratio.
+    If ten attempts do not fit into the image, return the largest centered box with such a ratio.
 
     Args:
-        height: of the image.
-        width: of the image.
-        smallest: its area is at least this share of the image's.
-        draws: uniform numbers in [0, 1), as many as CROP.
+        height: height of the image.
+        width: width of the image.
+        smallest: minimum area, as a fraction of the image's.
+        draws: CROP_DRAWS uniform numbers in [0, 1).
     """
     for first in range(0, CROP, 4):
         area, ratio, down, across = draws[first : first + 4]
@@ -37,6 +37,6 @@ def random_box(height: int, width: int, smallest: float, draws: Sequence[float])
 
 
 def centre_box(height: int, width: int, share: float) -> Box:
-    """Return the square in the middle whose side is this share of the image's shorter side."""
+    """Return the centered square whose side is this fraction of the image's shorter side."""
     side = max(1, round(min(height, width) * share))
     return Box((height - side) // 2, (width - side) // 2, side, side)

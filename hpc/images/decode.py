@@ -1,9 +1,8 @@
-"""Encoded images to upright RGB pixels.
+"""Decoding of image files to upright RGB pixels.
 
-JPEG files go through simplejpeg, which takes two thirds of OpenCV's time, and less for a large picture of which half of
-the size will do, or a quarter. All others, and what is rare in JPEG (CMYK), go through OpenCV. Pillow takes
-what OpenCV gets wrong: the transparency of TIFF files, and the orientation of AVIF files. All release the interpreter's
-lock.
+JPEG files go through simplejpeg, which takes two thirds of OpenCV's time, and less if a large picture can be decoded at
+half or a quarter of its size. Other formats and rare JPEG variants (CMYK) go through OpenCV. Pillow handles what OpenCV
+gets wrong: transparency in TIFF files and the orientation of AVIF files. All three release the GIL.
 """
 
 import io
@@ -28,11 +27,11 @@ Values = npt.NDArray[Any]
 MOST_PIXELS: Final = 1 << 28
 """Pixels of the largest image that is decoded: 16,384 x 16,384."""
 TABLES: Final = 1024
-"""Bytes of a JPEG's coding tables, behind which a few programs put EXIF's segment."""
+"""Size of a JPEG's coding tables, after which a few programs put the EXIF segment."""
 _BITS_PER_SAMPLE: Final = 258  # a tag of TIFF
 
-cv2.setNumThreads(0)  # images are decoded side by side: threads within one would only get into each other's way
-# What is wrong with a file is said once, with the file's name. OpenCV 4.11 has this function at its top.
+cv2.setNumThreads(0)  # images are decoded in parallel, so OpenCV's own threads would only compete
+# Silence OpenCV: errors are reported once, with the file's name. OpenCV 4.11 has this function at its top level.
 getattr(cv2.utils, "logging", cv2).setLogLevel(0)
 
 
@@ -50,12 +49,12 @@ class Box(NamedTuple):
 
 
 def decode(data: bytes) -> Pixels:
-    """Return a whole image, upright. Transparent parts are shown on white. Raises ImageError."""
+    """Decode a whole image, upright, with transparent parts composited on white. Raises ImageError."""
     return to_bytes(_resized(data, None, {})[0])
 
 
 def to_bytes(pixels: Values) -> Pixels:
-    """Return values from 0 to 255, rounded to 8 bits."""
+    """Round and clip values from 0 to 255 to uint8."""
     return pixels if pixels.dtype == np.uint8 else np.rint(pixels).clip(0, 255).astype(np.uint8)
 
 
@@ -101,7 +100,7 @@ def decode_box(
 def _resized(
     data: bytes, choose: Callable[[int, int], Box] | None, ranges: Ranges | None, shape: tuple[int, ...] = ()
 ) -> tuple[Values, Box]:
-    """Return an image, at a reduced size where that will do for `shape`, and the chosen rectangle in it."""
+    """Decode an image, at a reduced size if that suffices for `shape`. Also return the chosen box in it."""
     kind = kind_of(data)
     if kind == "JPEG":
         height, width, usual = _header(data)
@@ -121,7 +120,7 @@ def _resized(
 
 
 def _header(jpeg: bytes) -> tuple[int, int, bool]:
-    """Return a JPEG's height and width, and whether it is one for simplejpeg: no CMYK, no stray bytes in its header."""
+    """Return a JPEG's height and width, and whether simplejpeg can decode it: no CMYK, no stray bytes in the header."""
     try:
         height, width, colours, _ = simplejpeg.decode_jpeg_header(jpeg)
     except ValueError as error:
@@ -134,21 +133,21 @@ def _header(jpeg: bytes) -> tuple[int, int, bool]:
 
 
 def _jpeg(data: bytes, height: int, width: int) -> Pixels:
-    """Decode a JPEG, at the least size from `height` and `width` on that takes less time than the whole one."""
+    """Decode a JPEG at the smallest size of at least `height` x `width` that is faster than the full size."""
     size = {"min_height": height, "min_width": width, "min_factor": 2}
     try:
         return simplejpeg.decode_jpeg(data, **size)  # type: ignore[no-any-return]
     except ValueError as error:
         if "Premature end" in str(error):
             raise ImageError("is cut off") from None
-    try:  # bytes that do not belong there, as some cameras and ImageNet have them: every decoder passes over them
+    try:  # some cameras and ImageNet have stray bytes, which every decoder skips
         return simplejpeg.decode_jpeg(data, **size, strict=False)  # type: ignore[no-any-return]
     except ValueError as error:
         raise ImageError(f"is damaged ({_said(error)})") from None
 
 
 def _scaled(box: Box, seen: tuple[int, int], shape: tuple[int, ...]) -> Box:
-    """Return a rectangle in an image that was decoded at another size."""
+    """Scale a box to an image that was decoded at another size."""
     if shape[:2] == seen:
         return box
     down, across = shape[0] / seen[0], shape[1] / seen[1]
@@ -159,7 +158,7 @@ def _scaled(box: Box, seen: tuple[int, int], shape: tuple[int, ...]) -> Box:
 
 
 def _stored(data: bytes, kind: str) -> Values:
-    """Return the values of any image as they are stored, upright, in OpenCV's order: grey, BGR or BGRA."""
+    """Decode any image to its stored values, upright, in OpenCV's channel order: gray, BGR or BGRA."""
     if kind in {"TIFF", "AVIF", "JPEG 2000"} and (by_pillow := _pillow(data, kind)) is not None:
         return by_pillow
     if kind == "PNG" and len(data) > 24:
@@ -181,7 +180,7 @@ def _stored(data: bytes, kind: str) -> Values:
 
 
 def _pillow(data: bytes, kind: str) -> Pixels | None:
-    """Return an AVIF image, or another one with 8 bits of transparency, as BGRA; None for all others."""
+    """Decode an AVIF image, or any other with an 8-bit alpha channel, as BGRA; None for all others."""
     try:
         with Image.open(io.BytesIO(data)) as image:
             bits = getattr(image, "tag_v2", {}).get(_BITS_PER_SAMPLE, (8,))
@@ -193,7 +192,7 @@ def _pillow(data: bytes, kind: str) -> Pixels | None:
 
 
 def _grey_png(grey: Values, data: bytes) -> Values:
-    """Return a grey PNG with an axis of channels; as BGRA if it has a transparent shade, which OpenCV ignores."""
+    """Add a channel axis to a gray PNG. Return BGRA if it has a transparent shade, which OpenCV ignores."""
     at = data.find(b"\0\0\0\2tRNS", 0, data.find(b"IDAT"))
     if at < 0:
         return grey[:, :, None]
@@ -203,12 +202,12 @@ def _grey_png(grey: Values, data: bytes) -> Values:
 
 
 def colours(values: Values) -> Values:
-    """Return stored values without their opacity."""
+    """Return stored values without their alpha channel."""
     return values[:, :, :-1] if values.shape[2] in {2, 4} else values
 
 
 def _to_rgb(values: Values, ranges: Ranges | None) -> Values:
-    """Return stored values as RGB from 0 to 255 on a white page: uint8, or float32 for more than 8 bits."""
+    """Convert stored values to RGB from 0 to 255, composited on white: uint8, or float32 for more than 8 bits."""
     if ranges is None and values.dtype == np.uint16:
         values = (values >> 8).astype(np.uint8)
     shown: Any = colours(values)
@@ -258,7 +257,7 @@ _BEGINNINGS: Final = (
 
 
 def kind_of(data: bytes) -> str:
-    """Return the kind of an image file by its first bytes, whatever its name is; empty for one that is not known."""
+    """Return the format of an image file from its first bytes, whatever its name; empty if it is unknown."""
     if data[:4] == b"RIFF" and data[8:12] == b"WEBP":
         return "WebP"
     if data[4:12] in {b"ftypavif", b"ftypavis"}:
@@ -276,14 +275,15 @@ def _no_image(data: bytes) -> str:
 
 
 def damage(start: bytes, end: bytes, size: int) -> str | None:
-    """Return what is plainly wrong with a file, from its first and last bytes, without decoding it.
+    """Return what is obviously wrong with a file, judging by its first and last bytes, without decoding it.
 
-    A PNG or WebP that is cut off lacks its last bytes. But a whole PNG may have more behind them: decoding tells.
+    A truncated PNG or WebP lacks its closing bytes. An intact PNG may have more bytes after them, which only decoding
+    can tell apart.
 
     Args:
         start: the first 32 bytes, or all.
         end: the last 32 bytes, or all.
-        size: the number of bytes.
+        size: the file's size in bytes.
     """
     kind = kind_of(start)
     if not kind:
@@ -296,7 +296,7 @@ def damage(start: bytes, end: bytes, size: int) -> str | None:
 
 
 def orientation(data: bytes) -> int:
-    """Return how an image is turned, by EXIF's numbers 1 to 8; 1: upright, or not said."""
+    """Return an image's EXIF orientation, 1 to 8; 1 if it is upright or has none."""
     jpeg = data.startswith(b"\xff\xd8")
     for mark, gap in ((b"Exif\0\0", 6),) if jpeg else ((b"eXIf", 4), (b"EXIF", 8)):
         found = data.find(mark, 0, _metadata_end(data) + TABLES if jpeg else None)
@@ -314,7 +314,7 @@ def orientation(data: bytes) -> int:
 
 
 def _metadata_end(jpeg: bytes) -> int:
-    """Return where a JPEG's comments and application segments end. A colour profile may come before EXIF's."""
+    """Return where a JPEG's comments and application segments end. A color profile may precede the EXIF segment."""
     at = 2
     while jpeg[at : at + 2] >= b"\xff\xe0":
         at += 2 + int.from_bytes(jpeg[at + 2 : at + 4])
@@ -322,7 +322,7 @@ def _metadata_end(jpeg: bytes) -> int:
 
 
 def _tag(data: bytes, at: int, order: str) -> int:
-    """Return the orientation in the first directory of a TIFF structure at a place."""
+    """Return the orientation in the first directory of the TIFF structure at offset `at`."""
     (first,) = struct.unpack_from(f"{order}I", data, at + 4)
     (entries,) = struct.unpack_from(f"{order}H", data, at + first)
     for number in range(min(entries, 512)):
@@ -334,7 +334,7 @@ def _tag(data: bytes, at: int, order: str) -> int:
 
 
 def _turned(pixels: Values, turn: int) -> Values:
-    """Return an image upright."""
+    """Rotate and flip an image according to its EXIF orientation."""
     if turn == 1:
         return pixels
     if turn > 4:

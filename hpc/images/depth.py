@@ -1,7 +1,7 @@
-"""Images of more than 8 bits a channel: which of their values are black and white.
+"""Images with more than 8 bits per channel: which of their values count as black and white.
 
-Cameras and scanners fill only a part of the 16 bits of a file, and floating-point files have no fixed range at all.
-So the range is measured, once for a data set: the brightness of one image against another is kept.
+Cameras and scanners use only a part of a file's 16 bits, and floating-point files have no fixed range at all. The range
+is therefore measured. This is done once per dataset, which preserves the relative brightness of the images.
 """
 
 from collections.abc import Mapping, Sequence
@@ -11,22 +11,22 @@ import numpy as np
 import numpy.typing as npt
 
 Ranges = Mapping[str, Sequence[float]]
-"""The values of black and white for each type of pixels, such as {"uint16": [0, 4095]}."""
+"""The values of black and white for each pixel dtype, such as {"uint16": [0, 4095]}."""
 
 MIN_FILL: Final = 0.25
-"""Share of a usual range (0 to 1, 255, 4095, ...) that values must span for it to be taken."""
+"""Fraction of a standard range (0 to 1, 255, 4095, ...) that the values must span for it to be used."""
 NO_DATA: Final = 1e30
 """Floating-point values beyond this, and NaN, mark missing pixels."""
 
 
 def extremes(values: npt.NDArray[Any]) -> tuple[float, float]:
-    """Return the least and the largest value that is not missing; infinities if there is none."""
+    """Return the minimum and maximum of the values that are not missing; infinities if all are missing."""
     known = values[np.abs(values) < NO_DATA] if values.dtype.kind == "f" else values
     return (float(known.min()), float(known.max())) if known.size else (np.inf, -np.inf)
 
 
 def value_range(least: float, most: float, dtype: npt.DTypeLike) -> list[float]:
-    """Return black and white for values: 0 and the next of 1, 255, 511, ... if they fill enough of that."""
+    """Choose black and white: 0 and the next of 1, 255, 511, ... if the values span enough of that range."""
     floating = np.dtype(dtype).kind == "f"
     if least > most:
         return [0.0, 1.0]
@@ -37,16 +37,16 @@ def value_range(least: float, most: float, dtype: npt.DTypeLike) -> list[float]:
 
 
 def suits(known: Sequence[float], measured: Sequence[float]) -> bool:
-    """Return whether a known range serves images of a measured one: they exceed it little, and fill enough of it."""
+    """Return whether a known range fits a measured one, which must not exceed it much and must span enough of it."""
     width = known[1] - known[0]
     inside = known[0] - width <= measured[0] and measured[1] <= known[1] + width
     return inside and measured[1] - measured[0] >= MIN_FILL**2 * width
 
 
 def rescale(values: npt.NDArray[Any], ranges: Ranges) -> npt.NDArray[np.float32]:
-    """Return values with black at 0 and white at 255, neither rounded nor clipped. Missing pixels are black.
+    """Map black to 0 and white to 255, without rounding or clipping. Missing pixels become black.
 
-    A type without a range gets that of these values.
+    For a dtype without a range, the range of these values is used.
     """
     black, white = ranges.get(values.dtype.name) or value_range(*extremes(values), values.dtype)
     if values.dtype.kind == "f":

@@ -1,4 +1,4 @@
-"""Which images cannot be read, and what a data set is like."""
+"""Inspection of an image dataset: unreadable files, value ranges and summary statistics."""
 
 import os
 from collections import Counter
@@ -19,17 +19,17 @@ from structlearn.hpc.images.source import ImageSource
 from structlearn.hpc.images.together import each
 
 BLOCK: Final = 100
-"""Files that a thread looks at before it takes others."""
+"""Files that a thread checks in one task."""
 ENDS: Final = 32
-"""Bytes that are looked at on either side of a file."""
+"""Bytes that are checked at each end of a file."""
 SAMPLE: Final = 1000
-"""Images that are looked at for the sizes of all."""
+"""Images that are sampled to estimate the sizes of all."""
 RANGE_SAMPLE: Final = 200
-"""Images that are looked at for the range of values of more than 8 bits."""
+"""Images that are sampled to measure the range of values with more than 8 bits."""
 
 
 def fetch(source: ImageSource, place: int) -> bytes:
-    """Return an encoded image, of a packed file with its checksum compared.
+    """Read an encoded image, and verify its checksum if it is in a packed file.
 
     Raises:
         ImageError: this image cannot be read.
@@ -55,7 +55,7 @@ def unreadable(source: ImageSource, watch: Callable[[int], None]) -> list[tuple[
 
     Args:
         source: the images.
-        watch: called after each with the number of images done.
+        on_progress: called after each image with the number of images done.
     """
     found = []
     for place, reason in each(partial(_problem, source), range(len(source.listing))):
@@ -66,7 +66,7 @@ def unreadable(source: ImageSource, watch: Callable[[int], None]) -> list[tuple[
 
 
 def plainly_damaged(folder: Folder) -> list[tuple[str, str]]:
-    """Return images that are empty, cut off or no images, each with the reason. Most are not decoded for that."""
+    """Return the files that are empty, truncated or not images, each with the reason. Most files are not decoded."""
 
     def look(begin: int) -> list[tuple[str, str]]:
         places = range(begin, min(begin + BLOCK, len(folder.listing)))
@@ -76,7 +76,7 @@ def plainly_damaged(folder: Folder) -> list[tuple[str, str]]:
 
 
 def _first_look(folder: Folder, place: int) -> str:
-    """Look at the first and the last bytes of a file; decode an image whose last ones are not its end."""
+    """Check the first and last bytes of a file. Decode it only if it does not end as its format requires."""
     try:
         with open(folder.where(place), "rb", buffering=0) as file:  # noqa: PTH123 - pathlib takes longer than reading
             start = file.read(ENDS)
@@ -119,7 +119,7 @@ def _ranges_of(source: ImageSource, places: npt.NDArray[np.int64]) -> dict[str, 
 
 
 def _extremes(source: ImageSource, place: int) -> tuple[str, float, float] | None:
-    """Return the type, the least and the largest value of an image of more than 8 bits; None for other files."""
+    """Return the dtype, minimum and maximum of an image with more than 8 bits; None for other files."""
     try:
         values = deep_values(fetch(source, place))
     except ImageError:  # training names it
@@ -129,19 +129,19 @@ def _extremes(source: ImageSource, place: int) -> tuple[str, float, float] | Non
 
 @dataclass(frozen=True)
 class Facts:
-    """What the images of a data set are like.
+    """Summary statistics of an image dataset. The fields are the JSON keys of the command that shows them.
 
     Attributes:
         classes: number of classes.
         parts: number of images in each part.
-        in_a_class: least and most training images of a class.
-        bytes: size of all images; of a folder an estimate.
-        exact: whether it is no estimate.
-        looked_at: number of images that the rest is from.
-        kinds: share of each kind of file.
-        pixels: shorter and longer side of the image at the least, lower quartile, median, upper quartile and most.
-        unreadable: images among them that cannot be read.
-        changed: what packing has changed.
+        in_a_class: smallest and largest number of training images in a class.
+        bytes: total size of the images; an estimate for a large folder.
+        exact: whether `bytes` is exact.
+        looked_at: number of sampled images, on which the following fields are based.
+        kinds: fraction of each file format.
+        pixels: shorter and longer side of the images at the minimum, the three quartiles and the maximum.
+        unreadable: number of sampled images that cannot be read.
+        changed: how packing has recoded the images.
     """
 
     classes: int
@@ -157,7 +157,7 @@ class Facts:
 
 
 def facts(source: ImageSource) -> Facts:
-    """Describe a data set, from its listing and a sample of its images."""
+    """Summarize a dataset from its listing and a sample of its images."""
     listing = source.listing
     places = np.unique(np.linspace(0, len(listing) - 1, SAMPLE).astype(int)).tolist()
     seen = [found for _, found in each(partial(_look, source), places)]
@@ -185,7 +185,7 @@ def facts(source: ImageSource) -> Facts:
 
 
 def _look(source: ImageSource, place: int) -> tuple[int, str, tuple[int, int]]:
-    """Return an image's bytes, its kind (empty: it cannot be read), and its height and width."""
+    """Return an image's size in bytes, its format (empty if it is unreadable), and its height and width."""
     try:
         data = fetch(source, place)
         height, width = decode(data).shape[:2]

@@ -1,7 +1,7 @@
-"""Which files of a folder are images, and which are left out.
+"""Scanning folders for image files.
 
-1.3 million files are listed in seconds: only their names are read, for a network file system answers a few thousand
-questions about single files in a second. Only a file whose ending says nothing is opened.
+1.3 million files are listed in seconds because only their names are read: a network file system serves just a few
+thousand requests about single files per second. A file is opened only if its extension is inconclusive.
 """
 
 import os
@@ -18,7 +18,7 @@ from structlearn.hpc.images.source import Names
 
 _LEGACY_ENDINGS: Final = ("jpg", "jpeg", "jpe", "png", "webp", "bmp", "ppm", "pgm", "tif", "tiff", "gif")
 ENDINGS: Final = (*_LEGACY_ENDINGS, "jfif", "avif", "jp2", "pbm", "pnm", "dib")
-"""Endings of image files, in small or capital letters."""
+"""Extensions of image files, matched case-insensitively."""
 LAYOUT: Final = "one folder for each class (ROOT/cat/1.jpg), or these in train/, val/ and test/ (ROOT/train/cat/1.jpg)"
 SHOWN: Final = 5
 """Names that a message lists at most."""
@@ -30,12 +30,12 @@ _NEVER_OPENED: Final = (
     b".bak", b".orig", b".old", b"~", b".tmp", b".part", b".crdownload", b".thm",  # second or partial copies
 )  # fmt: skip
 _SURE_KINDS: Final = frozenset({"JPEG", "PNG", "WebP", "GIF", "AVIF", "JPEG 2000"})
-"""Formats that the first bytes prove. A camera's raw file begins as a TIFF does, and a text may begin as a BMP."""
+"""Formats that the first bytes prove. A camera's raw file starts like a TIFF, and a text may start like a BMP."""
 _SYSTEM_NAMES: Final = frozenset({
     b"__macosx", b"lost+found", b"@eadir", b"@recycle", b"@__thumb", b"#recycle", b"#snapshot", b"$recycle.bin",
     b"system volume information", b"__pycache__", b"thumbs.db", b"ehthumbs.db", b"desktop.ini", b"icon\r",
 })  # fmt: skip
-"""Folders and files that operating systems, file servers and archivers make, in small letters."""
+"""Folders and files that operating systems, file servers and archivers create, in lowercase."""
 
 
 class Found(NamedTuple):
@@ -44,12 +44,12 @@ class Found(NamedTuple):
     images: Names
     """Paths of the images, sorted."""
     skipped: Counter[str]
-    """Number of the other files, by ending."""
+    """Number of other files, by extension."""
 
 
 @dataclass
 class Top:
-    """The folders and images directly in a folder, without hidden ones and those of the system."""
+    """The subfolders and images directly in a folder, without hidden ones and those of the system."""
 
     path: Path
     folders: list[str] = field(default_factory=list)
@@ -58,7 +58,7 @@ class Top:
 
     @classmethod
     def of(cls, path: Path, *, legacy: bool = False) -> "Top":
-        """Look into a folder; ``legacy`` is as for :func:`files_below`.
+        """Scan a folder; ``legacy`` is as for :func:`scan_images`.
 
         Raises:
             ConfigError: the folder cannot be read.
@@ -72,7 +72,7 @@ class Top:
         return top
 
     def child(self, name: str) -> "Top":
-        """Look into a subfolder, once."""
+        """Scan a subfolder. The result is cached."""
         if name not in self._children:
             self._children[name] = Top.of(self.path / name, legacy=self.legacy)
         return self._children[name]
@@ -83,12 +83,12 @@ class Top:
 
 
 def files_below(root: Path, folder: Path, *, legacy: bool = False) -> Found:
-    """Return the images in a folder and its subfolders, relative to the root, and count the other files.
+    """Find the images in a folder and its subfolders, and count the other files.
 
     Args:
-        root: what names are relative to.
-        folder: where to look.
-        legacy: find the images that earlier versions found: by fewer endings, and in the system's folders too.
+        root: the folder that the returned names are relative to.
+        folder: the folder to scan.
+        legacy: find the images that earlier versions found: by fewer extensions, and in system folders too.
 
     Raises:
         ConfigError: a folder cannot be read.
@@ -110,7 +110,7 @@ def files_below(root: Path, folder: Path, *, legacy: bool = False) -> Found:
 
 
 def is_image(path: bytes) -> bool:
-    """Return whether a file has the ending of an image, or else the first bytes of one."""
+    """Return whether a file has the extension of an image, or else the magic bytes of one."""
     lower = path.lower()
     if lower.endswith(_SUFFIXES):
         return True
@@ -124,7 +124,7 @@ def is_image(path: bytes) -> bool:
 
 
 def skipped_note(root: Path, skipped: Mapping[str, int]) -> list[str]:
-    """Return a sentence on the files that are left out, if there are any."""
+    """Return a note about the skipped files, if there are any."""
     if not skipped:
         return []
     counts = some([f"{count:,} {ending}" for ending, count in Counter(skipped).most_common()])
@@ -132,13 +132,13 @@ def skipped_note(root: Path, skipped: Mapping[str, int]) -> list[str]:
 
 
 def some(names: Sequence[str]) -> str:
-    """Return the first few names as a list for a message."""
+    """Join the first few names for a message."""
     more = f" and {len(names) - SHOWN:,} more" if len(names) > SHOWN else ""
     return ", ".join(names[:SHOWN]) + more
 
 
 def _entries(path: bytes, *, legacy: bool, system_folders: bool) -> Iterator[tuple["os.DirEntry[bytes]", str]]:
-    """Yield the entries of a folder, each with "image", "folder", or the ending of a file that is left out."""
+    """Yield the entries of a folder, each with "image", "folder", or the extension of a skipped file."""
     suffixes = _LEGACY_SUFFIXES if legacy else _SUFFIXES
     try:
         with os.scandir(path) as entries:
@@ -165,7 +165,7 @@ def _entries(path: bytes, *, legacy: bool, system_folders: bool) -> Iterator[tup
 
 
 def _is_new(entry: "os.DirEntry[bytes]", seen: set[tuple[int, int]]) -> bool:
-    """Return whether a folder was not met before: a link may lead back to where it is."""
+    """Return whether a folder has not been visited yet. Symbolic links can form cycles."""
     status = entry.stat()
     identity = (status.st_dev, status.st_ino)
     new = identity not in seen

@@ -1,4 +1,4 @@
-"""Images in folders: a folder a class, with or without folders for training, validation and test."""
+"""Image datasets with one folder per class, optionally inside folders for training, validation and test."""
 
 import os
 from collections import Counter
@@ -19,7 +19,7 @@ __all__ = ["Folder", "Group", "list_classes", "listed", "open_folder", "some"]
 
 ORDER: Final = ("train", "valid", "test")
 _AT_ONCE: Final = 8
-"""Folders that are listed at once: on a network file system each waits for a server."""
+"""Folders that are listed concurrently. On a network file system each listing waits for a server."""
 
 
 class Folder:
@@ -71,15 +71,15 @@ def open_folder(root: Path, *, legacy: bool = False) -> Folder:
 
 
 def list_classes(root: Path, tops: Mapping[str, Top], notes: Sequence[str] = ()) -> Listing:
-    """List the images of parts whose folders are classes.
+    """List the images of parts whose subfolders are classes.
 
     Args:
-        root: what names are relative to.
+        root: the folder that names are relative to.
         tops: the folder of each part.
-        notes: what the listing is to say.
+        notes: notes to include in the listing.
 
     Raises:
-        ConfigError: there are fewer than two classes, one is empty, or is in one part only.
+        ConfigError: there are fewer than two classes, or a class is empty or missing from the training part.
     """
     train = tops["train"]
     classes, key = tuple(train.folders), str if train.legacy else canonical
@@ -116,7 +116,7 @@ def list_classes(root: Path, tops: Mapping[str, Top], notes: Sequence[str] = ())
 def listed(
     root: Path, classes: tuple[str, ...], groups: Sequence[Group], notes: Sequence[str], skipped: Mapping[str, int]
 ) -> Listing:
-    """Make a listing of groups, which are in the order of parts and classes.
+    """Build a listing from groups that are sorted by part and class.
 
     Raises:
         ConfigError: there are fewer than two classes.

@@ -1,9 +1,9 @@
-"""ImageNet (ILSVRC 2012) as it is published: its archives unpacked, or Kaggle's.
+"""ImageNet (ILSVRC 2012) in its published layouts: the unpacked original archives, or Kaggle's.
 
-Training images are in a folder for each class, named by its WordNet id. Validation images are in one folder, and their
-labels elsewhere: in the development kit, by a number for each class that its meta.mat explains; at Kaggle in a table.
-Many users sort them into class folders. The labels of the test images were never published, so that the validation
-images are what everybody tests with: here they are the part "test".
+Training images are in one folder per class, named by its WordNet id. Validation images are all in one folder. Their
+labels are in the development kit, as class numbers that its meta.mat maps to ids, or in a table from Kaggle. Many users
+sort them into class folders. The labels of the test images were never published, so everybody tests on the validation
+images: here they are the part "test".
 """
 
 import csv
@@ -101,7 +101,7 @@ def _missing(what: str, folder: Path, names: Sequence[str], archive: str) -> Con
 
 
 def _flat(root: Path, base: Path, train: Top, validation: Path) -> Listing:
-    """List training images by folder, and validation images in one folder by the labels that are published."""
+    """List the training images by folder, and the images of a flat validation folder by their published labels."""
     classes = {name: label for label, name in enumerate(train.folders)}
     images, skipped = files_below(base, validation, legacy=train.legacy)
     wordnet = _labels(root, base, validation)

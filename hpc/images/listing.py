@@ -1,4 +1,4 @@
-"""Images by path: a folder or a packed file, told apart and opened."""
+"""Opening an image dataset by path, whether it is a folder or a packed file."""
 
 from pathlib import Path
 

@@ -1,19 +1,19 @@
-"""Images in one file, as ``structlearn data pack`` writes them. Any HDF5 reader opens it.
+"""The packed image format that ``structlearn data pack`` writes, and its reader. Any HDF5 reader can open it.
 
-attributes      format "structlearn images", version 1, changed (what packing has changed: "size=256,quality=90"; empty:
-                nothing), source (fingerprint of the listing that was packed), source_content (checksum of its keys)
-/bytes          uint8, contiguous: the encoded images one after the other
+attributes      format "structlearn images", version 1, changed (how packing recoded the images: "size=256,quality=90";
+                empty: not at all), source (fingerprint of the packed listing), source_content (checksum of its keys)
+/bytes          uint8, contiguous: the encoded images, concatenated
 /offsets        uint64 (N + 1): image i is bytes[offsets[i]:offsets[i + 1]]
 /crc32          uint32 (N): checksum of each image
 /keys           uint64 (N): the first eight bytes of its SHA-256, little-endian. Files of earlier versions lack these,
                 and source_content
-/labels         int32 (N): its class, a place in /classes
-/classes        texts
-/names          uint8: the images' paths one after the other; /name_offsets, uint64 (N + 1), as above
-/parts          a group with an attribute for each part: its first image, and the one after its last
+/labels         int32 (N): its class, an index into /classes
+/classes        strings
+/names          uint8: the images' paths, concatenated; /name_offsets, uint64 (N + 1), as above
+/parts          a group with an attribute for each part: the index of its first image, and of the one after its last
 
-Images are read past HDF5, at their place in the file: by many threads at once, which HDF5's lock does not allow, and
-three times as fast.
+The reader bypasses HDF5 and reads images directly at their file offsets. This is three times as fast, and many threads
+can do it at once, which HDF5's lock does not allow.
 """
 
 import hashlib
@@ -123,7 +123,7 @@ class Packed:
         return data
 
     def where(self, place: int) -> str:
-        """Return the name of an image, and the file's."""
+        """Return the name of an image and of this file, for messages."""
         return f"{self.listing.name(place)} in {self.path}"
 
     def intact(self, place: int, data: bytes) -> bool:
@@ -156,7 +156,7 @@ def open_packed(path: Path, *, imagenet: bool = False) -> Packed:
 
 
 def is_called(descriptor: int, path: Path) -> bool:
-    """Return whether an open file has this name: while a process waited for its lock, another may have renamed it."""
+    """Return whether `path` still names an open file. Another process may rename it while this one waits for a lock."""
     try:
         return os.path.samestat(path.stat(), os.fstat(descriptor))
     except FileNotFoundError:
@@ -164,7 +164,7 @@ def is_called(descriptor: int, path: Path) -> bool:
 
 
 def _reason(path: Path, error: BaseException) -> str:
-    """Say what is wrong with a file that h5py cannot open, or that lacks something."""
+    """Explain why h5py cannot open a file, or why it is incomplete."""
     if h5py.is_hdf5(path):
         return f"is damaged ({error}); copy or pack it again"
     return "is no file of packed images; structlearn data pack makes one, or give the folder of the images"

@@ -1,4 +1,7 @@
-"""What a data set of image files is: a listing of its images, and a source that reads them."""
+"""The interface of an image dataset: a listing of its images, and a source that reads them.
+
+To support another kind of archive, implement ``ImageSource``.
+"""
 
 import hashlib
 import json
@@ -13,11 +16,11 @@ import numpy.typing as npt
 
 @dataclass(frozen=True, eq=False)
 class Names:
-    """Many names in one array: a million Python strings would take ten times the memory.
+    """Many file names in one array. A million Python strings would take ten times the memory.
 
     Attributes:
-        content: all names one after the other, as the file system has them.
-        offsets: (N + 1,) where each begins; the last is the end.
+        content: the names, concatenated, in the file system's encoding.
+        offsets: (N + 1,) the start of each name, and the end of the last.
     """
 
     content: npt.NDArray[np.uint8]
@@ -37,7 +40,7 @@ class Names:
         return cls(np.frombuffer(b"".join(listed), np.uint8), np.concatenate([[0], np.cumsum(lengths)]))
 
     def where(self, chosen: npt.NDArray[np.bool_]) -> "Names":
-        """Return some of the names."""
+        """Return the names that a mask selects."""
         lengths = np.diff(self.offsets)
         if chosen.all():
             return self
@@ -45,7 +48,7 @@ class Names:
 
     @classmethod
     def joined(cls, parts: Iterable["Names"]) -> "Names":
-        """Join several into one."""
+        """Concatenate several arrays of names."""
         all_parts = [cls.of(()), *parts]
         lengths = np.concatenate([np.diff(part.offsets) for part in all_parts])
         return cls(np.concatenate([part.content for part in all_parts]), np.concatenate([[0], np.cumsum(lengths)]))
@@ -53,17 +56,17 @@ class Names:
 
 @dataclass(frozen=True, eq=False)
 class Listing:
-    """Images of a data set, in the order training, validation, test; in each part by class, then name.
+    """The images of a dataset, sorted by part (training, validation, test), then class, then name.
 
     Attributes:
-        classes: names of the classes; a label is a place in them.
+        classes: the class names; a label is an index into them.
         labels: (N,) class of each image.
-        parts: "train", "valid" and "test", each with its places; only parts that are there. A folder without parts is
-            all "train".
+        parts: the index range of each of "train", "valid" and "test" that exists. A folder without parts is all
+            "train".
         names: path of each image, relative to the root, with "/".
-        changed: what packing has changed in the images; empty: nothing.
-        notes: sentences on what was found and left out, to be shown to the user.
-        skipped: number of files in the class folders that are not read as images, by ending.
+        changed: how packing has recoded the images; empty: not at all.
+        notes: notes for the user on what was found and skipped.
+        skipped: number of files in the class folders that are not read as images, by extension.
     """
 
     classes: tuple[str, ...]
@@ -91,7 +94,7 @@ class Listing:
 
 
 class ImageSource(Protocol):
-    """Encoded images by place: a folder or a packed file."""
+    """Encoded images by index: a folder or a packed file."""
 
     @property
     def listing(self) -> Listing:
@@ -107,5 +110,5 @@ class ImageSource(Protocol):
         ...
 
     def where(self, place: int) -> str:
-        """Return an image's place for messages: its path, or "x.JPEG in FILE.h5"."""
+        """Return an image's location for messages: its path, or "x.JPEG in FILE.h5"."""
         ...

@@ -1,7 +1,7 @@
-"""Which folders of a data set are its splits (training, validation, test), and which are classes.
+"""Detection of which folders of an image dataset are splits (training, validation, test) and which are classes.
 
-A name alone does not tell: `seg_train` is a split and `bullet_train` a class. So names count together with what the
-folders hold. Whatever is left out or stays doubtful gets a note.
+A name alone does not tell: `seg_train` is a split and `bullet_train` a class. So names are considered together with the
+folders' content. Anything that is skipped or remains ambiguous gets a note.
 """
 
 import re
@@ -16,7 +16,7 @@ STANDARD_NAMES: Final = {
     "val": "valid", "valid": "valid", "validation": "valid", "dev": "valid",
     "test": "test",
 }  # fmt: skip
-"""The usual names of splits, in small or capital letters."""
+"""The usual names of splits, matched case-insensitively."""
 _WORDS: Final = {
     "train": "train|training|trainval|trn|learn|learning",
     "valid": "val|valid|validation|validate|validating|dev|devel|development",
@@ -25,11 +25,11 @@ _WORDS: Final = {
 }
 """Words that mark a split within a longer name. "eval" is the validation, or the test if there is a validation."""
 MAX_WRAPPERS: Final = 4
-"""Folders that may be around the data set: archives are often unpacked into one of their own."""
+"""Levels of wrapper folders around a dataset. Archives are often unpacked into an extra folder."""
 MAX_INSPECTED: Final = 8
-"""Subfolders that are looked into for the layout: there may be a thousand classes."""
+"""Subfolders that are inspected to detect the layout. There may be a thousand classes."""
 SPLIT_RATIO: Final = 2
-"""Of folders that look like splits, one has at least this many times the images of another."""
+"""Folders look like splits if one has at least this many times as many images as another."""
 
 
 class Layout(NamedTuple):
@@ -85,7 +85,7 @@ def canonical(name: str) -> str:
 
 
 def split_named(name: str) -> str | None:
-    """Return the split that a name such as Training, seg_test or val2017 speaks of; None for none, or several."""
+    """Return the split that a name such as Training, seg_test or val2017 refers to; None for none, or several."""
     words = re.findall(r"[a-z]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower())
     found = [
         split
@@ -201,7 +201,7 @@ def _unwrap_root(given: Top) -> tuple[Top, list[str]]:
 
 
 def _has_splits(top: Top, name: str, number: int) -> bool:
-    """Return whether a subfolder has splits. Of most of many folders, only the usual names are tried."""
+    """Return whether a subfolder has splits. Beyond the first few subfolders, only the usual names are tried."""
     usual = any((top.path / name / train).is_dir() for train in ("train", "Train", "TRAIN"))
     if not usual and (
         top.legacy or number >= MAX_INSPECTED or "train" not in map(split_named, top.child(name).folders)

@@ -1,8 +1,12 @@
-"""A packed file on the node's own disk: copied there once a node, before training starts.
+"""Staging: copying a packed file to each node's local disk before training starts.
 
-One rank of a node copies, in a thread. Meanwhile all ranks of the run tell each other every few seconds how far the
-copies are: so nobody waits too long for a rank that is alive, and everybody learns of one that is not. A node whose
-disk has no room reads from where the file was.
+The order of events:
+
+1. One rank per node starts the copy in a thread.
+2. Every few seconds all ranks gather the status of all copies. So no collective runs into its deadline while the ranks
+   are alive, and a dead rank is noticed by all.
+3. When no copy is running any more, each rank returns its node's copy. A node whose copy failed, for example because
+   its disk is full, reads from the original location.
 """
 
 import os
@@ -25,10 +29,10 @@ from structlearn.hpc.images.together import each
 from structlearn.hpc.output import in_bytes
 
 EVERY_S: Final = 2.0
-"""Seconds between two reports."""
+"""Seconds between two gathers of the copies' status."""
 TELL_EVERY_S: Final = 30.0
 STALL_S: Final = 300.0
-"""Seconds without a byte after which a copy is given up."""
+"""Seconds without progress after which a copy is abandoned."""
 BLOCK: Final = 1 << 22
 CHECKED: Final = 100
 """Images of a copy whose checksums are compared."""
@@ -42,16 +46,16 @@ def stage(
     gather: Callable[[Any, str], list[Any]],
     tell: Callable[[str], None],
 ) -> Path:
-    """Copy a packed file to a folder of this node, and return the copy, or the file itself where that fails.
+    """Copy a packed file to a folder on this node. Return the copy, or the original if copying fails.
 
-    A copy that is there already, whole and of the same file, is used. Collective: all ranks call this.
+    An existing complete copy of the same file is reused. Collective: all ranks call this.
 
     Args:
         source: the packed file.
-        folder: a folder on the node's own disk; variables such as $TMPDIR are replaced.
-        copies: whether this rank copies: one of each node does.
+        folder: a folder on the node's local disk; environment variables such as $TMPDIR are expanded.
+        copies: whether this rank copies; one rank per node does.
         gather: returns every rank's value on all ranks, such as ``Communicator.gather``.
-        tell: called with sentences for the user: what is copied, and what was not possible.
+        log: called with messages for the user about progress and failures.
     """
     host = socket.gethostname()
     copy = _Copy(source, folder) if copies else None
@@ -73,7 +77,7 @@ def stage(
 
 
 class _Copy:
-    """A copy under way, in a thread of its own."""
+    """A copy that runs in a background thread."""
 
     def __init__(self, source: Path, folder: str) -> None:
         self._source, self._folder = source, folder
@@ -84,7 +88,7 @@ class _Copy:
         threading.Thread(target=self._run, name="stage", daemon=True).start()
 
     def report(self, patience_s: float) -> dict[str, Any]:
-        """Say how the copy is doing; wait a while for its end."""
+        """Wait up to `patience_s` for the copy to end, and return its status."""
         ended = self._ended.wait(patience_s)
         if not ended and time.monotonic() >= self._moved + STALL_S:
             self._given_up = True
@@ -110,15 +114,15 @@ class _Copy:
 
 
 def copied(source: Path, folder: str, watch: Callable[[float], None]) -> Path:
-    """Return a copy of a packed file in a folder, which is made if it is not there. Other processes may call this, too.
+    """Return a copy of a packed file in a folder, creating it if necessary. Safe to call from several processes.
 
     Args:
         source: the packed file.
-        folder: the folder; variables are replaced.
-        watch: called with the share that is copied.
+        folder: the folder; environment variables are expanded.
+        on_progress: called with the fraction that has been copied.
 
     Raises:
-        RunError: there is no room, or the copy is not like the file.
+        RunError: there is not enough space, or the copy differs from the original.
         OSError: the folder cannot be written.
     """
     packed = Packed(source)
@@ -147,7 +151,7 @@ def _copy(packed: Packed, path: Path, watch: Callable[[float], None]) -> None:
 
 
 def _make(packed: Packed, path: Path, unfinished: Path, descriptor: int, watch: Callable[[float], None]) -> None:
-    """Make the copy. This process has the lock of the unfinished file, which no other touches then."""
+    """Write the copy. The caller holds the lock of the unfinished file, so no other process touches it."""
     try:
         if not _same(path, packed):  # else another process had finished before this one began
             _fill(packed, unfinished, descriptor, watch)
@@ -171,7 +175,7 @@ def _fill(packed: Packed, path: Path, descriptor: int, watch: Callable[[float], 
 
 
 def _block(source: int, target: int, begin: int) -> None:
-    """Copy a block. Many at once, for a parallel file system has many servers."""
+    """Copy one block. Many are copied concurrently, because a parallel file system has many servers."""
     left = memoryview(os.pread(source, BLOCK, begin))
     while left:
         written = os.pwrite(target, left, begin)
@@ -179,7 +183,7 @@ def _block(source: int, target: int, begin: int) -> None:
 
 
 def _same(path: Path, packed: Packed) -> bool:
-    """Return whether a file is a whole copy: by its size, its tables with all checksums, and some of its images."""
+    """Return whether a file is a complete copy, by its size, its tables with all checksums, and some of its images."""
     try:
         if path.stat().st_size != packed.path.stat().st_size:
             return False

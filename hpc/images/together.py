@@ -1,4 +1,4 @@
-"""Work on many images at once, by threads: reading and decoding release the interpreter's lock."""
+"""An ordered, lazy map over a thread pool, for work on images. Reading and decoding release the GIL."""
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -11,15 +11,15 @@ Item = TypeVar("Item")
 Result = TypeVar("Result")
 
 SPAN: Final = 4
-"""Items handed to a thread at once: one at a time, handing over takes longer than reading, from ten cores on."""
+"""Items per task. With one item per task and ten cores or more, scheduling takes longer than reading."""
 MOST_THREADS: Final = 64
-"""More than these do not get the interpreter's lock often enough."""
+"""More threads than these only contend for the GIL."""
 
 
 def each(work: Callable[[Item], Result], items: Sequence[Item]) -> Iterator[tuple[Item, Result]]:
-    """Return every item with what was made of it, in order.
+    """Yield each item with the result of `work` on it, in order.
 
-    Two threads a core, for half of them may wait for the disk. Only a few results are kept ahead of the caller.
+    There are two threads per core, because half of them may be waiting for the disk. Only a few results are buffered.
     """
     count = min(2 * cpu_cores(), MOST_THREADS)
     waiting: deque[tuple[Sequence[Item], Future[list[Result]]]] = deque()

@@ -13,24 +13,24 @@ DRAWS: Final = 3
 """Uniform numbers for each image."""
 
 Operation = Callable[[Pixels, float], Any]
-"""Returns an image changed by a strength from -1 to 1."""
+"""Returns an image transformed with a strength from -1 to 1."""
 
 
 def trivial(pixels: Pixels, which: float, strength: float, sign: float) -> None:
-    """Change an image in place, in the wide space of the publication.
+    """Augment an image in place, using the paper's "wide" augmentation space.
 
     Args:
         pixels: the image.
         which: a uniform number in [0, 1), which chooses the operation.
         strength: another, which chooses one of 31 strengths.
-        sign: another, for operations that go two ways.
+        sign: another, which chooses the direction of signed operations.
     """
     change = OPERATIONS[int(which * len(OPERATIONS))]
     pixels[...] = change(pixels, math.copysign(int(strength * 31) / 30, sign - 0.5))
 
 
 def _moved(matrix: Callable[[float], list[list[float]]], most: float) -> Operation:
-    """Return an operation that moves pixels about the middle. Those that come from outside of the image are black."""
+    """Return an affine transform around the image's center. Pixels from outside the image are black."""
 
     def change(pixels: Pixels, amount: float) -> Any:
         height, width = pixels.shape[:2]
@@ -48,13 +48,13 @@ def _rotation(degrees: float) -> list[list[float]]:
 
 
 def _by_table(values: Callable[[Any, float], Any]) -> Operation:
-    """Return an operation that replaces each of the 256 values by another."""
+    """Return an operation that maps the 256 values through a lookup table."""
     every = np.arange(256, dtype=np.float32)
     return lambda pixels, amount: cv2.LUT(pixels, np.clip(values(every, amount), 0, 255).astype(np.uint8))
 
 
 def _blended(other: Callable[[Pixels], Any]) -> Operation:
-    """Return an operation that moves an image towards another, or away from it."""
+    """Return an operation that interpolates an image towards another, or extrapolates away from it."""
     return lambda pixels, amount: cv2.addWeighted(pixels, 1 + 0.99 * amount, other(pixels), -0.99 * amount, 0)
 
 
@@ -83,7 +83,7 @@ def _stretched(pixels: Pixels) -> Any:
 
 
 def _equalised(pixels: Pixels) -> Any:
-    """Make all values of each channel equally frequent."""
+    """Equalize the histogram of each channel."""
     return cv2.merge([cv2.equalizeHist(channel) for channel in cv2.split(pixels)])
 
 

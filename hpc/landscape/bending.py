@@ -1,4 +1,4 @@
-"""The training of a bent path in a job. Rank 0 trains alone, so that it does not depend on the number of ranks."""
+"""Train a curved path between two runs. Rank 0 trains alone, so the path does not depend on the number of ranks."""
 
 import time
 from collections.abc import Callable
@@ -22,10 +22,10 @@ MEET_S, SAVE_S = 0.5, 30.0
 
 
 def train(subject: Subject, folder: Path, tell: Callable[[str], None], comm: Communicator, stop: StopRequest) -> bool:
-    """Train the path from where its file says, and give it to all ranks; return False if a stop came first. Collective.
+    """Train or resume the path and broadcast it to all ranks; return False if stopped first. Collective.
 
     Raises:
-        RunError: the file is damaged, or the training diverges.
+        RunError: the path's file is damaged, or training diverges.
     """
     bend, path = subject.bend, folder / FILE
     assert bend is not None

@@ -96,7 +96,7 @@ def _measure(
                 if subject.bend is None or (folder / bending.FILE).exists() or not earlier.missing():
                     result.scores = earlier.scores  # a path that is trained again may be another
             else:
-                (folder / bending.FILE).unlink(missing_ok=True)  # without a result, nothing says what it is of
+                (folder / bending.FILE).unlink(missing_ok=True)  # without a result, its origin is unknown
                 result.write(folder)
         known = None if comm.rank else [result.axes, result.marks, list(result.scores.items())]
         result.axes, marks, done = comm.gather(known, "read the result")[0]

@@ -1,4 +1,4 @@
-"""What a landscape is asked to be, checked without torch."""
+"""The options of a landscape measurement, validated without torch."""
 
 import hashlib
 import json
@@ -18,7 +18,7 @@ FOLDER: Final = "landscapes"
 MOST_POINTS: Final = 501
 Kind = Literal["random", "line", "plane", "path"]
 _GRIDS: Final = {"random": (51, 1.0), "line": (41, 0.5), "plane": (51, 0.25), "path": (41, 0.0)}
-"""Default points and margin of each kind. They are here as well as in the slices, for they name a result's folder."""
+"""Default points and margin of each kind. They repeat the slices' defaults, because they name the result's folder."""
 
 
 @dataclass(frozen=True)
@@ -68,7 +68,7 @@ class Request:
         return kinds[len(self.runs) - 1]
 
     def options(self) -> dict[str, Any]:
-        """Return all options that decide the numbers, with defaults filled in."""
+        """Return all options that affect the result, with defaults filled in."""
         points, margin = _GRIDS[self.kind]
         options: dict[str, Any] = {
             "kind": self.kind,

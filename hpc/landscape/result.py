@@ -24,16 +24,16 @@ _SAME_LOSS: Final = 0.01
 
 @dataclass(eq=False)
 class Result:
-    """A landscape, as far as it has been measured.
+    """A landscape, complete or partly measured.
 
     Attributes:
-        options: the options that decide the numbers.
+        options: the options that affect the result.
         inputs: checksums of the `weights` of each run and of the `data`; the `loss` of each run on one batch.
         runs: the runs' folders, as they were given.
-        samples: number of samples that each loss is of.
+        samples: number of samples that each loss is computed on.
         axes: values of each coordinate.
         marks: coordinates of the runs.
-        scores: loss and accuracy of the points that are done.
+        scores: loss and accuracy of the measured points.
     """
 
     options: dict[str, Any]
@@ -53,7 +53,7 @@ class Result:
         return [point for point in self.points() if point not in self.scores]
 
     def check_same(self, earlier: Self, folder: Path) -> None:
-        """Raise ConfigError if an earlier result is of other options, weights, samples or code."""
+        """Raise ConfigError if an earlier result has different options, weights, samples or code."""
         lines = [
             f"{key}: {earlier.options.get(key)} in the folder, {self.options.get(key)} given"
             for key in self.options | earlier.options
@@ -116,7 +116,7 @@ class Result:
             ) from None
 
     def summary(self) -> dict[str, Any]:
-        """Return the main numbers of a whole result; None stands for one that is not finite."""
+        """Return the main numbers of a complete result; None stands for a number that is not finite."""
         grid = np.reshape([self.scores[point][0] for point in product(*self.axes)], [len(each) for each in self.axes])
         finite = grid[np.isfinite(grid)].tolist()
         runs = [

@@ -1,7 +1,7 @@
-"""Points shared among ranks in rounds of equal time: a rank that is twice as fast measures twice as many.
+"""Distribute points over ranks in rounds of equal duration: a rank that is twice as fast measures twice as many.
 
-After a round all ranks learn what was measured, and rank 0 writes it. No rank serves the others, and no file says which
-rank had which point, so that any number of ranks can go on. A rank is idle for less than one point in a round.
+After each round all ranks exchange their scores, and rank 0 writes them. There is no coordinator, and no file records
+which rank had which point, so any number of ranks can resume. A rank idles for less than one point per round.
 """
 
 import time
@@ -28,12 +28,12 @@ def share(
     stop: StopRequest,
     deadline_s: float,
 ) -> bool:
-    """Measure the missing points of a result; return False if a stop came first. Collective.
+    """Measure the missing points of a result; return False if stopped first. Collective.
 
     Args:
         result: the same on all ranks, before and after.
         score: returns loss and accuracy of a point.
-        keep: called on rank 0 after each round.
+        save: called on rank 0 after each round.
         comm: the ranks.
         stop: a request on any rank stops all.
         deadline_s: longest wait for another rank.

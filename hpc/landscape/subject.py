@@ -1,4 +1,4 @@
-"""The networks of the runs that a landscape is of, the samples that it is measured on, and the score of a point."""
+"""Load the models and samples of a landscape, and evaluate the loss at a point of it."""
 
 import hashlib
 import math
@@ -37,7 +37,7 @@ from structlearn.structure.statistics import batch_norms
 from structlearn.training import plain
 
 _SAME: Final = ("task", "input_shape", "outputs", "labels", "columns")
-"""Facts about the data in which runs must agree."""
+"""Dataset metadata on which all runs must agree."""
 
 
 class InterruptedPointError(Exception):
@@ -45,18 +45,18 @@ class InterruptedPointError(Exception):
 
 
 class Subject:
-    """A slice through the networks of runs, in plain layers as they are exported, with the first run's data and loss.
+    """A slice through the models of runs, in plain layers as exported, with the first run's data and loss.
 
     Args:
         request: the runs and options.
-        device: this rank's.
+        device: this rank's device.
         comm: the ranks; nothing here is collective.
 
     Attributes:
         slice: the slice.
-        bend: the training of a path; None for other kinds.
-        batches: the samples that each loss is of.
-        result: the result with no point done.
+        bend: the trainer of a curved path; None for other kinds.
+        batches: the samples that each loss is computed on.
+        result: the result, with no point measured yet.
 
     Raises:
         ConfigError: the runs do not fit each other, or there are no such samples.
@@ -111,7 +111,7 @@ class Subject:
         return found.loss, found.accuracy
 
     def training(self, step: int) -> Iterator[Batch]:
-        """Return batches of all training samples from a step on, of the first run's size and with its augmentation."""
+        """Return training batches from a step on, with the first run's batch size and augmentation."""
         config, device = self._first.config.data, self._first.device
         feed = data.open_feed(self._dataset, config, device, seed=self._seed, rank=0, world_size=1, cores=cpu_cores())
         return feed.batches(step)
@@ -123,7 +123,7 @@ class Subject:
             yield batch
 
     def _plain(self, run: Trained) -> nn.Module:
-        """Return a run's network in plain layers; that of a regression answers on the first run's scale."""
+        """Return a run's model in plain layers; regression outputs are converted to the first run's scale."""
         network = plain(run.model)
         network.eval()
         ours, theirs = self._first.scaler, run.scaler
@@ -132,7 +132,7 @@ class Subject:
         return network.to(run.device)
 
     def _check_data(self, name: str, other: Trained) -> None:
-        """Raise ConfigError if another run's network takes other inputs, or gives other answers."""
+        """Raise ConfigError if another run's model has different inputs or outputs."""
         ours, theirs = (
             {key: run.about.get(key) for key in _SAME}
             | {f"data.{key}": getattr(run.config.data, key, None) for key in ("normalize", "standardize_targets")}
@@ -152,7 +152,7 @@ class Subject:
             )
 
     def _check_code(self, name: str, other: nn.Module, loss: float) -> None:
-        """Raise ConfigError if another run's weights mean something else in the first network: another activation."""
+        """Raise ConfigError if another run's weights give a different loss in the first run's model."""
         with borrowed(self.slice.network):
             theirs = tensors_of(other)
             for key, values in tensors_of(self.slice.network).items():
@@ -170,7 +170,7 @@ class Subject:
         return evaluate(network, fresh(self.batches[:1], network), self._objective, Alone(), "a batch").loss
 
     def _chosen(self, part: PartName, most: int) -> list[Batch]:
-        """Return batches of some samples of a part, which follow from the run's seed; on the device if they fit."""
+        """Return batches of a subset of a split, chosen by the run's seed; on the device if they fit."""
         config, device = self._first.config, self._first.device
         samples = self._dataset.parts()[part]
         if not len(samples):

@@ -1,1 +1,1 @@
-"""Methods that the training loop calls: the network and its training, built from a configuration."""
+"""The model, optimizer and methods of a run, built from its configuration and coordinated across ranks."""

@@ -1,4 +1,4 @@
-"""The loss of one optimizer step, whose batch is split among ranks and gradient accumulation."""
+"""The loss of one optimizer step whose batch is split over ranks and gradient accumulation steps."""
 
 from typing import Final
 
@@ -13,11 +13,11 @@ _WHAT: Final = "add up the weights of the batches"
 
 
 class Accumulation:
-    """Scales the losses of a step's batches, so that their gradients add up to that of the global batch.
+    """Scales the losses of a step's batches, so that their gradients add up to the gradient of the global batch.
 
-    In a plain mean all batches count alike. In a weighted mean each counts by its weight, the denominator of its mean.
-    Their total is known only with the last batch: the earlier gradients are weighted sums until then, and are divided
-    right before the last backward pass, in which the ranks begin to average.
+    In a plain mean all batches count equally. In a weighted mean each counts by its weight, the denominator of its
+    mean. The total weight is known only at the last batch, so the earlier gradients are weighted sums until then. They
+    are divided right before the last backward pass, during which the all-reduce starts.
 
     Args:
         objective: the loss.

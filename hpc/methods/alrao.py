@@ -1,4 +1,4 @@
-"""Alrao in a run: the network has one output layer (head) for each of many learning rates."""
+"""The callback for Alrao, whose model has one output layer (head) for each of many learning rates."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -17,12 +17,12 @@ from structlearn.pruning.decision import Decision
 
 
 class AlraoWatch(Watch):
-    """Records the posterior over the heads, as rank 0 holds it, and the numbers of lost heads and units.
+    """Records rank 0's posterior over the heads, and the numbers of heads and units lost to divergence.
 
     Args:
         config: the section ``optimizer``.
-        network: the network.
-        optimizer: its optimiser.
+        network: the model.
+        optimizer: its optimizer.
     """
 
     def __init__(self, config: AlraoConfig | AlraoAdam, network: Alrao, optimizer: PerUnit) -> None:
@@ -40,7 +40,7 @@ class AlraoWatch(Watch):
 
     @contextmanager
     def consensus(self, comm: Communicator) -> Iterator[None]:
-        """Exclude heads that any rank has lost, while the network is the consensus of all ranks."""
+        """Exclude heads that any rank has lost, while the model holds the consensus weights."""
         alive = self._network.switch.alive
         own = alive.clone()
         everyone = comm.gather(own.tolist(), "compare which heads are left")
@@ -60,7 +60,7 @@ class AlraoWatch(Watch):
         self._decided = Decision(head=int(self._network.switch.posterior().argmax()) if drops else None)
 
     def decided(self) -> Decision:
-        """Return the head that stays, if the others go now: the best of the consensus, and so the same on all ranks."""
+        """Return the head to keep, if the others are dropped now: the consensus's best, the same on all ranks."""
         return self._decided
 
     def record(self, record: Record) -> None:
@@ -82,7 +82,7 @@ class AlraoWatch(Watch):
 
 
 def watch(config: OptimizerConfig, model: nn.Module, optimizer: torch.optim.Optimizer) -> Watch:
-    """Return the watch for a run: :class:`AlraoWatch` with an Alrao optimiser, else one that does nothing."""
+    """Return an :class:`AlraoCallback` for an Alrao optimizer, else a callback that does nothing."""
     if isinstance(config, AlraoConfig | AlraoAdam):
         assert isinstance(model, Alrao)
         assert isinstance(optimizer, PerUnit)

@@ -1,4 +1,4 @@
-"""The network that a run has ended with, read from its last checkpoint."""
+"""The final (selected) model of a finished run, rebuilt from its last checkpoint."""
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -25,21 +25,21 @@ from structlearn.training.plain import verified_plain
 
 
 class Ended(NamedTuple):
-    """A run that has ended."""
+    """A finished run and its final model."""
 
     config: Config
     model: nn.Module
-    """The network, on the CPU, in evaluation mode."""
+    """The model, on the CPU, in evaluation mode."""
     example: Tensor
     """A batch of zeros, (2, *input_shape)."""
     data: dict[str, Any]
-    """Facts about the data that a user of the network needs."""
+    """Dataset metadata needed to use the model."""
     passed_over: tuple[str, ...]
     """Damaged checkpoints that were skipped for an older one, one sentence each."""
     fingerprint: str
-    """Checksum of the samples that it was trained on."""
+    """Checksum of the training samples."""
     scaler: Scaler | None
-    """Standardised the targets of a regression in training; None: they stayed as they are."""
+    """The scaler that standardized regression targets in training; None if they were not standardized."""
     keep_eval: list[str]
     """Names of the modules that were in evaluation mode throughout training."""
 
@@ -49,17 +49,17 @@ def _refuse(text: str) -> None:
 
 
 def read(run_dir: Path, edited: Callable[[str], None] = _refuse, *, plain: bool = True) -> Ended:
-    """Read the trained network from a run's newest intact checkpoint. Nothing in the folder is changed.
+    """Load the final model from a run's newest intact checkpoint. The folder is not modified.
 
     Args:
         run_dir: the run's folder.
-        edited: called with a sentence if a network of the user's own is another one than when it was trained.
-        plain: return a network of plain layers, which answers a regression in the targets' own units; else the network
-            as the run has evaluated it: Alrao mixes its heads, and answers of a regression are standardised.
+        on_code_change: called with a message if the code of a custom model has changed since training.
+        plain: return a model of plain layers, whose regression outputs are in the targets' units. Otherwise return the
+            model as the run evaluated it: Alrao mixes its heads, and regression outputs are standardized.
 
     Raises:
         RunError: the run has not ended, or its checkpoints are damaged.
-        ConfigError: there is no run, or its network has changed.
+        ConfigError: there is no run, or its model's code has changed.
     """
     config = frozen(run_dir)
     if config is None:
@@ -103,7 +103,7 @@ def read(run_dir: Path, edited: Callable[[str], None] = _refuse, *, plain: bool 
 
 
 def _split_of(config: Config, shared: Mapping[str, Any]) -> dict[str, Any]:
-    """Return all that it takes to draw a run's split again, and its checksum. Earlier versions stored no seeds."""
+    """Return the settings that reproduce a run's split, and its checksum. Earlier versions stored no seeds."""
     settings = {key: value for key, value in vars(config.data).items() if key in {"test", "validation", "train_size"}}
     seeds = {"seed": config.seed, "data_seed": config.seed}
     return {**seeds, **shared["data"].get("split", {}), "settings": settings, "checksum": shared["samples"]}
@@ -118,12 +118,12 @@ def _folded(model: nn.Module, example: Tensor, run_dir: Path) -> nn.Module:
 
 
 def built(config: Config, shared: Mapping[str, Any], look: Callable[[nn.Module], None] = lambda _: None) -> nn.Module:
-    """Build the network that a run has ended with, with the layers that were trained.
+    """Build a run's final model, with the layers that were trained, and load its weights.
 
     Args:
         config: the run's configuration.
         shared: the state shared by all ranks, from the run's last checkpoint.
-        look: called with the new network, before methods change it.
+        look: called with the new model, before methods change it.
     """
     data = shared["data"]
     sizes = SimpleNamespace(input_shape=tuple(data["input_shape"]), outputs=data["outputs"])
@@ -132,7 +132,7 @@ def built(config: Config, shared: Mapping[str, Any], look: Callable[[nn.Module],
     if plan := plan_of(shared):
         Structure(model, _example(data)).apply(plan)
     if isinstance(model, Alrao) and len(shared["answer"]["switch.alive"]) < model.switch.count:
-        model.keep(0)  # whichever: the answer has its values
+        model.keep(0)  # any head: the selected weights overwrite it
     with evaluating(model):  # the mode in which the state was saved: `eval()` may merge adapters into weights
         model.load_state_dict(shared["answer"])
     training.regularizers.remove()
@@ -140,10 +140,10 @@ def built(config: Config, shared: Mapping[str, Any], look: Callable[[nn.Module],
 
 
 def plan_of(shared: Mapping[str, Any]) -> Plan:
-    """Return the units of the answer in a shared state; earlier versions answered with the last ones."""
+    """Return the pruning plan of the selected model in a shared state; earlier versions selected the last plan."""
     return Plan.from_dict(shared.get("answer_plan", shared["pruning"].get("plan", {})))
 
 
 def _example(data: Mapping[str, Any]) -> Tensor:
-    earlier = "int64" if data["task"] == "sequence" else "float32"  # runs of earlier versions do not say it
+    earlier = "int64" if data["task"] == "sequence" else "float32"  # earlier versions did not store it
     return torch.zeros(2, *data["input_shape"], dtype=getattr(torch, data.get("input_type", earlier)))

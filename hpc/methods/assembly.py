@@ -1,4 +1,4 @@
-"""The network that a run trains, with the run's methods."""
+"""Build the ``Training`` of a run: its model with the configured methods, as ``structlearn.prepare`` does."""
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -25,7 +25,7 @@ from structlearn.training import Training, UnfitError
 
 
 def chosen(config: Config) -> dict[str, Method]:
-    """Return the methods of a run, by the keys that choose them. Raises ConfigError for one of the user's own."""
+    """Return a run's methods, by the keys that select them. Raises ConfigError if a custom one cannot be built."""
     found: dict[str, Method] = {"pruning.name": config.pruning}
     if (sparsity := config.sparsity) is not None:
         found["sparsity.name"] = FromFile(**vars(sparsity)) if isinstance(sparsity, MaskFile) else sparsity
@@ -55,7 +55,7 @@ def _own(number: int, section: CustomMethod) -> Method:
 
 @contextmanager
 def telling(methods: Mapping[str, Method]) -> Iterator[None]:
-    """Turn the error of a method that does not suit the network into one that names the key that has chosen it."""
+    """Turn the error of a method that does not fit the model into a ConfigError that names the method's key."""
     try:
         yield
     except UnfitError as error:
@@ -64,7 +64,7 @@ def telling(methods: Mapping[str, Method]) -> Iterator[None]:
 
 
 def _check_kind(model: ModelConfig, example: torch.Tensor, task: Task) -> None:
-    """Refuse a built-in network that does not take this kind of inputs, or does not answer for this task."""
+    """Reject a built-in model that does not take this kind of input, or whose outputs do not fit the task."""
     tokens = not example.is_floating_point()
     if isinstance(model, Custom) or isinstance(model, Lstm) == tokens == (task == "sequence"):
         return
@@ -89,17 +89,17 @@ def prepared(
     load: Callable[[nn.Module], None] = lambda _: None,
     deviation: torch.Tensor | None = None,
 ) -> Training:
-    """Build the network of a run, for training and for export alike, on the host.
+    """Build a run's model and apply its methods, on the host. Used for training and for export.
 
     Args:
         config: the run.
-        methods: the result of :func:`chosen`.
-        data: sizes of inputs and answers.
-        example: inputs of two samples; only their shape and type matter.
-        task: what the network is trained for.
-        answers: number of answers in the mean training loss: one for each sample (texts: for each character).
-        load: loads the weights that the run starts from into the network, before methods change it.
-        deviation: standard deviation by which the targets of a regression were divided, if they were.
+        methods: the result of :func:`configured_methods`.
+        data: sizes of inputs and outputs.
+        example: inputs of two samples; only their shape and dtype matter.
+        task: what the model is trained for.
+        answers: number of targets in the mean training loss: one for each sample (text: for each character).
+        load: loads the initial weights into the model, before methods change it.
+        deviation: standard deviation by which regression targets were divided, if they were.
     """
     _check_kind(config.model, example, task)
     model = network.build(config.model, data, config.seed)

@@ -1,8 +1,8 @@
-"""A running average of the weights as the result of a run (``ema``, ``swa``).
+"""Weight averaging in a run (``ema``, ``swa``), and the weights that are evaluated.
 
-Each rank averages its own network, after each of its steps. All ranks are then represented by the same mean of their
-averages as, without this method, of their networks. Where a centre would represent them (easgd, downpour), it is the
-mean of the averages of the ranks that train: the centre itself makes no steps.
+Each rank averages its own model after each of its steps. For evaluation, the ranks' averages are combined in the same
+way as their models would be without averaging. With a center variable (easgd, downpour), the mean of the workers'
+averages is used instead, because the center takes no steps.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -29,13 +29,13 @@ from structlearn.training import Training
 
 
 class RunMean(Mean):
-    """The mean of a run. Its beginning follows from the run's place, so epochs, batches and ranks may change."""
+    """The SWA average of a run. Its start follows from the run's progress, so epochs, batches and ranks may change."""
 
     due = False
-    """Whether the run is evaluated with the mean at the end of this epoch; the same on all ranks."""
+    """Whether the average is evaluated at the end of this epoch; the same on all ranks."""
 
     def expect(self, wait: int, *, due: bool) -> None:
-        """Begin after so many more steps. A mean that began for fewer epochs than the run has now is given up."""
+        """Start after ``wait`` more steps. Discard an average that started too early, because epochs were added."""
         if wait > 0 and self.steps:
             self.restart(0)
         self.wait, self.due = max(wait, 0), due
@@ -48,15 +48,15 @@ class RunSwa(Method):
     last = True
 
     def act(self, model: nn.Module, setting: Setting) -> RunMean:
-        """Return a mean that the run tells when to begin."""
+        """Return an average whose start the run schedules."""
         return RunMean(model, 0)
 
 
 def for_statistics(config: Config, feed: Batches, exchange: Exchange) -> Iterator[Tensor] | None:
-    """Return this rank's inputs on which BatchNorms are measured for the average; None if they are averaged, too.
+    """Return this rank's inputs for recomputing the average's BatchNorm statistics; None if these are averaged.
 
-    They are measured for ``swa``, and for ``ema`` under ``data.grow``, whose average remembers smaller images. The
-    inputs are the run's first ones. Image files are read as in evaluation: in full size, and neither zoomed nor mixed.
+    They are recomputed for ``swa``, and for ``ema`` under ``data.grow``, whose average remembers smaller images. The
+    inputs are the run's first batches. Image files are read as in evaluation: at full size, without zoom or mixing.
     """
     data = config.data
     if config.swa is None and (config.ema is None or not isinstance(data, ImageFolders) or data.grow is None):
@@ -80,16 +80,16 @@ def average_of(training: Training) -> Average | None:
 def result(
     training: Training, exchange: Exchange, inputs: Iterable[Tensor] | None = None, *, own: bool = False
 ) -> Iterator[None]:
-    """Put the network that represents all ranks into the model, inside this context. Collective.
+    """Temporarily load the evaluation weights into the model. Collective.
 
-    It is the consensus network or, with ``ema`` or ``swa``, the average. On exit each rank gets its own network
+    They are the consensus of the ranks or, with ``ema`` or ``swa``, the average. On exit each rank gets its own weights
     back, bit for bit.
 
     Args:
-        training: the network and its methods.
-        exchange: the strategy, which knows what represents the ranks.
-        inputs: the result of :func:`for_statistics`.
-        own: take this rank's own network, or the average of it, instead. Not collective.
+        training: the model and its methods.
+        exchange: the distributed strategy, which defines the consensus.
+        inputs: the result of :func:`batch_norm_inputs`.
+        local: use this rank's own weights, or their average, instead. Not collective.
     """
     average, model = average_of(training), training.model
     if average is None or (isinstance(average, RunMean) and not average.due):
@@ -114,7 +114,7 @@ def result(
 
 
 def pack(training: Training, *, replicated: bool) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the state of the average as (what all ranks share, what this rank has); both are empty without one."""
+    """Return the average's state as (shared by all ranks, of this rank); both are empty without an average."""
     average = average_of(training)
     if average is None:
         return {}, {}
@@ -126,7 +126,7 @@ def pack(training: Training, *, replicated: bool) -> tuple[dict[str, Any], dict[
 
 
 def packed(shared: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the state of a rank's average from what :func:`pack` returned; it is empty without one."""
+    """Reassemble a rank's average state from the result of :func:`split_average_state`; empty without an average."""
     if "average" not in own:
         return {}
     return {**own["average"], "values": {**shared.get("average", {}), **own["average"]["values"]}}

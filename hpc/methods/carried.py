@@ -10,14 +10,14 @@ from structlearn.models.lstm import Recurrent, State
 
 
 class Carried:
-    """The state that the layers of a network have at the end of a batch, from which they start the next one.
+    """The final hidden states of a model's recurrent layers, which are the initial states of the next batch.
 
-    Only layers take part whose ``carries`` is true; without any, nothing here does anything. No gradient flows from one
-    batch to the one before. So texts are trained on in Wolinski 2020, section 2.5.2. On a million characters of
+    Only layers whose ``carries`` is true take part; without any, this class does nothing. No gradient flows from one
+    batch to the previous one. This is how Wolinski 2020, section 2.5.2, trains on text. On a million characters of
     Shakespeare, 70 at a time, the validation loss after three epochs is 1.64 nats with it, and 1.70 without.
 
     Args:
-        model: the network, or its compiled form.
+        model: the model, or its compiled form.
     """
 
     def __init__(self, model: object) -> None:
@@ -30,11 +30,11 @@ class Carried:
         self._states = []
 
     def calling(self, model: Callable[[Tensor], Tensor], *, keep: bool = True) -> Callable[[Tensor], Tensor]:
-        """Return a function that calls the network with the state and, with ``keep``, keeps what it becomes."""
+        """Return a function that calls the model with the stored state and, if ``keep``, stores the new state."""
         return partial(self._call, model, keep=keep) if self._layers else model
 
     def _call(self, model: Callable[[Tensor], Tensor], inputs: Tensor, *, keep: bool) -> Tensor:
-        """Call the network. A batch may have fewer samples than the one before: texts at its end are over."""
+        """Call the model. A batch may be smaller than the previous one, if its last texts have ended."""
         for number, layer in enumerate(self._layers):
             h, c = self._states[number] if self._states else (None, None)
             layer.before = () if h is None or c is None else (h[:, : len(inputs)], c[:, : len(inputs)])

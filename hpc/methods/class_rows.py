@@ -1,4 +1,4 @@
-"""Matching of a trained model's outputs (classes, targets, characters) with those of other data, by name."""
+"""Match a trained model's outputs (classes, targets, characters) with those of new data, by name."""
 
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
@@ -15,7 +15,7 @@ class Matched(NamedTuple):
 
     tensors: dict[str, Tensor]
     note: str
-    """A sentence for the user; empty if there is nothing to say."""
+    """A message for the user; may be empty."""
 
 
 class OutputMatcher:
@@ -65,7 +65,7 @@ class OutputMatcher:
 
 
 def _old_rows(old: Mapping[str, Any], new: DataSet) -> tuple[list[int], bool]:
-    """Return the earlier index of each output, -1 for unknown ones; and whether the order is only assumed."""
+    """Return the old index of each output (-1 if unknown), and whether outputs were matched by position only."""
     before, now = list(old["labels"]), list(new.labels)
     if (old["task"] == "regression") != (new.task == "regression"):
         return [-1] * len(now), False

@@ -1,4 +1,4 @@
-"""A loss of the user's own, which a configuration names."""
+"""A custom loss function, named by the section ``loss``."""
 
 from collections.abc import Callable
 from functools import partial
@@ -19,25 +19,25 @@ _CLASSES_SECOND: Final = (nn.CrossEntropyLoss, nn.NLLLoss, nn.functional.cross_e
 
 
 class Criterion:
-    """Loss of a batch of answers against its targets, by a function or an object of the user's.
+    """Wraps a user's loss function or object, and checks what it returns.
 
     Args:
-        name: ``package.module:function``, for errors.
-        function: called with answers and targets.
+        name: ``package.module:function``, for error messages.
+        function: called with outputs and targets.
         flatten: whether to pass the positions of sequences as samples.
 
     Attributes:
-        function: the user's function or object, which may have a state.
+        function: the user's function or object, which may have state.
     """
 
     def __init__(self, name: str, function: Callable[[Tensor, Tensor], Any], *, flatten: bool = False) -> None:
         self._name, self.function, self._flatten = name, function, flatten
 
     def __call__(self, answer: Tensor, targets: Tensor) -> Tensor:
-        """Return the loss, a scalar. Nothing here waits for a device.
+        """Return the loss, a scalar, without synchronizing with the device.
 
         Raises:
-            RunError: the function fails, or returns something else than a loss that can be minimised.
+            RunError: the function fails, or does not return a differentiable scalar.
         """
         if self._flatten and answer.dim() == 3 and targets.shape[:2] == answer.shape[:2]:
             answer, targets = answer.flatten(0, 1), targets.flatten(0, 1)
@@ -67,10 +67,10 @@ class Criterion:
 
 
 def criterion(section: Loss | None, device: torch.device, task: str = "") -> Criterion | None:
-    """Return the loss that a run's configuration names, for the run's task; None: the task's own.
+    """Build the configured custom loss for a task; return None if the task's default loss is used.
 
     Raises:
-        ConfigError: it cannot be loaded, or has parameters that nothing would train.
+        ConfigError: the loss cannot be loaded, or has parameters, which nothing would train.
     """
     if section is None:
         return None

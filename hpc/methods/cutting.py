@@ -1,4 +1,4 @@
-"""Restructuring during training: rank 0 decides on a cut from the consensus of all ranks, and each rank applies it."""
+"""Structured pruning across ranks: rank 0 decides on a cut from the consensus model, and every rank applies it."""
 
 import math
 from collections.abc import Callable
@@ -21,20 +21,20 @@ from structlearn.training import Training
 
 
 class Pruning(Restructuring):
-    """Cuts a network at the ends of epochs, in the same way on all ranks.
+    """Prunes channels at the ends of epochs, identically on all ranks.
 
-    Rank 0 plans the cut for the consensus network, and sends the plan as plain data. Each rank then cuts its own
-    network, its optimiser's state and the data of its exchange. Finally the ranks compare their structures. If each
-    rank decided by itself, ranks on different CPUs could decide differently: their rounding differs, and with it the
-    order of nearly equal norms and the values that biases absorb.
+    Rank 0 plans the cut for the consensus model and sends the plan as plain data. Each rank then prunes its own model,
+    optimizer state and exchange buffers. Finally the ranks compare their structures. Deciding on each rank would be
+    unsafe: different CPUs round differently, which changes the order of nearly equal norms and the values that biases
+    absorb.
 
     Args:
-        pruner: the pruning method, for this rank's network.
+        pruner: the pruning method, for this rank's model.
         every: epochs between two cuts.
         example: returns samples, the same on all ranks. They show what removed units still contribute, so that the next
             biases can absorb it. None: that contribution is lost.
-        training: the run's network and methods, which follow each cut.
-        until: the last epoch of pruning; None: the pruner's patience alone ends it.
+        training: the run's model and methods, which are updated after each cut.
+        until: the last epoch of pruning; None: only the pruner's patience ends it.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class Pruning(Restructuring):
 
     @property
     def plan(self) -> Plan:  # type: ignore[override]
-        """All cuts so far, as one."""
+        """All cuts so far, composed into one plan."""
         return self._pruner.structure.plan
 
     # --- the end of an epoch ---------------------------------------------------------------------------
@@ -94,7 +94,7 @@ class Pruning(Restructuring):
         return bool(decision.plan)
 
     def _decided(self) -> list[Any]:
-        """Decide on a cut of the consensus of all ranks. Biases absorb what its units give, not those of one rank."""
+        """Plan a cut of the consensus model. Biases absorb the outputs of its units, not those of a single rank's."""
         decision, floor = decide(self._pruner, self._example() if self._example else None)
         return [decision.as_dict(), floor]
 
@@ -109,7 +109,7 @@ class Pruning(Restructuring):
 
     @torch.no_grad()
     def follow(self, decision: Decision, exchange: Exchange, optimizer: Optimizer) -> None:
-        """Cut the network and the optimiser's state, then the data of the exchange."""
+        """Prune the model and the optimizer state, then the exchange's buffers."""
         if decision.head is not None:
             super().follow(decision, exchange, optimizer)
             return
@@ -122,7 +122,7 @@ class Pruning(Restructuring):
         self.last, self._changed = decision, self._left < before
 
     def after_epoch(self, valid: Score, best: Score) -> bool:
-        """Judge the epoch by its accuracy, in a regression by its loss. The best one is of fine-tuning, if any."""
+        """Score the epoch by accuracy (regression: by loss). If there is fine-tuning, the best epoch is one of its."""
         self._pruner.after_epoch(-valid.loss if math.isnan(valid.accuracy) else valid.accuracy)
         if self._epoch == self._until:
             self._pruner.fine_tune()
@@ -156,7 +156,7 @@ class Pruning(Restructuring):
         return [f"{first}: it will prune to its end, unless you raise epochs or lower pruning.patience ({patience})"]
 
     def news(self, ended_by: str) -> list[str]:
-        """Report the phase that has ended and, once, that layers are held at their last unit."""
+        """Report the end of a phase and, once, that layers were kept from losing their last unit."""
         told = self._held_news()
         if ended_by == "epochs" and self.phase == "pruning" and self._pruner.fine_tunes:
             advice = f"raise epochs or lower pruning.patience ({self._pruner.patience})"
@@ -188,10 +188,10 @@ class Pruning(Restructuring):
         self._pruner.load_state_dict(state["pruner"])
 
     def restore(self, state: dict[str, Any], exchange: Exchange, optimizer: Optimizer) -> None:
-        """Cut the network at once to the saved structure, and restore the rest.
+        """Prune the model to the saved structure in one cut, and restore the remaining state.
 
-        The network was built at full size, so there is one way to build it, and the code that cuts optimiser and
-        exchange in training cuts them here. Rejected: the shapes of all layers in the checkpoint.
+        The model is always built at full size, so there is one way to build it, and the code that prunes optimizer and
+        exchange in training also does so here. Rejected: storing the shapes of all layers in the checkpoint.
         """
         super().restore(state, exchange, optimizer)
         if plan := Plan.from_dict(state["plan"]):
@@ -200,10 +200,10 @@ class Pruning(Restructuring):
 
 
 def build(training: Training, samples: Callable[[], torch.Tensor]) -> Restructuring:
-    """Return what a run does for its pruning method, if it has one that cuts.
+    """Return the restructuring for a run's pruning method; without one, a restructuring that prunes nothing.
 
     Args:
-        training: the run's network and methods, with its optimiser.
+        training: the run's model and methods, with its optimizer.
         samples: returns typical inputs, the same on all ranks.
     """
     if training.pruner is None:

@@ -1,4 +1,4 @@
-"""The device of a rank, and its settings for threads and determinism."""
+"""Select a rank's device, and configure torch's threads and determinism."""
 
 import math
 import os
@@ -55,9 +55,9 @@ def choose(config: Compute, comm: Communicator) -> torch.device:
 
 
 def check_deterministic(config: Compute, model: nn.Module, device: torch.device) -> None:
-    """Raise RunError if a layer has no deterministic backward pass on the device, though the run asks for one.
+    """Raise RunError if the run asks for determinism but a layer has no deterministic backward pass on the device.
 
-    torch would say so in the first step, when all data are loaded, and without the layer's name.
+    torch would only fail in the first step, after all data are loaded, and without the layer's name.
     """
     if not config.deterministic or device.type == "cpu":
         return
@@ -75,9 +75,9 @@ def sharing(device: torch.device, comm: Communicator) -> int:
 
 
 def cores(comm: Communicator) -> int:
-    """Return the number of this rank's CPU cores: its part of those that it shares with other ranks. Collective.
+    """Return this rank's number of CPU cores, dividing shared cores among the ranks that share them. Collective.
 
-    A launcher may give each rank cores of its own, or leave all to all.
+    A launcher may bind each rank to its own cores, or let all ranks use all cores.
     """
     mine = [socket.gethostname(), usable_cores()]
     sharing = comm.gather(mine, "count the cores").count(mine)
@@ -85,7 +85,7 @@ def cores(comm: Communicator) -> int:
 
 
 def identity_of(device: torch.device) -> str:
-    """Return a name of a CUDA device that no other device has: its UUID, or where torch is older its place."""
+    """Return a unique name of a CUDA device: its UUID, or with older torch its index and host."""
     if uuid := getattr(torch.cuda.get_device_properties(device), "uuid", None):
         return str(uuid)
     visible = os.environ.get("CUDA_VISIBLE_DEVICES")

@@ -1,4 +1,4 @@
-"""Evaluation of a network: every rank scores its share of the samples, and the sums are added."""
+"""Distributed evaluation: every rank scores its shard of the samples, and the sums are all-reduced."""
 
 import math
 from collections.abc import Iterable, Iterator
@@ -17,25 +17,25 @@ Scored = tuple[torch.Tensor, torch.Tensor]
 
 
 class Score(NamedTuple):
-    """Mean loss and accuracies (nan where there is none: regression, or no samples)."""
+    """Mean loss and accuracies; nan where undefined (regression, or no samples)."""
 
     loss: float
     accuracy: float
     top5_accuracy: float = math.nan
-    """Share of answers whose right class is among the five likeliest; nan without more than five classes."""
+    """Fraction of targets among the five likeliest classes; nan unless there are more than five classes."""
     task_loss: float = math.nan
     """Beside a custom loss, the cross-entropy or mean squared error; nan if the outputs do not predict the targets."""
 
     def beats(self, other: "Score") -> bool:
-        """Return whether this is the better score: the higher accuracy, of equal ones the lower loss.
+        """Return whether this score is better: a higher accuracy, with ties broken by the lower loss.
 
-        In a regression it is the lower loss. A score whose loss is nan beats none, and is beaten by all others.
+        In a regression the lower loss wins. A score whose loss is nan beats none, and is beaten by all others.
         """
         return self.merit > other.merit
 
     @property
     def merit(self) -> tuple[float, float]:
-        """Numbers by which scores are compared, the first that differs."""
+        """The tuple by which scores are ordered."""
         if math.isnan(self.loss):
             return -math.inf, -math.inf
         return -self.loss if math.isnan(self.accuracy) else self.accuracy, -self.loss
@@ -44,7 +44,7 @@ class Score(NamedTuple):
 UNKNOWN: Final = Score(math.nan, math.nan)
 """The score after an epoch without an evaluation."""
 _TOGETHER: Final = 1 << 16
-"""Numbers in the answers of small batches that are counted together: it takes 15 operators, however few they are."""
+"""Output values of small batches that are counted in one go: counting takes 15 operators, whatever the size."""
 
 
 def evaluate(
@@ -54,14 +54,14 @@ def evaluate(
     comm: Communicator,
     what: str,
 ) -> Score:
-    """Score a network on samples that are spread over the ranks. Collective.
+    """Evaluate a model on samples that are sharded over the ranks. Collective.
 
     Args:
-        model: the same network on every rank, in evaluation mode.
-        batches: this rank's share of the samples; all of them if ``objective.is_joint``.
+        model: the same model on every rank, in evaluation mode.
+        batches: this rank's shard of the samples; all samples if ``objective.is_joint``.
         objective: the task.
         comm: the ranks.
-        what: name of the samples, for the error of a rank that waits too long.
+        what: name of the samples, for the message of a timeout.
     """
     model = Carried(model).calling(model)
     sums = torch.zeros(4 if objective.criterion is None else 6, dtype=torch.float64, device=objective.device)
@@ -72,7 +72,7 @@ def evaluate(
         for each in waiting:  # in a row, while their code is in the caches
             losses.add_(objective.loss_sum(*each))
         counts.add_(objective.counts(*_joined(waiting)))
-        if objective.criterion is not None:  # last, for it may write into its arguments
+        if objective.criterion is not None:  # last, because it may modify its arguments
             for each in waiting:
                 custom.add_(objective.custom_sums(*each))
         waiting.clear()
@@ -83,7 +83,7 @@ def evaluate(
             if waiting and waiting[0][0].shape[1:] != answer.shape[1:]:  # sequences of another length
                 count()
             full = (len(waiting) + 1) * answer.numel() >= _TOGETHER
-            waiting.append((answer if full else answer.clone(), targets))  # the network may use its memory again
+            waiting.append((answer if full else answer.clone(), targets))  # the model may reuse its memory
             if full:
                 count()
         if waiting:
@@ -115,7 +115,7 @@ def _joined(batches: list[Scored]) -> Scored:
 
 
 def _for_custom_loss(scored: Iterator[Scored], objective: Objective) -> Iterator[Scored]:
-    """Return the batches as the custom loss needs them. If its reduction is not known, the first ones show it."""
+    """Return the batches as the custom loss needs them. An unknown reduction is detected on the first batches."""
     assert objective.criterion is not None
     first: list[Scored] = []
     if objective.reduction is None:
@@ -135,7 +135,7 @@ def _for_custom_loss(scored: Iterator[Scored], objective: Objective) -> Iterator
 
 
 def _regrouped(scored: Iterator[Scored], size: int) -> Iterator[Scored]:
-    """Yield the samples in groups of a size, however they came. No single sample is left over for the last group."""
+    """Regroup batches into groups of ``size`` samples. The last group never has a single sample."""
     held: list[Scored] = []
     samples = 0
     for batch in scored:

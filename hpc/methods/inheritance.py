@@ -1,4 +1,4 @@
-"""The data of the run behind ``model.weights``: found when a run starts, and kept in its folder for later starts."""
+"""What a run inherits about the data behind ``model.weights``: found at its start, and stored for later resumes."""
 
 import io
 import json
@@ -25,7 +25,7 @@ from structlearn.hpc.methods.weights import Pretrained
 
 
 def inherit(pretrained: Pretrained | None, config: DataConfig) -> Inherited | None:
-    """Return what trained weights bring from their data; None if they come from another library.
+    """Return the data settings that come with trained weights; None if the weights are from another library.
 
     Args:
         pretrained: the weights that a run starts from.
@@ -40,14 +40,14 @@ def inherit(pretrained: Pretrained | None, config: DataConfig) -> Inherited | No
 
 
 def sample_history(source: Path, about: Mapping[str, Any], old: Config | None, new: DataConfig) -> SampleHistory | None:
-    """Return the samples that trained weights have met; None if they cannot be known.
+    """Return the samples that trained weights have seen; None if they cannot be determined.
 
-    An exported file and a run of an earlier version have no list of them. Their split is drawn again, from the earlier
-    data or from the new ones, and its checksum shows whether that worked.
+    Exported files and runs of earlier versions store no list of samples. Their split is drawn again, from the earlier
+    data or from the new data, and its checksum shows whether that reproduced it.
 
     Args:
         source: the run's folder, or the exported file.
-        about: facts about the data of the weights.
+        about: metadata of the weights' training data.
         old: the configuration of their run, if there is a folder.
         new: the data that the weights are now used on.
     """
@@ -86,7 +86,7 @@ def save(run_dir: Path, dataset: DataSet, inherited: Inherited | None) -> None:
 
 
 def load(run_dir: Path) -> Inherited | None:
-    """Return what a run has inherited when it began; None if nothing. Raises RunError if the file is damaged."""
+    """Return what a run inherited at its start, or None. Raises RunError if the file is damaged."""
     if not (path := run_dir / INHERITED).exists():
         return None
     with _opened(path) as arrays:

@@ -1,4 +1,4 @@
-"""Training losses since the last evaluation, kept on the device so that no step waits for them."""
+"""Training losses since the last evaluation, kept on the device so that no step synchronizes with it."""
 
 import math
 from typing import Any, Final
@@ -12,10 +12,10 @@ NO_LOSS: Final = torch.finfo(torch.float32).max
 
 
 class Losses:
-    """One loss for each step; ranks may have made different numbers of steps.
+    """A buffer with one loss for each step; ranks may have taken different numbers of steps.
 
     Args:
-        steps: expected number of steps; more can be added.
+        steps: expected number of steps; the buffer grows if there are more.
         device: where the losses are.
     """
 
@@ -31,15 +31,15 @@ class Losses:
         self._count += 1
 
     def last(self) -> float:
-        """Return the newest loss, nan where there is none. Waits for the device."""
+        """Return the latest loss, or nan if there is none. Synchronizes with the device."""
         loss = float(self._values[self._count - 1]) if self._count else NO_LOSS
         return math.nan if loss == NO_LOSS else loss
 
     def take(self, comm: Communicator, every: int | None) -> tuple[float, list[float]]:
-        """Return (mean over all steps of all ranks, means of every ``every`` steps), and start again. Collective.
+        """Return (mean over all steps of all ranks, means over windows of ``every`` steps), and reset. Collective.
 
-        Every batch has the same number of samples, so the mean over batches is the mean over samples. A mean of
-        ``every`` steps is over the ranks that have made them.
+        Every batch has the same number of samples, so the mean over batches is the mean over samples. A window's mean
+        is over the ranks that have completed it.
         """
         own = self._values[: self._count].double().cpu()
         spans = [float(_counted(span).mean()) for span in own.split(every) if len(span) == every] if every else []
@@ -51,7 +51,7 @@ class Losses:
         return mean, [sum(values) / len(values) for values in at]
 
     def state_dict(self) -> dict[str, Any]:
-        """The losses so far."""
+        """Return the losses so far."""
         return {"values": self._values[: self._count]}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

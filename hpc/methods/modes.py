@@ -1,4 +1,4 @@
-"""The modes in which a run trains the modules of a model, and the line that reports them."""
+"""The training or evaluation mode of each module during a run, and the message that reports them."""
 
 from collections.abc import Collection
 from typing import Final
@@ -17,7 +17,7 @@ def leave_loaded_mode(model: nn.Module) -> None:
 
 
 def describe_modes(model: nn.Module) -> list[str]:
-    """Return a line on the modules of a new model that are in evaluation mode; none if there are none."""
+    """Return a message about the modules of a new model that are in evaluation mode, if there are any."""
     kept = dict.fromkeys(eval_modules(model))
     switched = dict.fromkeys(name for name, each in model.named_modules() if not each.training and name not in kept)
     parts = []

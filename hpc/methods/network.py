@@ -1,4 +1,4 @@
-"""Construction of the configured network."""
+"""Build the configured model: a built-in one, or one from a user's function."""
 
 from dataclasses import asdict, replace
 from inspect import Parameter, signature
@@ -17,7 +17,7 @@ from structlearn.seeding import seed_for
 
 
 class Sizes(Protocol):
-    """Sizes of the data that a network must know; a ``DataSet`` has them."""
+    """The data sizes that a model needs; a ``DataSet`` has them."""
 
     @property
     def input_shape(self) -> tuple[int, ...]:
@@ -46,10 +46,10 @@ def build(config: ModelConfig, data: Sizes, seed: int) -> nn.Module:
 
 
 def weights_of(config: ModelConfig) -> str | None:
-    """Return the path of the trained weights that a run loads into its network, or None.
+    """Return the path of the pretrained weights that the run loads into its model, or None.
 
-    A function of the user's own that takes ``weights`` itself gets them, whatever they are. torchvision's do, but know
-    only names.
+    A user's function that has a ``weights`` parameter receives the value itself. torchvision's builders have one, but
+    accept only names.
     """
     given = _of_the_run(config, "weights")
     if not isinstance(given, str):
@@ -59,10 +59,10 @@ def weights_of(config: ModelConfig) -> str | None:
 
 
 def start_of(config: ModelConfig) -> str | None:
-    """Return the start by which a run draws its network's weights anew; None: they stay as its builder drew them.
+    """Return the name of the initialization that redraws the model's weights; None: keep the builder's.
 
     Raises:
-        ConfigError: there is no such start.
+        ConfigError: there is no such initialization.
     """
     given: str | None = _of_the_run(config, "initialisation")
     if given is not None and given not in tuple(STARTS):
@@ -71,7 +71,7 @@ def start_of(config: ModelConfig) -> str | None:
 
 
 def described(config: ModelConfig) -> dict[str, Any]:
-    """Return the keys that build a trained network again. How it started is none, and residual factors are folded."""
+    """Return the keys that rebuild a trained model. Initialization is irrelevant, and residual scales are folded."""
     found = {key: value for key, value in asdict(config).items() if key not in OF_THE_RUN}
     if found.get("norm", "") is None:
         del found["norm"]
@@ -82,7 +82,7 @@ def described(config: ModelConfig) -> dict[str, Any]:
 
 
 def _of_the_run(config: ModelConfig, key: str) -> Any:
-    """Return the value of a key in ``OF_THE_RUN``; None if it is not given, or a user's function takes it itself."""
+    """Return the value of a model key that the run handles; None if unset, or if a user's function takes it."""
     if not isinstance(config, Custom):
         return getattr(config, key)
     return config.options[key] if key in config.options and not _takes(config, key) else None

@@ -1,7 +1,9 @@
-"""The noise of the gradient in a run whose ranks train in step: the record's /noise.
+"""The gradient noise scale of a synchronous run: the record's /noise.
 
-With several ranks their gradients are the parts that are compared, so a measurement costs two norms. A single rank
-compares the halves of its batch, in one more pass.
+With several ranks, their gradients are compared, so a measurement costs two norms. A single rank compares the two
+halves of its batch in an extra pass, after which buffers, attributes and random generators are restored.
+Rejected: a second backward pass through the step's graph, because custom backward functions and compiled code may free
+what they have saved; and gradients of successive steps, which oppose each other at high learning rates.
 """
 
 from collections.abc import Callable, Sequence
@@ -24,14 +26,14 @@ ALONE: Final = 500
 
 
 class NoiseWatch(Watch):
-    """Estimates the variance of one sample's gradient, and the squared norm of the true gradient, in some steps.
+    """Periodically estimates the per-sample gradient variance and the squared norm of the true gradient.
 
     Args:
         config: the run.
-        model: the network.
+        model: the model.
         objective: its loss.
-        exchange: what averages its gradients.
-        tell: called with a sentence for the user.
+        exchange: the strategy that averages its gradients.
+        notify: called with a message for the user.
     """
 
     def __init__(
@@ -41,7 +43,7 @@ class NoiseWatch(Watch):
         self._ranks, every = exchange.comm.size, config.record.noise_every
         self._every = (AMONG_RANKS if self._ranks > 1 else ALONE) if every == "auto" else every
         self._batch = config.data.batch_size * config.accumulate * self._ranks
-        unasked = every == "auto" and config.trains_own_code  # one more call may change what is not put back
+        unasked = every == "auto" and config.trains_own_code  # an extra call may change state that is not restored
         if self._ranks == 1 and (unasked or config.data.batch_size == 1):
             self._every = None
         self._trained: Trained | None = None
@@ -51,7 +53,7 @@ class NoiseWatch(Watch):
         self._seen: list[tuple[int, Tensor]] = []
 
     def before_step(self, step: int, forward: Model, inputs: Tensor, targets: Tensor) -> None:
-        """Begin to measure, if it is time to."""
+        """Start a measurement if one is due."""
         if self._every is None or step % self._every:
             return
         self._trained, self._parts = Trained(self._model), []

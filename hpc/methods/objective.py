@@ -1,4 +1,4 @@
-"""Training objective: the loss of a batch, and the score of a network's answers."""
+"""The training objective: the loss of a batch, and the metrics of a model's outputs."""
 
 import math
 from collections.abc import Callable, Iterator
@@ -18,10 +18,10 @@ from structlearn.regularizers import Regularizers
 from structlearn.regularizers.smoothing import IGNORED
 
 TOP: Final = 5
-"""Number of likeliest classes among which the right one is looked for, beside the likeliest alone."""
+"""The k of top-k accuracy."""
 
 Model = Callable[[torch.Tensor], torch.Tensor]
-"""A network, or its compiled form."""
+"""A model, or its compiled form."""
 
 
 @contextmanager
@@ -39,24 +39,24 @@ def _autocast(device: torch.device, precision: torch.dtype) -> Iterator[None]:
 
 @dataclass(eq=False)
 class Objective:
-    """The loss of a task. It includes regularisers, so that the training loop need not know them.
+    """The loss of a task. It includes regularizers, so that the training loop need not know them.
 
-    It does not include penalties on weights, which add their gradients after backward.
+    It does not include weight penalties, which add their gradients after the backward pass.
 
     Attributes:
-        task: classification (cross-entropy), sequence (the same, at each place of a sequence), or regression
-            (mean squared error over samples and targets).
+        task: classification (cross-entropy), sequence (the same, at each position), or regression (mean squared error
+            over samples and targets).
         device: where the batches are.
         precision: of the forward pass; bfloat16 runs it under autocast.
-        outputs: the least size of an answer's last dimension (classes, characters, targets).
-        mixture: the network, if its training loss is that of a mixture of heads.
-        regularizers: the regularisers, which change the targets of a step and add to its loss.
-        deviation: standard deviation of each target of a regression, float64 on the device, by which batches have
-            standardised them; None: they are in their own units. The task's loss is reported in these units.
+        outputs: the minimum size of the outputs' last dimension (classes, characters, targets).
+        mixture: the model, if its training loss is that of a mixture of heads (Alrao).
+        regularizers: the regularizers, which change the targets of a step and add to its loss.
+        deviation: standard deviation of each regression target, float64 on the device, by which batches were
+            standardized; None: they were not. The task's loss is reported in the targets' original units.
         criterion: a custom loss of outputs and targets, in place of the task's.
         padded: whether some training targets are -100, which the task's loss and the accuracy ignore.
-        reduction: that of the custom loss; None: it is not known yet, and the first evaluation detects it.
-        soft_reduction: that of a weighted mean of classes when its targets are their probabilities.
+        reduction: the custom loss's reduction; None: not known yet, and the first evaluation detects it.
+        soft_reduction: the reduction of a class-weighted mean when the targets are class probabilities.
     """
 
     task: Task
@@ -86,7 +86,7 @@ class Objective:
 
     @property
     def is_joint(self) -> bool:
-        """Whether the loss of some samples cannot be put together from the losses of their batches."""
+        """Whether the loss of a set of samples cannot be computed from the losses of its batches."""
         return self.reduction is not None and self.reduction.kind == "joint"
 
     def weight(self, outputs: torch.Tensor, targets: torch.Tensor, given: torch.Tensor) -> torch.Tensor:
@@ -104,7 +104,7 @@ class Objective:
         return (given != IGNORED).double().mean()
 
     def __call__(self, model: Model, inputs: torch.Tensor, targets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return (the loss to minimise, a scalar with gradients; the task's part of it, for the user) for a batch."""
+        """Return (the differentiable loss to minimize, the detached task loss to report) for a batch."""
         targets = self.regularizers.targets(targets)
         answer = self.answer(model, inputs)
         loss = self.loss(answer, targets)
@@ -113,7 +113,7 @@ class Objective:
         return self.regularizers.added(loss, targets), told
 
     def answer(self, model: Model, inputs: torch.Tensor) -> torch.Tensor:
-        """Return the network's answer to a batch, in float32."""
+        """Run the forward pass on a batch, and return the outputs in float32."""
         if self.precision == torch.float32:
             answer = model(inputs)
         else:
@@ -127,9 +127,9 @@ class Objective:
         return answer
 
     def loss(self, answer: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-        """Return the mean loss of answers [B, K] (sequence: [B, T, K]; regression: [B, D]) against targets.
+        """Return the mean loss of outputs [B, K] (sequence: [B, T, K]; regression: [B, D]) against targets.
 
-        Targets are classes [B] (sequence: [B, T]), or the probabilities of all classes, shaped as the answers.
+        Targets are classes [B] (sequence: [B, T]), or class probabilities with the shape of the outputs.
         """
         if self.criterion is not None:
             return self.criterion(answer, targets)
@@ -155,10 +155,10 @@ class Objective:
 
     @torch.no_grad()
     def _squared(self, answer: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-        """Return the mean squared error of a training batch in the units of the targets.
+        """Return the mean squared error of a training batch in the targets' original units.
 
-        With a mixture it is that of the prediction. As in the mixture's own loss, one step in which units have exploded
-        must not spoil the mean over an epoch: the error has a bound, far above that of the answer 0.
+        For a mixture it is the error of the mixed prediction. As in the mixture's own loss, one step with exploded
+        units must not spoil the epoch's mean, so the error is capped far above that of predicting 0.
         """
         assert self.deviation is not None
         if self.mixture is None:
@@ -168,18 +168,18 @@ class Objective:
         return torch.minimum(error.nan_to_num(nan=math.inf), bound)
 
     def score(self, answer: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-        """Return sums that ranks can add: [sum of losses, right answers, number of answers, top-5 right ones], float64.
+        """Return float64 sums that ranks can add: [loss, correct predictions, targets, top-5 correct predictions].
 
-        The last is for classifications with more than 5 classes, and nan elsewhere. Of classes that are equally likely
-        the first counts as likelier, as for the likeliest.
+        The last is nan unless the task is a classification with more than 5 classes. Ties go to the first class, as
+        with argmax.
 
-        Nothing here waits for a device: a kernel fills in numbers from the host, because a copy would wait.
+        Nothing here synchronizes with the device: host numbers are filled in by a kernel, because a copy would block.
         """
         loss = self.loss_sum(answer, targets) if self.criterion is None else self.custom_sums(answer, targets)[0]
         return torch.cat([loss.reshape(1), self.counts(answer, targets)])
 
     def counts(self, answer: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-        """Return the last three sums of :meth:`score`: whole numbers, the same however samples are put into batches."""
+        """Return the last three sums of :meth:`score`: integers, independent of how samples are batched."""
         if self.task == "regression":
             right = answer.new_full((), math.nan, dtype=torch.float64)
             near, answers = right, right.new_full((), targets.numel())
@@ -191,7 +191,7 @@ class Objective:
         return torch.stack([right, answers, near])
 
     def _labelled(self, targets: torch.Tensor) -> torch.Tensor:
-        """Return classes with -100 in place of the one that the custom loss ignores."""
+        """Return the targets with the class that the custom loss ignores replaced by -100."""
         ignored = None if self.reduction is None else self.reduction.ignored_class
         return targets if ignored is None else targets.masked_fill(targets == ignored, IGNORED)
 
@@ -223,7 +223,7 @@ class Objective:
 
 
 def near_sum(answer: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-    """Return how often the right class is among the TOP likeliest, float64, for answers [N, K] and classes [N]."""
+    """Count the targets [N] that are among the TOP_K largest outputs [N, K], as float64."""
     right, places = targets.unsqueeze(-1), torch.arange(answer.shape[-1], device=answer.device)
     own = answer.gather(-1, right.clamp(min=0))
     likelier = ~(answer <= own) | ((answer == own) & (places < right))  # nan is likelier than all, as for argmax

@@ -1,4 +1,4 @@
-"""The objective of a run, adapted to its custom loss and to targets that are ignored."""
+"""Adapt a run's objective to its custom loss and to ignored targets."""
 
 import math
 from collections.abc import Iterator, Mapping
@@ -25,11 +25,11 @@ from structlearn.hpc.methods.reduction import Reduction, detect_reduction, trial
 from structlearn.regularizers.smoothing import IGNORED
 
 _READ_SAMPLES: Final = 128
-"""Samples that are read for their targets, where these are not in memory."""
+"""Number of samples to read for their targets, if targets are not in memory."""
 _CONSTANT_VALUES: Final = 1 << 20
-"""Values in the outputs on which the best constant is found."""
+"""Maximum number of output values on which the best constant prediction is fitted."""
 _FAR_FROM_UNIT: Final = 100.0
-"""Factor by which targets may be larger than standardized ones before a run points it out."""
+"""Magnitude of unstandardized targets above which a run warns about them."""
 
 
 def adapted(
@@ -73,9 +73,10 @@ def adapted(
 
 
 def _began_as_mean(config: Config) -> bool:
-    """Return whether a run resumes from a version that averaged any loss over batches.
+    """Return whether a run resumes from a version that averaged every loss over batches.
 
-    It keeps that: a sum over all samples would never beat its best validation loss, and would change its step size.
+    Such a run keeps averaging: a sum over all samples would never beat its best validation loss, and would change its
+    step size.
     """
     run_dir = Path(config.run_dir)
     return resumable(run_dir) and not (run_dir / SAMPLES).exists()
@@ -143,7 +144,7 @@ def _constant_loss(objective: Objective, config: Config, targets: Tensor) -> flo
 
 
 def loss_notes(objective: Objective, config: Config, dataset: DataSet, ranks: int) -> Iterator[str]:
-    """Yield what the user should know about how the loss treats the targets and the batches."""
+    """Yield messages for the user about how the loss treats targets and batches."""
     found = objective.reduction
     if any(labelled_fraction(part) < 1 for part in dataset.parts().values()):
         ignoring = "the accuracy" if found and found.uses_unlabelled else "the loss and the accuracy"

@@ -1,4 +1,4 @@
-"""Construction of the configured optimiser: from torch.optim in its fastest form, or Alrao's."""
+"""Build the configured optimizer: one of torch.optim in its fastest implementation, or Alrao's."""
 
 from typing import Any
 
@@ -13,16 +13,16 @@ from structlearn.seeding import seed_for
 
 
 def build(config: OptimizerConfig, model: nn.Module, seed: int = 0, rank: int = 0) -> Optimizer:
-    """Build the configured optimiser, for all trainable parameters of a network.
+    """Build the configured optimizer for all trainable parameters of a model.
 
-    ``fused`` updates all parameters in one kernel, on the CPU too. If there is no fused form (RMSprop; Adagrad on a
-    CUDA device; complex parameters; a rate for every unit), ``foreach`` needs a few kernels.
+    ``fused`` updates all parameters in one kernel, also on the CPU. Without a fused implementation (RMSprop; Adagrad on
+    a CUDA device; complex parameters; per-unit learning rates), ``foreach`` needs a few kernels.
 
     Args:
         config: the section ``optimizer``.
-        model: the network.
-        seed: the master seed, for random learning rates.
-        rank: this rank's number, for random learning rates that differ between ranks.
+        model: the model.
+        seed: the run's seed, for random learning rates.
+        rank: this rank, for random learning rates that differ between ranks.
     """
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     if not trained:

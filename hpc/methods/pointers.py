@@ -1,15 +1,15 @@
-"""Test of device pointers: whether MPI accepts values in the memory of a CUDA device.
+"""Test whether MPI is CUDA-aware, that is, accepts pointers to device memory.
 
 A library that does not accept them crashes. So the library is asked first, and tested only if it says yes on all ranks.
-The test makes the same calls as training, and compares the results with the right ones.
+The test makes the same calls as training, and checks their results.
 
 Open MPI says yes, but its non-blocking sums crash on such memory (https://github.com/open-mpi/ompi/issues/9845). So
-sums and means are messages between pairs of ranks, which torch adds up, and not an Iallreduce.
+sums and means are point-to-point messages that torch adds up, and not an Iallreduce.
 
-Device pointers help if ranks wait for a sum (sync, persyn, synchronous easgd, the evaluation of a mean), because the
-copy to the host is a part of that wait. Messages that no rank waits for (gossip, downpour, easgd with a master) still
-go through the host: their copy runs on a separate stream, at no cost to the training, and their header, the masses and
-the centre are in host memory.
+Device pointers help where ranks block on a sum (sync, persyn, synchronous easgd, evaluating a mean), because the copy
+to the host is part of that wait. Asynchronous messages (gossip, downpour, easgd with a parameter server) still go
+through the host: their copy runs on a separate stream at no cost to training, and their header, the push-sum weights
+and the center variable are in host memory.
 """
 
 import socket
@@ -27,9 +27,9 @@ from structlearn.hpc.methods.device import identity_of
 _COUNTS: Final = (7, 2**22)
 """Sizes of the tested messages: a short one, and a long one, which libraries send in another way."""
 TRIAL_S: Final = 30.0
-"""Longest wait for another rank in the test, in seconds: a rank whose call has failed does not come."""
+"""Timeout of the test, in seconds: a rank whose call has failed never arrives."""
 _HELD: Final[list[torch.Tensor]] = []
-"""Memory of tests that have failed. MPI may still write to it, so it is never freed."""
+"""Buffers of failed tests. MPI may still write to them, so they are never freed."""
 _WHAT: Final = "try device pointers (compute.device_pointers: never does without)"
 
 
@@ -52,7 +52,7 @@ def _see_each_other(comm: Communicator, device: torch.device) -> bool:
 
 
 def _waits(config: Config) -> bool:
-    """Return whether ranks wait for sums. A run without sums needs no test, which may crash the library."""
+    """Return whether the strategy blocks on sums. Otherwise the test, which may crash the library, is skipped."""
     match config.exchange:
         case Sync() | PerSyn() | Easgd(mode="sync"):
             return True
@@ -79,7 +79,7 @@ def works(comm: Communicator, device: torch.device) -> bool:
             with comm.within(TRIAL_S):
                 comm.start_mean(values, _WHAT).wait()
             right &= torch.allclose(values, total / comm.size)
-    except RunError:  # another rank did not come
+    except RunError:  # another rank timed out
         raise
     except Exception:  # noqa: BLE001 - whatever it is, messages can still go through the host
         _HELD.extend(used)

@@ -1,8 +1,8 @@
-"""What a network of the user's own computes, in a few numbers that tell whether its code has changed.
+"""Detect changes to a custom model's code from a few of its outputs on fixed inputs and weights.
 
-Weights fit a network whose ReLUs have become tanhs, and give it other answers. Rejected: a checksum of the source,
-which depends on each comment, and not on what the source imports; the network's ``repr``,
-which does not show ``forward``.
+Old weights still load into a model whose ReLUs have become tanhs, but give different outputs. Rejected: a checksum of
+the source, which depends on every comment but not on what the source imports; and the model's ``repr``, which does not
+show ``forward``.
 """
 
 import copy
@@ -26,18 +26,18 @@ convolutions it was 1.2e-6 at most, over nine networks of up to 121 layers."""
 
 
 def probe(config: ModelConfig, model: nn.Module, example: Tensor) -> Tensor | None:
-    """Return some outputs of a new network for fixed inputs and weights.
+    """Return some outputs of a new model for fixed inputs and fixed weights.
 
-    Its initial weights do not matter. Nothing in the network is changed.
+    The model is not modified, and its initial weights do not matter.
 
     Args:
         config: the section ``model``.
-        model: the network, on the host, before methods change it.
-        example: inputs of two samples; only their shape and type matter.
+        model: the model, on the host, before methods change it.
+        example: inputs of two samples; only their shape and dtype matter.
 
     Returns:
-        The outputs; None for a built-in network, for one in 16 bits, whose rounding shows, and for one that cannot be
-        called so.
+        The outputs; None for a built-in model, for a 16-bit model, whose rounding errors are too large, and for a model
+        that cannot be called this way.
     """
     if not isinstance(config, Custom) or any(each.dtype.itemsize < 4 for each in model.parameters()):
         return None
@@ -55,16 +55,16 @@ def probe(config: ModelConfig, model: nn.Module, example: Tensor) -> Tensor | No
 
 
 def _weights(number: int, like: Tensor) -> Tensor:
-    """Return weights for parameter ``number``: matrices as they are usually drawn, and vectors of positive numbers.
+    """Return fixed values for parameter ``number``: matrices at the usual scale, and positive vectors.
 
-    A vector may be a scale.
+    Vectors are positive because they may be scales.
     """
     drawn = _drawn(number, like)
     return drawn * math.sqrt(6 / like[0].numel()) if like.dim() > 1 else 1 + drawn / 10
 
 
 def _drawn(number: int, like: Tensor) -> Tensor:
-    """Return numbers between -1 and 1 that depend on ``number`` and their place alone."""
+    """Return numbers between -1 and 1 that depend only on ``number`` and their index."""
     return torch.from_numpy(np.asarray(generator(0, "probe", number).uniform(-1, 1, tuple(like.shape)))).to(like)
 
 
@@ -78,7 +78,7 @@ def _tensors(outputs: Any) -> Iterator[Tensor]:
 
 
 def differs(before: Tensor | None, now: Tensor | None) -> bool:
-    """Return whether a network computes something else than before, as far as is known."""
+    """Return whether two probes show that a model computes a different function; False if either is missing."""
     if before is None or now is None:
         return False
     size = before.nan_to_num(0, 0, 0).abs().max()

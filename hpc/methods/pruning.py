@@ -1,4 +1,4 @@
-"""Interface of methods that change a network's structure during training, and what a run does without one."""
+"""The interface of methods that change a model's structure during training, with its default behavior."""
 
 from typing import Any
 
@@ -14,12 +14,12 @@ from structlearn.training import Training
 
 
 class Restructuring:
-    """Keeps the units of a network, and removes Alrao's output layers but one once that is decided.
+    """Prunes nothing, but drops all of Alrao's heads except one once that is decided.
 
-    Methods that remove units override all of this.
+    Pruning methods override these hooks.
 
     Args:
-        training: the run's network and methods, with its optimiser.
+        training: the run's model and methods, with its optimizer.
     """
 
     factor = 1.0
@@ -27,11 +27,11 @@ class Restructuring:
     done = False
     """Whether the method has ended the run."""
     version = 0
-    """Number of times that the network has been cut."""
+    """Number of cuts applied to the model."""
     last = Decision()
     """The last cut."""
     plan = Plan()
-    """The units that are left, of all that there were at first."""
+    """The remaining units, as indices into the original model."""
     phase = ""
     """Phase of the last epoch: ``pruning`` or ``fine_tuning``; empty if the structure is kept."""
 
@@ -39,37 +39,37 @@ class Restructuring:
         self._training = training
 
     def between(self, epoch: int, step: int, exchange: Exchange, optimizer: Optimizer) -> bool:
-        """Act before the ranks train on, after so many epochs and steps. Return whether the training begins anew.
+        """Act before training continues at an epoch and step. Return whether training restarts with a new level.
 
-        Collective. No message is under way.
+        Collective. No message is in flight.
         """
         return False
 
     def cut(self, epoch: int, exchange: Exchange, optimizer: Optimizer) -> bool:
-        """Cut this rank's network at the end of an epoch (from 1), as all ranks do. Return whether it has changed.
+        """Prune this rank's model at the end of an epoch (from 1), like all ranks. Return whether it has changed.
 
-        Collective. No message is under way, and afterwards each rank has its own network again.
+        Collective. No message is in flight, and afterwards each rank holds its own weights again.
         """
         return False
 
     def follow(self, decision: Decision, exchange: Exchange, optimizer: Optimizer) -> None:
-        """Apply a decided cut to the network, the optimiser's state and the exchange. No rank waits for another."""
+        """Apply a cut to the model, the optimizer state and the exchange. No rank waits for another."""
         assert self._training is not None
         exchange.restructure(Carry(self._training.follow(decision), {}))
         self.version += 1
         self.last = decision
 
     def after_epoch(self, valid: Score, best: Score) -> bool:
-        """Act after an epoch's evaluation. Return whether its network is the best one so far.
+        """Act after an epoch's evaluation. Return whether its model is the best so far.
 
         Args:
-            valid: the epoch's score on validation samples.
-            best: that of the best network before.
+            valid: the epoch's validation score.
+            best: the best validation score before it.
         """
         return valid.beats(best)
 
     def reopen(self) -> None:
-        """Let a run go on that the method had ended."""
+        """Allow a run that this method had ended to continue."""
 
     def record(self, record: Record) -> None:
         """Add the epoch that has ended to the record."""
@@ -79,7 +79,7 @@ class Restructuring:
         return ""
 
     def outlook(self, epochs: int) -> list[str]:
-        """Return messages for the user, before a run of ``epochs`` epochs begins, or begins anew."""
+        """Return messages for the user before a run, or a level, of ``epochs`` epochs starts."""
         return []
 
     def news(self, ended_by: str) -> list[str]:
@@ -99,6 +99,6 @@ class Restructuring:
         """Restore what :meth:`state_dict` returned; the network already has the saved structure."""
 
     def restore(self, state: dict[str, Any], exchange: Exchange, optimizer: Optimizer) -> None:
-        """Cut a newly built network to the structure saved by :meth:`state_dict`, and restore the rest."""
+        """Prune a newly built model to the structure saved by :meth:`state_dict`, and restore the remaining state."""
         if "head" in state:
             self.follow(Decision(head=state["head"]), exchange, optimizer)

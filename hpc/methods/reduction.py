@@ -1,7 +1,7 @@
-"""How a custom loss reduces a batch to one number, found by calling it on trial batches and on their pieces.
+"""Detect how a custom loss reduces a batch to a scalar, by calling it on trial batches and on their pieces.
 
-Gradient accumulation, ranks and evaluation all split a batch into pieces. The reduction says how the losses of the
-pieces combine into that of the whole.
+Gradient accumulation, data parallelism and evaluation all split a batch into pieces. The reduction determines how the
+losses of the pieces combine into the loss of the whole.
 """
 
 import math
@@ -36,16 +36,16 @@ _NEGLIGIBLE: Final = 2e-6  # the rounding error of a weight
 
 
 class Reference(NamedTuple):
-    """A small batch whose weight is the unit of all weights, and the gradient of its loss by its outputs."""
+    """A small batch that defines the unit of batch weights, with its loss's gradient for its outputs."""
 
     outputs: Tensor
     targets: Tensor
     gradient: Tensor
 
     def weigh(self, loss: LossFunction, outputs: Tensor, targets: Tensor) -> Tensor:
-        """Return the denominator of a weighted mean over a batch, float64, without waiting for the device.
+        """Return the denominator of a weighted mean over a batch, float64, without synchronizing with the device.
 
-        Joined to a batch of weight w, the reference's gradient shrinks by the factor 1 + w.
+        When the reference is concatenated with a batch of weight w, its gradient shrinks by the factor 1 + w.
         """
         with torch.enable_grad():
             own = self.outputs.clone().requires_grad_()
@@ -79,7 +79,7 @@ class Reduction:
 
 
 class _Trial(NamedTuple):
-    """A batch with its loss, and the loss's gradient by the outputs."""
+    """A batch with its loss, and the loss's gradient with respect to the outputs."""
 
     outputs: Tensor
     targets: Tensor
@@ -204,7 +204,7 @@ def _combines(whole: _Trial, pieces: list[_Trial], shares: Tensor) -> bool:
 
 
 def _reference(loss: LossFunction, trials: list[_Trial]) -> Reference | None:
-    """Return a sample with a gradient of middling size, twice: code that squeezes axes fails with a single one."""
+    """Return a batch of one sample with a median gradient, twice: code that squeezes axes fails on a single one."""
     norms = torch.cat([each.gradient.flatten(1).norm(dim=1) for each in trials])
     (counted,) = (norms > 0).nonzero(as_tuple=True)
     if not len(counted):
@@ -215,7 +215,7 @@ def _reference(loss: LossFunction, trials: list[_Trial]) -> Reference | None:
 
 
 def _of_targets(loss: LossFunction, trials: list[_Trial]) -> Reduction:
-    """Return what a loss makes of its targets, with the kind left open."""
+    """Return how a loss treats its targets, as a Reduction of unknown kind."""
     outputs, targets, value, _ = trials[0]
     if targets.is_floating_point():
         if outputs.shape != targets.shape:

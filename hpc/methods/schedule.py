@@ -1,8 +1,7 @@
-"""Learning-rate schedules as a factor on the base rate, and early stopping.
+"""Learning rate schedules, as a factor on the base learning rate, and early stopping.
 
-With a factor, one schedule scales all rates alike if an optimiser has many. The factors are closed forms of the epoch,
-not chained products as in torch.optim.lr_scheduler: they need no saved state, and do not drift. (They are tested
-against it.)
+A factor scales all rates of an optimizer alike. The factors are closed-form functions of the epoch, not chained
+products as in torch.optim.lr_scheduler, so they need no saved state and do not drift. They are tested against torch's.
 """
 
 import math
@@ -24,7 +23,7 @@ class Patience:
         self.best, self.waited = math.inf, 0
 
     def exhausted(self, loss: float) -> bool:
-        """Take the loss of one more epoch. True when patience has run out; the count then starts again."""
+        """Add one epoch's loss. Return True when patience has run out; the count then restarts."""
         if loss < self.best - self._min_delta:
             self.best, self.waited = loss, 0
             return False

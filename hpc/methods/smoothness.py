@@ -13,17 +13,17 @@ from structlearn.hpc.methods.watch import Watch
 
 
 class SmoothnessWatch(Watch):
-    """Follows the gradient of the first batch of some steps.
+    """Periodically measures the loss along the gradient of a step's first batch.
 
-    Ranks in step do so together, on all their samples. Otherwise each has a network of its own, and the record has the
-    rows of rank 0.
+    Synchronous ranks measure together, on all their samples. Otherwise each rank has its own model, and the record has
+    the rows of rank 0.
 
     Args:
         every: steps between two measurements.
-        model: the network.
+        model: the model.
         objective: its loss.
-        exchange: the strategy.
-        rate: returns the present learning rate.
+        exchange: the distributed strategy.
+        rate: returns the current learning rate.
     """
 
     def __init__(
@@ -34,7 +34,7 @@ class SmoothnessWatch(Watch):
         self._seen: list[tuple[int, float, Tensor]] = []
 
     def before_step(self, step: int, forward: Model, inputs: Tensor, targets: Tensor) -> None:
-        """Measure, if it is time to; the numbers stay on the device."""
+        """Take a measurement if one is due; the result stays on the device."""
         if step % self._every:
             return
         lr = self._rate()

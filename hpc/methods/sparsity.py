@@ -1,4 +1,4 @@
-"""Sparsity in a run: all ranks prune the same weights before the first step, and before each level of a ticket."""
+"""Unstructured sparsity in a run: all ranks mask the same weights before the first step and each ticket level."""
 
 from contextlib import nullcontext
 from functools import partial
@@ -32,7 +32,7 @@ class FromFile(MaskFile):
     """The method of ``sparsity.name: mask``. It reads its file only if the run has no checkpoint."""
 
     def sparsifier(self, structure: Structure, setting: Setting, seed: int | None) -> Sparsifier:
-        """Return what keeps the weights that the file names."""
+        """Return a sparsifier that applies the file's masks."""
         return Given(structure, partial(masks.read, self.file), **self._options(structure, setting, seed))
 
 
@@ -45,15 +45,16 @@ def choose(sparsifier: Sparsifier, samples: Chosen, criterion: Criterion, ranks:
 
 
 class Levels(Restructuring):
-    """Begins each level of a sparse run: its masks, its first weights, and the cut of its dead units.
+    """Starts each level of a sparse run: sets its masks and initial weights, and prunes its dead units.
 
-    A level begins before its first epoch, not after the last one of the level before. So the checkpoint between two
-    levels holds the trained network, and any number of ranks can go on from it.
+    The levels of a lottery ticket depend on each other, so they are epochs of one run rather than separate runs. A
+    level starts before its first epoch, not after the last epoch of the previous level. The checkpoint between two
+    levels thus holds the trained model, and any number of ranks can resume from it.
 
     Args:
         config: the run.
-        training: its network and methods, with its optimiser.
-        samples: those to score weights by, the same on all ranks; each rank takes a share of the batches.
+        training: its model and methods, with its optimizer.
+        samples: the samples to score weights on, the same on all ranks; each rank takes a shard of the batches.
         criterion: their loss.
     """
 
@@ -65,11 +66,11 @@ class Levels(Restructuring):
         self._units = sum(self._sparsifier.structure.widths.values())
         self._ticket = self._sparsifier if isinstance(self._sparsifier, Ticket) else None
         if self._ticket is not None:
-            self._ticket.counts = False  # ranks at their own speed make that step at different times
+            self._ticket.counts = False  # asynchronous ranks reach the rewind step at different times
 
     @property
     def plan(self) -> Plan:  # type: ignore[override]
-        """All cuts so far, as one."""
+        """All cuts so far, composed into one plan."""
         return self._sparsifier.structure.plan
 
     def between(self, epoch: int, step: int, exchange: Exchange, optimizer: Optimizer) -> bool:
@@ -98,7 +99,7 @@ class Levels(Restructuring):
         return True
 
     def _rewind(self, ticket: Ticket, step: int, exchange: Exchange) -> None:
-        """Keep the consensus as the start of later levels, once that step is made."""
+        """Save the consensus weights as the initialization of later levels, once the rewind step is reached."""
         if ticket.rewind >= (steps := self._config.epochs * self._samples.feed.steps_per_epoch):
             raise ConfigError(
                 f"sparsity.rewind: got {ticket.rewind}, but a level has {steps} steps; give fewer, about a hundredth "
@@ -115,7 +116,7 @@ class Levels(Restructuring):
             record.sparsity.append(number * self._config.epochs + 1, self._sparsifier.masks.sizes, level)
 
     def outlook(self, epochs: int) -> list[str]:
-        """Say what the present level has kept, and where the guard has acted."""
+        """Report what the current level has kept, and where the guard against layer collapse has acted."""
         sparsifier = self._sparsifier
         level, whole = sparsifier.levels[-1], sum(sparsifier.masks.sizes.values())
         kept, left = sum(level.kept.values()), sum(sparsifier.structure.widths.values())
@@ -133,11 +134,11 @@ class Levels(Restructuring):
         return told
 
     def state_dict(self) -> dict[str, Any]:
-        """Return all cuts as one plan, the masks, and a ticket's first weights."""
+        """Return all cuts as one plan, the masks, and a ticket's initial weights."""
         return {**super().state_dict(), "plan": self.plan.as_dict(), "sparsity": self._sparsifier.state_dict()}
 
     def restore(self, state: dict[str, Any], exchange: Exchange, optimizer: Optimizer) -> None:
-        """Cut the network at once to the saved structure, and restore the masks."""
+        """Prune the model to the saved structure in one cut, and restore the masks."""
         super().restore(state, exchange, optimizer)
         if plan := Plan.from_dict(state["plan"]):
             self.follow(Decision(plan), exchange, optimizer)

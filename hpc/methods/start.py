@@ -1,4 +1,4 @@
-"""The weights that a run starts with: ``model.initialisation``, the same on all ranks."""
+"""Weight initialization of a run (``model.initialisation``), identical on all ranks."""
 
 from torch import nn
 
@@ -19,20 +19,20 @@ from structlearn.seeding import seed_for
 
 
 def start(config: Config, network: nn.Module, dataset: DataSet, feed: Batches, comm: Communicator) -> None:
-    """Give a new network the start that its configuration asks for. Collective.
+    """Initialize a new model as configured. Collective.
 
-    Every rank draws, so that all of them find the same errors. Then all take the weights of rank 0: a measurement or an
-    orthogonal matrix is rounded differently on another CPU.
+    Every rank draws the weights, so that all ranks hit the same errors. Then all take the weights of rank 0, because
+    data-dependent and orthogonal initializations round differently on different CPUs.
 
     Args:
         config: the run.
-        network: on the host, with the trained weights if the run has any, before methods change it.
+        network: the model on the host, with any pretrained weights loaded, before methods change it.
         dataset: the run's samples.
-        feed: their batches.
+        feed: their loader.
         comm: the ranks.
 
     Raises:
-        ConfigError: the start does not suit the network, or the run would overwrite it.
+        ConfigError: the initialization does not fit the model, or the run would overwrite it.
     """
     model, name, weights = config.model, start_of(config.model), weights_of(config.model)
     if weights is not None:

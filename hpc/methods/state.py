@@ -1,4 +1,4 @@
-"""State of torch's objects: models, optimisers and random generators."""
+"""Helpers for the state of models, optimizers and random generators."""
 
 import zlib
 from collections.abc import Iterable
@@ -37,10 +37,10 @@ def checksum(values: Iterable[Any]) -> int:
 
 
 def lay_out_alike(optimizer: Optimizer) -> None:
-    """Give an optimiser's running averages the strides of their parameters.
+    """Give an optimizer's state tensors the strides of their parameters.
 
-    A file keeps values, not strides. torch's fused kernels read a parameter and its average in the order of memory.
-    With channels last, different strides would pair the wrong numbers.
+    A checkpoint stores values, not strides. torch's fused kernels read a parameter and its state in memory order, so
+    with channels last, different strides would pair the wrong elements.
     """
     for parameter, state in optimizer.state.items():
         for name, value in state.items():
@@ -49,11 +49,11 @@ def lay_out_alike(optimizer: Optimizer) -> None:
 
 
 OF_DEVICE: Final = ("fused", "foreach", "capturable")
-"""Options of torch's optimisers that say how a device computes a step, and not which step."""
+"""Options of torch's optimizers that select an implementation for the device, and do not change the update rule."""
 
 
 def load_optimizer(optimizer: Optimizer, state: dict[str, Any]) -> None:
-    """Load an optimiser's state from a checkpoint, perhaps of a run on another kind of device."""
+    """Load an optimizer's state from a checkpoint, which may have been written on another kind of device."""
     groups = [
         {**group, **{name: own[name] for name in OF_DEVICE if name in own}}
         for group, own in zip(state["param_groups"], optimizer.param_groups, strict=True)
@@ -71,7 +71,7 @@ def random_state(device: torch.device) -> dict[str, torch.Tensor]:
 
 
 def set_random_state(states: dict[str, torch.Tensor], device: torch.device) -> None:
-    """Restore what :func:`random_state` returned. A device that the run was not on before keeps its own state."""
+    """Restore the result of :func:`get_rng_states`. A device that the run has not used before keeps its state."""
     torch.set_rng_state(states["cpu"])
     if device.type == "cuda" and "cuda" in states:
         torch.cuda.set_rng_state(states["cuda"], device)

@@ -1,4 +1,4 @@
-"""A trial of the network before the first step: does it take batches of this size, and answer as the task needs?"""
+"""Check a model before the first step: does it take this batch size, and do its outputs fit the task?"""
 
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
@@ -20,24 +20,24 @@ _AXES: Final[Mapping[Task, tuple[str, ...]]] = {
     "sequence": ("samples", "places"),
     "regression": ("samples",),
 }
-"""Axes of an answer before that of the outputs; of a regression there may be more, as its targets have them."""
+"""Axes of the outputs before the last one; a regression may have more, if its targets do."""
 
 
 def check_network(config: Config, model: nn.Module, example: Tensor, task: Task, outputs: int) -> None:
-    """Check what a network answers to a batch. It is not changed, and a copy of it without values is tried first.
+    """Check a model's outputs on an example batch. The model is not modified; a meta-device copy is tried first.
 
-    What cannot be tried on this host (it needs a GPU, say) is left to the first step, and so is an error that is not
-    about the batch's size: the example is of zeros.
+    What cannot be tried on this host (a model that needs a GPU, say) is left to the first step. So is any error that is
+    not about the batch size, because the example is all zeros.
 
     Args:
         config: the run.
-        model: the network, on the host, before methods change it.
-        example: inputs of two samples; only their shape and type matter.
-        task: what the network is trained for.
-        outputs: number of outputs that it needs.
+        model: the model, on the host, before methods change it.
+        example: inputs of two samples; only their shape and dtype matter.
+        task: what the model is trained for.
+        outputs: number of outputs that the task needs.
 
     Raises:
-        ConfigError: the network cannot be trained so.
+        ConfigError: the model cannot be trained as configured.
     """
     _check_state(config, model)
     own, size = isinstance(config.model, Custom), min(config.data.batch_size, len(example))
@@ -71,7 +71,7 @@ def _check_state(config: Config, model: nn.Module) -> None:
 
 
 def _answers(model: nn.Module, inputs: Tensor) -> Iterator[Any]:
-    """Yield the network's answers in training and in evaluation, as far as it can be called here."""
+    """Yield the model's outputs in training mode and in evaluation mode, where it can be called on this host."""
     for training in (True, False):
         for device in ("meta", None):
             try:
@@ -89,7 +89,7 @@ def _answers(model: nn.Module, inputs: Tensor) -> Iterator[Any]:
 
 
 def _wrong(answer: Any, size: int, task: Task, outputs: int, *, free: bool) -> str | None:
-    """Return what is wrong with an answer; None if nothing is. With a loss of the user's own, more axes are `free`."""
+    """Return what is wrong with an output, or None. With `free` (a custom loss), extra axes are allowed."""
     if isinstance(answer, Mapping):
         return f"a {type(answer).__name__} ({', '.join(map(str, answer))})"
     if isinstance(answer, tuple | list):

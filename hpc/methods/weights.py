@@ -1,4 +1,4 @@
-"""Trained weights that a run starts from (``model.weights``): those of another run, or of a file."""
+"""Load pretrained weights (``model.weights``) from another run or from a file into a new model."""
 
 import base64
 import json
@@ -28,24 +28,24 @@ from structlearn.models.published import COUNT, from_published
 from structlearn.rescale import fold, last_linear
 
 METADATA: Final = "structlearn"
-"""Name of the metadata in each format: facts that a user of the network needs, as JSON (pt2: with ending .json)."""
+"""Metadata key in each export format: JSON with what is needed to use the model (pt2: with the suffix .json)."""
 BATCH_NORMS: Final = "structlearn.batch_norms"
-"""Name of the metadata about merged BatchNorms in a file of weights (see :func:`describe`)."""
+"""Metadata key for merged BatchNorms in a weights file (see :func:`encode_merged_norms`)."""
 Load = Callable[[nn.Module], None]
 """Loads weights into a new network."""
 Trained = tuple[dict[str, Tensor], dict[str, Tensor]]
-"""The weights of a network: as they were trained, and with its BatchNorms merged, as an export has them."""
+"""A model's weights in two forms: as trained, and with BatchNorms merged as in an export."""
 
 
 class Fit(NamedTuple):
-    """How weights fit in a network."""
+    """How pretrained weights fit into a model."""
 
     taken: dict[str, Tensor]
     """Tensors that fit, by their names in the network."""
     fresh: list[str]
-    """Layers of the network that they do not fit."""
+    """Layers of the model that the weights do not fit."""
     other: dict[str, tuple[int, int]]
-    """Number of units, there and here, of hidden layers that have another one."""
+    """(pretrained width, new width) of each hidden layer whose width differs."""
 
 
 class Pretrained(NamedTuple):
@@ -73,14 +73,14 @@ def pretrained_of(config: Config, tell: Callable[[str], None]) -> Pretrained | N
 def starting(
     config: Config, comm: Communicator, pretrained: Pretrained | None, dataset: DataSet, tell: Callable[[str], None]
 ) -> Load:
-    """Return what loads trained weights into the run's network, the same on all ranks.
+    """Return a function that loads pretrained weights into the run's model, identically on all ranks.
 
     Args:
         config: the run.
-        comm: the ranks; the function that is returned is collective.
+        comm: the ranks; the returned function is collective.
         pretrained: the weights; None if there are none, or the run resumes from a checkpoint.
         dataset: the run's data.
-        tell: called on rank 0 with sentences about layers that do not start from the weights as they are.
+        notify: called on rank 0 with messages about layers whose weights are not loaded unchanged.
     """
     if pretrained is None:
         return lambda _: None
@@ -132,21 +132,21 @@ def _match_target_units(
 def fill(
     model: nn.Module, given: str, weights: Trained, name: str, outputs: int, matcher: OutputMatcher | None = None
 ) -> tuple[str, list[str]]:
-    """Load weights into all layers of a new network that they fit.
+    """Load weights into all layers of a new model that they fit.
 
     Args:
-        model: the network, before methods change it.
-        given: where the weights are, for messages.
+        model: the model, before methods change it.
+        given: the path of the weights, for messages.
         weights: the trained tensors.
-        name: the network's name in the configuration.
-        outputs: number of outputs of the network for one sample.
-        matcher: puts the outputs in the order of the new data; None: their names are not known.
+        name: the model's name in the configuration.
+        outputs: number of outputs of the model for one sample.
+        matcher: reorders the outputs for the new data; None: their names are unknown.
 
     Returns:
-        A sentence for the user, empty if the weights fit as they are; and the layers that keep their new weights.
+        A message for the user, empty if the weights fit unchanged; and the layers that keep their initial weights.
 
     Raises:
-        ConfigError: these are not the weights of such a network.
+        ConfigError: the weights belong to a different architecture.
     """
     state, extra = model.state_dict(), weights[0]
     own, trained, merged = map(_without_extra_state, (state, *weights))
@@ -183,14 +183,14 @@ def _without_extra_state(state: Mapping[str, Any]) -> dict[str, Tensor]:
 
 
 def _for_norms(model: nn.Module, given: str, weights: Trained) -> dict[str, Tensor]:
-    """Return the trained weights; merged ones if they have norms where ``model.norm: none`` has taken these away.
+    """Return the trained weights; or the merged ones, if they have norms that ``model.norm: none`` has removed.
 
     Raises:
         ConfigError: such a norm cannot be merged.
     """
     trained, merged = weights
     gone = {layer for layer, each in model.named_modules() if isinstance(each, nn.Identity)}
-    lacking = () if _layer_norms(model.state_dict()) else _layer_norms(merged)  # mlp, say, keeps no place for them
+    lacking = () if _layer_norms(model.state_dict()) else _layer_norms(merged)  # mlp, say, has no placeholder for them
     if left := [layer for layer in _layers(merged) if layer in gone or layer in lacking]:
         raise ConfigError(
             f"model.weights: {given} was trained with normalisations that this network lacks, and that cannot be "
@@ -215,7 +215,7 @@ def _layers(tensors: Iterable[str]) -> dict[str, None]:
 
 
 def _fit(own: Mapping[str, Tensor], given: Mapping[str, Tensor], outputs: int) -> Fit:
-    """Find the layers that weights fit: all tensors of one, or none, since a layer computes with all of them."""
+    """Find the layers that weights fit. A layer takes all its tensors or none, since they only work together."""
     fit = Fit({}, [], {})
     for layer in _layers(own):
         here, there = (
@@ -235,7 +235,7 @@ def _fit(own: Mapping[str, Tensor], given: Mapping[str, Tensor], outputs: int) -
 
 
 def _same(here: Tensor, there: Tensor) -> bool:
-    """Return whether a tensor fits in another. What is a linear layer here may be a convolution there."""
+    """Return whether a tensor fits another. A linear layer in one model may be a convolution in the other."""
     linear = here.dim() == 2 or there.dim() == 2
     return here.shape == there.shape or (linear and here.flatten(1).shape == there.flatten(1).shape)
 
@@ -244,18 +244,18 @@ def _same(here: Tensor, there: Tensor) -> bool:
 
 
 def read_pretrained(given: str, edited: Callable[[str], None] = lambda _: None) -> Pretrained:
-    """Read trained weights. Raises ConfigError if there are none.
+    """Read pretrained weights. Raises ConfigError if there are none.
 
     Args:
         given: a run's folder or a file.
-        edited: called with a sentence if the run's network, one of the user's own, has changed since.
+        on_code_change: called with a message if the code of the run's custom model has changed since training.
     """
     check_weights(given)
     return _of_run(given, edited) if Path(given).is_dir() else _of_file(given)
 
 
 def _of_run(given: str, edited: Callable[[str], None]) -> Pretrained:
-    """Return the weights that a run has ended with."""
+    """Return the final weights of a run."""
     try:
         ended = read(Path(given), edited)
     except RunError as error:
@@ -291,9 +291,9 @@ def _of_file(given: str) -> Pretrained:
 
 
 def _without_norms(own: Iterable[str], merged: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return the weights for a network without the BatchNorms that ScaLa had added.
+    """Return the weights for a model without the BatchNorms that ScaLa had added.
 
-    It had put a layer and its BatchNorm into an nn.Sequential, where the layer has the name 0.
+    ScaLa puts a layer and its BatchNorm into an nn.Sequential, in which the layer is named 0.
     """
     found = {key: f"{key.rpartition('.')[0]}.0.{key.rpartition('.')[2]}" for key in own}
     return {
@@ -312,7 +312,7 @@ def describe(merged: Mapping[str, Merged]) -> str:
 
 
 def described(text: str) -> dict[str, Merged]:
-    """Return what :func:`describe` has described."""
+    """Parse the result of :func:`encode_merged_norms`."""
 
     def read(each: dict[str, Any]) -> Merged:
         numbers = np.frombuffer(base64.b64decode(each["numbers"]), np.float32).reshape(4, -1)

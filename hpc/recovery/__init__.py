@@ -1,1 +1,1 @@
-"""How a run resumes, goes on without ranks that were lost, and ends when it cannot."""
+"""Resuming from checkpoints, continuing after ranks are lost, and aborting a run that cannot continue."""

@@ -1,4 +1,4 @@
-"""Merge the networks in a checkpoint of another number of ranks into one."""
+"""Merge the per-rank models of a checkpoint into one, to resume with a different number of ranks."""
 
 from typing import Any
 
@@ -18,7 +18,7 @@ from structlearn.structure.spectral_norm import spectral_norms
 
 
 class Mean:
-    """A weighted mean, in float64, of what is loaded into the same tensors one after the other.
+    """A weighted float64 mean of the values that are successively loaded into the same tensors.
 
     Args:
         values: the tensors, in the layout of :func:`weights_and_buffers`.
@@ -45,16 +45,16 @@ class Mean:
             }
 
     def put(self) -> None:
-        """Copy the mean into the tensors. Those that were always the same keep their bits."""
+        """Copy the mean into the tensors. Tensors that never differed stay bit-identical."""
         for index, (value, exact) in enumerate(zip(self._values, self._sums, strict=True)):
             if index not in (self._constants or {}):
                 value.copy_(exact)
 
 
 def take_average(loaded: Loaded, average: Average, model: nn.Module, exchange: Exchange) -> None:
-    """Continue with the mean of a checkpoint's averages (``ema``, ``swa``), as :func:`take_consensus` does.
+    """Load the mean of a checkpoint's weight averages (``ema``, ``swa``), weighted as in :func:`load_consensus`.
 
-    Ranks without steps, such as a master on its own rank, do not count.
+    Ranks that take no steps, such as a dedicated parameter server, do not count.
     """
     ranks = []
     for rank in range(loaded.world_size):
@@ -63,7 +63,7 @@ def take_average(loaded: Loaded, average: Average, model: nn.Module, exchange: E
         if (kept := packed(loaded.shared, own)) and kept["steps"] and any(shares):
             ranks.append((kept, shares))
     whole = [sum(of_slice) for of_slice in zip(*(shares for _, shares in ranks), strict=True)]
-    values = [  # a tied buffer has one average, and a place under each of its names
+    values = [  # a tied buffer has one average, and an entry under each of its names
         real_view(average.values[name]) if name in average.values else value.clone()
         for (name, _), value in keyed(model).items()
     ]
@@ -76,15 +76,15 @@ def take_average(loaded: Loaded, average: Average, model: nn.Module, exchange: E
 
 
 def take_consensus(loaded: Loaded, model: nn.Module, optimizer: Optimizer, exchange: Exchange) -> int:
-    """Load the consensus of a checkpoint's ranks into a model, and their mean optimiser state into an optimiser.
+    """Load the consensus of a checkpoint's ranks into a model, and their mean optimizer state into an optimizer.
 
-    Weights and float buffers are a weighted mean, with the shares that the exchange strategy gives (gossip: masses), or
-    the strategy's centre. The optimiser's running averages are the plain mean over the ranks that have a share. Means
-    are taken in float64, by the rule of :mod:`structlearn.structure.averaging`. Every new rank reads all files, one at
-    a time, and computes the same.
+    Weights and float buffers are a mean weighted by the strategy (gossip: push-sum weights), or the strategy's center
+    variable. The optimizer's running averages are the plain mean over the ranks with a nonzero weight. Means are taken
+    in float64, by the rule of :mod:`structlearn.structure.averaging`. Every new rank reads all files, one at a time,
+    and computes the same result.
 
     Returns:
-        The steps made by all ranks of the checkpoint together.
+        The total number of steps taken by the checkpoint's ranks.
     """
     mean, averages, steps = Mean(weights_and_buffers(model), exchange), list[torch.Tensor](), 0
     norms, seen = spectral_norms(model), list[list[torch.Tensor]]()
@@ -102,7 +102,7 @@ def take_consensus(loaded: Loaded, model: nn.Module, optimizer: Optimizer, excha
         model.load_state_dict({**network["parameters"], **own["buffers"]})
         mean.add(shares)
         seen.append([torch.cat(norm.vectors) for norm in norms])
-        if network["optimizer"]["state"]:  # empty for a master on its own rank, and before a rank's first step
+        if network["optimizer"]["state"]:  # empty for a dedicated server, and before a rank's first step
             load_optimizer(optimizer, network["optimizer"])
             averages, summed = running_averages(optimizer), summed + 1
             sums = sums or [torch.zeros_like(value, dtype=torch.float64) for value in averages]

@@ -1,4 +1,4 @@
-"""End of a run that cannot continue: one rank reports the reason, and all ranks end."""
+"""Abort a run that cannot continue: one rank reports the reason, and all ranks exit."""
 
 import contextlib
 import math
@@ -26,18 +26,18 @@ MAX_NAMED: Final = 8
 
 
 def end_all(error: BaseException, config: Config, comm: Communicator, *, holding: bool, began: float = math.inf) -> int:
-    """Report the error of this rank, and end all ranks, even if something else fails meanwhile.
+    """Report this rank's error and abort all ranks, even if reporting fails too.
 
     Args:
         error: what went wrong.
         config: the run.
         comm: the ranks.
         holding: whether this run has locked its folder. If not, it must not change the status of another run there.
-        began: when this rank started, in seconds since 1970. If another has reported an error since, it stays in the
-            status: that this rank then waits in vain is only its consequence.
+        began: when this rank started, as Unix time. An error that another rank has reported since then stays in the
+            status, because this rank's timeout is only its consequence.
 
     Returns:
-        The exit code, where there are no other ranks to end.
+        The exit code, if there are no other ranks to abort.
     """
     run_dir = Path(config.run_dir)
     rank = _rank(comm)
@@ -73,9 +73,9 @@ def end_all(error: BaseException, config: Config, comm: Communicator, *, holding
 
 
 def end_alone(error: BaseException, config: Config, comm: Communicator) -> None:
-    """End this rank by itself if its device has failed, and the others can go on without it; else return.
+    """Exit only this rank if its device has failed and the others can continue without it; otherwise return.
 
-    The process ends as one that is killed: the others notice that, and nothing else of it.
+    The process kills itself, so the other ranks see an ordinary lost rank.
     """
     if not isinstance(comm, Ulfm) or comm.size == 1 or not _of_device(error):
         return
@@ -88,7 +88,7 @@ def end_alone(error: BaseException, config: Config, comm: Communicator) -> None:
 
 
 def _of_device(error: BaseException) -> bool:
-    """Return whether an error is of this rank's device or memory, and not of the run."""
+    """Return whether an error concerns this rank's device or memory, rather than the run."""
     return type(error).__name__ in {"OutOfMemoryError", "AcceleratorError"} or isinstance(error, MemoryError)
 
 
@@ -104,7 +104,7 @@ def _other_ranks(config: Config, comm: Communicator, *, lost: bool, holding: boo
 
 
 def _last_seen(run_dir: Path, deadline_s: float, *, lost: bool) -> str:
-    """Return the last signs of life. MPI reports a killed rank before the kernel does, which first frees its memory."""
+    """Describe the last heartbeats. MPI reports a killed rank before the kernel does, which first frees its memory."""
     until = time.monotonic() + GONE_S
     while GONE not in (seen := last_seen(run_dir, deadline_s=deadline_s)) and lost and time.monotonic() < until:
         time.sleep(0.005)
@@ -112,7 +112,7 @@ def _last_seen(run_dir: Path, deadline_s: float, *, lost: bool) -> str:
 
 
 def _leaves_run_alone(error: BaseException, run_dir: Path) -> bool:
-    """Return whether the status stays: the run is done, or only the command that started it again was wrong."""
+    """Return whether to leave the status unchanged: the run is done, or only the command to resume it was wrong."""
     done = read_status(run_dir).get("state") == "done"
     return done or (isinstance(error, ConfigError) and trained(run_dir))
 

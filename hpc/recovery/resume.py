@@ -1,4 +1,4 @@
-"""Resume a run: from a checkpoint, of any number of ranks, or among the ranks that are left after a loss."""
+"""Resume a run: from a checkpoint written by any number of ranks, or on the surviving ranks after a loss."""
 
 import time
 from pathlib import Path
@@ -24,12 +24,12 @@ from structlearn.hpc.runstate import Place, RunState
 
 
 def restore(engine: Engine, loaded: Loaded) -> list[Change]:
-    """Restore the state of a checkpoint, and return what has changed in the configuration since it was written.
+    """Restore a checkpoint, and return the configuration changes since it was written.
 
-    A run that was done goes on if the changes give it more to train.
+    A finished run continues if the changes give it more to train.
 
     Raises:
-        ConfigError: the samples or the network have changed since, or the run cannot go on with the changes.
+        ConfigError: the samples or the model's code have changed, or the run cannot resume with the changes.
     """
     state, parts, shared = engine.state, engine.parts, loaded.shared
     _check_samples(parts, loaded)
@@ -86,14 +86,14 @@ def written_with(config: Config, loaded: Loaded) -> Config:
     """Return the configuration that a run had when it wrote a checkpoint.
 
     Args:
-        config: the present one.
+        config: the current configuration.
         loaded: the checkpoint.
     """
     return earlier(Path(config.run_dir), loaded.run_id) or config
 
 
 def unfit(config: Config, loaded: Loaded) -> str:
-    """Return why a run cannot go on from a checkpoint: its network is lost, and the run is to go on; else empty."""
+    """Return why a checkpoint must be skipped: it has diverged, and the run is to continue. Otherwise return ""."""
     place = loaded.shared["place"]
     before = written_with(config, loaded)
     goes_on = changes(before, config) and not objection(place["ended_by"], place["epoch"], before, config)
@@ -101,9 +101,9 @@ def unfit(config: Config, loaded: Loaded) -> str:
 
 
 def _exchange_of(before: Config, parts: Parts) -> Exchange:
-    """Return the strategy that can read a checkpoint: the run's own, unless its section has changed.
+    """Return the strategy that can read a checkpoint: the run's own, unless the section ``exchange`` has changed.
 
-    It is made for the network at full size, before that is cut as in the checkpoint.
+    It is built for the full-size model, before that is pruned as in the checkpoint.
     """
     if before.exchange == parts.config.exchange:
         return parts.exchange
@@ -111,14 +111,14 @@ def _exchange_of(before: Config, parts: Parts) -> Exchange:
 
 
 def _reopen(state: RunState, parts: Parts) -> None:
-    """Let a run that was done go on."""
+    """Allow a finished run to continue."""
     state.place.ended_by = ""
     state.record["ranks"].clear()
     parts.pruning.reopen()
 
 
 def _end(state: RunState) -> None:
-    """End a run whose epochs are all made, now that it has fewer, with the best network so far."""
+    """End a run whose ``epochs`` were lowered to those already trained, with the best model so far."""
     made = state.place.epoch
     if not state.record.answer_epoch:
         raise ConfigError(
@@ -154,16 +154,16 @@ def _take_back(state: RunState, parts: Parts, loaded: Loaded) -> None:
 
 
 def _take_over(state: RunState, parts: Parts, loaded: Loaded, wrote: Exchange) -> None:
-    """Continue with the consensus of a checkpoint's networks: of another number of ranks, or another exchange.
+    """Resume from the consensus model of a checkpoint with a different number of ranks or a different strategy.
 
-    The steps are divided anew among the ranks. All other state of a rank starts afresh: its part of the exchange,
-    its random numbers, the losses of the epoch so far.
+    The steps are redistributed over the ranks. All other per-rank state is reset: the exchange state, the random
+    generators, and the losses of the current epoch.
 
     Args:
-        state: the run's.
-        parts: the run's.
+        state: the run's state.
+        components: the run's components.
         loaded: the checkpoint.
-        wrote: the strategy that the ranks had, which knows what they stood for.
+        saved_exchange: the strategy that wrote the checkpoint, which defines its consensus.
     """
     average = average_of(parts.training)
     if average is not None:
@@ -177,20 +177,20 @@ def _take_over(state: RunState, parts: Parts, loaded: Loaded, wrote: Exchange) -
 
 
 def _note_ranks(state: RunState, parts: Parts, before: int) -> None:
-    """Record that another number of ranks goes on."""
+    """Record a change in the number of ranks."""
     state.record["resized"].append(step=state.place.step, ranks_before=before, ranks=parts.comm.size)
 
 
 def go_on(engine: Engine, parts: Parts, shrunk: Shrunk, began: float) -> None:
-    """Continue with the remaining ranks, from this rank's own state. Needs no communication: all have agreed.
+    """Continue on the surviving ranks, from this rank's own state. Needs no communication: all have agreed.
 
-    If a rank is lost at the end of an epoch that only some ranks have recorded, all ranks go back into that epoch.
+    If a rank is lost at the end of an epoch that only some ranks have recorded, all ranks roll back into that epoch.
 
     Args:
-        engine: this rank's.
-        parts: the same network and samples, among fewer ranks.
-        shrunk: what the ranks have agreed on.
-        began: when the lost rank was noticed (time.monotonic).
+        engine: this rank's engine.
+        components: the same model and samples, rebuilt for fewer ranks.
+        agreement: what the surviving ranks have agreed on.
+        began: when the loss was noticed (time.monotonic).
     """
     state, before = engine.state, engine.parts
     consensus_errors = dict(shrunk.consensus_errors)
@@ -226,22 +226,22 @@ def go_on(engine: Engine, parts: Parts, shrunk: Shrunk, began: float) -> None:
 
 
 def share_out(state: RunState, parts: Parts, steps: int, before: int) -> None:
-    """Convert the steps made by other ranks, or with batches of another size, into steps of the current ranks.
+    """Convert the steps taken with a different number of ranks or batch size into steps of the current ranks.
 
     The same fraction of the epoch counts as done, rounded down to whole steps. So at least one step of the epoch
-    is left, unless ranks at their own speed had gone past its end.
+    is left, unless asynchronous ranks had run past its end.
 
-    Epochs, schedule and order of samples thus remain functions of the place alone, and less than one step is lost.
-    Rejected: to keep the total number of steps; to go back to the start of the epoch; to allow another number of
-    ranks for gossip only.
+    Epochs, schedule and sample order thus remain functions of the progress alone, and less than one step is lost.
+    Rejected: keeping the total number of steps; restarting the epoch; allowing a different number of ranks for gossip
+    only.
 
     Args:
-        state: the run's, at the place where the earlier ranks were.
-        parts: the run's, among the current ranks.
-        steps: steps made by all earlier ranks together.
-        before: steps of all earlier ranks together in one epoch.
+        state: the run's state, at the progress of the earlier ranks.
+        components: the run's components, for the current ranks.
+        steps: total steps taken by the earlier ranks.
+        before: total steps of the earlier ranks in one epoch.
     """
-    state.carried.reset()  # other places of the text
+    state.carried.reset()  # the ranks now read other positions of the text
     place, workers = state.place, parts.exchange.workers
     whole = state.steps * workers
     total = place.epoch * whole + max(0, steps - place.epoch * before) * whole // before

@@ -1,4 +1,4 @@
-"""Agreement of the remaining ranks on how to continue when other ranks are lost."""
+"""The agreement of the surviving ranks on where to continue after other ranks are lost."""
 
 from dataclasses import dataclass, field
 from typing import Any
@@ -18,11 +18,11 @@ class Shrunk:
     epoch: int
     """Epochs that have ended completely on all remaining ranks."""
     steps: int
-    """Steps made by all ranks together, including the lost ones."""
+    """Total steps taken by all ranks, including the lost ones."""
     exchange: dict[str, Any]
     """This rank's state of the exchange between the remaining ranks."""
     mass: float
-    """Fraction of the total mass that was lost, with the lost ranks and with messages under way."""
+    """Fraction of the total push-sum weight that was lost, with the lost ranks and with messages in flight."""
     consensus_errors: list[tuple[int, float]]
     """Consensus errors not yet recorded, as (step, error)."""
     cut: Decision = field(default_factory=Decision)
@@ -30,19 +30,19 @@ class Shrunk:
 
 
 def agree(before: Ulfm, comm: Ulfm, epoch: int, step: int, exchange: Exchange, pruning: Restructuring) -> Shrunk:
-    """Agree on how to continue. Collective over the remaining ranks.
+    """Agree on where to continue. Collective over the surviving ranks.
 
-    Messages under way are dropped. The steps of lost ranks count as made.
+    Messages in flight are dropped. The steps of lost ranks count as taken.
 
     Args:
         before: all ranks, including the lost ones.
-        comm: the remaining ranks.
-        epoch: epochs that have ended completely on this rank.
-        step: the step that the run is at, as far as this rank knows.
-        exchange: this rank's part of the exchange between all ranks, at rest.
-        pruning: the pruning of this rank's network. All ranks receive a cut before any rank makes it, and synchronise
-            after it. If a rank is lost in between, the ranks that have not made the cut receive it here, as plain data.
-            Rejected: all ranks undo the cut. They would need what it has removed.
+        comm: the surviving ranks.
+        epoch: epochs that are complete on this rank.
+        step: the run's current step, as far as this rank knows.
+        exchange: this rank's quiesced exchange, built for all ranks.
+        pruning: the pruning of this rank's model. All ranks receive a cut before any rank applies it, and synchronize
+            after it. If a rank is lost in between, the ranks that have not applied the cut receive it here, as plain
+            data. Rejected: undoing the cut on all ranks, which would need the removed weights.
     """
     own = [epoch, step, exchange.state_dict(), exchange.consensus_errors, pruning.version, pruning.last.as_dict()]
     everyone = comm.gather(own, "agree on how to go on without a lost rank")

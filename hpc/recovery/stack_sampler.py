@@ -29,7 +29,7 @@ def sampling_stack(run_dir: Path, comm: Communicator, deadline_s: float) -> Iter
 
 @contextmanager
 def _announced(run_dir: Path, comm: Communicator) -> Iterator[None]:
-    """Write the first heartbeat. A start that is refused puts back the earlier one, which says how that start ended."""
+    """Write the first heartbeat. A rejected start restores the previous one, which says how that attempt ended."""
     path = rank_file(run_dir, comm.rank)
     earlier = path.read_bytes() if path.exists() else None
     announce(run_dir, comm.rank, comm.size)

@@ -1,11 +1,18 @@
-"""Continuation of a run without its lost ranks (``compute.fault_tolerance: shrink``).
+"""Continue a run without its lost ranks (``compute.fault_tolerance: shrink``).
 
-A rank that notices a lost rank leaves the training loop with its state, and makes all others notice the loss, too. The
-remaining ranks agree on the step at which they continue. Then they rebuild the parts of the run that depend on the
-ranks. A run resumed with another number of ranks does the same, but here each rank continues with its own network. The
-decision is applied only when all remaining ranks have confirmed it. If another rank is lost before that, they start
-again. Rejected: to repair channels, sums and peers where they are. This way one rule divides epochs and steps in both
-cases.
+The protocol, on each surviving rank:
+
+1. A rank that notices a loss leaves the training loop with its state and revokes the communicator, so that all others
+   notice it too.
+2. ``comm.agree`` tells all survivors whether the attempt succeeded everywhere. If it did, the run is over.
+3. They shrink the communicator, and retake the folder's lock if rank 0 was lost.
+4. They all-gather their progress, and derive the same step to continue from.
+5. They rebuild the components that depend on the set of ranks.
+6. ``comm.agree`` confirms steps 3 to 5. If another rank was lost meanwhile, they repeat from step 3.
+7. Only then does each rank apply the agreement, without communication, and re-enter the loop.
+
+Resuming with a different number of ranks works the same way, except that here each rank keeps its own model. So one
+rule divides epochs and steps in both cases. Rejected: repairing channels, sums and peers in place.
 """
 
 import sys
@@ -32,14 +39,14 @@ class Survival:
 
     Args:
         engine: this rank's engine.
-        among: builds the parts of a run for the remaining ranks. Collective over them.
+        rebuild: builds the components for the surviving ranks. Collective over them.
     """
 
     def __init__(self, engine: Engine, among: Callable[[Parts, Ulfm], Parts]) -> None:
         self._engine, self._among = engine, among
         self._lock = ExitStack()
         self._gone: list[object] = []
-        """Exchanges from before a loss, kept because MPI may still read and write messages that were under way."""
+        """Exchanges from before a loss, kept because MPI may still access the messages that were in flight."""
 
     def attempt(self, shown: Shown) -> dict[str, Any] | None:
         """Train, and return the run's summary; or, on all remaining ranks alike, None if a rank was lost."""
@@ -76,7 +83,7 @@ class Survival:
         self._lock.close()
 
     def _decide(self, before: Ulfm) -> tuple[Parts, Shrunk] | None:
-        """Return the new parts and the agreement of the remaining ranks, or None if another rank was lost."""
+        """Return the new components and the survivors' agreement, or None if another rank was lost."""
         engine, comm = self._engine, None
         try:
             comm = _less(before)

@@ -18,12 +18,12 @@ _MARKS: Final = 4096
 
 
 class Clock:
-    """Adds up the seconds of each phase, from its call to :meth:`enter` to the next call.
+    """Accumulates the seconds of each phase, from one call of :meth:`enter` to the next.
 
-    On the CPU that is wall time. On a CUDA device the host runs ahead of the kernels, so events mark the phases in the
-    device's own stream. They are read at an epoch's end, in a long epoch also before. So no step waits for the device,
-    as it would if each phase waited for its end. A phase of the host (``evaluate``, ``checkpoint``) starts when the
-    device has finished the work queued before it, so that no second is counted in two phases.
+    On the CPU that is wall time. On a CUDA device the host runs ahead of the kernels, so CUDA events mark the phases in
+    the device's stream. They are read at the end of an epoch, and also during a long one, so no step synchronizes with
+    the device. A host phase (``evaluate``, ``checkpoint``) starts when the device has finished the work queued before
+    it, so that no time is counted twice.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -49,7 +49,7 @@ class Clock:
         self.phase, self._since, self._on_device = phase, now, on_device
 
     def take(self) -> dict[str, float]:
-        """Return the seconds of each phase since the last call, and start again from zero."""
+        """Return the seconds of each phase since the last call, and reset them."""
         if self._marks:
             self._read(len(self._marks) - 1)
         taken, self.seconds = self.seconds, dict.fromkeys(self.seconds, 0.0)

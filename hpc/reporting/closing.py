@@ -1,4 +1,4 @@
-"""The last output of a run: a table, and with ``--json`` its summary. It needs no torch."""
+"""The final output of a run: a table, and with ``--json`` its summary. It does not import torch."""
 
 import json
 import sys
@@ -26,7 +26,7 @@ _PHASES: Final = {"pruning": "pruning", "fine_tuning": "fine-tuning"}
 
 
 def conclude(summary: dict[str, Any], config: Config, *, progress: str, as_json: bool) -> None:
-    """Print what a run has come to, and advice if it has learnt nothing."""
+    """Print a run's results, and advice if it has not learned anything."""
     if progress != "none" and (out := stream(as_json)) is not None:
         from rich.console import Console  # not before the first step
 
@@ -69,7 +69,7 @@ def closing_table(summary: dict[str, Any]) -> "Table":
 
 
 def _single(accuracies: list[float | None]) -> str | None:
-    """Format the range and the mean of the accuracies of the ranks' own last networks."""
+    """Format the range and the mean of the accuracies of the ranks' own final models."""
     known = [accuracy for accuracy in accuracies if accuracy is not None]
     if not known:
         return None

@@ -1,4 +1,4 @@
-"""Whether a run that is done has learnt anything, and what to do if it has not."""
+"""Detect a finished run that has not learned anything, and advise on what to do."""
 
 import math
 from collections.abc import Mapping
@@ -7,28 +7,28 @@ from typing import Any, Final, Literal
 from structlearn.hpc.config.training import OptimizerConfig, PerUnit
 
 Failure = Literal["", "diverged", "chance"]
-"""Why a run that is done has failed to learn; empty: it has learnt something, or that is not known."""
+"""Why a finished run has failed to learn; empty if it has learned something, or if that is unknown."""
 
 LEAST: Final = 30
-"""Number of scored samples below which nothing but divergence is told."""
+"""Number of scored samples below which only divergence is reported."""
 
 
 def failure(data: Mapping[str, Any], answer: Mapping[str, Any], ended_by: str, *, own_loss: bool = False) -> Failure:
-    """Return whether a run that is done has failed to learn.
+    """Return why a finished run has failed to learn; empty if it has not failed.
 
-    It has if its answer is no better than the best constant answer, as far as the number n of scored samples can tell.
-    The accuracy must be less than two standard errors above the share of the most frequent class, and the loss no lower
-    than the constant answer's by more than chance can make it. An answer that knows nothing raises the log-likelihood
-    of all n samples by more than 2 about as rarely as a score is off by two standard errors: so its loss is lower by
-    2 / n nats, in a regression by 4 / n of the variance. With the accuracy alone, a network would fail that tells
-    likelier samples of a rare class from others, and yet always answers the frequent one.
+    It has failed if its final model is not significantly better than the best constant prediction on the n scored
+    samples. Both must hold: the accuracy is less than two standard errors above the frequency of the most frequent
+    class, and the loss is not lower than the constant's by more than chance explains. An uninformed model raises the
+    log-likelihood of all n samples by more than 2 about as rarely as a score is off by two standard errors. So the
+    margin on the loss is 2 / n nats, and in a regression 4 / n of the variance. With the accuracy alone, a model would
+    fail that ranks the samples of a rare class well but always predicts the frequent class.
 
     Args:
-        data: facts about the data (``DataSet.about``); those of earlier versions say nothing of constant answers.
-        answer: the row of /epochs for the run's answer.
+        data: dataset metadata (``DataSet.about``); that of earlier versions has no constant baselines.
+        scores: the row of /epochs for the selected model.
         ended_by: why the run ended.
-        own_loss: whether losses are by a function of the user's own. Then the best constant's value of that loss
-            counts; where it is not known, the accuracy alone decides.
+        custom_loss: whether the losses come from a custom function. Then the best constant's value of that loss
+            counts; if it is unknown, the accuracy alone decides.
     """
     if ended_by == "diverged":
         return "diverged"
@@ -62,11 +62,11 @@ def _beats_constant(loss: float, constant: Mapping[str, Any]) -> bool:
 
 
 def advice(failed: Failure, epochs: int, optimizer: OptimizerConfig) -> str:
-    """Return a sentence on what has happened, and one on what to do; empty if the run has not failed to learn.
+    """Return what has happened and what to do about it; empty if the run has not failed to learn.
 
     Args:
-        failed: why it has.
-        epochs: number of epochs that it has made.
+        failed: why it has failed.
+        epochs: number of epochs trained.
         optimizer: the section ``optimizer``.
     """
     rate = "optimizer.lr_max" if isinstance(optimizer, PerUnit) else "optimizer.lr"

@@ -13,8 +13,8 @@ if TYPE_CHECKING:  # a job without a terminal starts sooner without rich
     from rich.console import Console
 
 TERMINAL: Final = "STRUCTLEARN_TERMINAL"
-"""Set by the launcher for the terminal that shows the ranks' output: its width, and its device, which tells its width
-later; or 0 if there is none.
+"""Environment variable in which the launcher describes the terminal that shows the ranks' output: its width and its
+device, from which later widths are read; or 0 if there is no terminal.
 
 The ranks cannot find out themselves: MPICH gives them a pipe even if the output goes to a terminal, and Open MPI a
 terminal even if it goes to a file.
@@ -25,13 +25,13 @@ BAR_EVERY_S: Final = 0.3
 EPOCHS_SHOWN: Final = 50
 """Number of first epochs that each get a line, however short they are."""
 EPOCH_EVERY_S: Final = 1.0
-"""Least seconds between two lines of later epochs."""
+"""Minimum seconds between two lines of later epochs."""
 STEPS_TO_SAY: Final = 10
 """Steps needed to estimate the time left."""
 SECONDS_TO_SAY: Final = 10.0
 """Seconds after which fewer steps are enough for that, but at least one."""
 LEAST_BAR: Final = 10
-"""Length of the bar itself, in characters. Where there is not so much room, numbers are left out."""
+"""Minimum width of the bar itself, in characters. Numbers are left out to make room for it."""
 
 
 class Shown(Protocol):
@@ -50,7 +50,7 @@ class Shown(Protocol):
         ...
 
     def tell(self, text: str) -> None:
-        """Show a sentence the user should read."""
+        """Show a message to the user."""
         ...
 
     def close(self) -> None:
@@ -93,7 +93,7 @@ class Rate:
         self._rate = math.nan
 
     def read(self, step: int) -> tuple[float, float]:
-        """Return (samples per second since the last reading, seconds left at the average pace so far)."""
+        """Return (samples per second since the last reading, seconds left at the average speed so far)."""
         now = time.monotonic()
         if not self._read and step > self._first:
             self._read = True
@@ -269,7 +269,7 @@ class Bar:
 
 
 def _columns_of(device: str) -> int:
-    """Return the present width of a terminal; 0 if it is not known."""
+    """Return the current width of a terminal; 0 if it is unknown."""
     try:
         descriptor = os.open(device, os.O_RDONLY | os.O_NOCTTY)
     except OSError:

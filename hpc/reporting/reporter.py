@@ -1,4 +1,4 @@
-"""Reports of a run while it trains: to the user, its heartbeat and its record."""
+"""Report a run's progress while it trains: to the display, the heartbeat and the record."""
 
 import math
 import time
@@ -11,11 +11,11 @@ from structlearn.hpc.runstate import RunState
 
 
 class Reporter:
-    """Shows the progress of a run on this rank, and records it.
+    """Shows and records the progress of a run on this rank.
 
     Args:
-        parts: of the run.
-        state: of the run; its record gets the rows.
+        components: the run's components.
+        state: the run's state; rows are added to its record.
     """
 
     def __init__(self, parts: Parts, state: RunState) -> None:
@@ -25,19 +25,19 @@ class Reporter:
         self._resumed_step = 0
 
     def start(self, shown: Shown) -> None:
-        """Begin to count this start's time and steps, and to show them."""
+        """Start counting and showing the time and steps of this attempt."""
         self.shown = shown
         self._resumed_at, self._resumed_step = time.monotonic(), self.state.place.step
         self._started = self._resumed_at - self.state.place.seconds
 
     def seconds(self) -> float:
-        """Return the seconds of training so far, summed over all starts of the run."""
+        """Return the seconds of training so far, summed over all attempts of the run."""
         return time.monotonic() - self._started
 
     # --- progress --------------------------------------------------------------------------------------
 
     def show_step(self) -> None:
-        """Show the newest step, if it is time to."""
+        """Show the latest step, and write a heartbeat, if they are due."""
         place = self.state.place
         if self.shown is not None and self.shown.due():
             self.shown.step(place.epoch + 1, place.step, self.state.losses.last())
@@ -45,7 +45,7 @@ class Reporter:
             self.beat("training")
 
     def beat(self, doing: str) -> None:
-        """Write a sign of life, with what the run is doing."""
+        """Write a heartbeat that names the run's current activity."""
         place, config = self.state.place, self.parts.config
         now, steps = time.monotonic(), config.all_epochs * self.state.steps
         made = place.step - self._resumed_step
@@ -87,7 +87,7 @@ class Reporter:
                 self.shown.tell(text)
 
     def _ending(self) -> list[str]:
-        """Return why the run ends before its last epoch, and with which network; empty if it does not."""
+        """Return why the run ends before its last epoch, and with which model; empty if it does not."""
         place, answer = self.state.place, self.state.record.answer()["epoch"]
         ends = "the run ends" if answer == place.epoch else f"the run ends, with the network of epoch {answer}"
         match place.ended_by:

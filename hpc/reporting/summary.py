@@ -14,11 +14,11 @@ from structlearn.hpc.runstate import RunState
 TOP: Final = ("valid_top5_accuracy", "test_top5_accuracy")
 
 _SOME: Final = 20
-"""Number of classes up to which a top-5 accuracy says little: a guess among five is often right."""
+"""Number of classes up to which top-5 accuracy is uninformative: five random guesses are often right."""
 
 
 def tells_top(objective: Objective) -> bool:
-    """Return whether the top-5 accuracy says something about a run, so that it is shown."""
+    """Return whether the top-5 accuracy is informative for a run, and is therefore shown."""
     return objective.has_top and objective.outputs > _SOME
 
 

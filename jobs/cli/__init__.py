@@ -1,4 +1,4 @@
-"""The command ``structlearn``: its commands, and how it ends."""
+"""The ``structlearn`` command: registers the subcommands, and turns errors into messages and exit codes."""
 
 import sys
 from typing import Annotated, Any
@@ -28,7 +28,7 @@ app = Group(
     pretty_exceptions_enable=False,
     context_settings={
         "help_option_names": ["--help", "-h"],
-        "token_normalize_func": lambda word: word.replace("_", "-"),  # --dry_run is --dry-run
+        "token_normalize_func": lambda word: word.replace("_", "-"),  # accept --dry_run for --dry-run
     },
 )
 
@@ -68,7 +68,7 @@ def _all(
         bool, typer.Option("--version", help="Print the version and leave.", callback=_tell_version, is_eager=True)
     ] = False,
 ) -> None:
-    """Take the options that belong to no command."""
+    """Declare the options that belong to no subcommand."""
 
 
 def main() -> None:
@@ -90,7 +90,7 @@ def main() -> None:
     except RunError as error:
         _say(str(explain_memory(error) or explain_disk(error, _UNNAMED) or error))
         sys.exit(error.exit_code)
-    except OSError as error:  # for example, no process reads the output any more; training does not stop for that
+    except OSError as error:  # a broken pipe, for example; training itself does not stop for that
         if full := explain_disk(error, _UNNAMED):
             _say(str(full))
         elif error.filename is None:

@@ -1,4 +1,4 @@
-"""The arguments of ``structlearn data`` and its commands."""
+"""Arguments of ``structlearn data`` and its subcommands."""
 
 from pathlib import Path
 from typing import Annotated

@@ -1,4 +1,7 @@
-"""The commands that draw. In ``jobs``, only this file, ``spectrum.py`` and ``pictures.py`` import ``analysis``."""
+"""Arguments of the commands that plot: ``report``, ``forecast``, ``signal``, ``landscape`` and ``spectrum``.
+
+In ``jobs``, only this module and ``figure_output.py`` import ``analysis``.
+"""
 
 from importlib.util import find_spec
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The arguments of the commands that train one run, or use its network."""
+"""Arguments of the commands for a single run: ``train``, ``export``, ``evaluate``, ``predict`` and ``models``."""
 
 from pathlib import Path
 from typing import Annotated

@@ -1,4 +1,4 @@
-"""Options that several commands have."""
+"""Options that several commands share, and ``--KEY VALUE`` overrides of the configuration."""
 
 from collections.abc import Sequence
 from difflib import get_close_matches
@@ -18,15 +18,15 @@ Json = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
 
 
 def key_words(context: typer.Context, words: Sequence[str], *keys: str) -> list[str]:
-    """Return the words of a command line that set keys of a configuration.
+    """Return the command-line arguments that override configuration keys, after checking them for mistyped options.
 
     Args:
-        context: the command's.
-        words: what follows the command and is none of its options.
-        *keys: sections that may be set; none: all of a run's configuration.
+        context: the command's context.
+        words: the arguments that the command's own options did not consume.
+        *keys: the sections that may be overridden; if none is given, the whole run configuration.
 
     Raises:
-        ConfigError: a word is nearly an option, and no key.
+        ConfigError: an argument is closer to one of the command's options than to any key.
     """
     from structlearn.hpc.config.root import Config
 
@@ -41,7 +41,7 @@ def key_words(context: typer.Context, words: Sequence[str], *keys: str) -> list[
 
 
 def file_and_keys(context: typer.Context, config: Path | None) -> tuple[Path | None, list[str]]:
-    """Return the file of a run's configuration, which may be left out, and the words that set its keys."""
-    if config is not None and str(config).startswith("--"):  # no file given: the first override took its place
+    """Return the configuration file (None if it was omitted) and the arguments that override its keys."""
+    if config is not None and str(config).startswith("--"):  # no file: Typer took the first override for one
         return None, key_words(context, [str(config), *context.args])
     return config, key_words(context, context.args)

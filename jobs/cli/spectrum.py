@@ -68,6 +68,6 @@ def spectrum(
 
 
 def _given(context: typer.Context) -> list[str]:
-    """Return the options that are on the command line."""
+    """Return the options that the user typed on the command line."""
     sources = {each.opts[0]: context.get_parameter_source(each.name or "") for each in context.command.params}
     return [name for name, source in sources.items() if name.startswith("--") and source and source.name != "DEFAULT"]

@@ -1,4 +1,4 @@
-"""The arguments of the commands for sweeps and clusters."""
+"""Arguments of the commands for sweeps and clusters: ``submit``, ``status``, ``retry``, ``doctor`` and others."""
 
 from pathlib import Path
 from typing import Annotated

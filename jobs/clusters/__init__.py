@@ -1,1 +1,1 @@
-"""The clusters that make the jobs of a sweep: SLURM, this machine, or this process."""
+"""Backends that execute the jobs of a sweep: SLURM, a queue on this machine, or the current process."""

@@ -1,4 +1,4 @@
-"""Run SLURM's commands, each for the cluster that is meant."""
+"""Run SLURM's query commands (squeue, scontrol, ...) against the right cluster, and parse its configuration."""
 
 import os
 import re
@@ -13,16 +13,16 @@ from structlearn.jobs.sweep.resources import Resources
 
 _TIMEOUT_S: Final = 60.0
 _DATABASE_S: Final = 10.0
-"""Time limit for a question to SLURM's database. Jobs can be submitted without it."""
+"""Timeout for a query to SLURM's database. Jobs can be submitted without the database."""
 _FILTER: Final = re.compile(r"SQUEUE_(ACCOUNT|LICENSES|NAMES|PARTITION|QOS|STATES|USERS)|SCANCEL_\w+")
-"""Variables with which squeue and scancel leave out jobs, even jobs that are named (their manuals, 20.11 to 26.05)."""
+"""Variables that make squeue and scancel skip jobs, even those named explicitly (their manuals, 20.11 to 26.05)."""
 
 
 def ask(*command: str, cluster: str = "") -> str:
-    """Run one of SLURM's commands for a cluster (empty: the default one), and return its output.
+    """Run a SLURM command against a cluster (empty: the default one), and return its output.
 
     Raises:
-        RunError: it is not there, fails, or does not answer within a minute.
+        RunError: the command is missing, fails, or does not respond within a minute.
     """
     check_there(command[0])
     answer = probe.ask(command, _TIMEOUT_S, addressed(cluster))
@@ -32,7 +32,7 @@ def ask(*command: str, cluster: str = "") -> str:
 
 
 def check_there(command: str) -> None:
-    """Raise RunError if one of SLURM's commands is not found."""
+    """Raise RunError if a SLURM command is not on the PATH."""
     if shutil.which(command) is None:
         raise RunError(
             f"{command}: not found, so there is no SLURM here; use --cluster local, or log in to the cluster"
@@ -40,10 +40,10 @@ def check_there(command: str) -> None:
 
 
 def addressed(cluster: str) -> dict[str, str]:
-    """Return the environment in which squeue, scancel, scontrol and sinfo ask a cluster (empty: the default one).
+    """Return the environment that points squeue, scancel, scontrol and sinfo at a cluster (empty: the default one).
 
-    All of them read SLURM_CLUSTERS (20.11 to 26.05). They look a cluster up in SLURM's database, which may be away, so
-    this machine's own cluster is not named. The output may have a line "CLUSTER: NAME".
+    All of them read SLURM_CLUSTERS (20.11 to 26.05). They look the name up in SLURM's database, which may be down, so
+    the variable is not set for this machine's own cluster. Their output may contain a line "CLUSTER: NAME".
     """
     env = {key: value for key, value in os.environ.items() if not _FILTER.fullmatch(key)}
     if not cluster:
@@ -60,16 +60,16 @@ def settings(text: str) -> dict[str, str]:
 
 
 def wanted(resources: Resources) -> str:
-    """Return the clusters that jobs may go to, as sbatch takes them: "a", "a,b", "all"; empty: the default one.
+    """Return the clusters that jobs may go to, in sbatch's syntax: "a", "a,b" or "all"; empty for the default one.
 
-    The resources come before the environment. There sbatch prefers SLURM_CLUSTERS (its source, 20.11 to 26.05).
+    `resources` takes precedence over the environment, where sbatch prefers SLURM_CLUSTERS (its source, 20.11 to 26.05).
     """
     shell = os.environ.get("SLURM_CLUSTERS") or os.environ.get("SBATCH_CLUSTERS")
     return str(resources.sbatch.get("clusters", resources.sbatch.get("cluster", shell)) or "")
 
 
 def pinned(resources: Resources) -> Resources:
-    """Return resources that name the clusters of this environment, so that they mean the same in another shell."""
+    """Copy the environment's choice of clusters into the resources, so that they mean the same in another shell."""
     if not (clusters := wanted(resources)):
         return resources
     others = {key: value for key, value in resources.sbatch.items() if key != "cluster"}
@@ -77,17 +77,17 @@ def pinned(resources: Resources) -> Resources:
 
 
 def registered() -> list[str]:
-    """Return the clusters that have a controller in SLURM's database; none if the database does not answer."""
+    """Return the clusters that have a controller in SLURM's database; empty if the database does not respond."""
     line = ("sacctmgr", "--noheader", "--parsable2", "show", "clusters", "format=cluster,controlhost")
     rows = (row.partition("|") for row in probe.ask(line, _DATABASE_S).out.splitlines())
     return [name for name, _, host in rows if host]
 
 
 def configurations(resources: Resources) -> list[dict[str, str]]:
-    """Return the settings of each cluster that jobs may go to. Like sbatch, leave out those that do not answer.
+    """Return the configuration of each cluster that jobs may go to. Like sbatch, skip those that do not respond.
 
     Raises:
-        RunError: none answers.
+        RunError: no cluster responds.
     """
     clusters = wanted(resources)
     found, problems = [], []

@@ -1,4 +1,4 @@
-"""The clusters that make the jobs of a sweep: SLURM, this machine, or this process."""
+"""The interface behind ``--cluster``, and its three backends: SLURM, this machine, and the current process."""
 
 import os
 import re
@@ -29,33 +29,33 @@ from structlearn.jobs.sweep.turns import Turns
 Name = Literal["slurm", "local", "debug"]
 
 Jobs = Sequence[Sequence[Path]]
-"""The folders of each job's runs."""
+"""For each job, the folders of its runs."""
 
 
 class Cluster(Protocol):
-    """A place that takes jobs, and reports their states."""
+    """A backend that accepts jobs and reports their states."""
 
     def submit(self, jobs: Jobs, resources: Resources, logs: Path, name: str) -> Iterator[list[str]]:
-        """Submit jobs, each with the folders of its runs; yield the jobs' names in order, part by part as taken.
+        """Submit jobs, and yield their names in order, one batch at a time as the backend accepts them.
 
-        The caller notes these names before it asks for more. Raises RunError.
+        The caller records each batch before it requests the next. Raises RunError.
         """
 
     def preview(self, resources: Resources, logs: Path, name: str, count: int) -> str:
         """Return what would be submitted for `count` jobs."""
 
     def scheduled(self, names: Sequence[str], logs: Path) -> dict[str, Scheduled] | None:
-        """Return which of these jobs wait or run; None if that is unknown. The jobs write into `logs`."""
+        """Return the states of the jobs that are pending or running; None if unknown. Jobs write into `logs`."""
 
     def reasons(self, names: Sequence[str]) -> dict[str, str]:
-        """Return why jobs wait, by their names, as far as that is known."""
+        """Return why jobs are pending, by job name, where this is known."""
 
     def cancel(self, names: Sequence[str]) -> None:
-        """End jobs; a run that trains stops at a checkpoint. Raises RunError."""
+        """Cancel jobs; a run that is training stops at a checkpoint. Raises RunError."""
 
 
 class Slurm:
-    """The scheduler of a cluster."""
+    """Submits jobs to SLURM."""
 
     def submit(self, jobs: Jobs, resources: Resources, logs: Path, name: str) -> Iterator[list[str]]:
         """Submit one array, or several if SLURM's limit on the size of arrays requires it."""
@@ -63,24 +63,24 @@ class Slurm:
         return slurm.submit([SlurmJob(run_dirs, resources, mpi) for run_dirs in jobs], resources, logs, name)
 
     def preview(self, resources: Resources, logs: Path, name: str, count: int) -> str:
-        """Return the text that sbatch would get."""
+        """Return the batch script that sbatch would receive."""
         return slurm.preview(resources, logs, name, count)
 
     def scheduled(self, names: Sequence[str], logs: Path) -> dict[str, Scheduled] | None:
-        """Ask squeue which of the jobs wait or run."""
+        """Query squeue for the jobs that are pending or running."""
         return slurm.scheduled(names) if names else {}
 
     def reasons(self, names: Sequence[str]) -> dict[str, str]:
-        """Ask squeue why the jobs wait."""
+        """Query squeue for the reasons why the jobs are pending."""
         return slurm.reasons(names)
 
     def cancel(self, names: Sequence[str]) -> None:
-        """End the jobs with scancel."""
+        """Cancel the jobs with scancel."""
         slurm.cancel(names)
 
 
 class Local:
-    """This machine, with jobs in the background."""
+    """Runs jobs in the background on this machine."""
 
     def submit(self, jobs: Jobs, resources: Resources, logs: Path, name: str) -> Iterator[list[str]]:
         """Start a background process, which starts the jobs."""
@@ -91,26 +91,26 @@ class Local:
         return local.preview(resources, count)
 
     def scheduled(self, names: Sequence[str], logs: Path) -> dict[str, Scheduled] | None:
-        """Return which jobs wait or run, by the files that living processes lock; None if these cannot be read."""
+        """Return the states of pending and running jobs, from their lock files; None if these cannot be read."""
         try:
             return local.scheduled(names, logs)
         except RunError:
             return None
 
     def reasons(self, names: Sequence[str]) -> dict[str, str]:
-        """Return nothing: the only reason is that other jobs have the cores or the GPUs."""
+        """Return no reasons: a local job only ever waits for cores or GPUs."""
         return {}
 
     def cancel(self, names: Sequence[str]) -> None:
-        """End the jobs; those that run get SIGTERM."""
+        """Cancel the jobs; running ones receive SIGTERM."""
         local.cancel(names)
 
 
 class Debug:
-    """This process: the command makes the runs one by one, and prints their output."""
+    """Trains the runs one by one in the current process, and prints their output."""
 
     def submit(self, jobs: Jobs, resources: Resources, logs: Path, name: str) -> Iterator[list[str]]:
-        """Make all runs, each once. A signal stops the run that trains, and leaves the others for later."""
+        """Train each run once, without restarts. A signal stops the current run and skips the remaining ones."""
         code = 0
         for number, run_dirs in enumerate(jobs):
             yield [f"debug-{number}"]
@@ -144,15 +144,15 @@ class Debug:
         return " ".join(train_command(Path("RUN"), resources.ranks)) + "\n"
 
     def scheduled(self, names: Sequence[str], logs: Path) -> dict[str, Scheduled] | None:
-        """Return nothing: no job waits, and a run that trains has a fresh heartbeat."""
+        """Return no states: no job is ever pending, and a running one is recognized by its heartbeat."""
         return {}
 
     def reasons(self, names: Sequence[str]) -> dict[str, str]:
-        """Return nothing: no job waits."""
+        """Return no reasons: no job is ever pending."""
         return {}
 
     def cancel(self, names: Sequence[str]) -> None:
-        """Raise RunError: only the user who started the command can end it."""
+        """Raise RunError: only the user who started the command can interrupt it."""
         raise RunError("--cluster debug makes runs in the command that was started: end that, with Ctrl-C")
 
 
@@ -160,7 +160,7 @@ CLUSTERS: Final[dict[Name, Cluster]] = {"slurm": Slurm(), "local": Local(), "deb
 
 
 def plugin() -> str:
-    """Return srun's --mpi for the MPI library that mpi4py loads here. A process of its own loads it."""
+    """Return srun's --mpi value for the MPI library that mpi4py loads here. The library is loaded in a subprocess."""
     program = "from mpi4py import rc; rc.initialize = False; from mpi4py import MPI; print(MPI.Get_library_version())"
     try:
         done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
@@ -175,9 +175,9 @@ def plugin() -> str:
 
 
 def suited(library: str) -> str:
-    """Return srun's --mpi for an MPI library, by the name that the library reports.
+    """Return srun's --mpi value for an MPI library, given the version string that the library reports.
 
-    Cray's MPICH from version 8 has a plugin of its own (SLURM's MPI guide; the plugin is in 20.11 to 26.05).
+    Cray's MPICH has its own plugin from version 8 on (SLURM's MPI guide; the plugin is in 20.11 to 26.05).
     """
     if (cray := re.search(r"CRAY MPICH version (\d+)", library)) and int(cray[1]) >= 8:
         return "cray_shasta"
@@ -185,11 +185,11 @@ def suited(library: str) -> str:
 
 
 def states_of(folder: SweepFolder) -> list[State]:
-    """Return the state of every run of a sweep, from its folder and the clusters that have its jobs."""
-    ladder = Ladder.read(folder)  # first: each run that it counts as taken then has its job among the submissions
+    """Return the state of every run of a sweep, from its folder and from the clusters that hold its jobs."""
+    ladder = Ladder.read(folder)  # read first, so that each assigned run's job is in the submission log
     names: dict[tuple[str, str], list[str]] = {}
     asked = newest_jobs(folder.submissions())
-    if len({jobname.split(job)[1] for _, job in asked.values()}) > 1:  # a cluster that has done its part may be gone
+    if len({jobname.split(job)[1] for _, job in asked.values()}) > 1:  # skip clusters that are no longer needed
         asked = {run: job for run, job in asked.items() if read_status(folder.run_dir(run)).get("state") != "done"}
     for cluster, job in asked.values():
         names.setdefault((cluster, jobname.split(job)[1]), []).append(job)
@@ -204,7 +204,7 @@ def states_of(folder: SweepFolder) -> list[State]:
 
 
 def why_waiting(folder: SweepFolder, states: Sequence[State]) -> dict[str, str]:
-    """Return why pending runs wait, by their ids, as far as the clusters say."""
+    """Return why pending runs are waiting, by run id, where the cluster gives a reason."""
     newest = newest_jobs(folder.submissions())
     jobs = {
         state.id: newest[state.id] for state in states if state.kind == "pending" and state.job and state.id in newest

@@ -1,7 +1,7 @@
-"""The end of the SLURM job that this process is in: when it comes, and whether a user has brought it about.
+"""From inside a SLURM job: how much time is left, and whether a user has cancelled the job.
 
-SLURM sends the signal of ``--signal`` once, up to 60 s early, and only to steps that run at that moment (sbatch's
-manual and slurmctld's source, 20.11 to 26.05). Ranks that start later never hear it, so the job keeps the time, too.
+SLURM sends the ``--signal`` signal once, up to 60 s early, and only to the steps running at that moment (sbatch's
+manual and slurmctld's source, 20.11 to 26.05). Ranks that start later miss it, so the job also tracks the time itself.
 """
 
 import math
@@ -17,16 +17,17 @@ from structlearn.jobs.ranks import probe
 from structlearn.jobs.sweep.resources import Resources
 
 LEAST_S: Final = 60.0
-"""Seconds that a job trains at least, or half of its time if that is less. A job with a long setup would else go back
-into the queue for ever, without a step."""
+"""Minimum training time of a job in seconds, capped at half of its remaining time. Without it, a job with a long setup
+would be requeued forever without training a single step.
+"""
 _ANSWER_S: Final = 5.0
-"""Time limit for a question to SLURM: the time for a checkpoint runs out meanwhile."""
+"""Timeout for a SLURM query. It is short because the time for the last checkpoint is running out meanwhile."""
 _SLACK_S: Final = 10.0
-"""Seconds by which SLURM's count of a job's time may differ from the job's own, without a change of the limit."""
+"""Seconds by which SLURM's clock for a job may differ from the job's own before the limit counts as changed."""
 
 
 def seconds_to_train(resources: Resources) -> float:
-    """Return the seconds from now until the job's ranks have to be told to stop."""
+    """Return the seconds from now until the job has to signal its ranks to stop."""
     left = _left(resources)
     if left <= resources.signal_s:
         say(
@@ -38,16 +39,17 @@ def seconds_to_train(resources: Resources) -> float:
 
 
 def extension(resources: Resources) -> float:
-    """Ask SLURM how many seconds more the job may train: its limit may have been raised, or it was suspended."""
+    """Query how much longer the job may train: its time limit may have been raised, or it may have been suspended."""
     more = _left_by_slurm() - resources.signal_s
     return more if more > _SLACK_S else 0.0
 
 
 def cancelled_in_slurm() -> bool:
-    """Ask SLURM whether a user has cancelled the job. ``scontrol requeue`` would bring it back even then.
+    """Query whether a user has cancelled this job. ``scontrol requeue`` would revive even a cancelled job.
 
-    A job that is being ended is COMPLETING, whatever ends it. But a time limit leaves a reason, and a preemption its
-    time; scancel leaves neither (20.11 to 26.05). A job that SLURM has requeued may look the same, and needs nothing.
+    A job that is being terminated is COMPLETING, whatever the cause. A time limit sets Reason and a preemption sets
+    PreemptTime; scancel sets neither (20.11 to 26.05). A job that SLURM has already requeued may look the same, and
+    needs no action either.
     """
     job = _described()
     unexplained = job.get("Reason") == job.get("PreemptTime", "None") == "None"
@@ -55,10 +57,10 @@ def cancelled_in_slurm() -> bool:
 
 
 def _left(resources: Resources) -> float:
-    """Return the seconds until the job's time limit, without a request to SLURM if that is possible.
+    """Return the seconds until the job's time limit, without querying SLURM if possible.
 
-    SLURM_JOB_END_TIME is set since 23.02. Before that, the job is taken to have the time that it asked for, from the
-    start of its batch script, unless ``--time-min`` has let SLURM choose.
+    SLURM_JOB_END_TIME exists since 23.02. On older versions, the job is assumed to have the time it requested, counted
+    from the start of its batch script, unless ``--time-min`` let SLURM choose.
     """
     limit, end = 60.0 * resources.timeout_min, os.environ.get("SLURM_JOB_END_TIME", "")
     if end.isdecimal():
@@ -67,11 +69,11 @@ def _left(resources: Resources) -> float:
         left = _left_by_slurm()
     else:
         left = limit - _script_age()
-    return left if left > 0 else _left_by_slurm() or limit  # the job runs, so a time that is over may be wrong
+    return left if left > 0 else _left_by_slurm() or limit  # a running job cannot be past its limit
 
 
 def _script_age() -> float:
-    """Return the seconds since the batch script began; 0 if it cannot be seen, as in a container.
+    """Return the seconds since the batch script started; 0 if its process is not visible, as in a container.
 
     The script leads the job's process group, and its file is called slurm_script (20.11 to 26.05).
     """
@@ -86,7 +88,7 @@ def _script_age() -> float:
 
 
 def _left_by_slurm() -> float:
-    """Ask SLURM for the seconds until the job's time limit; 0 if it does not say."""
+    """Query the seconds until the job's time limit; 0 if SLURM does not report them."""
     job = _described()
     if job.get("TimeLimit") == "UNLIMITED":
         return math.inf
@@ -97,10 +99,10 @@ def _left_by_slurm() -> float:
 
 
 def _described() -> dict[str, str]:
-    """Return the fields of ``scontrol show job`` for this job, in one request; none if SLURM does not answer."""
+    """Return the fields of ``scontrol show job`` for this job, with one request; empty if SLURM does not respond."""
     number = os.environ.get("SLURM_JOB_ID", "")
     for line in probe.ask(("scontrol", "--oneliner", "show", "job", number), _ANSWER_S).out.splitlines():
-        if line.startswith(f"JobId={number} "):  # an array's last task has the array's number, and is told of all
-            words = line.partition(" UserId=")[2].split()  # the user's own text stands before and after SLURM's fields
+        if line.startswith(f"JobId={number} "):  # an array's last task has the array's id, which lists all tasks
+            words = line.partition(" UserId=")[2].split()  # user-supplied text precedes and follows SLURM's fields
             return {key: value for key, _, value in (word.partition("=") for word in reversed(words))}
     return {}

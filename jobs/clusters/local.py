@@ -1,8 +1,7 @@
-"""This machine as a cluster: jobs run without a terminal, as many at a time as there are CPU cores and GPUs.
+"""The ``--cluster local`` backend: detached jobs on this machine, as many at a time as its CPU cores and GPUs allow.
 
-Files that living processes lock show which jobs wait and run (``queues.py``). Machines may share the file system of a
-sweep's folder, so the name of a job contains that of its machine. Of another machine's jobs, only the last heartbeat of
-their runner is known.
+Lock files show which jobs are pending and running (``local_queue.py``). Several machines may share a sweep's folder, so
+job names include the host name. For jobs on another machine, only the last heartbeat of their runner is known.
 """
 
 import json
@@ -27,21 +26,21 @@ from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.states import SILENT_S, Scheduled
 
 _OURS: Final = frozenset({"ranks", "cpus_per_rank", "gpus_per_rank", "parallel", "pack"})
-"""The resources that have a meaning here; the others are SLURM's."""
+"""The keys of `resources` that apply to local jobs; the others are for SLURM only."""
 _STARTING_S: Final = 120.0
 
 
 def submit(jobs: Sequence[Sequence[Path]], resources: Resources, logs: Path) -> list[str]:
-    """Start a process that makes jobs. Return the names of the jobs in order when it has begun.
+    """Start a background runner for the jobs, and return the job names in order once it is up.
 
     Args:
-        jobs: the folders of each job's runs.
+        jobs: for each job, the folders of its runs.
         resources: the resources of each run.
-        logs: the folder for the order, and for the output of the jobs.
+        logs: the folder for the submission file and the jobs' output.
 
     Raises:
         ConfigError: a run needs more than this machine has.
-        RunError: the process does not start.
+        RunError: the runner does not start.
     """
     check(resources, machine())
     for line in remarks(resources, machine()):
@@ -65,7 +64,7 @@ def submit(jobs: Sequence[Sequence[Path]], resources: Resources, logs: Path) -> 
 
 
 def _detach(path: Path, descriptor: int) -> None:
-    """Start the runner of an order, in a session of its own: it does not end with the terminal."""
+    """Start the runner of a submission in its own session, so that it outlives the terminal."""
     log = path.with_suffix(".log")
     program = [sys.executable, "-m", "structlearn.jobs.clusters.runner", "queue", str(path), str(descriptor)]
     with log.open("ab") as file:
@@ -83,9 +82,9 @@ def _detach(path: Path, descriptor: int) -> None:
 
 
 def check(resources: Resources, most: Need) -> None:
-    """Refuse jobs that could never start.
+    """Reject jobs that could never start.
 
-    More ranks than CPU cores are allowed: such a run takes all cores, and its ranks share them, as with
+    More ranks than CPU cores are allowed: such a run takes all cores and its ranks share them, as with
     ``structlearn train --ranks``.
 
     Raises:
@@ -106,7 +105,7 @@ def check(resources: Resources, most: Need) -> None:
 
 
 def remarks(resources: Resources, most: Need) -> list[str]:
-    """Return remarks on the resources that have another effect here than with SLURM."""
+    """Return warnings about resources that behave differently here than under SLURM."""
     standard, found = Resources(), []
     other = [field.name for field in fields(Resources) if field.name not in _OURS]
     if given := [name for name in other if getattr(resources, name) != getattr(standard, name)]:
@@ -145,14 +144,14 @@ def preview(resources: Resources, count: int) -> str:
 
 
 def scheduled(names: Iterable[str], logs: Path) -> dict[str, Scheduled]:
-    """Return which of these jobs wait or run.
+    """Return the states of the jobs that are pending or running.
 
     Args:
-        names: the names of the jobs.
-        logs: the logs of the jobs' sweep, where runners of other machines and users write heartbeats.
+        names: the job names.
+        logs: the sweep's log folder, where the runners of other machines and users write their heartbeats.
 
     Raises:
-        RunError: the tokens of this machine are locked, or in a folder that cannot be used.
+        RunError: this machine's slot pool is locked, or its folder is unusable.
     """
     found: dict[str, Scheduled] = {}
     for name, jobs in _by_order(names).items():
@@ -163,13 +162,13 @@ def scheduled(names: Iterable[str], logs: Path) -> dict[str, Scheduled]:
 
 
 def cancel(names: Iterable[str]) -> None:
-    """Cancel jobs: those that wait never start, and those that run are told to stop.
+    """Cancel jobs: pending ones never start, and running ones are signalled to stop.
 
-    Jobs of another machine get no signal: they see the mark in their runs' folders
-    (:class:`~structlearn.jobs.ranks.controller.Step`).
+    Jobs on another machine receive no signal; they see the cancellation mark in their run folders
+    (:class:`~structlearn.jobs.ranks.job_controller.RunProcess`).
 
     Raises:
-        RunError: the tokens of this machine are locked, or in a folder that cannot be used.
+        RunError: this machine's slot pool is locked, or its folder is unusable.
     """
     for name, jobs in _by_order(names).items():
         if name.rpartition("-")[0] == _host():
@@ -180,7 +179,7 @@ def cancel(names: Iterable[str]) -> None:
 
 
 def _by_order(names: Iterable[str]) -> dict[str, list[int]]:
-    """Return the numbers of jobs by the names of their submissions."""
+    """Group job indices by the name of their submission."""
     found: dict[str, list[int]] = {}
     for name in names:
         order, _, index = name.rpartition("_")
@@ -189,14 +188,14 @@ def _by_order(names: Iterable[str]) -> dict[str, list[int]]:
 
 
 def _held(name: str) -> dict[int, Scheduled] | None:
-    """Return the states of a submission's jobs on this machine; None if it is another user's, or over."""
+    """Return the job states of a submission on this machine; None if it has finished or belongs to another user."""
     tokens = Tokens()
     with tokens.locked():
         return Queue(tokens.path / name).jobs() if (tokens.path / name).is_dir() else None
 
 
 def _heard(path: Path) -> dict[int, Scheduled]:
-    """Return the states in the last heartbeat of a submission's runner; none if that is old, as the runner is gone."""
+    """Return the job states in the last heartbeat of a submission's runner; empty if the heartbeat is stale."""
     try:
         said = json.loads(beat(path).read_text(encoding="utf-8"))
         fresh = time.time() - said["time"] < SILENT_S

@@ -1,9 +1,9 @@
-"""Queues of jobs on this machine, one per submission: files in the tokens' folder, true even if a process is killed.
+"""Job queues on this machine, one per submission: files in the slot pool's folder that stay correct after a kill.
 
-QUEUE/runner     locked by the process that starts the jobs, as long as it lives
-QUEUE/N.waits    job N is to be started; removing this file cancels it
-QUEUE/N.runs     locked by job N as long as it lives; holds its process id
-QUEUE/place      since when the next job waits for tokens, and for how many
+QUEUE/runner     locked by the runner (the process that starts the jobs) for as long as it lives
+QUEUE/N.waits    job N is pending; removing this file cancels it
+QUEUE/N.runs     locked by job N for as long as it lives; contains its process id
+QUEUE/place      the slot request of the next job: since when it waits, and for how many slots
 """
 
 import contextlib
@@ -25,7 +25,7 @@ _PLACE: Final = "place"
 
 
 class Queue:
-    """The queue of one submission. The caller has the lock of the tokens.
+    """The queue of one submission. The caller must hold the slot pool's lock.
 
     Args:
         path: the queue's folder.
@@ -36,7 +36,7 @@ class Queue:
 
     @classmethod
     def make(cls, path: Path, count: int) -> tuple["Queue", int]:
-        """Make a queue in which `count` jobs wait; return it, and the descriptor that the starting process inherits."""
+        """Create a queue with `count` pending jobs; return it and the lock descriptor that the runner must inherit."""
         path.mkdir(mode=0o700)
         made, descriptor = cls(path), hold(path / _RUNNER)
         assert descriptor is not None
@@ -45,11 +45,11 @@ class Queue:
         return made, descriptor
 
     def lives(self) -> bool:
-        """Return whether the process that starts its jobs is alive."""
+        """Return whether the queue's runner is alive."""
         return held(self.path / _RUNNER)
 
     def jobs(self) -> dict[int, Scheduled]:
-        """Return the states of the jobs that wait or run, by their numbers."""
+        """Return the states of pending and running jobs, by job index."""
         found: dict[int, Scheduled] = {}
         lives = self.lives()
         for file in self._files():
@@ -61,32 +61,32 @@ class Queue:
         return found
 
     def waits(self, index: int) -> bool:
-        """Return whether a job is still to be started, and was not cancelled."""
+        """Return whether a job has been neither started nor cancelled."""
         return self._waiting(index).exists()
 
     def start(self, index: int) -> int:
-        """Move a job from those that wait to those that run; return the descriptor that it has to inherit."""
+        """Move a job from pending to running; return the lock descriptor that its process must inherit."""
         descriptor = hold(self._running(index))
         assert descriptor is not None
         self.leave(index)
         return descriptor
 
     def began(self, descriptor: int, process: int) -> None:
-        """Note the process id of a job, so that it can be cancelled."""
+        """Record the process id of a job, so that it can be cancelled."""
         os.pwrite(descriptor, str(process).encode(), 0)
 
     def leave(self, index: int) -> None:
-        """Remove a job from those that wait."""
+        """Remove a job from the pending ones."""
         self._waiting(index).unlink(missing_ok=True)
 
     def cancel(self, index: int) -> None:
-        """Cancel a job: one that waits never starts, and one that runs is told to stop."""
+        """Cancel a job: a pending one never starts, and a running one receives SIGTERM."""
         self.leave(index)
         with contextlib.suppress(FileNotFoundError, ProcessLookupError, ValueError):
             _tell(self._running(index))
 
     def wait_for(self, need: Need) -> float:
-        """Note that the next job waits for tokens; return since when."""
+        """Record that the next job is waiting for slots; return the time of its first request."""
         before = self.place()
         if before is not None:
             return before[0]
@@ -95,11 +95,11 @@ class Queue:
         return now
 
     def wait_no_more(self) -> None:
-        """Note that the next job does not wait for tokens."""
+        """Withdraw the slot request of the next job."""
         (self.path / _PLACE).unlink(missing_ok=True)
 
     def place(self) -> tuple[float, Need] | None:
-        """Return since when the next job waits for tokens, and for how many; None if it does not wait."""
+        """Return the next job's slot request as (time of the request, slots); None if there is none."""
         with contextlib.suppress(OSError, ValueError):
             since, cpus, cards = json.loads((self.path / _PLACE).read_text(encoding="ascii"))
             return since, Need(cpus, cards)
@@ -119,30 +119,30 @@ class Queue:
 
 
 def queues(tokens: Tokens) -> Iterator[Queue]:
-    """Yield all queues on this machine, including those left behind."""
+    """Yield all queues on this machine, including stale ones."""
     for path in tokens.path.iterdir():
         if path.is_dir():
             yield Queue(path)
 
 
 def earlier(tokens: Tokens, mine: Queue, since: float) -> list[Need]:
-    """Return the needs of the next jobs of other queues, if they have waited for longer."""
+    """Return the slot requests of other live queues that are older than `since`."""
     places = [(each.place(), each) for each in queues(tokens) if each.path != mine.path]
     return [place[1] for place, each in places if place is not None and place[0] < since and each.lives()]
 
 
 def tidy(tokens: Tokens) -> None:
-    """Remove queues in which no job waits or runs: processes that were killed have left them behind."""
+    """Remove queues without a runner or a running job, which killed processes have left behind."""
     for each in queues(tokens):
         if not each.lives() and not each.jobs():
             shutil.rmtree(each.path, ignore_errors=True)
 
 
 def _tell(running: Path) -> None:
-    """Send SIGTERM to the process that holds a file.
+    """Send SIGTERM to the process that holds a lock file.
 
-    The process is opened before the lock is checked. If the file is still locked then, the process that wrote its id is
-    alive, and the id belongs to no other.
+    The pidfd is opened before the lock is checked. If the file is still locked at that point, the process that wrote
+    the id is alive, so the id has not been reused.
     """
     process = int(running.read_text(encoding="ascii"))
     try:

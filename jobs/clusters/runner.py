@@ -1,13 +1,13 @@
-"""The process that starts the jobs of one submission on this machine, and the process of each of its jobs.
+"""The background processes of ``--cluster local``: one runner per submission, and one process per job.
 
-python -m structlearn.jobs.clusters.runner queue ORDER DESCRIPTOR    starts the jobs as tokens allow
-python -m structlearn.jobs.clusters.runner job ORDER N               makes the runs of job N
+python -m structlearn.jobs.clusters.local_runner queue SUBMISSION DESCRIPTOR    starts jobs as slots become free
+python -m structlearn.jobs.clusters.local_runner job SUBMISSION N               trains the runs of job N
 
-Jobs that run do not depend on the runner: if it is killed, they go on, and those that wait are left to
-``structlearn retry``. The runner goes on when its caller has ended. If a job's process is killed, so are its ranks.
+The runner outlives the command that started it, and running jobs outlive the runner: if it is killed they continue, and
+pending jobs are left for ``structlearn retry``. If a job's process is killed, so are its ranks.
 
-Jobs that wait have no processes of their own. For runs of one rank the runner loads torch, once, and jobs and runs are
-its forks (``ranks/worker.py``); several ranks are started by mpiexec, and each loads it.
+Pending jobs have no process. For single-rank runs the runner imports torch once and forks the jobs and runs
+(``ranks/fork_server.py``). Multi-rank runs are started by mpiexec, and each rank imports torch itself.
 """
 
 import contextlib
@@ -39,21 +39,21 @@ from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.turns import Turns
 
 POLL_S: Final = 0.5
-"""Seconds between two looks at the tokens."""
+"""Seconds between two checks for free slots."""
 BEAT_S: Final = 30.0
-"""Seconds between two heartbeats for other machines that see the sweep's folder."""
+"""Seconds between two heartbeats, which are for other machines that see the sweep's folder."""
 _OUTER: Final = "STRUCTLEARN_RUNNER_ENV"
-"""The variable that tells a job the runner's values of the variables that it has its own of, as JSON."""
+"""Environment variable with the runner's original values, as JSON, of the variables that are overridden per job."""
 
 
 @dataclass(frozen=True)
 class Order:
-    """A submission, as its file in the sweep's logs describes it.
+    """A submission to this machine, stored as a JSON file in the sweep's log folder.
 
     Attributes:
         name: the submission's name; its jobs are NAME_0, NAME_1, ...
-        time: seconds since 1970.
-        jobs: the folders of each job's runs.
+        time: Unix time of the submission.
+        jobs: for each job, the folders of its runs.
         resources: the resources of each run.
     """
 
@@ -63,18 +63,18 @@ class Order:
     resources: Resources
 
     def write(self, path: Path) -> None:
-        """Write the order to a file."""
+        """Write the submission to a file."""
         write_atomically(path, json.dumps(asdict(self)) + "\n")
 
     @classmethod
     def read(cls, path: Path) -> "Order":
-        """Read an order from its file."""
+        """Read a submission from its file."""
         values = json.loads(path.read_text(encoding="utf-8"))
         return cls(values["name"], values["time"], values["jobs"], Resources(**values["resources"]))
 
     @property
     def need(self) -> Need:
-        """Tokens of a job. One with more ranks than this machine has cores takes all cores, and so runs alone."""
+        """Slots that one job needs. A job with more ranks than there are cores takes all cores, and so runs alone."""
         needs, most = self.resources, machine()
         return Need(min(needs.ranks * needs.cpus_per_rank, most.cpus), needs.ranks * needs.gpus_per_rank)
 
@@ -85,7 +85,7 @@ class Order:
     def owns(self, index: int, run_dir: Path) -> bool:
         """Return whether a run still belongs to a job, and not to a later submission.
 
-        Submissions are compared by their times: that of this order may not have been noted yet.
+        Submissions are compared by time, because this one may not be in the sweep's submission log yet.
         """
         noted = [
             each for each in SweepFolder(run_dir.parent).submissions() if run_dir.name in chain(*each.jobs.values())
@@ -94,14 +94,14 @@ class Order:
 
 
 class Runner:
-    """Starts the jobs of a submission, in their order, and waits for them.
+    """Starts the jobs of a submission in order, and waits for them.
 
-    If it is told to stop, it tells its jobs to stop, and leaves those that wait to ``structlearn retry``.
+    On a stop signal it forwards the signal to running jobs, and leaves pending ones for ``structlearn retry``.
 
     Args:
-        path: the file of the order; the output of the runner and of its jobs goes beside it.
-        tokens: the tokens of this machine.
-        queue: the jobs that wait.
+        path: the submission file; the logs of the runner and its jobs are written next to it.
+        slots: this machine's slot pool.
+        queue: the submission's queue.
     """
 
     def __init__(self, path: Path, tokens: Tokens, queue: Queue) -> None:
@@ -128,7 +128,7 @@ class Runner:
                 try:
                     with self._tokens.locked():
                         self._go_on(start=not told)
-                except RunError as error:  # another process hangs: it may end
+                except RunError as error:  # a hanging process holds the lock; try again later
                     say(str(error), sys.stdout)
                 self._give_sign_of_life()
                 self._rest()
@@ -137,7 +137,7 @@ class Runner:
         say("all jobs have ended", sys.stdout)
 
     def _rest(self) -> None:
-        """Sleep until a job ends, or it is time to look at the tokens."""
+        """Sleep until a job exits or the next check for free slots is due."""
         until = time.monotonic() + POLL_S
         while time.monotonic() < until and all(child.poll() is None for child in self._running.values()):
             time.sleep(worker.LOOK_S if self._running else POLL_S)
@@ -149,7 +149,7 @@ class Runner:
                 del self._running[index]
 
     def _go_on(self, *, start: bool) -> None:
-        """Start the jobs for which there are tokens. The caller has the lock of the tokens."""
+        """Start the jobs for which slots are free. The caller must hold the slot pool's lock."""
         while self._waiting:
             index = self._waiting[0]
             if not start:
@@ -164,12 +164,12 @@ class Runner:
             if taken is None:
                 return
             self._waiting.popleft()
-            self._queue.wait_no_more()  # jobs that have waited meanwhile come before its next one
+            self._queue.wait_no_more()  # other queues' waiting jobs go before this queue's next one
             self._start(index, taken)
         self._queue.wait_no_more()
 
     def _start(self, index: int, taken: Held) -> None:
-        """Start a job, which inherits its tokens."""
+        """Start a job, which inherits the locks of its slots."""
         name, running = self._order.job(index), self._queue.start(index)
         program = [sys.executable, "-m", "structlearn.jobs.clusters.runner", "job", str(self._path), str(index)]
         own = {
@@ -180,7 +180,7 @@ class Runner:
         try:
             with (self._path.parent / f"{name}.log").open("ab") as file:
                 child = worker.start(program, env, file, keep=(*taken.descriptors, running), bound=False)
-        except OSError as error:  # no memory, no folder: structlearn retry goes on when that is fixed
+        except OSError as error:  # no memory, or no folder; structlearn retry resumes once that is fixed
             say(f"{name}: cannot be started ({error})", sys.stdout)
         else:
             self._queue.began(running, child.pid)
@@ -192,9 +192,9 @@ class Runner:
             os.close(running)
 
     def _give_sign_of_life(self) -> None:
-        """Write a heartbeat for other machines, with the jobs that wait and run."""
+        """Write a heartbeat for other machines that lists the pending and running jobs."""
         now, jobs = time.time(), {"pending": list(self._waiting), "running": list(self._running)}
-        # A cancelled job counts as waiting until its turn comes: it takes long to look at 10,000 files.
+        # A cancelled job is listed as pending until its turn comes: checking 10,000 files would be slow.
         before, said = self._said
         if jobs == said and 0 <= now - before < BEAT_S:
             return
@@ -204,19 +204,19 @@ class Runner:
 
 
 def beat(path: Path) -> Path:
-    """Return the file for the heartbeats of an order's runner."""
+    """Return the heartbeat file of a submission's runner."""
     return path.with_suffix(".alive")
 
 
 def train_command(run_dir: Path, ranks: int) -> list[str]:
-    """Return the command that makes a run with ranks on this machine."""
+    """Return the command that trains a run with `ranks` ranks on this machine."""
     several = ["--ranks", str(ranks)] if ranks > 1 else []
     where = [str(run_dir / "config.yaml"), "--run_dir", str(run_dir)]
     return [sys.executable, "-m", "structlearn.jobs", "train", *where, "--progress", "plain", *several]
 
 
 def job(path: Path, index: int) -> int:
-    """Make the runs of a job; return the exit code of :class:`structlearn.jobs.ranks.controller.Controller`."""
+    """Train the runs of a job; return the exit code of its :class:`JobController`."""
     order = Order.read(path)
     run_dirs, mine = [Path(each) for each in order.jobs[index]], partial(order.owns, index)
     outer = os.environ | json.loads(os.environ.get(_OUTER, "{}"))  # further jobs may use all GPUs, not just this one's
@@ -231,7 +231,7 @@ def job(path: Path, index: int) -> int:
 
 
 def main() -> None:
-    """Run one of the two processes."""
+    """Run as the runner or as a job, depending on the first argument."""
     which, path, number = sys.argv[1], Path(sys.argv[2]), int(sys.argv[3])
     if which == "job":
         code = job(path, number)
@@ -241,7 +241,7 @@ def main() -> None:
     tokens = Tokens()
     kept = tokens.kept()
     runner = Runner(path, tokens, Queue(tokens.path / path.stem))
-    if os.fork():  # the caller waits for this process only: the runner has begun
+    if os.fork():  # the caller waits only for the parent, whose exit signals that the runner is up
         os._exit(0)
     runner()
     os.close(number)

@@ -1,4 +1,4 @@
-"""Hand a batch script to sbatch, in an environment that leaves the script's options as they are."""
+"""Submit a batch script with sbatch, in an environment that cannot override the script's options."""
 
 import os
 import re
@@ -11,11 +11,11 @@ from structlearn.hpc.errors import RunError
 from structlearn.jobs.sweep import jobname
 
 _TIMEOUT_S: Final = 300.0
-"""Time limit of sbatch, which tries for two minutes while the controller has no room."""
+"""Timeout for sbatch, which itself retries for two minutes while the controller's queue is full."""
 _OF_JOBS: Final = ("SLURM_", "SRUN_", "SUBMITIT_", "PMI_", "PMIX_", jobname.CLUSTER)
 _OF_SITES: Final = frozenset({"SLURM_CONF", "SLURM_CONF_SERVER"})
 _ALWAYS: Final = ("array", "clusters", "error", "export", "no-requeue", "requeue", "wait")
-"""Options that a script also decides by leaving them out."""
+"""Options whose absence from a script is deliberate, too."""
 _MEMORY: Final = ("SBATCH_MEM_PER_NODE", "SBATCH_MEM_PER_CPU", "SBATCH_MEM_PER_GPU")
 _THREADS: Final = ("SBATCH_HINT", "SLURM_HINT", "SBATCH_THREADS_PER_CORE")
 _VARIABLES: Final = {
@@ -25,23 +25,24 @@ _VARIABLES: Final = {
     "switches": ("SBATCH_REQ_SWITCH", "SBATCH_WAIT4SWITCH"), "threads-per-core": _THREADS,
     "time": ("SBATCH_TIMELIMIT",), "verbose": ("SBATCH_DEBUG",),
 }  # fmt: skip
-"""Variables that replace an option or exclude it, if that is not just SBATCH_ and the option's name (sbatch's source,
-20.11 to 26.05)."""
+"""Variables that override or conflict with an option, where the name is not simply SBATCH_OPTION (sbatch's source,
+20.11 to 26.05).
+"""
 _LIMIT: Final = re.compile(r"\w*(?:Max|Grp)SubmitJob\w*")
 """SLURM's names for the limits of associations and QOS on jobs in the queue, such as AssocMaxSubmitJobLimit. sbatch
 prints them before its last line, which is the same for limits of time and size (seen in 22.05)."""
 
 
 class FullError(RunError):
-    """SLURM takes no more jobs of this user or account until some have ended."""
+    """SLURM accepts no more jobs from this user or account until some have finished."""
 
 
 def environment(options: Iterable[str]) -> dict[str, str]:
-    """Return sbatch's environment for a script that decides these options, given by their long names.
+    """Return the environment for sbatch, given the long names of the options that the script sets.
 
-    sbatch's variables come before the lines of a script (its manual, 20.11 to 26.05), so those of these options are
-    left out. Others, such as an account that a shell's start-up file sets, are the user's choice. Inside a job, that
-    job's variables are left out, too: they would go along, and srun would take them for options.
+    Environment variables take precedence over ``#SBATCH`` lines (sbatch's manual, 20.11 to 26.05), so the variables for
+    these options are removed. Others, such as an account set in a shell's start-up file, are the user's choice. Inside
+    a job, that job's variables are removed too: the new job would inherit them, and srun would read them as options.
     """
     hidden: set[str] = set()
     for option in (each.replace("_", "-") for each in (*_ALWAYS, *options)):
@@ -54,18 +55,18 @@ def environment(options: Iterable[str]) -> dict[str, str]:
 def check_folder(folder: Path) -> None:
     """Raise RunError if jobs cannot write their output into a folder.
 
-    A backslash turns all patterns of a file's name off, that of the job's number, too (sbatch, 20.11 to 26.05).
+    A backslash disables all patterns in an output file name, including the job id (sbatch, 20.11 to 26.05).
     """
     if re.search(r"[\\\n\r]", path := str(folder.absolute())):
         raise RunError(f"{path!r}: SLURM cannot write into a path with a backslash or a line break; use another folder")
 
 
 def send(script: Path, env: dict[str, str]) -> tuple[str, str]:
-    """Submit a script; return (the number of the job or array, its cluster if sbatch names one).
+    """Submit a script; return (the id of the job or array, its cluster if sbatch names one).
 
     Raises:
-        FullError: the queue has no room for so many jobs.
-        RunError: SLURM refuses for another reason, or does not answer.
+        QueueFullError: the queue has no room for this many jobs.
+        RunError: SLURM rejects the script for another reason, or does not respond.
     """
     said = _run(script, env)
     if taken := re.search(r"batch job (\d+)(?: on cluster (\S+))?", said) or re.search(r"job (\d+)()", said):
@@ -74,10 +75,11 @@ def send(script: Path, env: dict[str, str]) -> tuple[str, str]:
 
 
 def room(script: Path, env: dict[str, str], refused: int) -> int:
-    """Return the size of the largest array of a script that SLURM would take now, below one that it has refused.
+    """Return the largest array size, below the rejected size `refused`, that SLURM would accept now.
 
-    SLURM is asked by bisection, ten times for a thousand jobs. Rejected: to compute it from sacctmgr's tables. Limits
-    of users, accounts, their parents and two QOS replace each other, and count jobs that the user may not see.
+    Bisects with ``--test-only``, which takes ten requests for a thousand jobs. The size cannot be computed reliably
+    from sacctmgr's tables: the limits of users, accounts, their parents and two QOS override each other, and count
+    jobs that the user may not see.
     """
     fits = 0
     while refused - fits > 1:
@@ -87,7 +89,7 @@ def room(script: Path, env: dict[str, str], refused: int) -> int:
         except FullError:
             refused = size
             continue
-        except RunError:  # a test also fails while nodes are down, for which real jobs wait
+        except RunError:  # --test-only also fails while nodes are down, whereas real jobs would wait
             pass
         fits = size
     return fits

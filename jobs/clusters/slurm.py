@@ -1,4 +1,4 @@
-"""SLURM: submit arrays of jobs through submitit, and ask the scheduler about them."""
+"""The SLURM backend: submit job arrays through submitit, query their states, and cancel them."""
 
 import os
 import re
@@ -23,17 +23,17 @@ _WAITING: Final = frozenset(
 
 
 def submit(calls: Sequence[Callable[[], object]], resources: Resources, logs: Path, name: str) -> Iterator[list[str]]:
-    """Submit jobs to SLURM, in as many arrays as its limit requires; yield the names of each array's jobs in order.
+    """Submit jobs in as many arrays as SLURM's size limit requires; yield the job names of each array in order.
 
     Args:
-        calls: the function that each job calls in its batch script; pickled.
+        calls: the function that each job calls in its batch script; it is pickled.
         resources: the resources of each job.
         logs: the folder for submitit's files.
-        name: the jobs' name, as squeue shows it.
+        name: the job name that squeue shows.
 
     Raises:
-        FullError: the queue has no room for all jobs. Those that it had room for were yielded.
-        RunError: there is no SLURM here, or it refuses.
+        QueueFullError: the queue has no room for all jobs. The accepted ones have been yielded.
+        RunError: SLURM is not available, or rejects the jobs.
     """
     check_there("sbatch")
     sbatch.check_folder(logs)
@@ -41,24 +41,25 @@ def submit(calls: Sequence[Callable[[], object]], resources: Resources, logs: Pa
     limit = min(asking.largest_array(config)[0] for config in configs)
     # Where there are several clusters, the next shell or login node may have another default.
     shared = "slurmdbd" in configs[0].get("AccountingStorageType", "")
-    several = asking.wanted(resources) or (shared and len(asking.registered()) != 1)  # none: the database is away
+    several = asking.wanted(resources) or (shared and len(asking.registered()) != 1)  # 0: the database is down
     default = configs[0].get("ClusterName", "") if several else ""
     with_room = len(configs)
     while calls:
         names, full = _array(calls[:limit], resources, logs.absolute(), name, default)
         yield names
         calls, with_room = calls[len(names) :], with_room - (full is not None)
-        if full and not with_room:  # to go on would make a tiny array whenever a job ends
+        if full and not with_room:  # continuing would submit a tiny array whenever a job ends
             raise full
 
 
 def _array(
     calls: Sequence[Callable[[], object]], resources: Resources, logs: Path, name: str, default: str
 ) -> tuple[list[str], sbatch.FullError | None]:
-    """Submit one array, or as much of it as there is room for; return (its jobs' names, why not all were taken).
+    """Submit one array, or as much of it as fits; return (the job names, the error if not all were accepted).
 
-    `default` is the cluster in their names unless sbatch tells another; empty: they have none. With a cluster, the
-    array has a folder of its own: files are named by numbers, and sbatch chooses the cluster after the path is fixed.
+    `default` is the cluster to put in the job names unless sbatch reports another; if empty, names have no cluster.
+    With a cluster, the array gets its own folder: files are named by job id, and sbatch chooses the cluster only after
+    the path is fixed.
     """
     token = secrets.token_hex(6)
     folder = logs / f".{token}" if default else logs
@@ -84,7 +85,7 @@ def _array(
     file.replace(folder / f"{number}_submission.sh")
     if cluster:
         link = jobname.log(logs, jobname.joined(number, cluster)).parent
-        link.unlink(missing_ok=True)  # a cluster's numbers come round again
+        link.unlink(missing_ok=True)  # job ids wrap around
         link.symlink_to(folder.relative_to(logs))
     for job, call in zip(numbers, calls, strict=False):
         _leave(partial(_on, cluster, call) if cluster else call, folder / f"{job}_submitted.pkl", resources)
@@ -92,7 +93,7 @@ def _array(
 
 
 def _leave(call: Callable[[], object], file: Path, resources: Resources) -> None:
-    """Write the file from which submitit loads a job's function. A job that starts sooner waits a minute for it."""
+    """Write the pickle from which submitit loads a job's function. A job that starts earlier waits a minute for it."""
     from submitit.core.utils import DelayedSubmission
 
     delayed, draft = DelayedSubmission(call), file.with_suffix(".tmp")
@@ -102,7 +103,10 @@ def _leave(call: Callable[[], object], file: Path, resources: Resources) -> None
 
 
 def _on(cluster: str, call: Callable[[], object]) -> object:
-    """Call a job's function, with the cluster of its name. Its commands ask the cluster on which it runs."""
+    """Call a job's function on `cluster`, so that the job knows its full name and queries the cluster it runs on.
+
+    The pickles of queued jobs refer to this function by name: do not rename or move it.
+    """
     os.environ[jobname.CLUSTER] = cluster
     for key in ("SLURM_CLUSTERS", "SBATCH_CLUSTERS"):  # a module of resources.setup may have set them
         os.environ.pop(key, None)
@@ -131,10 +135,10 @@ def preview(resources: Resources, logs: Path, name: str, count: int) -> str:
 
 
 def _script(resources: Resources, folder: Path, name: str, size: int) -> str:
-    """Return the batch script of an array, or of a single job, whose files are in a folder.
+    """Return the batch script of an array, or of a single job, whose files go into `folder`.
 
-    In a path, % begins a pattern. sbatch takes %% for the sign itself (20.11 to 26.05). submitit (1.5) has no such
-    form, so it gets such a folder as an open descriptor.
+    In a path, % starts a pattern, and sbatch reads %% as a literal % (20.11 to 26.05). submitit (1.5) has no such
+    escape, so it receives such a folder as an open file descriptor.
     """
     from submitit.slurm.slurm import _make_sbatch_string  # submitit has no public function for this
 
@@ -147,11 +151,11 @@ def _script(resources: Resources, folder: Path, name: str, size: int) -> str:
 
 
 def executor(resources: Resources, logs: Path, name: str) -> Any:
-    """Return submitit's executor, with all that the resources ask for."""
+    """Return a submitit executor configured with the given resources."""
     import submitit
 
     class Executor(submitit.SlurmExecutor):
-        """An executor that needs no srun: on a laptop, it shows what sbatch would get."""
+        """An executor that works without srun, so that a laptop can show what sbatch would receive."""
 
         @classmethod
         def affinity(cls) -> int:
@@ -171,7 +175,7 @@ def executor(resources: Resources, logs: Path, name: str) -> Any:
         "stderr_to_stdout": True,
     }
     named = {"partition": needs.partition, "account": needs.account, "qos": needs.qos, "constraint": needs.constraint}
-    named["wckey"] = os.environ.get("SBATCH_WCKEY")  # the user's comes before submitit's own
+    named["wckey"] = os.environ.get("SBATCH_WCKEY")  # the user's wckey overrides submitit's
     options |= {key: value for key, value in named.items() if value is not None}
     if needs.mem_gb is not None:
         options["mem"] = f"{round(needs.mem_gb * 1024)}M"
@@ -186,7 +190,7 @@ def executor(resources: Resources, logs: Path, name: str) -> Any:
 
 
 def scheduled(names: Sequence[str]) -> dict[str, Scheduled] | None:
-    """Ask each cluster once which of these jobs it has; return their states by name, or None if one does not answer."""
+    """Query each cluster once; return the states of the jobs it still has, or None if one does not respond."""
     try:
         rows = _rows(names, "%i|%T")
     except RunError:
@@ -195,7 +199,7 @@ def scheduled(names: Sequence[str]) -> dict[str, Scheduled] | None:
 
 
 def reasons(names: Sequence[str]) -> dict[str, str]:
-    """Return why jobs wait, in SLURM's words, with what to do if the user has to act."""
+    """Return SLURM's reasons why jobs are pending, with the command to run where the user has to act."""
     try:
         rows = _rows(names, "%i|%r|%S", "--states=pending")
     except RunError:
@@ -204,7 +208,7 @@ def reasons(names: Sequence[str]) -> dict[str, str]:
 
 
 def _rows(names: Sequence[str], form: str, *options: str) -> list[list[str]]:
-    """Return what squeue says of these jobs of any user, in fields. Jobs that it has forgotten are left out."""
+    """Return squeue's rows for these jobs of any user, split into fields. Jobs it no longer knows are omitted."""
     rows = []
     for cluster, numbers in jobname.by_cluster(names).items():
         arrays = ",".join(dict.fromkeys(number.partition("_")[0] for number in numbers))
@@ -212,7 +216,7 @@ def _rows(names: Sequence[str], form: str, *options: str) -> list[list[str]]:
         try:
             said = ask(*line, cluster=cluster)
         except RunError as error:
-            if "Invalid job id" in str(error):  # it has forgotten all of them
+            if "Invalid job id" in str(error):  # SLURM no longer knows any of these jobs
                 continue
             raise
         fields = ([field.strip() for field in row.split("|")] for row in said.splitlines())
@@ -231,10 +235,10 @@ def _in_words(job: str, reason: str, start: str) -> str:
 
 
 def cancel(names: Sequence[str]) -> None:
-    """End jobs that wait or run, at once.
+    """Cancel pending and running jobs immediately.
 
     Raises:
-        RunError: a cluster does not answer. The jobs of the others are ended.
+        RunError: a cluster does not respond. The jobs on the other clusters are still cancelled.
     """
     problems = []
     for cluster, numbers in jobname.by_cluster(names).items():
@@ -248,7 +252,7 @@ def cancel(names: Sequence[str]) -> None:
 
 
 def _together(numbers: Sequence[str]) -> list[str]:
-    """Return jobs with those of an array in one word, such as 12_[0,1,5]."""
+    """Return job ids with the tasks of each array combined into one argument, such as 12_[0,1,5]."""
     arrays: dict[str, list[str]] = {}
     for array, _, index in (number.partition("_") for number in numbers):
         arrays.setdefault(array, []).append(index)

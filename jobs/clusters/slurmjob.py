@@ -1,7 +1,7 @@
-"""The work of a SLURM job: each run is a step of its own, and the job is requeued with the runs that are left.
+"""What runs inside a SLURM job: each run is an srun step, and the job requeues itself with the remaining runs.
 
-A thousand jobs may start together, and squeue's manual warns against loops of requests. So a job whose runs go well
-sends SLURM's controller no request but srun's own. After a failure or a stop it asks about itself alone.
+A thousand jobs may start together, and squeue's manual warns against polling. So a job whose runs succeed sends SLURM's
+controller no requests except those of srun. After a failure or a stop, it queries only its own state.
 """
 
 import contextlib
@@ -32,28 +32,31 @@ from structlearn.jobs.sweep.turns import Turns
 
 _LEAKING: Final = ("SUBMITIT_",)
 _THERE: Final = "Job is pending"
-"""SLURM's error for a job that is in the queue already."""
+"""SLURM's error when a job to be requeued is already in the queue."""
 AWAY_S: Final = 3600.0
-"""Seconds to wait for SLURM's controller: jobs go on while it is upgraded."""
+"""Seconds to wait for SLURM's controller: jobs keep running while it is upgraded."""
 AGAIN_S: Final = 5.0
-"""Seconds between two questions to a controller that is away; a tenth of its absence, if that is more."""
+"""Seconds between two polls of a controller that is down; a tenth of the outage so far, if that is longer."""
 _UNREACHED: Final = "Unable to contact slurm controller"
-"""SLURM's error for a controller that is away (20.11 to 26.05)."""
+"""SLURM's error when its controller is down (20.11 to 26.05)."""
 _OVERLAP: Final = {"SLURM_OVERLAP": "1"}
-"""Setting that lets steps share the job's cores. If a node was lost, and is back before SLURM has noticed, it never
-reports that its ranks have ended. Their step holds the cores for ever, and srun would wait for them before the next
-step. SLURM before 20.11 shares them by itself."""
+"""Lets steps share the job's cores. A node that fails and returns before SLURM notices never reports that its ranks
+have exited. Their step would hold the cores forever, and the next srun would wait for them. Before 20.11, sharing is
+SLURM's default.
+"""
 _EMPTY_STEP_S: Final = 300.0
-"""Seconds that a step that does nothing may take. If the controller restarts while srun asks for it, it takes 125 s."""
+"""Timeout for an empty step. It takes 125 s if the controller restarts while srun requests it."""
 _STEP_S: Final = 30.0
-"""Seconds in which SLURM notes the end of a step, if its nodes are up."""
+"""Seconds within which SLURM registers the end of a step, if the step's nodes are up."""
 
 
 class SlurmJob:
-    """The function of one job: it makes the job's runs, each in its own step, and requeues the job if told to stop.
+    """The callable of one job: trains each run in its own step, and requeues the job on a stop signal.
 
-    submitit pickles it, and calls it once, in the batch script. If a rank is killed or a step runs out of memory, the
-    script survives, and starts the run again. Ranks under submitit's own srun would end the script, too.
+    submitit pickles it and calls it once, in the batch script. If a rank is killed or a step runs out of memory, the
+    script survives and restarts the run. With ranks under submitit's own srun, the script would die with them.
+
+    Jobs may wait in the queue across an upgrade, so the module path, the class name and the attributes must not change.
 
     Args:
         run_dirs: the folders of the job's runs.
@@ -65,7 +68,7 @@ class SlurmJob:
         self.run_dirs, self.resources, self.mpi = list(run_dirs), resources, mpi
 
     def __call__(self) -> None:
-        """Make the runs, and exit with the job's code."""
+        """Train the runs, and exit with the job's exit code."""
         name = job_name(os.environ)
         self.claim(name)
         run_dirs, mine = self.runs(name), partial(self.owns, name)
@@ -86,7 +89,7 @@ class SlurmJob:
         return SweepFolder(self.run_dirs[0].parent)
 
     def claim(self, name: str) -> None:
-        """Note this job if the command that submitted it died before it could. Leave out runs with another job."""
+        """Add this job to the submission log if the submitting command died first. Skip runs that have another job."""
         if any(name in each.jobs for each in self.folder.submissions()):
             return
         made = origin()
@@ -98,30 +101,30 @@ class SlurmJob:
                 self.folder.note(Submission(time.time(), "slurm", {name: runs}, made))
 
     def runs(self, name: str) -> list[Path]:
-        """Return the promoted runs that this job has taken, newest first, and then its own."""
+        """Return the promoted runs that this job has taken, newest first, followed by those it was submitted with."""
         folder = self.folder
         noted = [folder.run_dir(run) for each in reversed(folder.submissions()) for run in each.jobs.get(name, ())]
         return list(dict.fromkeys([*noted, *self.run_dirs]))
 
     def owns(self, name: str, run_dir: Path) -> bool:
-        """Return whether this job is the newest of a run."""
+        """Return whether this job is the most recent one for a run."""
         return newest_jobs(self.folder.submissions()).get(run_dir.name) == ("slurm", name)
 
     def left(self, name: str) -> list[Path]:
-        """Return the runs that this job has still to make."""
+        """Return the runs that this job still has to train."""
         mine = [run_dir for run_dir in self.runs(name) if self.owns(name, run_dir)]
         pasts = {run_dir: history(run_dir) for run_dir in mine if read_status(run_dir).get("state") != "done"}
         return [run_dir for run_dir, past in pasts.items() if not cancelled(past) and not given_up(past)]
 
     def go_on(self, job: str) -> None:
-        """Requeue this job with the runs that are left, which ends it here. If that is forbidden, submit a new job.
+        """Requeue this job, which terminates this process. If requeueing is forbidden, submit a new job instead.
 
         Args:
-            job: the job's name. Not SLURM_JOB_ID: an array's last task has the id of the array, and the whole array
-                would be requeued, with its running and finished jobs.
+            job: the job's name. Not SLURM_JOB_ID: the last task of an array has the array's id, so the whole array
+                would be requeued, including its running and finished jobs.
 
         Raises:
-            RunError: neither is allowed; ``structlearn retry`` continues from the login node.
+            RunError: neither is allowed; ``structlearn retry`` can resume the runs from the login node.
         """
         try:
             requeue(job)
@@ -135,7 +138,7 @@ class SlurmJob:
                 folder.note(Submission(time.time(), "slurm", {name: runs}, origin()))
 
     def start(self, run_dir: Path) -> list[str]:
-        """Wait until SLURM's controller answers, and return :meth:`command`. This costs a request."""
+        """Wait until SLURM's controller responds, and return :meth:`command`. This costs one request."""
         wait_for_controller()
         return self.command(run_dir)
 
@@ -144,7 +147,7 @@ class SlurmJob:
         return [*self.step(), sys.executable, "-m", "structlearn.hpc.rank", str(run_dir), "--progress", "plain"]
 
     def step(self) -> list[str]:
-        """Return the srun command that starts ranks, without their program."""
+        """Return srun and its options, without the program to run."""
         needs = self.resources
         step = [
             "srun", f"--ntasks={needs.ranks}", f"--nodes={needs.nodes}", f"--cpus-per-task={needs.cpus_per_rank}",
@@ -161,18 +164,18 @@ class SlurmJob:
 
 
 class Outages:
-    """Tells a start that failed because SLURM's controller was away from a failure of the run."""
+    """Distinguishes attempts that failed because SLURM's controller was down from failures of the run itself."""
 
     def __init__(self) -> None:
         self._unconfirmed = 0
 
     def __call__(self, said: str) -> bool:
-        """Wait for the controller, and return whether it was away when srun ended with these words."""
+        """Wait for the controller, and return whether it was down when srun exited with this message."""
         if wait_for_controller():
             return True
         if _UNREACHED not in said:
             return False
-        self._unconfirmed += 1  # it has just come back, unless srun never reaches it
+        self._unconfirmed += 1  # either it has just come back, or srun can never reach it
         return self._unconfirmed <= SAME
 
 
@@ -182,10 +185,10 @@ def job_name(environ: Mapping[str, str]) -> str:
 
 
 def pass_over_steps(run_dirs: Sequence[Path], job: str, restarts: int) -> None:
-    """Use up the numbers of the steps that the job had before it was requeued.
+    """Run empty steps to skip the step ids that the job used before it was requeued.
 
-    MPICH names its shared memory by the numbers of job and step, and SLURM counts steps from 0 again. If the ranks of a
-    step were killed, those of a new step with the same number would find the old memory, and abort or hang.
+    MPICH names its shared memory by job and step id, and SLURM counts steps from 0 again after a requeue. If the ranks
+    of a step were killed, a new step with the same id would find the stale memory, and abort or hang.
     """
     known = sum(attempt.job == job for run_dir in run_dirs for attempt in history(run_dir))
     for _ in range(known + restarts if restarts else 0):
@@ -197,7 +200,7 @@ def pass_over_steps(run_dirs: Sequence[Path], job: str, restarts: int) -> None:
 
 
 def requeue(job: str) -> None:
-    """Requeue a running job, which ends it here. If the controller does not answer, wait for it.
+    """Requeue a running job, which terminates this process. Wait for the controller if it is down.
 
     Raises:
         RunError: SLURM refuses.
@@ -216,7 +219,7 @@ def requeue(job: str) -> None:
 
 
 def wait_for_controller() -> bool:
-    """Wait until the controller answers; return whether it was away, and is back."""
+    """Wait until the controller responds; return whether it was down and has come back."""
     began, away = time.monotonic(), False
     while not answers():
         away, waited = True, time.monotonic() - began
@@ -227,7 +230,7 @@ def wait_for_controller() -> bool:
 
 
 def answers() -> bool:
-    """Return whether the controller answers. With a single job's number, squeue loads no others (20.11 to 26.05)."""
+    """Return whether the controller responds. Given a single job id, squeue loads no other jobs (20.11 to 26.05)."""
     try:
         ask("squeue", "--noheader", f"--jobs={os.environ.get('SLURM_JOB_ID', '')}")
     except RunError as error:  # squeue is missing, or knows neither these options nor the job: do not wait
@@ -236,10 +239,10 @@ def answers() -> bool:
 
 
 def no_step_left(job: str) -> bool:
-    """Return whether all steps of a job have ended for SLURM, too. One that remains had ranks on a node that was lost.
+    """Wait until SLURM lists no step of a job; return False if one remains, which means that a node was lost.
 
-    The next step would wait for it, and SLURM itself does not notice if that node was back soon.
-    Rejected: ``squeue --steps``, which loads the steps of all jobs, whichever are named (20.11 to 26.05).
+    The next step would wait for the remaining one, and SLURM does not notice the loss if the node came back quickly.
+    ``squeue --steps`` is avoided because it loads the steps of all jobs, whichever are named (20.11 to 26.05).
     """
     until, pause = time.monotonic() + _STEP_S, 1.0
     while True:

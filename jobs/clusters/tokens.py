@@ -1,14 +1,14 @@
-"""Tokens for the CPU cores and GPUs of this machine, which the jobs of a user share. One job holds each token.
+"""Slots for this machine's CPU cores and GPUs, shared by all local jobs of a user. Each slot is held by one job.
 
-FOLDER/lock      held by the one process that takes tokens, or changes what waits
-FOLDER/cpu-N     the token of a CPU core
-FOLDER/gpu-X     the token of a GPU; X as CUDA_VISIBLE_DEVICES names it
+FOLDER/lock      held by the one process that is acquiring slots or changing a queue
+FOLDER/cpu-N     the slot of a CPU core
+FOLDER/gpu-X     the slot of a GPU; X is its name in CUDA_VISIBLE_DEVICES
 
-A token is held with flock: the kernel releases it when the process that holds it dies for any reason, and when the
-machine restarts. A file that names its holder would be left behind by a process that is killed.
+A slot is held with flock, so the kernel releases it when its holder dies for any reason or the machine restarts. A file
+that names its holder would be left behind by a killed process.
 
-A job takes all of its tokens at once, and jobs that have waited longest come first: no job holds a part of what it
-needs, and small jobs do not overtake a large one for ever. Rejected: a daemon; slots that each sweep counts for itself.
+A job acquires all of its slots at once, and the jobs that have waited longest go first. So no job holds part of what it
+needs, and small jobs cannot starve a large one. No daemon is needed, and the limit holds across sweeps.
 """
 
 import contextlib
@@ -28,14 +28,14 @@ from structlearn.hpc.config.gpus import chooser
 from structlearn.hpc.errors import RunError
 
 FOLDER: Final = "STRUCTLEARN_LOCAL"
-"""The environment variable that names another folder for the tokens."""
+"""Environment variable that overrides the folder of the slot files."""
 PATIENCE_S: Final = 60.0
-"""Seconds to wait for the lock: no process holds it for longer than it takes to start a process."""
+"""Seconds to wait for the pool's lock. No process holds it for longer than it takes to start a process."""
 
 
 @dataclass(frozen=True)
 class Need:
-    """Number of tokens of each kind."""
+    """A number of CPU slots and GPU slots."""
 
     cpus: int
     gpus: int
@@ -43,29 +43,29 @@ class Need:
 
 @dataclass(frozen=True)
 class Held:
-    """Tokens that this process holds, while their descriptors are open here or in a process that inherited them."""
+    """Acquired slots. They stay held while their descriptors are open in this process or in one that inherited them."""
 
     descriptors: tuple[int, ...]
     cpus: tuple[str, ...]
     gpus: tuple[str, ...]
 
     def close(self) -> None:
-        """Leave the tokens to the processes that inherited them; if there are none, release them."""
+        """Close this process's descriptors, which releases the slots unless a child has inherited them."""
         for descriptor in self.descriptors:
             os.close(descriptor)
 
 
 class Tokens:
-    """The tokens of one user on this machine.
+    """The CPU and GPU slots of one user on this machine.
 
-    They are not in XDG_RUNTIME_DIR, which is emptied when the user logs out, and not in TMPDIR, which may be another
-    folder in another shell: all jobs have to see the same tokens.
+    All jobs must see the same slots. So they are neither in XDG_RUNTIME_DIR, which is emptied at logout, nor in TMPDIR,
+    which may differ between shells.
 
     Args:
-        path: the tokens' folder; None: the one that STRUCTLEARN_LOCAL names, else /tmp/structlearn-UID.
+        path: the folder of the slot files; None: $STRUCTLEARN_LOCAL if set, else /tmp/structlearn-UID.
 
     Raises:
-        RunError: the folder cannot be made, belongs to another user, or is open to others.
+        RunError: the folder cannot be created, belongs to another user, or is accessible to others.
     """
 
     def __init__(self, path: Path | None = None) -> None:
@@ -84,7 +84,7 @@ class Tokens:
 
     @contextlib.contextmanager
     def locked(self, patience_s: float = PATIENCE_S) -> Iterator[None]:
-        """Hold the lock: one process at a time. Raises RunError if another process does not release it."""
+        """Hold the pool's exclusive lock. Raises RunError if another process does not release it in time."""
         until = time.monotonic() + patience_s
         while (descriptor := hold(self.path / "lock")) is None:
             if time.monotonic() > until:
@@ -99,11 +99,11 @@ class Tokens:
             os.close(descriptor)
 
     def take(self, need: Need, earlier: Sequence[Need] = ()) -> Held | None:
-        """Take all tokens that a job needs, or none and return None. The caller holds the lock.
+        """Acquire all slots that a job needs, or none and return None. The caller must hold the pool's lock.
 
         Args:
-            need: the tokens that the job needs; at most what the machine has.
-            earlier: the needs of jobs that have waited for longer.
+            need: the slots that the job needs; at most what the machine has.
+            earlier: the requests of jobs that have waited longer.
         """
         cpus, cards = self._free("cpu", cores()), self._free("gpu", gpus())
         try:
@@ -117,26 +117,26 @@ class Tokens:
                 os.close(descriptor)
 
     def kept(self) -> int:
-        """Return a descriptor that keeps the folder: systemd-tmpfiles does not remove what is old and locked."""
+        """Return a descriptor that protects the folder from cleanup: systemd-tmpfiles skips locked folders."""
         descriptor = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
         fcntl.flock(descriptor, fcntl.LOCK_SH)
         return descriptor
 
     def _free(self, kind: str, names: Iterable[str]) -> dict[str, int]:
-        """Hold all tokens of a kind that no other process holds; return the descriptor of each."""
+        """Lock all free slots of a kind; return their descriptors by name."""
         tried = {
             name: hold(self.path / f"{kind}-{name.replace('/', '_')}") for name in names
-        }  # a part of a GPU: GPU-x/1
+        }  # a MIG instance is named like GPU-x/1
         return {name: descriptor for name, descriptor in tried.items() if descriptor is not None}
 
 
 def hold(path: Path) -> int | None:
-    """Lock a file; return its descriptor, which keeps the lock while it is open. None if the file is locked already."""
+    """Lock a file, and return the descriptor that holds the lock; None if the file is already locked."""
     return _lock(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), fcntl.LOCK_EX)
 
 
 def held(path: Path) -> bool:
-    """Return whether a living process holds this file. The caller has the lock: this check briefly locks the file."""
+    """Return whether a live process has locked a file. This briefly locks it, so the caller needs the pool's lock."""
     try:
         descriptor = _lock(os.open(path, os.O_RDWR), fcntl.LOCK_SH)
     except FileNotFoundError:
@@ -158,7 +158,7 @@ def _lock(descriptor: int, how: int) -> int | None:
 
 
 def cores() -> list[str]:
-    """Return the CPU cores that this process may use, by number. A process with another mask uses other tokens."""
+    """Return the ids of the CPU cores in this process's affinity mask. Another mask gives other slots."""
     numbers = sorted(os.sched_getaffinity(0)) if sys.platform == "linux" else range(os.cpu_count() or 1)
     return [str(number) for number in numbers]
 
@@ -171,11 +171,11 @@ def gpus(environ: Mapping[str, str] = os.environ) -> list[str]:
 
 
 def leaves_enough(free: Need, need: Need, earlier: Sequence[Need]) -> bool:
-    """Return whether a job may take what it needs of the free tokens.
+    """Return whether a job may take its slots from the free ones.
 
-    Of each kind that it takes, it must leave enough for any job that has waited for longer. So the job that has waited
-    longest gets its tokens as soon as enough are free, however many small jobs come after it. A job that waits for a
-    GPU does not stop those that need none.
+    Of each kind that it takes, it must leave enough for every job that has waited longer. So the oldest job gets its
+    slots as soon as enough are free, however many small jobs follow it. A job that waits for a GPU does not block jobs
+    that need none.
     """
     kinds = [
         (free.cpus, need.cpus, max((other.cpus for other in earlier), default=0)),
@@ -185,5 +185,5 @@ def leaves_enough(free: Need, need: Need, earlier: Sequence[Need]) -> bool:
 
 
 def machine() -> Need:
-    """Return the number of tokens of each kind on this machine."""
+    """Return the total number of CPU and GPU slots on this machine."""
     return Need(len(cores()), len(gpus()))

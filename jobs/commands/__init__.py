@@ -1,1 +1,1 @@
-"""The commands of the command line, one per file."""
+"""What the subcommands do, one per file. Their arguments are declared in ``jobs/cli``."""

@@ -1,9 +1,13 @@
-"""End the jobs of cancelled runs, after their ranks have written a checkpoint.
+"""``structlearn cancel``: stop runs at a checkpoint, then cancel their jobs.
 
 scancel kills ranks after KillWait, 30 s by default (slurm.conf, 20.11 to 26.05), however long a step and a checkpoint
-take. So a run is told by a mark in its folder. Its job sees the mark, stops the ranks, and ends by itself.
+take. So the order is:
 
-Rejected: ``scancel --signal``. It is a request for each job, and is repeated for a minute while an array has pending
+1. This command appends a cancellation mark to each run's attempt log, and cancels the jobs that are not training.
+2. A training job sees the mark and signals its ranks. They write a checkpoint and exit, and so does the job.
+3. This command waits for that, for at most `resources.signal_s` plus a minute, and cancels the jobs that remain.
+
+``scancel --signal`` is avoided: it sends one request per job, and repeats them for a minute while an array has pending
 tasks (22.05).
 """
 
@@ -24,22 +28,22 @@ from structlearn.jobs.sweep.ladder import Ladder
 from structlearn.jobs.sweep.states import State, newest_jobs
 
 NOTICE_S: Final = 60.0
-"""Seconds until another node sees a mark, at most: NFS keeps what it knows of a folder so long by default (nfs(5))."""
+"""Maximum delay in seconds until another node sees a mark: NFS's default cache time for directories (nfs(5))."""
 LOOK_S: Final = 1.0
-"""Seconds between two looks at the folders of runs that are stopping."""
+"""Seconds between two polls of the folders of stopping runs."""
 ASK_S: Final = 30.0
-"""Seconds between two questions to SLURM about their jobs: a job that was killed leaves no word in a folder."""
+"""Seconds between two SLURM queries about their jobs: a killed job leaves no trace in a run folder."""
 
 
 def cancel_runs(folder: SweepFolder, states: Mapping[str, State], wanted: Collection[str]) -> int:
-    """Cancel those of the wanted runs that wait or train, and end the jobs that have no others; return their number.
+    """Cancel the wanted runs that are pending or running, and the jobs that have no other runs; return the run count.
 
     Raises:
-        RunError: a cluster does not answer. The jobs of other clusters are ended all the same.
+        RunError: a cluster does not respond. The jobs on other clusters are still cancelled.
     """
     jobs = newest_jobs(folder.submissions())
     live = {run for run, state in states.items() if state.kind in {"pending", "running"} and run in jobs}
-    # Pending runs come first: they would start in the place of those that stop.
+    # Mark pending runs first; otherwise they would start as the running ones stop.
     ending = sorted((run for run in wanted if run in live), key=lambda run: states[run].kind == "running")
     for run in ending:
         if folder.run_dir(run).is_dir():
@@ -58,7 +62,7 @@ def cancel_runs(folder: SweepFolder, states: Mapping[str, State], wanted: Collec
 
 
 def withdraw(folder: SweepFolder, states: Collection[State]) -> int:
-    """Cancel runs under halving, paused ones too; return their number. Their jobs stay, to promote others."""
+    """Cancel runs under halving, including paused ones; return their number. Their jobs continue with other runs."""
     run_dirs = [folder.run_dir(state.id) for state in states if state.kind not in {"done", "failed"}]
     for run_dir in filter(Path.is_dir, run_dirs):
         mark(run_dir, CANCELLED)
@@ -67,7 +71,7 @@ def withdraw(folder: SweepFolder, states: Collection[State]) -> int:
 
 
 def halt(folder: SweepFolder, states: Mapping[str, State]) -> int:
-    """Cancel a whole sweep under halving; return the number of runs that were waiting or training. Raises RunError."""
+    """Cancel a whole sweep under halving; return the number of runs that were pending or running. Raises RunError."""
     live = {run: state for run, state in states.items() if state.kind in {"pending", "running"}}
     if not live:
         return 0
@@ -79,7 +83,7 @@ def halt(folder: SweepFolder, states: Mapping[str, State]) -> int:
 
 
 def _tell_jobs(folder: SweepFolder, runs: Collection[str]) -> None:
-    """Wait for a decision that is under way, and let the next ones know that these runs are cancelled."""
+    """Wait for any halving decision in progress, and record these runs as cancelled for later decisions."""
     if any(each.cluster == "debug" for each in folder.submissions()[-1:]):  # it keeps the lock while it trains
         return
     with contextlib.suppress(RunError), folder.locked():  # a process that hangs must not keep runs from being cancelled
@@ -90,7 +94,7 @@ def _tell_jobs(folder: SweepFolder, runs: Collection[str]) -> None:
 
 
 def _end(jobs: Collection[tuple[str, str]]) -> list[str]:
-    """End jobs, each given as (cluster, name); return the errors of the clusters that refuse."""
+    """Cancel jobs, given as (cluster, name); return the error messages of the clusters that refuse."""
     refusals = []
     for cluster in dict.fromkeys(cluster for cluster, _ in jobs):
         try:
@@ -101,7 +105,7 @@ def _end(jobs: Collection[tuple[str, str]]) -> list[str]:
 
 
 def _let_stop(folder: SweepFolder, jobs: Mapping[str, str]) -> None:
-    """Wait until runs, given with their jobs, have stopped, or have had the time that their resources give them."""
+    """Wait until the runs in `jobs` (run id to job name) have stopped, or their `resources.signal_s` has run out."""
     planned = folder.runs()
     patience = max(planned[run].resources.signal_s for run in jobs) + NOTICE_S
     say(
@@ -124,7 +128,7 @@ def _let_stop(folder: SweepFolder, jobs: Mapping[str, str]) -> None:
 
 
 def _stopped(run_dir: Path) -> bool:
-    """Return whether a run's ranks have ended, and its job has noted that."""
+    """Return whether a run's ranks have exited, and its job has recorded the attempt."""
     status = read_status(run_dir)
     if status.get("state") == "running" or under_way(run_dir):
         return False
@@ -132,6 +136,6 @@ def _stopped(run_dir: Path) -> bool:
 
 
 def _scheduled(folder: SweepFolder, jobs: Mapping[str, str]) -> dict[str, str]:
-    """Return the runs, with their jobs, whose jobs SLURM still has; all if it does not answer."""
+    """Return the entries of `jobs` whose job SLURM still lists; all of them if SLURM does not respond."""
     known = CLUSTERS["slurm"].scheduled(list(jobs.values()), folder.logs)
     return {run: job for run, job in jobs.items() if known is None or job in known}

@@ -1,4 +1,4 @@
-"""``structlearn models`` and ``structlearn data``: list the networks and data sets that there are."""
+"""``structlearn models`` and ``structlearn data``: list the built-in models and datasets."""
 
 import json
 import sys
@@ -14,7 +14,7 @@ from structlearn.hpc.output import Unfailing, say
 
 
 def models(*, as_json: bool) -> int:
-    """Print the networks; return 0."""
+    """Print the built-in models; return 0."""
     found = list(networks())
     if as_json:
         say(json.dumps({"models": [asdict(each) for each in found]}), sys.stdout)
@@ -25,7 +25,7 @@ def models(*, as_json: bool) -> int:
 
 
 def data(*, as_json: bool) -> int:
-    """Print the data sets, with where their files are or were looked for; return 0."""
+    """Print the datasets, with the location of their files or the folders that were searched; return 0."""
     found = list(data_sets())
     if as_json:
         say(json.dumps({"data": [asdict(each) for each in found]}), sys.stdout)
@@ -39,7 +39,7 @@ def data(*, as_json: bool) -> int:
 
 
 def _files(data_set: DataSet) -> str:
-    """Return where the files of a data set are."""
+    """Return the location of a dataset's files, for the table."""
     if data_set.found is None:
         return f"yours: {data_set.needs.partition(':')[0]}"
     return (data_set.folder or data_set.needs) if data_set.found else "not found"

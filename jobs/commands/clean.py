@@ -1,8 +1,8 @@
-"""``structlearn clean``: remove checkpoints of runs that are done.
+"""``structlearn clean``: remove old checkpoints of finished runs.
 
-A run that is done still needs its newest checkpoint: `structlearn export` reads the network from it, and
-`structlearn train` sees by it that the run is done. Other checkpoints, and those set aside as damaged, are not needed.
-A run that is paused at a rung always keeps its newest: it may still be promoted.
+A finished run still needs its newest checkpoint: `structlearn export` reads the model from it, and `structlearn train`
+uses it to recognize that the run is done. Older checkpoints, and those set aside as damaged, are not needed. A run that
+is paused at a rung always keeps its newest checkpoint, because it may still be promoted.
 """
 
 import json
@@ -25,22 +25,22 @@ from structlearn.jobs.sweep.folder import Planned, SweepFolder
 SHOWN: Final = 40
 """Maximum number of runs with problems that the terminal lists; --json lists all."""
 _AT_ONCE: Final = 16
-"""Number of threads that clean runs: on a network file system each waits for a server."""
+"""Number of threads that clean runs. On a network file system they mostly wait for the server."""
 _TAKEN: Final = "another process is training in its folder"
 
 
 @dataclass(frozen=True)
 class Cleaned:
-    """The checkpoints that were removed from a run that is done, or would be.
+    """The checkpoints that were removed from a finished run, or would be in a dry run.
 
     Attributes:
         id: the run's id.
-        label: the settings that vary over the sweep.
+        label: the run's values of the keys that vary over the sweep.
         removed: names of the removed checkpoints.
-        bytes: number of bytes that were freed.
-        kept: name of the checkpoint that stays; empty: none.
-        problem: why checkpoints are left that should be removed; empty: none are.
-        paused: whether the run is paused at a rung, and not done.
+        bytes: number of bytes freed.
+        kept: name of the checkpoint that is kept; empty if none is.
+        problem: why some checkpoints could not be removed; empty if all were.
+        paused: whether the run is paused at a rung instead of done.
     """
 
     id: str
@@ -53,22 +53,22 @@ class Cleaned:
 
 
 def clean(path: Path, *, everything: bool, dry_run: bool, as_json: bool) -> int:
-    """Remove checkpoints of a sweep's runs that are done or paused, all but the newest of each.
+    """Remove all but the newest checkpoint of each run of a sweep that is done or paused.
 
-    Other runs, and those whose folder another process holds, are never touched. Links are not followed. The next
-    clean finishes one that was interrupted.
+    Other runs, and runs whose folder is locked by another process, are never touched. Symbolic links are not followed.
+    If the command is interrupted, running it again completes the work.
 
     Args:
         path: the sweep's folder.
-        everything: remove the newest of a run that is done, too: its network is then lost, its record stays.
-        dry_run: say what would be removed, and remove nothing.
+        everything: also remove the newest checkpoint of finished runs. Their models are lost; their records are kept.
+        dry_run: only report what would be removed.
         as_json: print one JSON object.
 
     Returns:
-        0; 1 if a run that is done kept checkpoints that should have been removed.
+        0, or 1 if checkpoints that should have been removed remain.
 
     Raises:
-        ConfigError: the folder holds no sweep.
+        ConfigError: the folder contains no sweep.
     """
     folder = SweepFolder.existing(path)
     runs = list(folder.runs().values())
@@ -108,7 +108,7 @@ def _clean(folder: SweepFolder, run: Planned, *, everything: bool, dry_run: bool
 
 @contextmanager
 def _alone_in(run_dir: Path, *, dry_run: bool) -> Iterator[Callable[[], bool]]:
-    """Hold a run's folder; yield a function that is False once another process holds it. A dry run leaves no trace."""
+    """Lock a run's folder; yield a function that returns False once another process has it. A dry run locks nothing."""
     if dry_run:
         yield lambda: not locked(run_dir)
         return
@@ -126,7 +126,7 @@ def _at_rest(run_dir: Path) -> bool:
 
 
 def _remove(run_dir: Path, run: Planned, ours: Callable[[], bool], *, everything: bool, dry_run: bool) -> Cleaned:
-    """Remove the checkpoints that are not kept, oldest first. The caller holds the run's folder."""
+    """Remove the checkpoints that are not kept, oldest first. The caller must hold the lock of the run's folder."""
     checkpoints = sorted(_checkpoints(run_dir / CHECKPOINTS))
     if links := [path.name for path in checkpoints if path.is_symlink()]:
         return Cleaned(run.id, run.label, problem=f"{CHECKPOINTS}/{links[0]} is a link to elsewhere")
@@ -165,9 +165,9 @@ def _checkpoints(folder: Path) -> list[Path]:
 
 
 def _damage(checkpoint: Path) -> str:
-    """Return what is wrong with a checkpoint, by its manifest and the sizes of its files; empty: nothing.
+    """Check a checkpoint's manifest and file sizes; return a description of the damage, or an empty string.
 
-    The files' checksums are not compared: that would read all bytes of all runs.
+    File checksums are not verified, because that would read every byte of every run.
     """
     try:
         whole = json.loads((checkpoint / MANIFEST).read_text(encoding="utf-8"))
@@ -192,7 +192,7 @@ def _size(folder: Path) -> int:
 def _tell(
     path: Path, done: Sequence[Cleaned], problems: Sequence[Cleaned], others: int, *, everything: bool, dry_run: bool
 ) -> None:
-    """Print what was removed, and what was left."""
+    """Print what was removed and what was kept."""
     count, runs = sum(len(each.removed) for each in done), sum(bool(each.removed) for each in done)
     freed = sum(each.bytes for each in done)
     would = "would free" if dry_run else "freed"

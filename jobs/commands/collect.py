@@ -14,12 +14,12 @@ from structlearn.jobs.clusters.cluster import states_of
 from structlearn.jobs.sweep.folder import SweepFolder
 
 SHOWN: Final = 40
-"""Maximum number of runs without a record that the terminal lists, and of runs not done; the file lists all."""
+"""Maximum number of runs listed in the terminal for each kind of problem; the file lists all."""
 
 
 @dataclass(frozen=True)
 class Missing:
-    """A run that is neither done nor paused at a rung, or has no record that can be read."""
+    """A run that is neither done nor paused at a rung, or that has no readable record."""
 
     id: str
     label: str
@@ -33,15 +33,14 @@ def collect(path: Path, out: Path | None, *, as_json: bool) -> int:
 
     Args:
         path: the sweep's folder.
-        out: the file to write; an earlier collected file is replaced. None: beside the folder, with its name and `.h5`.
+        out: the file to write, replacing an earlier collected file. None: FOLDER.h5 next to the folder.
         as_json: print one JSON object.
 
     Returns:
-        0: every run is done or paused at a rung, and its record is in the file. 1: the file is written, and something
-        is missing.
+        0 if every run is done or paused at a rung and its record is in the file; 1 if the file is incomplete.
 
     Raises:
-        ConfigError: the folder holds no sweep, or `out` is a folder or a file that collect did not write.
+        ConfigError: the folder contains no sweep, or `out` is a folder or a file that collect did not write.
         RunError: the file cannot be written.
     """
     from structlearn.jobs.sweep.collected import COMPLETE, is_collected, write
@@ -73,13 +72,13 @@ def collect(path: Path, out: Path | None, *, as_json: bool) -> int:
 
 
 def _beside(path: Path) -> Path:
-    """Return the default file: beside the folder, with its name and `.h5`."""
+    """Return the default output file: FOLDER.h5 next to the folder."""
     folder = path if path.name not in {"", ".."} else path.resolve()
     return folder.with_name(f"{folder.name}.h5")
 
 
 def _strays(folder: SweepFolder, known: set[str]) -> list[str]:
-    """Return the names of run folders that are not part of the sweep: they were made by hand."""
+    """Return the names of run folders that were created by hand and are not part of the sweep."""
     return sorted(each.parent.name for each in folder.path.glob(f"*/{RECORD}") if each.parent.name not in known)
 
 

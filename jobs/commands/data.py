@@ -1,4 +1,4 @@
-"""``structlearn data``: pack image files into one file, describe them, and find those that cannot be read."""
+"""``structlearn data pack``, ``info`` and ``verify``: pack images into a file, describe them, find damaged ones."""
 
 import json
 import sys
@@ -16,24 +16,24 @@ if TYPE_CHECKING:
     from structlearn.hpc.images.source import ImageSource
 
 SHOWN: Final = 5
-"""Images that cannot be read which pack names; verify names all."""
+"""Number of unreadable images that ``pack`` lists; ``verify`` lists all."""
 LINE_EVERY_S: Final = 30.0
 BAR_EVERY_S: Final = 0.3
 
 
 def pack(folder: Path, out: Path, *, imagenet: bool, size: int | None, quality: int | None, as_json: bool) -> int:
-    """Pack the images of a folder into one file, or go on where this was stopped.
+    """Pack the images of a folder into one file, or resume an interrupted packing.
 
     Args:
-        folder: the folder; or a packed file, to make its images smaller.
+        folder: the image folder, or a packed file whose images are to be made smaller.
         out: the file to write.
-        imagenet: the folder is laid out as ImageNet is published.
-        size: pixels of the shorter side at most; None: as they are.
-        quality: of the JPEG files that are written; None: 90, and only where an image is changed.
+        imagenet: whether the folder has the layout in which ImageNet is published.
+        size: maximum length of the shorter side in pixels; None keeps the size.
+        quality: JPEG quality; None re-encodes only the images that are changed, at quality 90.
         as_json: print one JSON object.
 
     Returns:
-        0, also if images that cannot be read are left out.
+        0, even if unreadable images were skipped.
     """
     source = _open(folder, imagenet=imagenet, as_json=as_json)
     from structlearn.hpc.images.pack import Change
@@ -101,10 +101,10 @@ def info(path: Path, *, imagenet: bool, as_json: bool) -> int:
 
 
 def verify(path: Path, *, imagenet: bool, as_json: bool) -> int:
-    """Decode all images, and name those that cannot be read.
+    """Decode all images, and list the unreadable ones.
 
     Returns:
-        0; 1 if there are any.
+        0, or 1 if any image is unreadable.
     """
     source = _open(path, imagenet=imagenet, as_json=as_json)
     from structlearn.hpc.images.examine import unreadable
@@ -136,14 +136,14 @@ def _open(path: Path, *, imagenet: bool, as_json: bool, summary: bool = True) ->
 
 
 def _contents(source: "ImageSource") -> dict[str, object]:
-    """Return the classes, the sizes of the splits, and the files that are left out by ending."""
+    """Return the classes, the sizes of the splits, and the counts of skipped files by extension."""
     listing = source.listing
     parts = {part: len(places) for part, places in listing.parts.items()}
     return {"names": listing.classes, "parts": parts, "skipped": listing.skipped}
 
 
 def _pixels(sizes: Mapping[str, tuple[int, int]]) -> str:
-    """Describe how the sizes of images are spread, by their shorter sides."""
+    """Describe the distribution of image sizes, ordered by the shorter side."""
     words = {name: f"{shorter:,} x {longer:,}" for name, (shorter, longer) in sizes.items()}
     if len(set(words.values())) == 1:
         return f"{words['median']} each"
@@ -166,7 +166,7 @@ def _as_objects(images: Sequence[tuple[str, str]]) -> list[dict[str, str]]:
 
 
 class _Lines:
-    """A line now and then."""
+    """Reports progress as occasional lines, for log files."""
 
     def __init__(self, what: str, total: int, out: TextIO | None) -> None:
         self._what, self._total, self._out = what, total, out
@@ -174,7 +174,7 @@ class _Lines:
         self._next, self._first = self._begun + LINE_EVERY_S, -1
 
     def show(self, done: int, size: int = 0) -> None:
-        """Print a line if it is time."""
+        """Print a line if one is due."""
         if self._first < 0:
             self._first = done - 1
         now = time.monotonic()
@@ -190,7 +190,7 @@ class _Lines:
 
 
 class _Bar:
-    """A progress bar."""
+    """Reports progress as a bar, for terminals."""
 
     def __init__(self, what: str, total: int, out: TextIO) -> None:
         from rich.console import Console
@@ -206,8 +206,8 @@ class _Bar:
         self._next = 0.0
 
     def show(self, done: int, size: int = 0) -> None:
-        """Redraw the bar if it is time."""
-        if not self._bar.tasks:  # what was done before says nothing of the time left
+        """Redraw the bar if a redraw is due."""
+        if not self._bar.tasks:  # work done before a resume must not affect the time estimate
             self._bar.add_task(self._what, total=self._total, completed=done - 1, size="")
         if time.monotonic() >= self._next:
             self._bar.update(self._bar.tasks[0].id, completed=done, size=in_bytes(size) if size else "")
@@ -223,7 +223,7 @@ class _Bar:
 
 @contextmanager
 def _progress(what: str, total: int, out: TextIO | None) -> Iterator[_Lines | _Bar]:
-    """Show progress on the stream for messages: a bar on a terminal, else lines."""
+    """Show progress on `out`: a bar on a terminal, otherwise lines."""
     if out is None or not out.isatty():
         yield _Lines(what, total, out)
         return

@@ -1,4 +1,4 @@
-"""``structlearn doctor``: run all checks of this machine at once, and print the findings."""
+"""``structlearn doctor``: run all checks of this machine in parallel, and print the findings."""
 
 import json
 import sys
@@ -19,19 +19,19 @@ from structlearn.jobs.sweep.resources import Resources
 
 CHECKS: Final[dict[str, Callable[[], Iterator[Finding]]]] = {**machine.CHECKS, "slurm": site.slurm}
 DEADLINE_S: Final = 100.0
-"""Time limit for all checks together; each question has a shorter limit of its own."""
+"""Timeout for all checks together; each subprocess has its own shorter timeout."""
 
 
 def doctor(*, as_json: bool, job: Resources | None = None, wait_s: float = 0.0) -> int:
-    """Examine this machine and print what was found.
+    """Check this machine and print the findings.
 
     Args:
         as_json: print one JSON object instead of a table.
-        job: also run a test job with these resources; None: no test job.
+        job: also run a SLURM test job with these resources; None: no test job.
         wait_s: how long to wait for the test job.
 
     Returns:
-        The exit code: 0 if one rank can train here, and the test job worked, else 1.
+        The exit code: 0 if one rank can train here and the test job, if any, worked; otherwise 1.
     """
     findings = examine()
     works = any(found.what == "training" and found.status == "ok" for found in findings)
@@ -48,7 +48,7 @@ def doctor(*, as_json: bool, job: Resources | None = None, wait_s: float = 0.0) 
             _show(tried)
             _say("The test job has failed: see above what to do." if bad else "The test job worked.")
     if as_json:
-        print(json.dumps({"works": works, "checks": [asdict(found) for found in findings]}))  # noqa: T201 - the answer
+        print(json.dumps({"works": works, "checks": [asdict(found) for found in findings]}))  # noqa: T201 - the output
     return 0 if works else 1
 
 
@@ -62,7 +62,7 @@ def examine() -> list[Finding]:
         except Exception as error:  # noqa: BLE001 - the other checks are still worth reading
             answers[what] = [Finding(what, "fail", f"the check itself failed: {type(error).__name__}: {error}")]
 
-    # Daemons: a thread that hangs on a dead file server does not keep the program from ending.
+    # Daemon threads: one that hangs on a dead file server must not keep the program from exiting.
     threads = [threading.Thread(target=answer, args=pair, daemon=True) for pair in CHECKS.items()]
     until = time.monotonic() + DEADLINE_S
     for thread in threads:

@@ -1,4 +1,4 @@
-"""``structlearn evaluate``: score and time the trained network of a run, or those of a sweep."""
+"""``structlearn evaluate``: score and time the final model of a run, or of every run of a sweep."""
 
 import json
 import sys
@@ -21,16 +21,16 @@ PARTS: Final = {"valid": "validation", "test": "test"}
 
 
 def evaluate(run_dir: Path, overrides: Sequence[str], *, as_json: bool) -> int:
-    """Print scores and inference time. Return 0, or 1 if a run of a sweep is done but cannot be scored.
+    """Print scores and inference time. Return 0, or 1 if a finished run of a sweep cannot be evaluated.
 
     Args:
-        run_dir: the folder of a run, or of a sweep.
-        overrides: ``--data PATH`` or ``--data.KEY VALUE`` for other data than the run's.
+        run_dir: the folder of a run or of a sweep.
+        overrides: ``--data PATH`` or ``--data.KEY VALUE``, to evaluate on other data than the run's.
         as_json: print one JSON object.
 
     Raises:
-        ConfigError: there is no such folder, or a key is not one of the data.
-        RunError: torch is missing, or :func:`structlearn.hpc.scores.evaluate` fails.
+        ConfigError: the folder does not exist, or an override is not a key of `data`.
+        RunError: torch is missing, or the evaluation fails.
     """
     check_trained(run_dir, "evaluate", "train")
     given = dict(parse_overrides(overrides))
@@ -62,7 +62,7 @@ def _of_run(run_dir: Path, data: dict[str, Any]) -> dict[str, Any]:
 
 
 def _of_sweep(folder: SweepFolder, data: dict[str, Any], *, as_json: bool) -> int:
-    """Evaluate the runs that are done, one after the other, so that their times can be compared."""
+    """Evaluate the finished runs sequentially, so that their inference times are comparable."""
     runs, scored, errors = folder.runs(), {}, {}
     done = [run for run in runs.values() if read_status(folder.run_dir(run.id)).get("state") == "done"]
     if not done:
@@ -71,7 +71,7 @@ def _of_sweep(folder: SweepFolder, data: dict[str, Any], *, as_json: bool) -> in
         try:
             scored[run.id] = _of_run(folder.run_dir(run.id), data)
         except RunError as error:
-            if data and not scored and isinstance(error, ConfigError):  # all runs would say the same
+            if data and not scored and isinstance(error, ConfigError):  # all runs would fail in the same way
                 raise
             errors[run.id] = str(error)
             say(f"structlearn: {run.id}: {error}", sys.stderr)
@@ -84,7 +84,7 @@ def _of_sweep(folder: SweepFolder, data: dict[str, Any], *, as_json: bool) -> in
 
 
 def _briefly(found: dict[str, Any]) -> str:
-    """Return the accuracy of each part, or else its loss, and the time for one sample."""
+    """Return one line with the accuracy (or else the loss) of each split, and the inference time for one sample."""
     words = []
     for part, name in PARTS.items():
         if (accuracy := found.get(f"{part}_accuracy")) is not None:
@@ -95,7 +95,7 @@ def _briefly(found: dict[str, Any]) -> str:
 
 
 def table(found: dict[str, Any]) -> Table:
-    """Return the scores as a table, with a row for each part; columns without a value are left out."""
+    """Return the scores as a table with one row per split, omitting empty columns."""
     forms = {"samples": "{:,}", "loss": "{:.4g}", "accuracy": "{:.2%}", "top5_accuracy": "{:.2%}"}
     shown = {key: form for key, form in forms.items() if any(found.get(f"{part}_{key}") is not None for part in PARTS)}
     made = Table("", *(key.replace("top5_accuracy", "top 5") for key in shown), box=box.SIMPLE, pad_edge=False)

@@ -1,4 +1,4 @@
-"""``structlearn export``: write the network that a run ended with to one file."""
+"""``structlearn export``: write the final model of a run to one file."""
 
 from importlib.util import find_spec
 from pathlib import Path
@@ -16,16 +16,16 @@ NEEDED: Final[dict[Format, tuple[str, ...]]] = {
 
 
 def check_trained(run_dir: Path, command: str, extra: str, *packages: str) -> None:
-    """Check what can be told before torch is loaded.
+    """Check that a run folder exists and that the required packages are installed, without importing torch.
 
     Args:
-        run_dir: the folder of a run that has ended.
-        command: what needs its network.
-        extra: name of the extra with all packages for it.
-        *packages: what that needs besides torch.
+        run_dir: the folder of a finished run.
+        command: the command's name, for the message.
+        extra: the pip extra that installs everything the command needs.
+        *packages: the required packages besides torch.
 
     Raises:
-        ConfigError: there is no such folder.
+        ConfigError: the folder does not exist.
         RunError: a package is missing.
     """
     if not run_dir.is_dir():
@@ -36,16 +36,16 @@ def check_trained(run_dir: Path, command: str, extra: str, *packages: str) -> No
 
 
 def export(run_dir: Path, kind: Format | None, out: Path) -> str:
-    """Write the file, and return a sentence that describes it. All checks that need no torch come before it is loaded.
+    """Export the model, and return a description of the file. Checks that do not need torch run before it is imported.
 
     Args:
-        run_dir: the folder of a run that has ended.
-        kind: the file's format; None: the one that its name ends in.
-        out: the file.
+        run_dir: the folder of a finished run.
+        kind: the file format; None infers it from the extension of `out`.
+        out: the file to write.
 
     Raises:
-        ConfigError: `run_dir` is no folder, `out` is one, or its name does not tell the format.
-        RunError: a package is missing, or :func:`structlearn.hpc.export.export` fails.
+        ConfigError: `run_dir` is not a folder, `out` is one, or the format cannot be inferred.
+        RunError: a package is missing, or the export fails.
     """
     kind = kind or _by_ending(out)
     check_trained(run_dir, f"export --format {kind}", "export", *NEEDED[kind])
@@ -63,13 +63,13 @@ def export(run_dir: Path, kind: Format | None, out: Path) -> str:
 
 
 def told(timed: dict[str, Any]) -> str:
-    """Return a line on a network's inference time."""
+    """Return one line that describes a model's inference time."""
     batch = f", {timed['batch_ms']} ms for {timed['batch']}" if timed["batch_ms"] else ""
     return f"inference in torch: {timed['ms']} ms for one sample{batch} ({timed['device']})"
 
 
 def _by_ending(out: Path) -> Format:
-    """Return the format that a file's name ends in."""
+    """Return the export format for a file's extension."""
     for kind in NEEDED:
         if out.suffix.lower() == f".{kind}":
             return kind

@@ -1,4 +1,4 @@
-"""``structlearn forecast``: the throughput to expect of sync, persyn and gossip, and which of them to take."""
+"""``structlearn forecast``: predict the throughput of sync, persyn and gossip, and recommend one of them."""
 
 import json
 import sys
@@ -22,7 +22,7 @@ _ALLOWED: Final[dict[str, tuple[float, float]]] = {
 
 @dataclass(frozen=True)
 class Forecast:
-    """The rows of a forecast, and what they were computed from."""
+    """The rows of a forecast, and the assumptions behind them."""
 
     work: Work
     link: Link
@@ -39,13 +39,13 @@ class Forecast:
 
 
 def forecast(run: Path | None, options: Mapping[str, float | None], ranks: Sequence[int], *, gpu: bool) -> Forecast:
-    """Return the forecast for a command line.
+    """Compute the forecast for the given command-line options.
 
     Args:
-        run: the folder or record of a run, for what the options do not give.
-        options: the numbers of the command line by their names; None: not given.
-        ranks: the numbers of ranks; empty: 8 to 4,096.
-        gpu: whether GPUs train.
+        run: the folder or record of a run, which supplies the values missing from `options`.
+        options: the numeric options by name; None for those not given.
+        ranks: the rank counts to predict; empty: 8 to 4,096.
+        gpu: whether training runs on GPUs.
 
     Raises:
         ConfigError: a number is missing or out of range, or the run has no record.
@@ -67,7 +67,7 @@ def forecast(run: Path | None, options: Mapping[str, float | None], ranks: Seque
 
 
 def show(made: Forecast, figure: Path | None, *, as_json: bool) -> None:
-    """Print a forecast, and where its figure is."""
+    """Print a forecast and the path of its figure."""
     sent = pushes(made.work, made.link) * made.work.tau
     if as_json:
         words = {"answer": answer(made.rows), "caution": CAUTION, "figure": str(figure) if figure else None}

@@ -1,4 +1,4 @@
-"""A group of commands whose paths may hold ``~`` and variables."""
+"""Expand ``~`` and environment variables in the path arguments of every command."""
 
 from collections.abc import Callable
 from functools import wraps
@@ -13,10 +13,10 @@ _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
 class Group(typer.Typer):
-    """Typer's group, which expands all paths before a command gets them."""
+    """A Typer application that expands all path arguments before it calls a command."""
 
     def command(self, *args: Any, **options: Any) -> Callable[[_Command], _Command]:
-        """Return the decorator that makes a function a command."""
+        """Return the decorator that registers a function as a command."""
         register = super().command(*args, **options)
 
         def add(function: _Command) -> _Command:
@@ -33,5 +33,5 @@ class Group(typer.Typer):
 def _expanded(value: Any) -> Any:
     if isinstance(value, list):
         return [_expanded(each) for each in value]
-    is_path = isinstance(value, Path) and not str(value).startswith("--")  # an override may stand in a file's place
+    is_path = isinstance(value, Path) and not str(value).startswith("--")  # Typer may take an override for a file
     return expanded(value) if is_path else value

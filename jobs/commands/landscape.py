@@ -31,22 +31,22 @@ def measure(
     *,
     as_json: bool,
 ) -> tuple[int, Path | None]:
-    """Measure in this process, start ranks, or join those of a launcher.
+    """Measure the loss landscape in this process, in new ranks, or as one of the ranks that a launcher started.
 
     Args:
         runs: the folders of one to three runs.
-        options: the other fields of a :class:`Request`.
-        compute: keys of the section `compute`; None stands for a default.
-        out: the result's folder; None: one in the first run's.
-        ranks: how many to start.
+        options: the remaining fields of the landscape request.
+        compute: keys of the `compute` section; None selects the default.
+        out: the output folder; None: a folder inside the first run's.
+        ranks: the number of ranks to start.
         as_json: keep standard output free for one JSON object.
 
     Returns:
-        The exit code, and the folder if the result is whole and this process is the one to show it.
+        The exit code, and the output folder if the result is complete and this process should print it.
 
     Raises:
-        ConfigError: an option is wrong, or the runs do not fit each other.
-        RunError: a run has not ended, or the folder cannot be used.
+        ConfigError: an option is invalid, or the runs are incompatible.
+        RunError: a run has not finished, or the folder is unusable.
     """
     with StopRequest(last=True) as stop:
         from structlearn.hpc.landscape.rank import take_part  # joins a launcher's ranks, when it is called
@@ -86,13 +86,13 @@ def _check(request: Request, ranks: int | None, launched: int | None) -> None:
 
 
 def _launch(ranks: int, request: Request, folder: Path, compute: Compute, stop: StopRequest, *, as_json: bool) -> int:
-    """Start the ranks; return the documented exit code. That of mpiexec may be 0 for ranks that it has cleaned up."""
+    """Start the ranks; return the documented exit code. mpiexec itself may return 0 after cleaning up killed ranks."""
     from structlearn.hpc.landscape.rank import program
 
     ended = launch(ranks, program(request, folder, compute, as_json=as_json), stop)
     if ended.twice:
         return 130
-    if ended.code in {1, 2} and not ended.asked:  # a rank has said why
+    if ended.code in {1, 2} and not ended.asked:  # a rank has printed the reason
         return ended.code
     result = Result.read(folder) if ended.code == 0 and not ended.asked else None
     if result is not None and not result.missing() and result.options == request.options():
@@ -111,7 +111,7 @@ def _say_stopped(folder: Path, *, as_json: bool) -> None:
 
 
 def show(folder: Path, figures: Sequence[Path], *, as_json: bool) -> None:
-    """Print the main numbers of a whole result, and where its files are."""
+    """Print the main numbers of a complete result, and the paths of its files."""
     result = Result.read(folder)
     if result is None:
         raise RunError(f"{folder / FILE}: was removed meanwhile; run the same command again")

@@ -1,4 +1,4 @@
-"""``structlearn predict``: write what the trained network of a run answers for samples."""
+"""``structlearn predict``: write the predictions of a run's final model to a file."""
 
 from pathlib import Path
 from typing import Final
@@ -10,17 +10,17 @@ ENDINGS: Final = (".csv", ".npz")
 
 
 def predict(run_dir: Path, inputs: Path | None, out: Path, *, probabilities: bool) -> str:
-    """Write the answers, and return a sentence that describes the file.
+    """Write the predictions, and return a description of the file.
 
     Args:
         run_dir: the run's folder.
         inputs: a table, an image, a folder of images or a packed file; None: the run's own test samples.
         out: the file to write, .csv or .npz.
-        probabilities: write those of all classes.
+        probabilities: also write the probability of every class.
 
     Raises:
-        ConfigError: there is no such folder, or the files are of another kind.
-        RunError: torch is missing, or :func:`structlearn.hpc.predictions.predict` fails.
+        ConfigError: the folder does not exist, or a file has an unsupported type.
+        RunError: torch is missing, or the prediction fails.
     """
     check_trained(run_dir, "predict", "train")
     if out.suffix.lower() not in ENDINGS or out.is_dir():

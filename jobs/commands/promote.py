@@ -1,4 +1,4 @@
-"""Submit jobs for the promoted runs that no job of the sweep is about to take. Jobs start this themselves.
+"""Submit jobs for promoted runs that no existing job is about to take. Jobs under halving call this; users do not.
 
 python -m structlearn.jobs.commands.promote FOLDER CLUSTER
 """
@@ -16,7 +16,7 @@ from structlearn.jobs.sweep.turns import unserved
 
 
 def promote(folder: SweepFolder, cluster: Name) -> None:
-    """Submit the jobs. Raises RunError if the cluster refuses; the runs are then left to any job that is free."""
+    """Submit the jobs. Raises RunError if the cluster rejects them; the runs then wait for the next free job."""
     with folder.locked():
         if (ladder := Ladder.read(folder)) is None:
             return

@@ -1,4 +1,4 @@
-"""``structlearn signal``: report how values and gradients pass through the network that a run would start with."""
+"""``structlearn signal``: report how activations and gradients propagate through a model at initialization."""
 
 import json
 import sys
@@ -15,11 +15,11 @@ from structlearn.hpc.errors import RunError
 from structlearn.hpc.output import say
 
 OF_SWEEPS: Final = ("sweep", "resources")
-"""Sections that the file of a sweep has beside those of a run."""
+"""Sections that a sweep file has in addition to those of a run."""
 
 
 class Measured(NamedTuple):
-    """A report on a network."""
+    """A signal propagation report."""
 
     title: str
     text: str
@@ -27,10 +27,10 @@ class Measured(NamedTuple):
 
 
 def measure(path: Path | None, overrides: Sequence[str]) -> Measured:
-    """Measure the network of a configuration. Only seed, data, model, pruning and sparsity matter.
+    """Measure the model of a configuration. Only seed, data, model, pruning and sparsity matter.
 
     Raises:
-        ConfigError: the configuration is wrong.
+        ConfigError: the configuration is invalid.
         RunError: torch is missing, or the data cannot be read.
     """
     values = values_in(path, overrides)
@@ -54,7 +54,7 @@ def measure(path: Path | None, overrides: Sequence[str]) -> Measured:
 
 
 def show(measured: Measured, picture: Path | None, *, as_json: bool) -> None:
-    """Print a report, and where its picture is."""
+    """Print a report and the path of its figure."""
     if as_json:
         say(json.dumps(measured.values | {"figure": picture and str(picture)}), sys.stdout)
         return

@@ -21,20 +21,20 @@ from structlearn.jobs.sweep.output import OUTPUT
 from structlearn.jobs.sweep.states import log_of, newest_jobs
 
 FOLLOW_S: Final = 1.0
-"""Seconds between two looks at a run whose output is followed."""
+"""Seconds between two polls of a followed log."""
 
 
 def retry(path: Path, cluster: Name | None, *, failed: bool) -> int:
-    """Make new jobs for the runs that failed, or for those that are stopped, lost or new.
+    """Submit new jobs for the runs that are stopped, lost or new, or for those that failed.
 
     Args:
         path: the sweep's folder.
         cluster: where the jobs run; None: the cluster that the sweep was last submitted to.
-        failed: retry the failed runs, and no others.
+        failed: retry only the failed runs.
 
     Raises:
-        ConfigError: the folder holds no sweep.
-        RunError: the cluster refuses the jobs.
+        ConfigError: the folder contains no sweep.
+        RunError: the cluster rejects the jobs.
     """
     folder = SweepFolder.existing(path.absolute())
     with folder.locked():
@@ -68,22 +68,22 @@ def retry(path: Path, cluster: Name | None, *, failed: bool) -> int:
 
 
 def _as_before(last: Sequence[Submission]) -> contextlib.AbstractContextManager[None]:
-    """Change to the folder that the sweep was submitted from: relative paths in its configurations start there."""
+    """Change to the directory that the sweep was submitted from, which its relative paths refer to."""
     folder = Path(str(last[0].origin.get("folder", ""))) if last else Path()
     return contextlib.chdir(folder) if folder.is_absolute() and folder.is_dir() else contextlib.nullcontext()
 
 
 def cancel(path: Path, runs: Sequence[str]) -> int:
-    """End the jobs of a sweep, or of some of its runs; a run that trains stops at a checkpoint.
+    """Cancel a sweep, or some of its runs. A run that is training stops at a checkpoint.
 
-    A job that has other runs, too, continues with them. SLURM's jobs that train are ended when their ranks have
-    stopped, or after `resources.signal_s` and a minute; all others at once.
+    A job that also has other runs continues with them. SLURM jobs that are training are cancelled once their ranks have
+    stopped, or after `resources.signal_s` plus a minute; all other jobs are cancelled immediately.
 
-    Under halving, the jobs of runs that are named go on with other runs. If none is named, no run is promoted any more.
+    Under halving, the jobs of the named runs continue with other runs. If no run is named, promotions stop as well.
 
     Raises:
-        ConfigError: the folder holds no sweep, or not these runs.
-        RunError: the cluster does not answer.
+        ConfigError: the folder contains no sweep, or not these runs.
+        RunError: the cluster does not respond.
     """
     folder = SweepFolder.existing(path)
     states = {state.id: state for state in states_of(folder)}
@@ -97,10 +97,10 @@ def cancel(path: Path, runs: Sequence[str]) -> int:
 
 
 def logs(path: Path, run: str, *, follow: bool) -> int:
-    """Print the output of a run's ranks, from all its starts; with `follow`, until the run ends.
+    """Print the output of a run's ranks from all its attempts; with `follow`, keep printing until the run ends.
 
     Raises:
-        ConfigError: the folder holds no sweep, or not this run, or the run has no output yet.
+        ConfigError: the folder contains no sweep, or not this run, or the run has no output yet.
     """
     folder = SweepFolder.existing(path)
     known = folder.runs()
@@ -123,16 +123,16 @@ def logs(path: Path, run: str, *, follow: bool) -> int:
         if over:
             return 0
         time.sleep(FOLLOW_S)
-        if noted != (noted := len(history(run_dir))):  # a start has ended, so its job may end soon
+        if noted != (noted := len(history(run_dir))):  # an attempt has ended, so its job may end soon
             pause, due = FOLLOW_S, 0.0
-        if time.monotonic() >= due:  # ever more rarely: squeue's manual warns against loops of it
+        if time.monotonic() >= due:  # back off: squeue's manual warns against polling
             states = {state.id: state.kind for state in states_of(folder)}
             over = states.get(run_dir.name) not in {"pending", "running"}  # then read once more, for its last output
             pause, due = min(2 * pause, ASK_S), time.monotonic() + pause
 
 
 def _only(known: Collection[str], run: str) -> str:
-    """Return the run whose id begins with `run`. Raises ConfigError if there is none, or several."""
+    """Return the run id that starts with `run`. Raises ConfigError unless exactly one does."""
     names = [name for name in known if name.startswith(run)]
     if len(names) == 1:
         return names[0]

@@ -1,4 +1,4 @@
-"""The part of ``structlearn status`` on halving: the rungs, and the best setting so far."""
+"""The halving section of ``structlearn status``: the rungs, and the best setting so far."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -50,13 +50,13 @@ def _best(metric: str, rung: Rung, level: int, labels: Mapping[str, str]) -> dic
         "label": re.sub(r"(^| )seed=\d+", "", label).strip() if len(setting) > 1 else label,
         "runs": [trial.id for trial in setting],
         "epochs": rung.epochs,
-        "metric": metric if accuracy else "valid_loss",  # data of the user's own may turn out to be a regression
+        "metric": metric if accuracy else "valid_loss",  # custom data may turn out to be a regression
         "score": accuracy if accuracy and metric == "valid_accuracy" else loss,
     }
 
 
 def shown(about: Mapping[str, Any]) -> Group:
-    """Return a :func:`summary` for the terminal."""
+    """Render the result of :func:`summarize_halving` for the terminal."""
     head = (
         f"halving by {about['metric']}: 1 in {about['factor']} settings goes on; "
         f"{about['epochs_trained']:,} of {about['epochs_without']:,} epochs trained"

@@ -1,4 +1,4 @@
-"""``structlearn spectrum``: eigenvalues of the covariance of a trained network's activations or gradients."""
+"""``structlearn spectrum``: eigenvalues of the covariance of a trained model's activations or gradients."""
 
 import csv
 import io
@@ -24,14 +24,14 @@ AIMS: Final = {
     "sample": "the sample's eigenvalues, uncorrected",
 }
 SHARE: Final = 0.9
-"""Share of the variance for which the directions are counted."""
+"""Fraction of the variance for which the number of directions is reported."""
 
 
 def check(run_dir: Path, numbers: Path | None, memory_gb: float, *, gradients: bool, flat: bool) -> None:
-    """Check what can be told before torch is loaded.
+    """Run the checks that do not need torch.
 
     Raises:
-        ConfigError: there is no such folder, or an option is wrong.
+        ConfigError: the folder does not exist, or an option is invalid.
         RunError: torch is missing.
     """
     check_trained(run_dir, "spectrum", "train")
@@ -44,7 +44,7 @@ def check(run_dir: Path, numbers: Path | None, memory_gb: float, *, gradients: b
 
 
 def check_writable(option: str, file: Path | None) -> None:
-    """Raise ConfigError if a file cannot be made: the measurement before it may take minutes."""
+    """Raise ConfigError if a file cannot be created. This is checked first because measuring may take minutes."""
     if file is not None:
         nearest = next(folder for folder in file.parents if folder.exists())
         if not (nearest.is_dir() and os.access(nearest, os.W_OK | os.X_OK)):
@@ -52,7 +52,7 @@ def check_writable(option: str, file: Path | None) -> None:
 
 
 def list_layers(run_dir: Path, *, as_json: bool) -> None:
-    """Print the layers of a run's network, and how many features each has."""
+    """Print the layers of a run's model, and the number of features of each."""
     from structlearn.hpc.spectra import Spectra
 
     layers = Spectra(run_dir).layers
@@ -75,7 +75,7 @@ def measure(
     seed: int,
     memory_gb: float,
 ) -> dict[str, Any]:
-    """Return the spectra of some layers, and what they are of, as plain values. Errors are those of ``Spectra``."""
+    """Return the spectra of the given layers, with a description of what was measured, as plain values."""
     from structlearn.hpc.spectra import Spectra
 
     run = Spectra(run_dir, part, samples, seed)
@@ -88,7 +88,7 @@ def measure(
 
 
 def _summary(values: Sequence[float], counts: Sequence[int]) -> dict[str, float]:
-    """Return the trace, and the number of directions that have `SHARE` of it."""
+    """Return the trace, and the number of directions that explain `VARIANCE_FRACTION` of it."""
     pairs = sorted(zip(values, counts, strict=True), reverse=True)
     trace = sum(value * count for value, count in pairs)
     left, directions = SHARE * trace, 0
@@ -100,7 +100,7 @@ def _summary(values: Sequence[float], counts: Sequence[int]) -> dict[str, float]
 
 
 def write(found: dict[str, Any], numbers: Path) -> None:
-    """Write a table with a row for each eigenvalue, or for `count` equal ones."""
+    """Write a CSV file with one row per eigenvalue, or per group of `count` equal ones."""
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
     writer.writerow(["layer", "index", "count", "sample", "estimate"])
@@ -112,7 +112,7 @@ def write(found: dict[str, Any], numbers: Path) -> None:
 
 
 def show(found: dict[str, Any], picture: Path | None, numbers: Path | None, *, as_json: bool) -> None:
-    """Print a line for each layer, the warnings, and where the files are."""
+    """Print one line per layer, the warnings, and the paths of the files."""
     if as_json:
         files = {"figure": picture and str(picture), "numbers": numbers and str(numbers)}
         say(json.dumps(found | files), sys.stdout)
@@ -137,7 +137,7 @@ _NO_FIGURE: Final = "none; pip install 'structlearn[analysis]' for one"
 
 
 def _table(rows: Sequence[Sequence[str]], *, left: int) -> str:
-    """Return aligned lines; the first `left` columns are text."""
+    """Return the rows as aligned lines; the first `left` columns are left-aligned."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     forms = [f"{'<' if place < left else '>'}{width}" for place, width in enumerate(widths)]
     return "\n".join("  ".join(map(format, row, forms)) for row in rows)

@@ -1,4 +1,4 @@
-"""``structlearn status``: a table of a sweep's runs, or of a single one."""
+"""``structlearn status``: show the states of a sweep's runs, or of a single run."""
 
 import json
 import shlex
@@ -30,9 +30,9 @@ COLOURS: Final[dict[str, str]] = {
     "failed": "red", "paused": "blue", "done": "green",
 }  # fmt: skip
 SHOWN: Final = 40
-"""Maximum number of runs in the table, unless all are asked for; runs that need attention come first."""
+"""Maximum number of rows in the table without --all; runs that need attention come first."""
 WORDS: Final = 10
-"""Maximum number of different messages that are shown. For each, `NAMED` runs are named."""
+"""Maximum number of distinct messages shown. Each lists up to `MAX_NAMED_RUNS` runs."""
 NAMED: Final = 3
 _OTHERS: Final = (
     "what has diverged or is at chance is not made again: try another learning rate (mostly a lower one) or a warm-up"
@@ -42,14 +42,14 @@ _ALWAYS: Final = frozenset({"run", "label", "state"})
 _NUMBERS: Final = frozenset({"epoch", "samples/s", "left", "test", "stops"})
 _FIRST: Final[tuple[Kind, ...]] = ("failed", "lost", "running", "stopped", "pending", "new", "done", "paused")
 _FAILED: Final = {"chance": "at chance"}
-"""What is shown in place of "done" of a run that has failed to learn; "diverged" says it itself."""
+"""Shown instead of "done" for a run that failed to learn; "diverged" is shown as it is."""
 
 
 def status(path: Path, *, everything: bool, as_json: bool) -> int:
-    """Print the states of a sweep's runs, or that of a single run; return 0.
+    """Print the states of a sweep's runs, or the state of a single run; return 0.
 
     Raises:
-        ConfigError: the folder holds neither.
+        ConfigError: the folder contains neither a sweep nor a run.
     """
     alone = ((path / CONFIG).exists() or locked(path)) and not (path / OWN).exists()
     folder = SweepFolder(path) if alone else SweepFolder.existing(path)
@@ -85,12 +85,12 @@ def _state_of(run_dir: Path) -> State:
     state = state_of(run, "", status, history(run_dir), None, known=False, now=now, doing=doing)
     if state.kind == "stopped" and paused_at(status):
         return replace(state, kind="paused")
-    died = state.kind == "new" and not (run_dir.parent / OWN).exists()  # only what starts a run makes such a folder
+    died = state.kind == "new" and not (run_dir.parent / OWN).exists()  # outside a sweep, only a launch creates it
     return replace(state, kind="lost") if died else state
 
 
 def _kind(state: State) -> str:
-    """Return a run's state as it is shown."""
+    """Return the name under which a run's state is displayed."""
     return "starting" if state.starting else state.kind
 
 
@@ -100,12 +100,12 @@ def _failed(state: State) -> bool:
 
 
 def table(states: Sequence[State], most: int | None, width: int) -> Table:
-    """Return a table of the runs, those that need attention first. Columns without a value are left out.
+    """Return a table of the runs, with those that need attention first. Empty columns are omitted.
 
     Args:
         states: the states of all runs.
-        most: maximum number of rows; None: all runs.
-        width: the terminal's width. On a narrow one the labels wrap: cut off, they would look alike.
+        max_rows: the maximum number of rows; None shows all runs.
+        width: the terminal's width. Labels wrap on a narrow terminal, because truncated ones would look alike.
     """
     ordered = sorted(states, key=_urgency)[:most]
     cells = [_cells(state) for state in ordered]
@@ -146,7 +146,7 @@ def _cells(state: State) -> dict[str, str]:
 
 
 def told(words: Mapping[str, str], style: str) -> Text:
-    """Return each message once, with the runs that have it. `words` gives the message of each run by its id."""
+    """Return each distinct message once, with the runs that have it. `messages` maps run ids to messages."""
     runs: dict[str, list[str]] = {}
     for run, word in words.items():
         runs.setdefault(word, []).append(run)
@@ -180,7 +180,7 @@ def _headline(path: Path, states: Sequence[State]) -> Text:
 
 
 def _advice(path: Path, states: Sequence[State]) -> str:
-    """Return the commands that start failed, stopped, lost and new runs."""
+    """Return the commands that restart failed, stopped, lost and new runs."""
     found, name = counts(states), shlex.quote(str(path))
     lines = []
     if "failed" in found:
@@ -193,7 +193,7 @@ def _advice(path: Path, states: Sequence[State]) -> str:
 
 
 def _advice_alone(run_dir: Path, state: State) -> str:
-    """Return the command that goes on with a run that is not done."""
+    """Return the command that resumes an unfinished run."""
     if _failed(state):
         return f"{_OTHERS}\n"
     if state.kind in {"done", "running"}:

@@ -34,15 +34,15 @@ MISSING: Final = frozenset({"new", "stopped", "lost"})
 """States of the runs that are submitted; a run that failed waits for ``structlearn retry --failed``."""
 
 _WRITERS: Final = 16
-"""Number of threads that make folders: each waits for the disk, or for a server."""
+"""Number of threads that create run folders. They mostly wait for the disk or the file server."""
 
 
 def submit(path: Path, overrides: Sequence[str], cluster: Name, *, dry_run: bool, as_json: bool) -> int:
-    """Submit the missing runs: those never submitted, stopped or lost. Runs that failed wait for ``retry``.
+    """Submit the runs that are new, stopped or lost. Failed runs wait for ``retry --failed``.
 
     Raises:
-        ConfigError: the sweep file has mistakes.
-        RunError: the cluster refuses the jobs. Jobs that it accepted before are noted.
+        ConfigError: the sweep file is invalid.
+        RunError: the cluster rejects the jobs. Jobs that it accepted earlier are recorded.
     """
     expanded = sweep.read(path, overrides)
     folder = SweepFolder(expanded.folder)
@@ -87,7 +87,7 @@ def submit(path: Path, overrides: Sequence[str], cluster: Name, *, dry_run: bool
 
 
 def _keep(folder: SweepFolder, ladder: Ladder | None, *, promote: bool) -> None:
-    """Write the state of halving, or remove it. `promote` lets a sweep that was cancelled promote runs again."""
+    """Save the halving state, or remove it if there is none. `promote` re-enables promotions after a cancellation."""
     if ladder:
         ladder.save()
     else:
@@ -108,7 +108,7 @@ def _presets(expanded: Expanded) -> list[str]:
 
 
 def _prepare(folder: SweepFolder, run: Run) -> None:
-    """Make a run's folder, with all that its job needs."""
+    """Create a run's folder with everything that its job needs."""
     config, run_dir = run.config, folder.run_dir(run.id)
     if trained(run_dir) and (begun := frozen(run_dir)) and getattr(begun.data, "legacy_reader", False):
         config = with_value(config, "data.legacy_reader", value=True)
@@ -117,7 +117,7 @@ def _prepare(folder: SweepFolder, run: Run) -> None:
 
 
 def hand_over(folder: SweepFolder, runs: Sequence[tuple[str, Resources]], cluster: Name) -> list[str]:
-    """Submit runs; return their jobs' names. Runs with equal resources share an array. The caller locks the folder."""
+    """Submit runs, one array per set of resources; return the job names. The caller must hold the sweep's lock."""
     made, left = [], dict(runs)
     for resources, group in groups(runs):
         packs = [group[start : start + resources.pack] for start in range(0, len(group), resources.pack)]
@@ -139,7 +139,7 @@ def hand_over(folder: SweepFolder, runs: Sequence[tuple[str, Resources]], cluste
 
 
 def _without_room(folder: SweepFolder, left: Collection[str]) -> str:
-    """Return what to do about the runs that SLURM's queue has no room for."""
+    """Return advice about the runs that did not fit into SLURM's queue."""
     name, states, planned = shlex.quote(str(folder.path)), states_of(folder), folder.runs()
     failed = any(state.kind == "failed" for state in states if state.id in left)
     again = f"structlearn retry {name} --cluster slurm{' --failed' if failed else ''}"
@@ -170,7 +170,7 @@ def _idle(state: State) -> bool:
 
 
 def _missing(folder: SweepFolder, expanded: Expanded) -> tuple[Ladder | None, list[Planned], list[State]]:
-    """Return (the state of halving once they are submitted, the runs to submit, the states of the file's runs)."""
+    """Return (the halving state after the submission, the runs to submit, the states of the sweep file's runs)."""
     runs, states = expanded.runs, {state.id: state for state in states_of(folder)}
     mine = [states.get(run.id) or State(run.id, run.label, "new") for run in runs]
     idle = [state.id for state in mine if _idle(state)]
@@ -201,7 +201,7 @@ def _about(
 
 
 def _hours(runs: Sequence[Planned], each: str) -> float:
-    """Return the hours of all devices if every job uses its full time once. `each` names the devices of a rank."""
+    """Return the device hours if every job uses its full time limit once. `each` names the per-rank device count."""
     needs = [run.resources for run in runs]
     minutes = sum(every.ranks * getattr(every, each) * every.timeout_min / every.pack for every in needs)
     return float(round(minutes / 60, 2))

@@ -1,1 +1,1 @@
-"""Checks of a machine or a cluster: what it offers, what is wrong with it, and how to fix that."""
+"""The checks of ``structlearn doctor``: what a machine or cluster offers, what is wrong with it, and how to fix it."""

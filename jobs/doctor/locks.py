@@ -1,4 +1,4 @@
-"""Locks between the two ranks of the test job: how they are tried, and the result in words."""
+"""Check whether a folder lock excludes the other rank of the SLURM test job."""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
@@ -12,7 +12,7 @@ from structlearn.jobs.doctor.machine import Finding
 
 
 def tried(folder: Path, rank: int, barrier: Callable[[], object]) -> dict[str, Any]:
-    """Have rank 0 lock a folder as a run does, and then rank 1; return what this rank has got. Collective."""
+    """Lock a folder as a run does, first on rank 0 and then on rank 1; return this rank's result. Collective."""
     found: dict[str, Any] = {}
     with ExitStack() as stack:
         for turn in range(2):
@@ -29,7 +29,7 @@ def tried(folder: Path, rank: int, barrier: Callable[[], object]) -> dict[str, A
 
 
 def findings(up: Sequence[Mapping[str, Any]]) -> list[Finding]:
-    """Return the finding from what both ranks have printed; none if they have not come so far."""
+    """Return the finding for the reports of both ranks; an empty list if they did not reach the lock check."""
     if any("locks" not in task for task in up):
         return []
     for task in up:

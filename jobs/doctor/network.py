@@ -1,4 +1,4 @@
-"""Latency and bandwidth between the two ranks of the test job: how they are measured, and what follows from them."""
+"""Measure latency and bandwidth between the two ranks of the SLURM test job, and recommend an exchange strategy."""
 
 from collections.abc import Mapping, Sequence
 from statistics import median
@@ -10,21 +10,21 @@ from structlearn.jobs.forecast.choice import answer, compared, described
 from structlearn.jobs.forecast.model import Link, Work
 
 LARGE: Final = 2**24
-"""Bytes of the messages that measure the bandwidth."""
+"""Size of the messages that measure the bandwidth."""
 _SECONDS: Final = 0.5
 _LEAST: Final = 3
 
 
 def measured(world: Any) -> dict[str, float]:
-    """Return the fields of the `Link` between the two ranks of a communicator of mpi4py. Collective.
+    """Measure the fields of the `Link` between the two ranks of an mpi4py communicator. Collective.
 
-    Both ranks send at once, as in a mean. The calls block: the test job's alarm is their deadline.
+    Both ranks send at the same time, as in an all-reduce. The calls block; the test job's alarm is their timeout.
     """
     return {"latency_s": _swap(world, 1), "bandwidth": LARGE / _swap(world, LARGE)}
 
 
 def _swap(world: Any, size: int) -> float:
-    """Return the median seconds in which the ranks swap so many bytes. The first byte says whether to go on."""
+    """Return the median time in seconds to swap `size` bytes. The first byte tells the peer whether to continue."""
     out, into, other = bytearray(b"\1") * size, bytearray(b"\1") * size, 1 - world.rank
     world.Sendrecv(out, other, recvbuf=into, source=other)  # the first message of a size may set up a connection
     times: list[float] = []
@@ -38,11 +38,11 @@ def _swap(world: Any, size: int) -> float:
 
 
 def findings(up: Sequence[Mapping[str, Any]], remedy: str) -> list[Finding]:
-    """Return the findings from what both ranks have printed; none if they have not come so far.
+    """Return the findings for the reports of both ranks; an empty list if they did not reach the measurement.
 
     Args:
-        up: what each rank has printed. Its `link` is None from the start of the measurement to its end.
-        remedy: what to do if messages do not come through.
+        reports: what each rank printed. Its `link` is None while the measurement is in progress.
+        remedy: the advice to give if messages do not arrive.
     """
     if any("link" not in task for task in up):
         return []

@@ -1,14 +1,15 @@
-"""The partitions of a SLURM cluster, as sinfo lists them."""
+"""Parse and describe the partitions of a SLURM cluster from the output of sinfo."""
 
 import re
 from dataclasses import dataclass, replace
 from typing import Final
 
 QUESTION: Final = ("sinfo", "--noheader", "--exact", "--format=%P|%a|%l|%s|%F|%c %z|%m|%M|%G")
-"""The command that lists partitions, a line for each kind of node. A node's CPUs stand with its sockets:cores:threads.
-Its devices come last: the site chooses their names."""
+"""Lists the partitions, one line per node type. The CPU count is followed by sockets:cores:threads. Devices come last,
+because the site chooses their names.
+"""
 GRACES: Final = ("scontrol", "show", "partition", "--oneliner")
-"""The command for the grace times, which sinfo does not show."""
+"""Lists the grace times, which sinfo does not show."""
 _NONE: Final = frozenset({"", "OFF", "(NULL)", "N/A"})
 
 
@@ -19,18 +20,18 @@ class Partition:
     Attributes:
         name: the partition's name.
         default: whether jobs that name no partition go here.
-        state: "up" where jobs start.
-        limit: the longest time of a job, as SLURM writes it.
-        most: maximum number of nodes of one job; None: no limit.
+        state: "up" if jobs can start.
+        limit: the maximum time of a job, in SLURM's format.
+        max_nodes: the maximum number of nodes per job; None if unlimited.
         nodes: number of nodes.
         idle: number of idle nodes.
         out: number of nodes that are down, drained or reserved.
-        cores: CPUs of a node, as SLURM writes it: 48, or 48+ where some have more.
-        memory_mb: memory of a node, likewise.
+        cores: CPUs per node, in SLURM's format: 48, or 48+ if some nodes have more.
+        memory_mb: memory per node, in the same format.
         preemption: what happens to preempted jobs: OFF, REQUEUE, CANCEL, SUSPEND, ...
-        gpus: GPUs of a node: "4 a100"; if nodes differ, each kind once.
-        grace_s: seconds from the notice of a preemption to the job's end.
-        threads: how many of SLURM's CPUs are one core; if nodes differ, the largest number.
+        gpus: GPUs per node, such as "4 a100"; one entry per node type.
+        grace_s: seconds between the preemption notice and the end of the job.
+        threads: SLURM CPUs per physical core; the maximum if nodes differ.
     """
 
     name: str
@@ -102,16 +103,16 @@ def _partition(line: str) -> Partition | None:
 
 
 def _threads(cpus: int, layout: str) -> int:
-    """Return how many CPUs are one core of a node, whose layout is sockets:cores:threads.
+    """Return the number of SLURM CPUs per core of a node whose layout is sockets:cores:threads.
 
-    The threads alone do not tell: a site may count only the cores as CPUs (slurm.conf, CPUs; 20.11 to 26.05).
+    The thread count alone is not enough: a site may count only cores as CPUs (slurm.conf, CPUs; 20.11 to 26.05).
     """
     found = re.fullmatch(r"(\d+):(\d+):(\d+)", layout)
     return int(found[3]) if found and cpus > int(found[1]) * int(found[2]) else 1
 
 
 def _together(one: Partition, other: Partition) -> Partition:
-    """Merge two lines of one partition, whose nodes differ."""
+    """Merge two sinfo lines of one partition with different node types."""
     return replace(
         one,
         nodes=one.nodes + other.nodes,
@@ -125,7 +126,7 @@ def _together(one: Partition, other: Partition) -> Partition:
 
 
 def _least(one: str, other: str) -> str:
-    """Merge two numbers of unequal nodes as SLURM does: the smaller one, and a plus."""
+    """Merge the counts of different node types as SLURM does: the smaller one, followed by a plus."""
     return one if one == other else f"{min(number(one), number(other))}+"
 
 
@@ -136,7 +137,7 @@ def number(text: str) -> int:
 
 
 def described(one: Partition) -> str:
-    """Describe a partition in words."""
+    """Return a one-line description of a partition."""
     parts = [f"{one.nodes} node(s), {one.idle} idle" + (f", {one.out} out of service" if one.out else "")]
     gpus = " or ".join(one.gpus) or "no GPU"
     unit = "core(s)" if one.threads == 1 else f"CPUs ({one.threads} to a core)"
@@ -152,5 +153,5 @@ def described(one: Partition) -> str:
 
 
 def _gigabytes(memory_mb: str) -> str:
-    """Say what a job can ask for as ``resources.mem_gb``: rounded down, in units of 1,024 MB."""
+    """Format memory as the value that a job can request in ``resources.mem_gb``: rounded down, in units of 1,024 MB."""
     return f"{number(memory_mb) * 10 // 1024 / 10:g}{'+' if memory_mb.endswith('+') else ''} GB"

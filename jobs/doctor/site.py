@@ -1,7 +1,7 @@
-"""The checks of ``structlearn doctor`` for a SLURM cluster: what it offers, what is wrong, and how to fix that.
+"""Checks of a SLURM cluster for ``structlearn doctor``: partitions, MPI plugins, arrays, preemption, accounts.
 
-All questions are asked at once, each with its own time limit. The output of SLURM's commands is read as versions 20.11
-to 26.05 print it; a line that is not understood is skipped.
+All queries run in parallel, each with its own timeout. The parsers cover the output of SLURM 20.11 to 26.05, and skip
+lines that they do not recognize.
 """
 
 import getpass
@@ -22,11 +22,11 @@ from structlearn.jobs.sweep import preset
 from structlearn.jobs.sweep.resources import Resources
 
 LIMIT_S: Final = 10.0
-"""Time limit for each question to SLURM."""
+"""Timeout for each SLURM query."""
 SHOWN: Final = 12
 """Maximum number of partitions that are listed one by one."""
 REQUEUE_S: Final = 120
-"""Seconds that a requeued job waits, unless the site has set how long credentials last."""
+"""Seconds that a requeued job waits, unless the site has configured the lifetime of credentials."""
 _QUESTIONS: Final[Mapping[str, tuple[str, ...]]] = {
     "config": ("scontrol", "show", "config"),
     "partitions": QUESTION,
@@ -43,7 +43,7 @@ _MEMORY: Final = frozenset({"tmpfs", "ramfs"})
 
 
 def slurm() -> Iterator[Finding]:
-    """Check that SLURM is installed and answers, and report what it offers."""
+    """Check that SLURM is installed and responds, and report what the cluster offers."""
     if shutil.which("sinfo") is None:
         yield Finding("slurm", "ok", "not here (sinfo is not on the PATH); --ranks starts ranks on this machine")
         return
@@ -144,14 +144,14 @@ def _partitions(found: list[Partition], said: Answer) -> Iterator[Finding]:
 
 
 def _threads(found: list[Partition]) -> Iterator[Finding]:
-    """Say where a CPU is less than a core. srun takes --threads-per-core over from sbatch (20.11 to 26.05)."""
+    """Report the partitions with hyperthreading. srun inherits --threads-per-core from sbatch (20.11 to 26.05)."""
     if names := [each.name for each in found if each.threads > 1]:
         says = f"in {', '.join(names)}, resources.cpus_per_rank counts hardware threads, which share cores"
         yield Finding("hyperthreading", "ok", says, "for whole cores, set resources.sbatch: {threads-per-core: 1}")
 
 
 def _plugins(said: Answer, suited: str) -> Iterator[Finding]:
-    """Check that srun can start ranks of the MPI library that is here."""
+    """Check that srun has a plugin for the installed MPI library."""
     listed = offered(f"{said.out}\n{said.err}")
     if not listed:
         advice = "start ranks with mpiexec inside the job, or ask for SLURM's pmi2 or pmix plugin"

@@ -1,6 +1,6 @@
-"""The job of ``doctor --test-job``: two ranks, to check that this cluster starts them and that they find each other.
+"""``doctor --test-job``: submit a two-rank SLURM job, to check that the cluster starts ranks and that they connect.
 
-It is submitted like the jobs of sweeps: as a batch script through submitit, in which srun starts the ranks.
+It is submitted like a sweep's jobs: as a batch script through submitit, in which srun starts the ranks.
 """
 
 import contextlib
@@ -34,15 +34,15 @@ from structlearn.jobs.sweep.resources import Resources
 
 NAME: Final = "structlearn-doctor"
 LIMIT_S: Final = 10.0
-"""Time limit for each question to SLURM."""
+"""Timeout for each SLURM query."""
 MINUTES: Final = 5
 """Time limit of the job in minutes: short, so that it starts soon."""
 STEP_S: Final = 200
 """Time limit for the ranks: loading torch from a cold network disk may take minutes."""
 PAUSE_S: Final = 1.0
-"""Seconds between questions to SLURM; five times as long after the first minute."""
+"""Seconds between two SLURM queries; five times as long after the first minute."""
 SETTLE_S: Final = 40.0
-"""Seconds after which the files of an ended job are visible here, on a network disk."""
+"""Seconds after which the files of a finished job are visible here on a network file system."""
 OUTCOME: Final = "outcome.json"
 OUTPUT: Final = "ranks.log"
 _OVER: Final = frozenset(
@@ -52,7 +52,9 @@ _OVER: Final = frozenset(
 
 @dataclass
 class Trial:
-    """The function that the job calls: it starts the ranks, and writes the outcome to a file.
+    """The callable of the test job: starts the ranks, and writes the outcome to a file.
+
+    submitit pickles it, so the class name and the fields must not change while jobs may be queued.
 
     Args:
         folder: where the outcome and the ranks' output are written.
@@ -94,14 +96,14 @@ class Seen(NamedTuple):
 def needs(path: Path | None, overrides: Sequence[str]) -> Resources:
     """Return the test job's resources: those of a sweep file's runs, but with two ranks and a short time limit.
 
-    The ranks are on two nodes if a job can get two. If `resources.nodes` is given, it decides: one node or two.
+    The ranks are placed on two nodes if a job can get two. An explicit `resources.nodes` selects one node or two.
 
     Args:
         path: the sweep file; None: all defaults.
         overrides: ``--resources.KEY VALUE``.
 
     Raises:
-        ConfigError: the file or the overrides have errors.
+        ConfigError: the file or the overrides are invalid.
     """
     for word in overrides:
         if word.startswith("--") and not word.startswith("--resources."):
@@ -122,11 +124,11 @@ def _nodes(name: str | None, clusters: str) -> int:
 
 
 def trial(resources: Resources, limit_s: float) -> list[Finding]:
-    """Submit the job, wait for it, and return the findings. It is cancelled at the time limit, or by Ctrl-C.
+    """Submit the test job, wait for it, and return the findings. The timeout or Ctrl-C cancels it.
 
     Args:
-        resources: the job's resources, from :func:`needs`.
-        limit_s: how long to wait for its end.
+        resources: the job's resources, from :func:`resources_for_test_job`.
+        limit_s: how long to wait for the job to finish.
     """
     try:
         slurm.check_there("srun")
@@ -188,7 +190,7 @@ def _told(seen: Seen) -> str:
 
 
 def _look(job: str, env: Mapping[str, str]) -> tuple[bool, Seen | None]:
-    """Return (whether SLURM answered, the job's state). The state is None if SLURM has forgotten the job."""
+    """Return (whether SLURM responded, the job's status). The status is None if SLURM no longer knows the job."""
     said = probe.ask(("squeue", "--noheader", "--states=all", f"--jobs={job}", "--format=%T|%r|%N"), LIMIT_S, env)
     if not said.ok:
         return "Invalid job id" in said.problem, None

@@ -1,4 +1,4 @@
-"""The result of the test job in words, from the output of its ranks or from SLURM's state of it."""
+"""Turn the output of the SLURM test job, or its state in the queue, into findings with advice."""
 
 import json
 import re
@@ -56,18 +56,18 @@ def advice(text: str, table: Mapping[str, str], otherwise: str = "") -> str:
 
 
 def refused(said: str) -> Finding:
-    """Return the finding for a job that SLURM refused."""
+    """Return the finding for a job that SLURM rejected."""
     return Finding("test job", "fail", said, advice(said, _SLURM, _STAFF))
 
 
 def without_ranks(job: str, state: str, reason: str, said: str | None, folder: Path) -> Finding:
-    """Return the finding for a job that left no outcome.
+    """Return the finding for a job that wrote no outcome file.
 
     Args:
         job: the job's name.
-        state: the job's state in SLURM; empty: unknown.
-        reason: why it waits, in SLURM's words.
-        said: output of the job's script; None if there is no such file.
+        state: the job's state in SLURM; empty if unknown.
+        reason: SLURM's reason why it is pending.
+        script_output: the output of the job's batch script; None if there is no such file.
         folder: the folder of the job's files.
     """
     how = state.lower() or "it is gone"
@@ -121,7 +121,7 @@ def verdict(output: str, code: int, mpi: str, resources: Resources) -> list[Find
 
 
 def _alone(up: Sequence[Mapping[str, Any]], mpi: str) -> Finding:
-    """Return the finding for ranks that each have a world of their own: srun's plugin does not suit the MPI library."""
+    """Return the finding for ranks that each report world size 1: srun's plugin does not match the MPI library."""
     library, takes = str(up[0]["library"]), suited(str(up[0]["library"]))
     says = f"{len(up)} were started under --mpi={mpi}, and each finds itself alone (world size 1)"
     says += f": it does not suit {library}"
@@ -132,7 +132,7 @@ def _alone(up: Sequence[Mapping[str, Any]], mpi: str) -> Finding:
 
 
 def _devices(up: Sequence[Mapping[str, Any]], resources: Resources) -> list[Finding]:
-    """Check the CUDA devices that the ranks see. There is no finding if none were asked for and none are there."""
+    """Check the CUDA devices that the ranks see. There is no finding if none were requested and none are present."""
     wanted = resources.gpus_per_rank
     if not wanted and not any(task["devices"] for task in up):
         return []
@@ -154,7 +154,7 @@ def _devices(up: Sequence[Mapping[str, Any]], resources: Resources) -> list[Find
 
 
 def _binding(up: Sequence[Mapping[str, Any]], wanted: int, says: str) -> Finding:
-    """Check that each rank sees only the devices that it has asked for."""
+    """Check that each rank sees only the devices that it requested."""
     if wanted and any(len(task["devices"]) > wanted for task in up):
         remedy = "the nodes do not hide other jobs' devices: ask the staff about ConstrainDevices"
         return Finding("gpus", "warn", f"{says}: more than the {wanted} that each has asked for", remedy)
@@ -173,7 +173,7 @@ def _sees(task: Mapping[str, Any]) -> str:
 
 
 def told(output: str) -> list[dict[str, Any]]:
-    """Return what each rank has printed, as one mapping per rank, in the order of the ranks."""
+    """Parse the JSON lines that the ranks printed into one dict per rank, in rank order."""
     found: dict[str, dict[str, Any]] = {}
     for line in output.splitlines():
         try:

@@ -1,1 +1,1 @@
-"""The throughput to expect of each exchange on a cluster, computed without torch or MPI."""
+"""Predict the throughput of each exchange strategy on a cluster, without torch or MPI."""

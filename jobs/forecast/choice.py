@@ -1,4 +1,4 @@
-"""The exchange to take at each number of ranks."""
+"""Recommend an exchange strategy for each number of ranks."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -9,9 +9,9 @@ from structlearn.jobs.forecast.model import Link, Work, gossip, persyn, sync
 
 RANKS: Final = tuple(2**power for power in range(3, 13))
 EXCHANGES: Final = {"sync": sync, "persyn": persyn, "gossip": gossip}
-"""The exchanges, first those that keep the ranks' networks closer together."""
+"""The strategies in order of preference: earlier ones keep the ranks' models closer together."""
 NEAR: Final = 0.8
-"""Share of the best throughput at which an exchange is preferred to those after it."""
+"""A strategy is preferred to later ones if it reaches this fraction of the best throughput."""
 CAUTION: Final = (
     "Throughput is not accuracy: more ranks make a larger batch, and ranks that exchange seldom drift apart. "
     "Compare the scores in a sweep."
@@ -20,7 +20,7 @@ CAUTION: Final = (
 
 @dataclass(frozen=True)
 class Row:
-    """The throughput of each exchange on a number of ranks, over that of one rank alone, and the exchange to take."""
+    """The speedup of each strategy over a single rank at one rank count, and the recommended strategy (`take`)."""
 
     ranks: int
     speedup: dict[str, float]
@@ -38,7 +38,7 @@ def compared(work: Work, link: Link, counts: Sequence[int] = RANKS) -> list[Row]
 
 
 def answer(rows: Sequence[Row]) -> str:
-    """Return the choice in words: "sync on 8 to 32 ranks, persyn on 64 ranks"."""
+    """Return the recommendation as text: "sync on 8 to 32 ranks, persyn on 64 ranks"."""
     parts = []
     for name, group in groupby(rows, key=lambda row: row.take):
         first, *others = (f"{row.ranks:,}" for row in group)
@@ -47,7 +47,7 @@ def answer(rows: Sequence[Row]) -> str:
 
 
 def described(work: Work) -> str:
-    """Return the network and its steps in words."""
+    """Return the model size and the step time as text."""
     steps = f"steps of {1e3 * work.step_s:.4g} ms (spread {work.spread:.2g}) on a {'GPU' if work.gpu else 'CPU'}"
     slow = f", one rank {work.slowest:g} times as long" if work.slowest > 1 else ""
     return f"{work.parameters:,} parameters, {steps}{slow}"

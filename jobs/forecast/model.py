@@ -1,9 +1,9 @@
-"""The expected time of a step with sync, persyn and gossip, on any number of ranks.
+"""An analytical model of the step time under sync (all-reduce), persyn (local SGD) and gossip, for any rank count.
 
-A message takes the latency, and its bytes over the bandwidth. A rank sends one message at a time and receives one at
-the same time. Step times are normal and independent. Expectations are computed, not drawn. Left out: switches that
-are full, evaluations, checkpoints. `benchmarks/forecast.py` compares all this with real ranks, and measures MEAN_S,
-PEER_S and MEMORY, which depend on the processor.
+A message costs the latency plus its size divided by the bandwidth. A rank sends one message at a time, and can receive
+one at the same time. Step times are independent and normally distributed; expectations are computed, not sampled. Not
+modeled: congested switches, evaluation, checkpoints. `benchmarks/forecast.py` compares the model with real ranks, and
+measures MEAN_S, PEER_S and MEMORY_BANDWIDTH, which depend on the processor.
 """
 
 import math
@@ -14,7 +14,7 @@ from itertools import pairwise
 from statistics import NormalDist
 from typing import Final
 
-# These repeat constants of the exchanges, which need torch. A test keeps them equal.
+# Copies of constants in hpc, whose modules need torch. A test keeps them equal.
 ALONE: Final = 2**18
 AGREE_EVERY: Final = 4
 IDLE: Final = 0.004
@@ -22,47 +22,47 @@ FEWEST_RANKS: Final = 32
 DETOUR: Final = 2**15
 
 MEAN_S: Final = 80e-6
-"""Seconds that Python takes for a mean, whatever the number of ranks."""
+"""Python overhead of an all-reduce in seconds, independent of the number of ranks."""
 PEER_S: Final = 20e-6
-"""Seconds that Python takes in a mean for each other rank: two sends, two receives and one addition."""
+"""Python overhead of an all-reduce per peer, in seconds: two sends, two receives and one addition."""
 ROUND_S: Final = 120e-6
-"""Seconds that Python takes in a relayed mean each time that the ranks double."""
+"""Python overhead of a relayed all-reduce for each doubling of the ranks, in seconds."""
 RELAYED_S: Final = 3e-9
-"""Seconds that a relayed mean takes to rearrange and add, for each byte."""
+"""Seconds per byte that a relayed all-reduce spends rearranging and adding."""
 MEMORY: Final = 10e9
-"""Bytes that a rank copies, adds or mixes in a second."""
+"""Bytes per second that a rank copies, adds or mixes."""
 CARRIED: Final = 2e9
-"""Bytes that a core can put through TCP in a second. A slower link leaves the core time to train."""
+"""Bytes per second that one core can push through TCP. A slower link leaves the core time to train."""
 NOTICED_S: Final = 0.01
-"""Seconds until the receiver's thread notices a message of gossip: it sleeps for 5 to 35 ms at a time."""
+"""Seconds until the receiver's progress thread notices a gossip message; it sleeps for 5 to 35 ms at a time."""
 BACKWARD: Final = 0.6
-"""Share of the backward pass in a step on a GPU."""
+"""Fraction of a GPU step that the backward pass takes."""
 
 
 @dataclass(frozen=True)
 class Link:
-    """A rank's connection to the others: seconds of a short message, and bytes a second in each direction."""
+    """A rank's connection to the others: latency in seconds, and bandwidth in bytes per second in each direction."""
 
     latency_s: float
     bandwidth: float
 
     def seconds(self, size: float) -> float:
-        """Return the time of a message of so many bytes."""
+        """Return the transfer time of a message of `size` bytes."""
         return self.latency_s + size / self.bandwidth
 
 
 @dataclass(frozen=True)
 class Work:
-    """The training of each rank, and the settings of the exchanges. The defaults are an example.
+    """The training workload of each rank, and the options of the strategies. The defaults are an example.
 
     Attributes:
-        parameters: the numbers in the network, which are sent as float32.
-        step_s: the mean time of a step without an exchange.
-        spread: its standard deviation over its mean.
-        slowest: the mean step of one rank over that of all others.
-        layers: the number of tensors that are large enough for a mean of their own in sync.
-        gpu: whether a GPU trains, so that the core is free to move messages.
-        tau: steps between two means of persyn; gossip's rho is 1 / tau.
+        parameters: the number of model parameters, which are sent as float32.
+        step_s: the mean step time without communication.
+        spread: the standard deviation of the step time divided by its mean.
+        slowest: the mean step time of one straggler relative to that of the other ranks.
+        layers: the number of tensors that are large enough for their own all-reduce in sync.
+        gpu: whether training runs on a GPU, which leaves the core free to move messages.
+        tau: steps between two averagings in persyn; gossip's rho is 1 / tau.
         bucket_mb: sync's largest message, in MiB.
     """
 
@@ -77,27 +77,27 @@ class Work:
 
     @property
     def size(self) -> int:
-        """The bytes of the network."""
+        """The model's size in bytes."""
         return 4 * self.parameters
 
     @property
     def means(self) -> int:
-        """The number of means in a step of sync: those of large gradients, and one of all small ones."""
+        """The number of all-reduces in a sync step: those of the large gradients, and one for all small ones."""
         return max(math.ceil(self.size / (self.bucket_mb * 2**20)), self.layers) + (self.size >= ALONE)
 
 
 def sync(work: Work, link: Link, ranks: int) -> float:
-    """Return the seconds of a step: the last rank's, and a mean for each bucket. A GPU hides some behind backward."""
+    """Return the step time: the slowest rank's, plus one all-reduce per bucket. A GPU overlaps some with backward."""
     one = mean(work.size / work.means, link, ranks)
     hidden = (work.means - 1) * min(one, BACKWARD * work.step_s / work.means) if work.gpu else 0.0
     return last(work, 1, ranks) + work.means * one - hidden
 
 
 def persyn(work: Work, link: Link, ranks: int) -> float:
-    """Return the seconds of a step: the waits for the last rank, and a mean of the packed weights every tau steps.
+    """Return the step time: the waits for the slowest rank, plus an all-reduce of the weights every tau steps.
 
-    Ranks also wait where they agree on whether to stop. That collective does not block, but among more than two ranks
-    it has several rounds, and MPI starts the later ones only when the ranks ask for the result.
+    Ranks also wait when they agree on whether to stop. That collective is non-blocking, but with more than two ranks it
+    has several rounds, and MPI starts the later ones only when the ranks ask for the result.
     """
     every = AGREE_EVERY if ranks > 2 else work.tau
     period = math.lcm(work.tau, every)
@@ -109,7 +109,7 @@ def persyn(work: Work, link: Link, ranks: int) -> float:
 
 
 def gossip(work: Work, link: Link, ranks: int) -> float:
-    """Return the seconds in which the ranks make a step each, on average. None waits; each packs, mixes and polls."""
+    """Return the mean step time. No rank waits; each one packs, mixes and polls."""
     carrying, polling = (0.0, 0.0) if work.gpu else (work.size / max(link.bandwidth, CARRIED), IDLE)
     extra = pushes(work, link) * (2 * work.size / MEMORY + carrying)
     steps = (ranks - 1) / (work.step_s + extra) + 1 / (work.slowest * work.step_s + extra)
@@ -117,14 +117,14 @@ def gossip(work: Work, link: Link, ranks: int) -> float:
 
 
 def pushes(work: Work, link: Link) -> float:
-    """Return the share of steps after which gossip pushes: a rank skips pushes while its last one is under way."""
+    """Return the fraction of steps after which gossip pushes. A rank skips pushes while its last one is in flight."""
     return 1 / (work.tau + (NOTICED_S + link.seconds(work.size)) // work.step_s)
 
 
 def mean(size: float, link: Link, ranks: int) -> float:
-    """Return the seconds of a mean of so many bytes: each rank sends each other rank a piece, adds, and sends again.
+    """Return the time of an all-reduce of `size` bytes, as a direct reduce-scatter followed by an all-gather.
 
-    Among many ranks, small pieces are relayed: half of them move in each round, and the results spread by doubling.
+    With many ranks, small chunks are relayed: half of them move in each round, and the results spread by doubling.
     """
     rounds = math.ceil(math.log2(ranks))
     if ranks >= FEWEST_RANKS and size * rounds <= DETOUR * ranks:
@@ -134,7 +134,7 @@ def mean(size: float, link: Link, ranks: int) -> float:
 
 
 def last(work: Work, steps: int, ranks: int) -> float:
-    """Return the expected seconds until the last of the ranks has made so many steps."""
+    """Return the expected time until the slowest rank has completed `steps` steps."""
     deviation, behind = work.spread * math.sqrt(steps), (work.slowest - 1) * steps
     return work.step_s * (steps + behind + (deviation * _largest(ranks, behind / deviation) if deviation else 0.0))
 

@@ -1,4 +1,4 @@
-"""The size of a run's network and the time of its steps, from its record."""
+"""Read the model size and the step time of a run from its record."""
 
 import math
 from itertools import pairwise
@@ -11,22 +11,22 @@ from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.unlocked import open_unlocked
 
 WIDEST: Final = 0.5
-"""Largest spread of step times that a normal distribution can stand for."""
+"""Largest relative spread of step times that a normal distribution can represent."""
 _PHASES: Final = ("data", "forward", "backward", "optimizer")
 _ENOUGH: Final = 5
-"""Number of epochs from which the spread is estimated."""
+"""Minimum number of epochs for estimating the spread."""
 _INSTEAD: Final = "give the folder of a run that has trained an epoch, or --parameters and --step-ms in its place"
 
 
 def recorded(run: Path) -> dict[str, Any]:
-    """Return the fields of a `Work` that a run's folder or record tells: parameters, step_s, and perhaps spread.
+    """Return the `Workload` fields that a run's folder or record provides: parameters, step_s, and possibly spread.
 
-    The epochs of the last network's size count, without the first of them, which warms up. A record has no times of
-    single steps. Their spread is that which explains the differences between neighbouring epochs; medians leave out
-    epochs that were resumed halfway.
+    Only epochs with the final model size are used, except the first of them, which is warm-up. A record has no times of
+    single steps, so their spread is inferred from the differences between consecutive epochs. Medians keep epochs that
+    were resumed halfway from distorting the result.
 
     Raises:
-        ConfigError: there is no record with an epoch.
+        ConfigError: there is no record with a completed epoch.
     """
     file = run / RECORD if run.is_dir() else run
     if not file.is_file():
@@ -40,7 +40,7 @@ def recorded(run: Path) -> dict[str, Any]:
             for size, (start, end), took in zip(sizes, pairwise([0, *ends]), seconds, strict=False)
             if size == sizes[-1] and end > start and 0 < took < math.inf
         ]
-    except (OSError, RuntimeError, KeyError, ValueError, TypeError) as error:  # all are how h5py says "damaged"
+    except (OSError, RuntimeError, KeyError, ValueError, TypeError) as error:  # h5py's errors for a damaged file
         raise ConfigError(f"{file}: not the record of a run ({' '.join(str(error).split())}); {_INSTEAD}") from None
     if not epochs:
         raise ConfigError(f"{file}: no epoch has finished; {_INSTEAD}")

@@ -1,1 +1,1 @@
-"""Start, watch and restart the ranks of a run."""
+"""Launch, monitor and restart the processes of a run."""

@@ -1,4 +1,4 @@
-"""The process inside a job that makes its runs one after the other, restarts them, and sets the job's exit code."""
+"""The loop inside a job: trains its runs one after another, restarts them after failures, and sets the exit code."""
 
 import math
 import os
@@ -24,45 +24,45 @@ from structlearn.jobs.sweep.turns import Turns
 DONE: Final = 0
 FAILED: Final = 1
 PAUSE_S: Final = 5.0
-"""Seconds before a run that has failed starts again: the cause may be temporary."""
+"""Seconds to wait before restarting a failed run, in case the cause is temporary."""
 LINGER_S: Final = 60.0
-"""Seconds that a run's command may outlive rank 0. If a node was lost, and is back before the scheduler has noticed,
-srun waits for its ranks for ever."""
+"""Seconds that a run's launcher may outlive rank 0. If a node fails and returns before the scheduler notices, srun
+waits for its ranks forever.
+"""
 SILENT_S: Final = 1800.0
-"""Seconds until the ranks' first heartbeat, at most: all time limits of their own are shorter."""
+"""Timeout for the ranks' first heartbeat. All of their own timeouts are shorter."""
 POLITE_S: Final = 10.0
-"""Seconds between asking such a command to end and killing it."""
+"""Seconds between SIGTERM and SIGKILL for a launcher that does not exit."""
 LETTING_GO_S: Final = 60.0
-"""Seconds that a run's folder may stay locked after its ranks have ended; after that, another process trains there."""
+"""Seconds that a run's folder may stay locked after its ranks exit. After that, another process is using it."""
 LOOK_S: Final = 2.0
-"""Seconds between two looks at the folder of a run that trains."""
+"""Seconds between two polls of the folder of a training run."""
 _UNHEARD: Final = frozenset({128 + signal.SIGUSR1, 128 + signal.SIGUSR2})
-"""Exit codes of ranks that a scheduler's stop signal has ended, because they did not handle signals yet."""
+"""Exit codes of ranks that a scheduler's stop signal killed before they had installed their signal handlers."""
 
 Command = Callable[[Path], Sequence[str]]
-"""A function that takes a run's folder, and returns the command that starts its ranks and ends when they have ended."""
+"""Maps a run's folder to the command that launches its ranks and waits for them."""
 
 
 class Controller:
-    """Makes the runs of one job.
+    """Trains the runs of one job.
 
-    A run is started until it is done, is told to stop, is cancelled, or has failed three times in the same way without
-    progress (``hopeless``). A run whose configuration has a mistake (exit code 2) is not started again. The job's other
-    runs are made even if one fails.
+    A run is restarted until it is done, stopped or cancelled, or has failed three times identically without progress
+    (``failed_repeatedly``). A run with an invalid configuration (exit code 2) is not restarted. If one run fails, the
+    job continues with the others.
 
     Args:
         run_dirs: the folders of the job's runs, with their frozen configurations.
-        command: returns the command that starts a run.
-        job: the job's name in the scheduler, for the history.
+        command: returns the command that launches a run.
+        job: the job's name in the scheduler, for the attempt log.
         env: the ranks' environment.
-        mine: returns whether a run, given by its folder, still belongs to this job. It may have got a newer job
-            meanwhile.
-        sound: returns whether this job can start another run. If a node is lost, the job goes back into the queue.
-        seconds: time after which ranks are told to stop, and no more runs are started.
-        extension: returns how many seconds more the job has got, when that time is over.
-        outage: called with the last line of a command that has failed without a word of its ranks. If the scheduler
-            was away, it waits for it, and returns True: that start does not count.
-        turns: the runs to make, each with the rung at which it pauses; None: `run_dirs`, each to its end.
+        owns_run: returns whether a run folder still belongs to this job, and has not been given to a newer one.
+        is_healthy: returns whether this job can launch another run. If a node is lost, the job is requeued.
+        seconds: the time after which ranks are signalled to stop, and no more runs are launched.
+        extension: called when that time is up; returns the extra seconds that the job has been granted since.
+        outage: called with the last output line of a command that failed before its ranks wrote a heartbeat. If the
+            scheduler was down, it waits for it and returns True, and the attempt does not count.
+        run_queue: yields the runs to train, each with the rung at which it pauses; None trains `run_dirs` to the end.
     """
 
     def __init__(
@@ -85,9 +85,9 @@ class Controller:
         self._until, self._extension, self._outage = time.monotonic() + seconds, extension, outage
 
     def __call__(self) -> int:
-        """Make the runs; return the job's exit code.
+        """Train the runs; return the job's exit code.
 
-        It is 0 if nothing is left to do, 75 if the job was stopped and is to be started again, and 1 if some runs have
+        The code is 0 if nothing is left to do, 75 if the job was stopped and should be restarted, and 1 if any run
         failed.
         """
         codes = []
@@ -104,7 +104,7 @@ class Controller:
         return FAILED if FAILED in codes else DONE
 
     def _make(self, run_dir: Path, rung: int, stop: StopRequest) -> int:
-        """Make one run, to its end, its rung or a stop; return 0, 1 or 75."""
+        """Train one run until it finishes, reaches its rung or is stopped; return 0, 1 or 75."""
         while (end := self._end(run_dir, rung)) is None and not stop.requested and not self._late():
             if not _free(run_dir, stop):
                 break  # another process trains there, or a file server still waits for a node that is lost
@@ -120,13 +120,13 @@ class Controller:
         return STOPPED if end is None else end
 
     def _late(self) -> bool:
-        """Return whether the job's time to train is over."""
+        """Return whether the job's training time is up."""
         if time.monotonic() >= self._until:
             self._until = time.monotonic() + self._extension()
         return time.monotonic() >= self._until
 
     def _end(self, run_dir: Path, rung: int) -> int | None:
-        """Return the exit code of a run that must not be started (again); else None."""
+        """Return the exit code of a run that must not be launched (again); None if it may be."""
         past, status = history(run_dir), read_status(run_dir)
         if status.get("state") == "done" or 0 < rung <= paused_at(status):
             return DONE
@@ -135,7 +135,7 @@ class Controller:
         return DONE if cancelled(past) or not self._mine(run_dir) else None
 
     def _attempt(self, run_dir: Path, rung: int, stop: StopRequest) -> Attempt | None:
-        """Start a run, and return how that ended; None if the scheduler was away, and started no ranks."""
+        """Launch a run once, and return the outcome; None if the scheduler was down and started no ranks."""
         began, output = time.time(), run_dir / LOGS / OUTPUT
         before = output.stat().st_size if output.exists() else 0
         env = {**(os.environ if self._env is None else self._env), VARIABLE: str(rung)}
@@ -152,11 +152,11 @@ class Controller:
 
 
 class Step:
-    """The running command that starts a run's ranks.
+    """The subprocess that launches a run's ranks and waits for them.
 
     Args:
         run_dir: the run's folder.
-        began: seconds since 1970, before now.
+        began: Unix time at which the attempt began.
         line: the command.
         env: the command's environment.
     """
@@ -169,9 +169,10 @@ class Step:
             self._child = worker.start(line, env, file, bound=True)
 
     def wait(self, stop: StopRequest, late: Callable[[], bool] = lambda: False) -> int:
-        """Return the command's exit code.
+        """Wait for the command, and return its exit code.
 
-        The ranks are told to stop if this process is, if the job's time is over (`late`), or if the run is cancelled.
+        The ranks are signalled to stop if this process is, if the job's time is up (`late`), or if the run is
+        cancelled.
         """
         look, over = 0.0, None
         while True:
@@ -197,7 +198,7 @@ class Step:
             self.told = True
 
     def _over(self) -> bool:
-        """Return whether the ranks have ended, by their status or this machine's processes, or have never started."""
+        """Return whether the ranks have exited or never started, from their status and the local processes."""
         status = read_status(self._run_dir)
         fresh = status.get("heartbeat", 0) >= self._began
         if fresh and status.get("state") in {"done", "failed", "stopped"}:
@@ -210,7 +211,7 @@ class Step:
         return not fresh and time.time() - self._began > SILENT_S
 
     def _end(self) -> None:
-        """Ask the command to end, then kill it."""
+        """Send SIGTERM to the command, and SIGKILL if it does not exit."""
         self._child.send_signal(signal.SIGTERM)
         try:
             self._child.wait(timeout=POLITE_S)
@@ -219,16 +220,16 @@ class Step:
 
 
 def outcome(run_dir: Path, began: float, code: int, *, asked: bool, said: str = "") -> tuple[str, str]:
-    """Return (how a start ended: done, paused, stopped or failed; the reason), by the ranks' status or the exit code.
+    """Return (how an attempt ended: done, paused, stopped or failed; the reason), from the status or the exit code.
 
-    If the ranks could not write their status (killed, out of memory), this function writes what is known, and `said`,
-    the last line of their output.
+    If the ranks could not write their status (killed, out of memory), this function writes it for them, including
+    `last_output`, the last line that they printed.
     """
     status = read_status(run_dir)
     fresh = status.get("heartbeat", 0) >= began
     if fresh and status.get("state") == "done":
         return "done", ""
-    if fresh and "exit_code" in status:  # a failure that the ranks have reported themselves
+    if fresh and "exit_code" in status:  # the ranks reported the failure themselves
         return ("stopped" if asked else "failed"), str(status.get("error", "")).partition("\n")[0]
     if fresh and status.get("state") == "stopped":
         return "paused" if paused_at(status) else "stopped", ""
@@ -246,7 +247,7 @@ def outcome(run_dir: Path, began: float, code: int, *, asked: bool, said: str = 
 
 
 def _free(run_dir: Path, stop: StopRequest) -> bool:
-    """Return whether a run's folder is free. Ranks that were killed need a moment to release it."""
+    """Wait until a run's folder is unlocked, and return whether it is. Killed ranks take a moment to release it."""
     until = time.monotonic() + LETTING_GO_S
     while locked(run_dir):
         if time.monotonic() > until or stop.requested:
@@ -264,7 +265,7 @@ def rank_here(run_dir: Path) -> bool:
             line = path.read_bytes()
         except OSError:  # it has ended
             continue
-        if line.partition(b"\0")[2].startswith(tuple(words)):  # srun's command line has them, too, but later
+        if line.partition(b"\0")[2].startswith(tuple(words)):  # srun's command line contains them too, but later
             return True
     return False
 

@@ -1,4 +1,4 @@
-"""Start local MPI ranks, pass signals on to them, and leave none behind."""
+"""Launch local ranks with mpiexec, forward signals and output, and leave no rank behind."""
 
 import contextlib
 import os
@@ -19,14 +19,15 @@ from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.signals import SIGNALS, StopRequest, end_with_parent
 
 _STEP: Final = ("SLURM_", "PMI_", "PMIX_", "OMPI_")
-"""Prefixes of the variables by which launchers tell a rank its place."""
+"""Prefixes of the variables through which launchers tell a process its rank."""
 _SETTINGS: Final = ("OMPI_MCA_",)
 """Prefixes of users' settings for Open MPI; those for MPICH begin with MPIR_CVAR_."""
 _KEPT: Final = 16  # reads of at most 64 KiB
 _OPEN_MPI: Final = ("Open MPI", "OpenRTE", "PRRTE", "prterun")
 _BINDING: Final = ("OMPI_MCA_hwloc_base_binding_policy", "PRTE_MCA_hwloc_default_binding_policy")
-"""Variables by which a user binds Open MPI's ranks. Without them ranks stay unbound: Open MPI 4 would give each of two
-ranks one core for all its threads, and the same cores to two runs. MPICH does not bind unless it is asked to."""
+"""Variables with which a user binds Open MPI's ranks to cores. If neither is set, binding is disabled: Open MPI 4 would
+give each of two ranks one core for all its threads, and the same cores to two runs. MPICH does not bind by default.
+"""
 
 
 def find_mpiexec() -> Path:
@@ -49,13 +50,13 @@ def check_mpiexec(ranks: int, *, tolerant: bool) -> None:
 
 
 def command(mpiexec: Path, ranks: int, program: Sequence[str], *, tolerant: bool = False) -> list[str]:
-    """Return the command line that starts ``ranks`` ranks of a program on this machine, for either MPI library.
+    """Return the command that starts ``ranks`` ranks of a program on this machine, for MPICH or Open MPI.
 
     Args:
         mpiexec: the library's launcher.
-        ranks: how many.
+        ranks: the number of ranks.
         program: the command line of each rank.
-        tolerant: whether the other ranks go on when one dies.
+        tolerant: whether the other ranks continue when one dies.
     """
     try:
         answer = subprocess.run([mpiexec, "--version"], capture_output=True, text=True, check=False, timeout=60)
@@ -76,7 +77,7 @@ def command(mpiexec: Path, ranks: int, program: Sequence[str], *, tolerant: bool
 
 
 def outside(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return an environment without the variables in which a surrounding launcher or SLURM step describes its ranks."""
+    """Return an environment without the rank variables of an enclosing launcher or SLURM step."""
     return {
         key: value
         for key, value in environ.items()
@@ -85,7 +86,7 @@ def outside(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def environment(ranks: int) -> dict[str, str]:
-    """Return the ranks' environment: with threads per rank and the terminal's width, without an outer SLURM step."""
+    """Return the ranks' environment: with the thread count and the terminal width, without an enclosing SLURM step."""
     env = outside(os.environ)
     env.setdefault("OMP_NUM_THREADS", str(max(1, cpu_cores() // ranks)))
     env[OUR_LAUNCHER] = str(ranks)
@@ -94,7 +95,7 @@ def environment(ranks: int) -> dict[str, str]:
 
 
 def _terminal() -> str:
-    """Return the width of the terminal that shows the output, and its device if it has a name; "0": there is none."""
+    """Return the width of the output terminal, followed by its device name if it has one; "0" without a terminal."""
     if sys.stdout is None or not sys.stdout.isatty():
         return "0"
     device = ""
@@ -104,23 +105,23 @@ def _terminal() -> str:
 
 
 class Ended(NamedTuple):
-    """Outcome of the ranks."""
+    """How the launched ranks ended."""
 
     code: int
-    """The exit code of the first that failed, as mpiexec gives it; 128 + n for a signal."""
+    """The exit code of the first rank that failed, as mpiexec reports it; 128 + n for signal n."""
     asked: bool
-    """Whether they were asked to stop."""
+    """Whether a stop was requested."""
     twice: bool = False
-    """Whether Ctrl-C came twice: they were then ended at once."""
+    """Whether Ctrl-C was pressed twice, which kills the ranks immediately."""
     said: str = ""
-    """The end of their output on standard error, as it came here."""
+    """The end of their standard error, as this process received it."""
 
 
 def launch(ranks: int, program: Sequence[str], stop: StopRequest, *, tolerant: bool = False) -> Ended:
-    """Start ranks of a program, and wait for them. Nothing is started if a stop was requested before.
+    """Launch the ranks of a program, and wait for them. Nothing is launched if a stop has already been requested.
 
-    SIGTERM, SIGUSR1, SIGUSR2 and Ctrl-C reach every rank. If this process dies for any reason, the ranks die, too: the
-    kernel signals mpiexec, and its death ends them.
+    SIGTERM, SIGUSR1, SIGUSR2 and Ctrl-C reach every rank. If this process dies for any reason, so do the ranks: the
+    kernel signals mpiexec, and its death terminates them.
     """
     line = command(find_mpiexec(), ranks, program, tolerant=tolerant)
     asked = False
@@ -136,7 +137,7 @@ def launch(ranks: int, program: Sequence[str], stop: StopRequest, *, tolerant: b
         else:
             child.send_signal(signal.SIGUSR1)
 
-    # Signals wait while mpiexec is being started: none is lost between the old handlers and the new.
+    # Block signals while mpiexec starts, so that none is lost between the old handlers and the new ones.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
     try:
         if stop.requested:
@@ -165,7 +166,7 @@ def launch(ranks: int, program: Sequence[str], stop: StopRequest, *, tolerant: b
 
 
 def _start(line: Sequence[str], env: dict[str, str]) -> subprocess.Popen[bytes]:
-    """Start mpiexec in a process group of its own: a Ctrl-C then reaches the ranks once, through this process."""
+    """Start mpiexec in its own process group, so that Ctrl-C reaches the ranks only once, through this process."""
     here = os.getpid()
 
     def prepare() -> None:
@@ -173,13 +174,13 @@ def _start(line: Sequence[str], env: dict[str, str]) -> subprocess.Popen[bytes]:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
 
     pipe = subprocess.PIPE
-    return subprocess.Popen(line, env=env, stdout=pipe, stderr=pipe, preexec_fn=prepare, process_group=0)  # noqa: PLW1509 - prctl has no other door
+    return subprocess.Popen(line, env=env, stdout=pipe, stderr=pipe, preexec_fn=prepare, process_group=0)  # noqa: PLW1509 - needed for prctl
 
 
 def _pass_on(pipe: IO[bytes], out: TextIO | None, keep: list[bytes]) -> None:
-    """Copy the ranks' output to this process's output, as long as that can be written, and keep the end of it.
+    """Copy the ranks' output to `out` for as long as it is writable, and keep the last reads in `keep`.
 
-    MPICH's mpiexec dies if it cannot write its output (``| head``, a full disk), and the ranks with it.
+    MPICH's mpiexec dies if it cannot write its output (``| head``, a full disk), and takes the ranks with it.
     """
     descriptor = None
     with contextlib.suppress(OSError, ValueError, AttributeError):  # closed, or not a file

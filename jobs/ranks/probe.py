@@ -1,7 +1,7 @@
-"""Ask another process, with a time limit.
+"""Run a command with a timeout, and the small Python programs with which ``doctor`` probes a machine.
 
-Each question about a machine has a process of its own: importing torch takes seconds, importing mpi4py starts MPI, a
-broken installation of either ends the process, and a dead file server or scheduler does not answer at all.
+Each probe runs in its own process: importing torch takes seconds, importing mpi4py initializes MPI, a broken
+installation of either crashes the process, and a dead file server or scheduler never responds.
 """
 
 import contextlib
@@ -41,7 +41,7 @@ print(json.dumps({"library": library, "standard": MPI.Get_version(), "level": le
                   "cuda": cuda_aware(MPI.__file__)}))
 """
 
-# One write of one short line: the lines of two ranks never mix.
+# One write of one short line, so that the lines of two ranks never interleave.
 RANK: Final = """
 from mpi4py import MPI
 os.write(1, json.dumps({"rank": MPI.COMM_WORLD.rank, "size": MPI.COMM_WORLD.size}).encode() + b"\\n")
@@ -105,24 +105,24 @@ print(json.dumps(found))
 
 @dataclass(frozen=True)
 class Answer:
-    """The answer of another process."""
+    """The result of a subprocess."""
 
     ok: bool
-    """Whether it ended in time with exit code 0."""
+    """Whether it exited with code 0 before the timeout."""
     out: str
     problem: str
-    """The reason if it is not ok: the last line it wrote, or that it did not start or end."""
+    """Why it is not ok: its last line of output, or a note that it did not start or finish."""
     err: str = ""
-    """Standard error, also if it is ok."""
+    """Standard error, even on success."""
 
 
 def python(program: str, limit_s: int) -> list[str]:
-    """Return the command line of a small Python program, which ends itself at the time limit."""
+    """Return the command that runs a small Python program, which kills itself after `limit_s` seconds."""
     return [sys.executable, "-c", _PRELUDE.format(limit=limit_s) + program]
 
 
 def ask(line: Sequence[str | os.PathLike[str]], limit_s: float, env: Mapping[str, str] | None = None) -> Answer:
-    """Run a command line to its end. At the time limit, end it and all that it started."""
+    """Run a command, and capture its output. On timeout, kill it and every process that it started."""
     try:
         child = subprocess.Popen(
             line,
@@ -148,7 +148,7 @@ def ask(line: Sequence[str | os.PathLike[str]], limit_s: float, env: Mapping[str
 
 
 def _end(child: "subprocess.Popen[str]") -> None:
-    """Send SIGTERM, so that mpiexec ends its ranks, then SIGKILL. A process stuck in the kernel is left behind."""
+    """Send SIGTERM, so that mpiexec stops its ranks, then SIGKILL. A process stuck in the kernel is left behind."""
     for number in (signal.SIGTERM, signal.SIGKILL):
         with contextlib.suppress(ProcessLookupError):
             os.killpg(child.pid, number)

@@ -1,9 +1,9 @@
-"""``structlearn.train``: a run from a script or a notebook, in processes of its own.
+"""``structlearn.train``: train a run from a script or a notebook, in separate processes.
 
-python -m structlearn.jobs.ranks.script PID CONFIG RANKS PROGRESS     is the process that the call starts
+python -m structlearn.jobs.ranks.python_api PID CONFIG RANKS PROGRESS     is the subprocess that the call starts
 
-The user's process neither loads MPI nor changes its signal handlers. It checks the configuration, shows what the run
-prints, and reads the result from the run's folder.
+The caller's process neither loads MPI nor changes its signal handlers. It validates the configuration, shows the run's
+output, and reads the result from the run's folder.
 """
 
 import codecs
@@ -30,7 +30,7 @@ from structlearn.jobs.ranks.launch import outside
 from structlearn.jobs.ranks.train import over, result, start
 
 _KEPT: Final = 1 << 16
-"""Characters of the output in which an error is looked for."""
+"""Number of characters at the end of the output that are searched for an error message."""
 
 
 def train(
@@ -47,25 +47,25 @@ def train(
         summary = structlearn.train("digits.yaml", ranks=2, epochs=3, **{"optimizer.lr": 0.1})
         print(summary["test_accuracy"])
 
-    The run has processes of its own, which find the modules that this one finds. Called again with the same
-    configuration, it goes on where it was stopped. If this process is killed, the run stops at a checkpoint.
+    Training runs in separate processes, which can import the same modules as the caller. Calling it again with the same
+    configuration resumes the run. If the calling process is killed, the run stops at a checkpoint.
 
     Args:
         config: the configuration, as a dict or as the path of a YAML file; None: all defaults.
         ranks: number of MPI ranks on this machine.
         progress: what to show while training: auto (a bar on a terminal and lines elsewhere), bar, plain or none.
-        **keys: keys of the configuration that replace those in `config`, also dotted ones. As on the command line, a
-            section is replaced whole.
+        **keys: configuration keys, possibly dotted, that override those in `config`. As on the command line, a section
+            is replaced as a whole.
 
     Returns:
         The JSON object of ``structlearn train --json``: `state`, `test_accuracy`, `run_dir` and more; and `record`, the
         path of the run's record.
 
     Raises:
-        ConfigError: the configuration is wrong; nothing has been started.
+        ConfigError: the configuration is invalid; nothing has been started.
         RunError: the run has failed.
-        KeyboardInterrupt: Ctrl-C, or a notebook's stop button. The run has written a checkpoint; the second time, it
-            has ended at once.
+        KeyboardInterrupt: Ctrl-C, or a notebook's stop button. The run has written a checkpoint, unless a second
+            interrupt killed it.
     """
     _check_alone()
     if not isinstance(ranks, int) or isinstance(ranks, bool) or ranks < 1:
@@ -81,7 +81,7 @@ def train(
 
 
 def _check_alone() -> None:
-    """Raise ConfigError in a process that is a rank itself."""
+    """Raise ConfigError if this process is itself a rank."""
     if OUR_LAUNCHER in os.environ:
         raise ConfigError(
             "structlearn.train was called by a rank of a run, which has imported the script that starts runs; put the "
@@ -97,7 +97,7 @@ def _check_alone() -> None:
 
 
 def _values(config: Mapping[str, Any] | str | Path | None, keys: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the plain values of a configuration, with those of single keys on top."""
+    """Return the plain values of a configuration, with `keys` applied as overrides."""
     if isinstance(config, Mapping):
         values = _plain(config)
     elif config is None or isinstance(config, str | Path):
@@ -110,7 +110,7 @@ def _values(config: Mapping[str, Any] | str | Path | None, keys: Mapping[str, An
 
 
 def _plain(value: Any) -> Any:
-    """Return a value as YAML has it: paths, functions and classes by name, and what numpy has as Python has it."""
+    """Convert a value to YAML's types: paths, functions and classes become names, numpy values become Python's."""
     match value:
         case Mapping():
             return {key: _plain(each) for key, each in value.items()}
@@ -129,7 +129,7 @@ def _plain(value: Any) -> Any:
 
 
 def _run(run_dir: Path, ranks: int, progress: str) -> dict[str, Any]:
-    """Train the run that is frozen in a folder, and return its summary."""
+    """Train the run whose configuration is frozen in a folder, and return its summary."""
     began = time.time()
     options = [str(os.getpid()), str(run_dir / CONFIG), str(ranks), progress]
     code, interrupts, said = _follow([sys.executable, "-m", __name__, *options], _environment(ranks))
@@ -151,17 +151,17 @@ def _run(run_dir: Path, ranks: int, progress: str) -> dict[str, Any]:
 
 
 def _environment(ranks: int) -> dict[str, str]:
-    """Return the environment of the run: its processes find the modules that are found here, in the same order."""
+    """Return the run's environment, in which its processes have the same import path as this one."""
     path = os.pathsep.join(os.path.abspath(folder) for folder in sys.path)  # noqa: PTH100 - an empty text is this folder
     return outside(os.environ) | {"PYTHONPATH": path, "PYTHONSAFEPATH": "1", OUR_LAUNCHER: str(ranks)}
 
 
 def _follow(program: list[str], environment: Mapping[str, str]) -> tuple[int, int, str]:
-    """Run a program and show its output. Return its exit code, how often it was interrupted, and the output's end.
+    """Run a program and show its output. Return its exit code, the number of interrupts, and the end of its output.
 
-    On a terminal, the program writes to standard output itself, so that it can draw a progress bar. A notebook shows
-    only what this process writes. The program has a process group of its own: a Ctrl-C in a terminal would reach it
-    besides the signal that is sent here.
+    On a terminal, the program writes to standard output directly, so that it can draw a progress bar. A notebook shows
+    only what this process writes. The program gets its own process group; otherwise a terminal's Ctrl-C would reach it
+    in addition to the signal sent from here.
     """
     pipe = subprocess.PIPE
     direct = sys.stdout is sys.__stdout__
@@ -181,13 +181,13 @@ def _follow(program: list[str], environment: Mapping[str, str]) -> tuple[int, in
             except KeyboardInterrupt:
                 interrupts += 1
                 child.send_signal(signal.SIGTERM if interrupts == 1 else signal.SIGKILL)
-            except BaseException:  # the output cannot be written, say
+            except BaseException:  # for example, the output cannot be written
                 child.terminate()
                 raise
 
 
 def main() -> int:
-    """Train as the command line does, until the process ends that has started this one."""
+    """Train as the command line does, and stop if the parent process exits."""
     parent, config, ranks, progress = sys.argv[1:]
     end_with_parent(int(parent), signal.SIGTERM)
     try:

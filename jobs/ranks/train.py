@@ -1,4 +1,4 @@
-"""``structlearn train``: check everything first, then train in this process, start ranks, or join those there are."""
+"""``structlearn train``: validate first, then train in this process, launch ranks, or join those of a launcher."""
 
 import json
 import sys
@@ -34,7 +34,7 @@ from structlearn.jobs.ranks.launch import check_mpiexec, launch
 from structlearn.jobs.ranks.watch import LocalRanks
 
 ENDING_S: Final = 60.0
-"""Seconds that the other ranks may take to end after the first, at least: torch and MPI are slow on a busy machine."""
+"""Minimum seconds that the other ranks get to exit after the first one: torch and MPI are slow on a busy machine."""
 
 
 def start(
@@ -49,12 +49,12 @@ def start(
 ) -> int:
     """Train one run; return its exit code. Raises ConfigError before any rank starts."""
     if print_schema:
-        print(json.dumps(schema(), indent=2))  # noqa: T201 - the answer
+        print(json.dumps(schema(), indent=2))  # noqa: T201 - the output
         return 0
     if print_config:
         _print_config(configured(values_in(path, overrides)), ranks)
         return 0
-    with StopRequest(last=True) as stop:  # from now on a signal means: stop where the run can go on later
+    with StopRequest(last=True) as stop:  # from here on, a signal stops the run at a checkpoint
         launcher = promise()
         try:
             return _start(path, overrides, launcher, ranks, stop, progress=progress, as_json=as_json)
@@ -69,8 +69,8 @@ def start(
 
 
 def _print_config(config: Config, ranks: int | None) -> None:
-    """Print a configuration, then check it as ``submit`` does: the devices may be those of another machine."""
-    print(to_yaml(config), end="", flush=True)  # noqa: T201 - the answer
+    """Print a configuration, then check it as ``submit`` does, without devices: it may be meant for another machine."""
+    print(to_yaml(config), end="", flush=True)  # noqa: T201 - the output
     _check_ranks(ranks)
     check(config, None, ranks or 1)
     if not over(Path(config.run_dir)):
@@ -130,19 +130,19 @@ def _start(
 
 
 def _say_start(config: Config, ranks: int, out: TextIO | None, *, defaults: bool) -> None:
-    """Print a line before torch and MPI are loaded, which takes seconds."""
+    """Print a first line before torch and MPI are imported, which takes seconds."""
     if defaults:
         say(f"no configuration is given: {config.model.name} on {config.data.name}, with all defaults", out)
     say(f"{config.run_dir}: starting {f'{ranks} ranks' if ranks > 1 else 'one rank'} ...", out)
 
 
 def over(run_dir: Path) -> bool:
-    """Return whether the run is done and has no checkpoint left: to start it anew would cost its record."""
+    """Return whether the run is done and has no checkpoint left. Restarting it would overwrite its record."""
     return read_status(run_dir).get("state") == "done" and (run_dir / RECORD).exists() and not resumable(run_dir)
 
 
 def result(run_dir: Path) -> dict[str, Any]:
-    """Return the result of a run from its status; the keys are those of ``summarise``."""
+    """Return the summary of a run from its status file, with the keys of ``structlearn train --json``."""
     status = read_status(run_dir)
     elsewhere = {"state", "epoch", "epochs", "step", "run_id", "host", "pid", "started", "heartbeat"}
     about = {key: value for key, value in status.items() if key not in elsewhere}
@@ -151,7 +151,7 @@ def result(run_dir: Path) -> dict[str, Any]:
 
 
 def _check_unchanged(config: Config) -> None:
-    """Raise ConfigError if a run is to go on with other values, but has no checkpoint to go on from."""
+    """Raise ConfigError if the configuration has changed, but the run has no checkpoint to resume from."""
     before = frozen(Path(config.run_dir))
     if before is not None and (changed := changes(before, config)):
         raise ConfigError(
@@ -161,7 +161,7 @@ def _check_unchanged(config: Config) -> None:
 
 
 def _say_over(run_dir: Path, *, as_json: bool) -> None:
-    """Print the result of a run that was done before."""
+    """Print the result of a finished run that has no checkpoint left."""
     say(
         f"{run_dir}: the run is done, and has no checkpoint any more; its record stays as it is. To train it anew, "
         f"give another run_dir",
@@ -172,7 +172,7 @@ def _say_over(run_dir: Path, *, as_json: bool) -> None:
 
 
 def _say_done(config: Config, *, progress: str, as_json: bool) -> None:
-    """Print the result of a sealed run, as its ranks did."""
+    """Print the result of a run that is marked as done, as its ranks did."""
     from structlearn.hpc.reporting.closing import conclude
 
     summary = result(Path(config.run_dir)) | {"run_dir": config.run_dir}
@@ -194,7 +194,7 @@ def _check_installed(config: Config, ranks: int) -> None:
 
 
 def _say_again(run_dir: Path, status: dict[str, Any], said: str, first: str) -> None:
-    """Print the ranks' last error if mpiexec lost it, and the rank that was lost if the ranks could not know it."""
+    """Print the ranks' last error if mpiexec dropped it, and name the lost rank if the others could not."""
     error, code = status["error"], status["exit_code"]
     if error.partition("\n")[0] not in said:  # MPICH's mpiexec drops what it has not read when a rank ends it
         say(f"structlearn: {error}", sys.stderr)
@@ -205,7 +205,7 @@ def _say_again(run_dir: Path, status: dict[str, Any], said: str, first: str) -> 
 
 
 def _note_end(run_dir: Path, state: str, error: str, code: int, patience_s: float = 3.0) -> None:
-    """Write how the ranks ended, unless another run holds the folder. Killed ranks need a moment to release it."""
+    """Write the final status, unless another run holds the folder. Killed ranks take a moment to release it."""
     until = time.monotonic() + patience_s
     while locked(run_dir):
         if time.monotonic() > until:
@@ -215,17 +215,17 @@ def _note_end(run_dir: Path, state: str, error: str, code: int, patience_s: floa
 
 
 def _launch(ranks: int, program: Sequence[str], run_dir: Path, stop: StopRequest, patience_s: float | None) -> int:
-    """Start the ranks; return the documented exit code. If `patience_s` is None, the others go on when one is lost.
+    """Launch the ranks; return the documented exit code. If `patience_s` is None, they continue when one is lost.
 
-    The exit code of mpiexec alone is not reliable. It may come from a rank that was ended because another failed, or
-    from a signal (2 for Ctrl-C), or be 0 for ranks that mpiexec cleaned up. The status in the run's folder says what
-    happened.
+    The exit code of mpiexec alone is not reliable. It may come from a rank that was killed because another failed, or
+    from a signal (2 for Ctrl-C), or be 0 after mpiexec has cleaned up the ranks. The status file in the run's folder
+    says what happened.
     """
     began = time.time()
     with LocalRanks(run_dir, ranks, patience_s) as first:
         code, asked, twice, said = launch(ranks, program, stop, tolerant=patience_s is None)
     status = read_status(run_dir)
-    if status.get("heartbeat", 0) >= began:  # what the ranks themselves said comes first
+    if status.get("heartbeat", 0) >= began:  # the ranks' own status takes precedence
         if "exit_code" in status:
             _say_again(run_dir, status, said, str(first))
             return int(status["exit_code"])
@@ -242,10 +242,10 @@ def _launch(ranks: int, program: Sequence[str], run_dir: Path, stop: StopRequest
         say(f"structlearn: interrupted twice, ended without a checkpoint; {remedy}", sys.stderr)
         return 130
     message = f"{first} was ended by a signal (mpiexec returned {code}): killed, out of memory, or as said above"
-    if asked:  # ranks that are still starting cannot do more than end
+    if asked:  # ranks that are still starting just exit
         message = "stopped while the ranks were starting"
     code = STOPPED if goes_on or asked else 1
-    if status.get("state") != "done":  # a run that is done stays done, whatever becomes of a second start
+    if status.get("state") != "done":  # a finished run stays done, whatever happens to a second launch
         _note_end(run_dir, "stopped" if code == STOPPED else "failed", message, code)
     say(f"structlearn: {message}; {remedy}{'' if asked else f'. {IF_OUT_OF_MEMORY}'}", sys.stderr)
     return code

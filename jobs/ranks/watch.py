@@ -1,4 +1,4 @@
-"""Watch the processes of the local ranks: find the first that ended, and leave none behind."""
+"""Monitor the processes of local ranks: find out which exited first, and leave none behind."""
 
 import contextlib
 import math
@@ -20,18 +20,18 @@ END_S: Final = 10.0
 
 
 class LocalRanks:
-    """Context manager that leaves no rank alive. Its text names the rank that ended first, and what it was doing.
+    """Context manager that leaves no rank alive. ``str()`` names the rank that exited first, and what it was doing.
 
-    When a signal ends a rank, mpiexec ends the others at the same moment, and does not say which was first. MPICH's
-    mpiexec prints a process number, but always that of the first rank (5.0.2). The kernel reports the end of a process
-    to all that hold it open, as soon as it tells the parent. A rank that mpiexec then kills takes some milliseconds to
-    end, because it frees its memory first. mpiexec does not wait for that. This class does: otherwise the same command,
-    run again at once, would find a device that is still full.
+    When a signal kills a rank, mpiexec kills the others at the same moment, and does not report which was first.
+    MPICH's mpiexec prints a process id, but always that of the first rank (5.0.2). The kernel, however, notifies every
+    holder of a pidfd as soon as it notifies the parent. A rank that mpiexec then kills takes some milliseconds to exit,
+    because it frees its memory first. mpiexec does not wait for that, but this class does: otherwise an immediate rerun
+    would find the device still full.
 
     Args:
-        run_dir: the run's folder: each rank writes its process id there.
-        ranks: how many.
-        patience_s: how much later than the first the others may end; None: they go on if one is lost.
+        run_dir: the run's folder, where each rank writes its process id.
+        ranks: the number of ranks.
+        patience_s: how long the others may outlive the first before they are killed; None lets them continue.
     """
 
     def __init__(self, run_dir: Path, ranks: int, patience_s: float | None = None) -> None:
@@ -40,7 +40,7 @@ class LocalRanks:
         self._over = threading.Event()
         self._first: list[int] = []
         self._open: dict[int, int] = {}
-        """Ranks by the descriptor of their process."""
+        """Maps the pidfd of each rank's process to its rank."""
         self._thread = threading.Thread(target=self._watch, name="first to end", daemon=True)
 
     def __enter__(self) -> Self:
@@ -78,7 +78,7 @@ class LocalRanks:
         while not self._over.is_set():
             if len(self._open) < self._ranks:
                 self._look(poll)
-            if time.monotonic() > late:  # mpiexec would wait for ever for one that has stopped
+            if time.monotonic() > late:  # mpiexec would wait forever for a suspended rank
                 self._end()
             if self._first:
                 self._over.wait(LOOK_S)
@@ -89,7 +89,7 @@ class LocalRanks:
                     late = time.monotonic() + self._patience_s
 
     def _look(self, poll: "select.poll") -> None:
-        """Open the processes of ranks that have sent a heartbeat in this start."""
+        """Open pidfds for the ranks that have written a heartbeat since this launch."""
         for sign in signs(self._run_dir):
             if sign["heartbeat"] < self._began or sign["rank"] in self._open.values() or sign["host"] != HOST:
                 continue

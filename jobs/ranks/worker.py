@@ -1,7 +1,7 @@
-"""Start commands; a process that has loaded torch starts ours as forks of itself, which saves them seconds.
+"""Start subprocesses, as forks of a process that has already imported torch where possible, which saves seconds each.
 
-Each run still has a process of its own, and so has no way to disturb a later one. The worker only imports: it computes
-nothing, and neither MPI nor a GPU's driver is started in it, for these do not survive a fork.
+Each run still has its own process, so it cannot disturb a later one. The fork server only imports modules: it computes
+nothing, and initializes neither MPI nor a GPU driver, because these do not survive a fork.
 """
 
 import contextlib
@@ -24,17 +24,17 @@ from structlearn.hpc.process import set_up
 from structlearn.hpc.signals import SIGNALS, end_with_parent
 
 LOOK_S: Final = 0.02
-"""Seconds between two looks at a process that may have ended."""
+"""Seconds between two checks of whether a child has exited."""
 _OURS: Final = ("structlearn.jobs", "structlearn.jobs.clusters.runner")
 _LATE: Final = ("rich.console", "rich.table")
 """Modules that a run imports when it ends."""
 _DRIVERS: Final = ("/dev/nvidia", "/dev/dxg", "/dev/kfd")
 _loaded: Final[dict[str, int | None]] = {}
-"""The files of this process's modules, with the times of their last change; empty if it is no worker."""
+"""Modification times of the files of all loaded modules; empty if this process is not a fork server."""
 
 
 def load(threads: int) -> None:
-    """Make this process a worker for runs with so many threads. Where it cannot be one, commands start anew."""
+    """Make this process a fork server for runs with `threads` threads. If it cannot be one, commands start normally."""
     if sys.platform != "linux" or built_for() == "hip":  # ROCm may choose its devices as early as it is loaded
         return
     began = time.time_ns()
@@ -42,7 +42,7 @@ def load(threads: int) -> None:
     compiler = () if cuda_devices() else ("torch._dynamo",)  # tracing a network needs it, but it may look for GPUs
     try:
         set_up("structlearn.hpc.rank", "structlearn.jobs.cli", "structlearn.jobs.ranks.train", *_LATE, *compiler)
-    except Exception as error:  # noqa: BLE001 - each run will meet it, too, and says so where the user looks
+    except Exception as error:  # noqa: BLE001 - each run hits it too, and reports it in its own log
         say(f"torch cannot be loaded here ({error}): each run tries for itself", sys.stdout)
         return
     if any(target.startswith(_DRIVERS) for target in _open().values()):
@@ -51,27 +51,27 @@ def load(threads: int) -> None:
     files = (getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values()))
     found = {file: _changed(file) for file in files if isinstance(file, str)}
     new = {file for file, when in found.items() if began <= (when or 0) <= time.time_ns()}
-    if not any("structlearn" in file for file in new):  # else: perhaps changed after its import
+    if not any("structlearn" in file for file in new):  # otherwise it may have changed since its import
         # torch 2.6 writes a module as it loads, and the first fork that ends removes it.
         _loaded.update({file: when for file, when in found.items() if file not in new})
 
 
 class Fork:
-    """A child of this process, with the methods of :class:`subprocess.Popen` that jobs need."""
+    """A forked child, with the subset of :class:`subprocess.Popen`'s interface that jobs need."""
 
     def __init__(self, pid: int, line: Sequence[str]) -> None:
         self.pid, self._line = pid, line
         self.returncode: int | None = None
 
     def poll(self) -> int | None:
-        """Return the exit code, or minus the signal that has ended the process; None while it runs."""
+        """Return the exit code, or the negated number of the fatal signal; None while the process is running."""
         if self.returncode is None:
             pid, status = os.waitpid(self.pid, os.WNOHANG)
             self.returncode = os.waitstatus_to_exitcode(status) if pid else None
         return self.returncode
 
     def wait(self, timeout: float) -> int:
-        """Return the exit code. Raises subprocess.TimeoutExpired after so many seconds."""
+        """Return the exit code. Raises subprocess.TimeoutExpired after `timeout` seconds."""
         until = time.monotonic() + timeout
         while (code := self.poll()) is None:
             if time.monotonic() > until:
@@ -91,14 +91,14 @@ Child = subprocess.Popen[bytes] | Fork
 def start(
     line: Sequence[str], env: Mapping[str, str] | None, output: IO[bytes], *, keep: Collection[int] = (), bound: bool
 ) -> Child:
-    """Start a command. It starts anew if code has changed since the worker loaded it: no run mixes two versions.
+    """Start a command. If any loaded module has changed on disk, it is not forked, so that no run mixes two versions.
 
     Args:
         line: the command.
-        env: its environment; None: that of this process.
-        output: the file for both of its outputs.
-        keep: descriptors that it inherits.
-        bound: whether it is killed when this process ends.
+        env: its environment; None inherits this process's.
+        output: the file for its standard output and standard error.
+        keep: file descriptors that it inherits.
+        bound: whether it is killed when this process exits.
     """
     here = os.getpid()
 
@@ -110,18 +110,18 @@ def start(
     if not (ours and _loaded and all(_changed(file) == when for file, when in _loaded.items())):
         return subprocess.Popen(
             line, env=env, stdin=subprocess.DEVNULL, stdout=output, stderr=output, pass_fds=keep,
-            preexec_fn=bind,  # noqa: PLW1509 - prctl has no other door
+            preexec_fn=bind,  # noqa: PLW1509 - needed for prctl
         )  # fmt: skip
     sys.stdout.flush()
     sys.stderr.flush()
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)  # the child must not note one with this process's handler
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)  # the child must not run the parent's handlers
     try:
         if pid := os.fork():
             return Fork(pid, line)
         try:
             bind()
             _begin_anew(dict(os.environ if env is None else env), output.fileno(), keep)
-            # Python ends as ever, with handlers of atexit and open files, but never returns to the parent's callers.
+            # Exit normally (atexit handlers, flushed files), but never return into the parent's call stack.
             ctypes.pythonapi.Py_Exit(_run(line[2:]))
         finally:
             os._exit(1)
@@ -130,7 +130,7 @@ def start(
 
 
 def _begin_anew(env: dict[str, str], output: int, keep: Collection[int]) -> None:
-    """Give up what a new program would not inherit. Above all descriptors: they hold the parent's locks."""
+    """Drop the state that exec would drop, above all the file descriptors, which hold the parent's locks."""
     for place, descriptor in enumerate((os.open(os.devnull, os.O_RDONLY), output, output)):
         os.dup2(descriptor, place)
     for descriptor in _open().keys() - {0, 1, 2, *keep}:
@@ -159,7 +159,7 @@ def _run(words: Sequence[str]) -> int:
 
 
 def _open() -> dict[int, str]:
-    """Return the descriptors of this process, and what they lead to."""
+    """Return this process's open file descriptors and their targets."""
     found = {}
     for path in list(Path("/proc/self/fd").iterdir()):
         with contextlib.suppress(FileNotFoundError):  # that of the listing itself

@@ -1,1 +1,1 @@
-"""The runs of a sweep: their list, their folder and their states."""
+"""Sweeps: expanding a sweep file into runs, the sweep's folder, run states, and successive halving."""

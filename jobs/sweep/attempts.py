@@ -1,7 +1,7 @@
-"""The history of a run's starts, in its folder: when, in which job, and how each ended.
+"""The attempt log in a run's folder, and the rules that decide whether a failed run is restarted.
 
-Rejected: the scheduler's accounting. Some clusters have none, and it does not say in which way a run failed, and how
-far it had come.
+The scheduler's accounting cannot replace it: some clusters have none, and it records neither how a run failed nor how
+far it had progressed.
 """
 
 import json
@@ -15,31 +15,31 @@ from structlearn.hpc.config.folder import append_line
 
 ATTEMPTS: Final = "attempts.jsonl"
 RETRIED: Final = "retried"
-"""Mark in the history: the user has asked for another start, and failures are counted anew."""
+"""Mark in the attempt log: the user has requested another attempt, which resets the failure count."""
 CANCELLED: Final = "cancelled"
-"""Mark in the history: the user has cancelled the run's job, which must not be requeued."""
+"""Mark in the attempt log: the user has cancelled the run, so its job must not be requeued."""
 _DEBUG: Final = re.compile(r"debug-\d+")
-"""Names of jobs with ``--cluster debug``, which do not start a failed run again."""
+"""Matches the job names of ``--cluster debug``, which never restarts a failed run."""
 USAGE: Final = 2
-"""The exit code of a start that found a mistake in its configuration."""
+"""Exit code of an attempt that found its configuration invalid."""
 SAME: Final = 3
-"""Number of equal failures without progress after which a run is not started again."""
+"""Number of identical failures without progress after which a run is no longer restarted."""
 
 
 @dataclass(frozen=True)
 class Attempt:
-    """One start of a run.
+    """One launch of a run, or a mark.
 
     Attributes:
         job: the job's name in the scheduler.
-        began: seconds since 1970.
-        ended: seconds since 1970.
+        began: Unix time of the launch.
+        ended: Unix time of the exit.
         code: the exit code.
-        how: "done", "paused" (at a rung), "stopped" (it was asked to, and can go on), "failed"; or RETRIED, CANCELLED.
-        reason: the first line of the error; empty: no error.
-        place: the newest checkpoint that it left; empty: none.
-        code_version: structlearn's version (:func:`structlearn.jobs.sweep.origin.code_version`).
-        host: the machine that the job began on: it shows failures that only one machine has.
+        how: "done", "paused" (at a rung), "stopped" (on request; it can resume), "failed"; or RETRIED, CANCELLED.
+        reason: the first line of the error; empty if there was none.
+        place: the name of the newest checkpoint afterwards; empty if there was none.
+        code_version: structlearn's version (:func:`structlearn.jobs.sweep.provenance.code_version`).
+        host: the machine that the job started on, which reveals failures specific to one machine.
     """
 
     job: str
@@ -54,12 +54,12 @@ class Attempt:
 
 
 def note(run_dir: Path, attempt: Attempt) -> None:
-    """Add a start to the history. It is on the disk when this returns."""
+    """Append an attempt to the run's log, and sync it to disk."""
     append_line(run_dir / ATTEMPTS, json.dumps(asdict(attempt)))
 
 
 def history(run_dir: Path) -> list[Attempt]:
-    """Return all marks and all starts that have ended, oldest first. A line that a crash cut short is skipped."""
+    """Return all marks and completed attempts, oldest first. A line truncated by a crash is skipped."""
     try:
         lines = (run_dir / ATTEMPTS).read_text(encoding="utf-8").splitlines()
     except OSError:
@@ -76,7 +76,7 @@ def history(run_dir: Path) -> list[Attempt]:
 
 
 def mark(run_dir: Path, how: str) -> None:
-    """Add a mark to the history: RETRIED or CANCELLED."""
+    """Append a mark to the attempt log: RETRIED or CANCELLED."""
     now = time.time()
     note(run_dir, Attempt("", now, now, 0, how))
 
@@ -88,26 +88,26 @@ def cancelled(past: list[Attempt]) -> bool:
 
 
 def given_up(past: list[Attempt]) -> bool:
-    """Return whether a run must not start again: it is hopeless, or its configuration has an error."""
+    """Return whether a run must not be restarted: it has failed repeatedly, or its configuration is invalid."""
     return hopeless(past) or bool(past and past[-1].how == "failed" and past[-1].code == USAGE)
 
 
 def left_out(past: list[Attempt]) -> bool:
-    """Return whether no job starts a run again until the user asks for it."""
+    """Return whether no job will restart a run until the user requests it."""
     once = any(each.how == "failed" and _DEBUG.fullmatch(each.job) for each in past[-1:])
     return once or cancelled(past) or given_up(past)
 
 
 def revive(run_dir: Path) -> None:
-    """Let jobs start a run again that was left out."""
+    """Mark a run as retried if jobs would otherwise skip it."""
     if left_out(history(run_dir)):
         mark(run_dir, RETRIED)
 
 
 def hopeless(past: list[Attempt]) -> bool:
-    """Return whether the last starts failed in the same way at the same checkpoint.
+    """Return whether the last attempts failed with the same error at the same checkpoint.
 
-    Numbers in the reason, such as process ids, may differ.
+    Numbers in the error, such as process ids, may differ.
     """
     last = past[-SAME:]
     return (

@@ -1,4 +1,4 @@
-"""The modules of the user's own that a sweep's runs are trained with, as the sweep's folder knows them."""
+"""Detect edits to the user's custom modules after runs of a sweep have been trained with them."""
 
 import json
 from collections.abc import Sequence
@@ -14,12 +14,12 @@ CODE: Final = "code.json"
 
 
 def edited(folder: SweepFolder, runs: Sequence[Run], *, begun: bool) -> list[str]:
-    """Return the modules that have changed since runs were first trained with them, and note those that are new.
+    """Return the custom modules that changed since runs were first trained with them, and record new modules.
 
     Args:
-        folder: the sweep's, which the caller has locked.
-        runs: the runs that are submitted.
-        begun: whether any run of the sweep has been trained yet; until then, changes do not matter.
+        folder: the sweep's folder, which the caller has locked.
+        runs: the runs being submitted.
+        begun: whether any run of the sweep has trained yet; until then, changes do not matter.
     """
     path, now = folder.own / CODE, sources(run.config for run in runs)
     try:

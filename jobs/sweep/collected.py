@@ -1,18 +1,18 @@
-"""The records of a sweep in one HDF5 file, which is laid out like the sweep's folder.
+"""Write the records of a sweep into one HDF5 file, laid out like the sweep's folder.
 
-/ID/record.h5                       a group: the run's record, copied whole, with its attributes
-/ID/config.yaml, status.json,       texts, one element per line, of each run that has them
+/ID/record.h5                       a group: a complete copy of the run's record, with its attributes
+/ID/config.yaml, status.json,       text datasets, one element per line, for each run that has these files
     attempts.jsonl, inference.json
 /sweep/runs                         a table of all runs, including those without a record: columns of equal length
-/sweep/runs.json, submissions.jsonl texts
+/sweep/runs.json, submissions.jsonl text datasets
 
 A run's group also has the attributes label, state, error, record ("here", "missing" or "unreadable") and reason, and
-sha256 and bytes of the record's file. A packed copy of the records follows the HDF5 part (`hpc/files/packed.py`).
-Functions import h5py when they need it: otherwise every command on a login node would wait for it.
+sha256 and bytes of the record's file. A packed copy of the records follows the HDF5 part.
+h5py is imported inside functions; otherwise every command on a login node would wait for it.
 
-A record keeps its form, its attributes and its checksums. So one reader serves folders and collected files, and its
-frames are equal to the last digit. One table for all runs would need another reader. The file is written here and not
-by `analysis`, because a login node need not have pandas.
+Each record keeps its layout, attributes and checksums. So one reader serves both folders and collected files, and gives
+identical data frames; one table for all runs would need a second reader. The file is written here and not by
+`analysis`, because a login node may not have pandas.
 """
 
 import errno
@@ -42,11 +42,11 @@ MARK: Final = "collected_version"
 VERSION: Final = 1
 TABLE: Final = "runs"
 COMPLETE: Final = ("done", "paused")
-"""States of a run that has trained as far as it was asked to."""
+"""States of a run that has trained as far as requested."""
 INFERENCE: Final = "inference.json"
 _TEXTS: Final = (CONFIG, STATUS, ATTEMPTS, INFERENCE)
 _AT_ONCE: Final = 64
-"""Number of runs whose files are read ahead: on a network file system each waits for a server; records take memory."""
+"""Number of runs whose files are read ahead. Reading ahead hides a file server's latency, but records take memory."""
 _NONE: Final = "no record"
 _DAMAGED: Final = (OSError, RuntimeError, KeyError, ValueError, TypeError)
 """Errors that h5py raises for a damaged file."""
@@ -54,12 +54,12 @@ _DAMAGED: Final = (OSError, RuntimeError, KeyError, ValueError, TypeError)
 
 @dataclass(frozen=True)
 class Part:
-    """A run in the file.
+    """A run's entry in the collected file.
 
     Attributes:
         state: the run's state.
-        record: whether its record is in the file; if not, there is none, or it cannot be read.
-        reason: what is missing, and why; empty: the run is done or paused, and its record is in the file.
+        record: whether its record is in the file, does not exist, or cannot be read.
+        reason: what is missing and why; empty if the run is done or paused and its record is in the file.
     """
 
     state: State
@@ -69,7 +69,7 @@ class Part:
 
 @dataclass(frozen=True)
 class _Files:
-    """The files of a run: its small files, and the bytes of its record (None: there is none)."""
+    """The contents of a run's small text files and of its record (None if there is none)."""
 
     texts: dict[str, bytes]
     record: bytes | None
@@ -77,7 +77,7 @@ class _Files:
 
 
 def is_collected(path: Path) -> bool:
-    """Return whether :func:`write` has made this file."""
+    """Return whether a file was written by :func:`write_collected_file`."""
     try:
         with open_unlocked(path) as file:
             return MARK in file.attrs
@@ -86,19 +86,19 @@ def is_collected(path: Path) -> bool:
 
 
 def write(out: Path, folder: SweepFolder, states: Sequence[State]) -> list[Part]:
-    """Write the file atomically: a reader sees the old one or the new one.
+    """Write the collected file atomically.
 
     Args:
         out: the file; an existing one is replaced.
-        folder: the sweep's folder; nothing in it is changed.
-        states: the states of its runs, in their order. They must be older than this call: a run whose state is done
-            then has its last record.
+        folder: the sweep's folder, which is not modified.
+        states: the states of its runs, in order. They must have been read before this call, so that a run whose state
+            is done has its final record.
 
     Returns:
-        A :class:`Part` for each run.
+        A :class:`CollectedRun` for each run.
 
     Raises:
-        RunError: the file cannot be written. An existing one stays as it was.
+        RunError: the file cannot be written. An existing one is left unchanged.
     """
     from structlearn.hpc.files.hdf5 import new_file
 
@@ -205,15 +205,15 @@ def _put(file: Any, packed: IO[bytes], run_dir: Path, state: State, found: _File
 
 @contextmanager
 def _at_rest(path: Path, content: bytes) -> Iterator[tuple[Any, bytes]]:
-    """Yield (an open record, its bytes): a copy in memory that no process writes to.
+    """Yield (an open record, its bytes) from an in-memory snapshot that no process writes to.
 
-    A run replaces its record in one step. If a process has the file open for writing in HDF5's mode for a single writer
-    and many readers (SWMR), HDF5 itself copies it, and sees each column as it was at one moment. If the writer has not
-    chosen that mode, HDF5 refuses.
+    A run replaces its record atomically. If a process has the file open for writing in HDF5's single-writer,
+    multiple-reader mode (SWMR), HDF5 itself makes the copy, and sees a consistent state of each column. If the writer
+    does not use that mode, HDF5 refuses.
     """
     import h5py
 
-    if content[8:9] >= b"\x03" and content[11:12] != b"\0":  # since HDF5 1.10 files say that they are being written
+    if content[8:9] >= b"\x03" and content[11:12] != b"\0":  # since HDF5 1.10, a flag marks files open for writing
         memory = io.BytesIO()
         with (
             open_unlocked(path, libver="latest", swmr=True) as live,
@@ -228,12 +228,12 @@ def _at_rest(path: Path, content: bytes) -> Iterator[tuple[Any, bytes]]:
 
 
 def _checked(record: Any) -> bytes:
-    """Read the whole record, because HDF5 copies damaged columns as they are. Raises one of _DAMAGED.
+    """Read the whole record, because HDF5 copies damaged columns without checking them. Raises one of _HDF5_ERRORS.
 
-    Numbers are read through h5py's low-level interface: its class Dataset takes longer than a short column's reading.
+    Numbers are read through h5py's low-level interface: creating a Dataset takes longer than reading a short column.
 
     Returns:
-        Its packed copy; empty if it can have none.
+        The record's packed copy; empty if it cannot have one.
     """
     import h5py
     import numpy as np
@@ -264,7 +264,7 @@ def _checked(record: Any) -> bytes:
 
 
 def _reason(state: State, problem: str) -> str:
-    """Return what is missing of a run, and why."""
+    """Return what is missing from a run, and why."""
     why = [problem] if problem else []
     if state.kind not in COMPLETE and not problem:
         why = [f"as far as epoch {state.epoch}" + (f" of {state.epochs}" if state.epochs else "")]
@@ -295,7 +295,7 @@ def _put_table(group: Any, parts: Sequence[Part]) -> None:
 
 
 def _text(text: str) -> Any:
-    """Encode a text as records have it: of fixed length, in UTF-8."""
+    """Encode a string as records store it: fixed-length UTF-8."""
     import numpy as np
 
     return np.bytes_(text.encode())

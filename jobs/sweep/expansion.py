@@ -1,4 +1,4 @@
-"""A sweep file: one configuration, the settings that vary over its runs, and the runs' resources."""
+"""Load a sweep file, validate it, and expand its grid, zip, random search and seeds into runs."""
 
 import difflib
 import hashlib
@@ -33,9 +33,9 @@ from structlearn.methods.options import Count, Natural, Text, section
 
 _Values = dict[Text, Annotated[list[Any], Field(min_length=1)]]
 MAX_RUNS: Final = 100_000
-"""Largest number of combinations that a sweep may have, those that it excludes included."""
+"""Maximum number of combinations in a sweep, including the excluded ones."""
 _TOLD: Final = 3
-"""Number of runs that are named in a problem that many runs have."""
+"""Number of runs listed in the message for a problem that many runs share."""
 
 
 @section
@@ -74,9 +74,9 @@ class Run:
     """One run of a sweep.
 
     Attributes:
-        id: twelve hexadecimal digits: a hash of all that decides the run's result, the number of ranks included. It is
-            the name of the run's folder.
-        label: the settings that vary, such as "lr=0.1 seed=2".
+        id: twelve hexadecimal digits that hash everything that affects the run's result, including the number of ranks.
+            It is the name of the run's folder.
+        label: the run's values of the keys that vary, such as "lr=0.1 seed=2".
         config: the resolved configuration, with the run's own run_dir.
         resources: the run's resources.
     """
@@ -92,11 +92,11 @@ class Expanded:
     """The runs of a sweep file.
 
     Attributes:
-        folder: the sweep's folder. Each run has a folder in it that is named by its id.
-        runs: each run once, in the order in which they start: seed by seed.
-        repeated: number of combinations that gave a run again.
-        earlier: whether runs have the defaults of an earlier version, with which the sweep began.
-        halving: the rule by which poor runs end early, if there is one.
+        folder: the sweep's folder, which contains one folder per run, named by its id.
+        runs: the distinct runs, in the order in which they start: seed by seed.
+        repeated: the number of combinations that duplicated an earlier run.
+        earlier: whether runs use the defaults of the earlier version with which the sweep began.
+        halving: the successive halving rule, if there is one.
     """
 
     folder: Path
@@ -107,10 +107,10 @@ class Expanded:
 
 
 def read(path: Path, overrides: Sequence[str] = ()) -> Expanded:
-    """Return the runs of a sweep file with ``--KEY.SUBKEY VALUE`` overrides, checked as far as this machine can tell.
+    """Return the runs of a sweep file with ``--KEY.SUBKEY VALUE`` overrides, validated as far as this machine can.
 
     Raises:
-        ConfigError: one message for every problem found, with its key and the runs that have it.
+        ConfigError: one message for every problem found, with its key and the affected runs.
     """
     values = meant(with_sections(values_in(path, overrides)))
     own: dict[str, Any] = {key: values.pop(key) for key in OF_SWEEPS if key in values}
@@ -150,9 +150,9 @@ def _as_begun(expand: Callable[[Defaults], Expanded]) -> Expanded:
 
 
 def resources(path: Path | None, overrides: Sequence[str] = ()) -> tuple[Resources, frozenset[str]]:
-    """Return (the section `resources` of a sweep file, the keys that it gives). A `path` of None means no file.
+    """Return (the `resources` section of a sweep file, the keys that it sets). A `path` of None means no file.
 
-    The site's preset fills in what it does not give. Other sections are not checked.
+    The site preset supplies the keys that it does not set. Other sections are not checked.
 
     Raises:
         ConfigError: one message for every problem found.
@@ -171,7 +171,7 @@ def _file(values: Mapping[str, Any]) -> File:
 
 
 def _spelled(sweep: Sweep, values: Mapping[str, Any]) -> Sweep:
-    """Return the section `sweep` with one spelling for each key and value."""
+    """Return the `sweep` section with the spelling of its keys and values normalized."""
     grid, together, random = map(with_sections, (sweep.grid, sweep.zip, dotted(sweep.random)))
     sweep = replace(sweep, grid=grid, zip=together, random=random)
     settings = _drawn(sweep)
@@ -188,7 +188,7 @@ def _drawn(sweep: Sweep) -> list[dict[str, Any]]:
 
 
 def _of_random(sweep: Sweep) -> Iterator[str]:
-    """Yield the mistakes in how a random search goes with the other keys."""
+    """Yield the conflicts between a random search and the other keys of the `sweep` section."""
     if sweep.random and sweep.runs is None:
         yield "sweep.runs: missing; say how many settings are drawn from sweep.random"
     for key in ("runs", "seed"):
@@ -315,7 +315,7 @@ def _identifier(config: Config, ranks: int) -> str:
 
 
 def _told(problems: Mapping[str, Sequence[str]], sweep: Sweep) -> Iterator[str]:
-    """Yield each problem with its runs; of a random search only a few for each key, as each draw has its own."""
+    """Yield each problem with its runs. In a random search every draw has its own message, so only a few per key."""
     often = Counter[str]()
     for problem, whose in problems.items():
         key = problem.partition(":")[0]

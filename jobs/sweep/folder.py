@@ -1,11 +1,11 @@
-"""The folder of a sweep: its runs, and which jobs were made for them.
+"""The folder of a sweep: its list of runs, its submission log and its lock.
 
-ID/                        one folder per run (see structlearn.hpc.config.folder), named by the run's id
-sweep/runs.json            the runs, in their order, with their labels and resources; replaced atomically
-sweep/submissions.jsonl    one line for each submission: which jobs make which runs
-sweep/code.json            a checksum of each module of the user's own (see structlearn.jobs.sweep.code)
-sweep/halving.json         the rule of halving, and the runs' scores at its rungs (see structlearn.jobs.sweep.ladder)
-sweep/halted               there while the whole sweep is cancelled: no run is promoted
+ID/                        one run folder per run, named by the run's id
+sweep/runs.json            the runs in order, with their labels and resources; replaced atomically
+sweep/submissions.jsonl    one line per submission: which jobs train which runs
+sweep/code.json            a checksum of each custom module (see code_changes.py)
+sweep/halving.json         the halving rule, and the runs' scores at its rungs (see halving_state.py)
+sweep/halted               exists while the whole sweep is cancelled: no run is promoted
 sweep/logs/                the output of the jobs, and submitit's files
 """
 
@@ -29,7 +29,7 @@ RUNS: Final = "runs.json"
 SUBMISSIONS: Final = "submissions.jsonl"
 LOGS: Final = "logs"
 PATIENCE_S: Final = 120.0
-"""Seconds to wait for another command's submission; to submit thousands of runs takes seconds."""
+"""Seconds to wait for another command's submission. Submitting thousands of runs takes seconds."""
 
 
 @dataclass(frozen=True)
@@ -46,10 +46,10 @@ class Submission:
     """Jobs that were submitted together.
 
     Attributes:
-        time: seconds since 1970.
+        time: Unix time of the submission.
         cluster: the cluster's name.
-        jobs: the ids of each job's runs, in their order, by the job's name in the scheduler.
-        origin: the code and the environment that it was made with (:func:`structlearn.jobs.sweep.origin.origin`).
+        jobs: maps each job's name in the scheduler to the ids of its runs, in order.
+        origin: the code and environment that submitted them (see provenance.py).
     """
 
     time: float
@@ -89,12 +89,12 @@ class SweepFolder:
 
     @contextlib.contextmanager
     def locked(self, patience_s: float | None = None, give_up: Callable[[], bool] = lambda: False) -> Iterator[None]:
-        """Hold the sweep's lock: only one command at a time submits, so that no run is submitted twice.
+        """Hold the sweep's lock. Only one command submits at a time, so that no run is submitted twice.
 
-        The wait for it ends after `patience_s`, or as soon as `give_up` returns True.
+        Waiting ends after `patience_s`, or as soon as `give_up` returns True.
 
         Raises:
-            RunError: another command does not release the lock in time, or has taken it while this one was suspended.
+            RunError: another command does not release the lock in time, or took it while this one was suspended.
         """
         patience_s = patience_s or PATIENCE_S
         self.own.mkdir(parents=True, exist_ok=True)
@@ -136,14 +136,14 @@ class SweepFolder:
             ) from None
 
     def add(self, runs: Sequence[Run]) -> None:
-        """Add runs to the list. Runs that are known get their new resources."""
+        """Add runs to the list, and update the resources of those already in it."""
         known = self.runs() | {run.id: Planned(run.id, run.label, run.resources) for run in runs}
         entries = {key: {"label": each.label, "resources": asdict(each.resources)} for key, each in known.items()}
         self.logs.mkdir(parents=True, exist_ok=True)
         write_atomically(self.own / RUNS, json.dumps({"runs": entries}) + "\n")
 
     def submissions(self) -> list[Submission]:
-        """Return all submissions, oldest first. A line that a crash cut short is skipped."""
+        """Return all submissions, oldest first. A line truncated by a crash is skipped."""
         try:
             lines = (self.own / SUBMISSIONS).read_text(encoding="utf-8").splitlines()
         except OSError:
@@ -156,5 +156,5 @@ class SweepFolder:
         return found
 
     def note(self, submission: Submission) -> None:
-        """Add a submission. It is on the disk when this returns."""
+        """Append a submission to the log, and sync it to disk."""
         append_line(self.own / SUBMISSIONS, json.dumps(asdict(submission)))

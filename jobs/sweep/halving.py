@@ -1,7 +1,7 @@
-"""Asynchronous successive halving (Li 2020, ASHA): the section ``sweep.halving``, and its rule as a pure function.
+"""Asynchronous successive halving (ASHA, Li 2020): the ``sweep.halving`` section, and the promotion rule.
 
-The rule remembers no decisions: how far runs have come says which were promoted. So it may be changed, runs may be
-added, and a process may die at any moment.
+The rule is a pure function that stores no decisions: a run's progress shows whether it was promoted. So the rule may be
+changed, runs may be added, and a process may die at any moment.
 """
 
 import math
@@ -18,7 +18,7 @@ from structlearn.methods.options import Count, section
 from structlearn.methods.sparsity import ticket
 
 MAX_TRIALS: Final = 20_000
-"""Largest number of runs under halving: jobs decide one at a time, and each decision looks at all runs."""
+"""Maximum number of runs under halving: jobs decide one at a time, and each decision scans all runs."""
 
 
 @section
@@ -69,7 +69,7 @@ class Halving:
 
 
 def losses_differ(configs: Sequence[Config]) -> bool:
-    """Return whether the validation losses of some runs are different measures, so that they cannot be compared."""
+    """Return whether the runs use different loss functions, so that their validation losses are not comparable."""
     measures = [each.loss and (each.loss, getattr(each.data, "standardize_targets", False)) for each in configs]
     return any(each != measures[0] for each in measures)
 
@@ -81,33 +81,33 @@ LOSSES_DIFFER: Final = (
 
 
 def check_count(runs: int) -> None:
-    """Raise ConfigError if so many runs are too many for halving."""
+    """Raise ConfigError if a sweep has too many runs for halving."""
     if runs > MAX_TRIALS:
         raise ConfigError(f"sweep.halving: got {runs:,} runs, and {MAX_TRIALS:,} are allowed; make several sweeps")
 
 
 Score = Sequence[float] | None
-"""Validation accuracy (0 in a regression) and loss; None: the loss is not finite, or not known."""
+"""Validation accuracy (0 in a regression) and loss; None if the loss is unknown or not finite."""
 
 
 @dataclass
 class Trial:
-    """A run that takes part in halving.
+    """A run that takes part in halving. The field names are stored in ``halving.json``.
 
     Attributes:
         id: the run's id.
-        setting: a name that it shares with the runs that differ from it only in their seeds.
-        epochs: number of epochs planned.
-        needs: a name that it shares with the runs that have the same resources.
-        epoch: number of epochs that it had trained when a job last let go of it.
-        until: the epoch up to which a job is to train it; 0: no job has it.
-        done: whether it has ended, perhaps early.
-        out: whether it has failed or is cancelled. No run waits for it.
-        scores: its score at each rung that it has reached, and if it is done, that of its answer.
-        unread: whether its record could not be read. It ranks last until that succeeds.
-        aside: whether the sweep's file no longer has it. It does not compete, and stays at its next rung.
-        loss_column: the column of its record that holds the loss by which it is compared.
-        incomparable: whether that loss decides, but its record lacks it.
+        setting: a key shared by the runs that differ only in their seeds.
+        epochs: the planned number of epochs.
+        needs: a key shared by the runs that have the same resources.
+        epoch: the number of epochs it had trained when a job last released it.
+        until: the epoch up to which a job is to train it; 0 if no job has it.
+        done: whether it has finished, possibly by early stopping.
+        out: whether it has failed or is cancelled. No other run waits for it.
+        scores: its score at each rung that it has reached, followed by that of its selected model if it is done.
+        unread: whether its record could not be read. It ranks last until reading succeeds.
+        aside: whether it was removed from the sweep file. It does not compete, and stays at its next rung.
+        loss_column: the column of its record with the loss by which it is compared.
+        incomparable: whether the ranking depends on that loss, but its record lacks it.
     """
 
     id: str
@@ -125,7 +125,7 @@ class Trial:
     incomparable: bool = False
 
     def score(self, level: int) -> Score:
-        """Return the score at a rung, by its number. An answer's stands for all later rungs, a divergence for all."""
+        """Return the score at rung number `level`. A final score holds for all later rungs, a divergence for all."""
         return self.scores[-1] and self.scores[min(level, len(self.scores) - 1)]
 
 
@@ -139,24 +139,24 @@ class Rung(NamedTuple):
     ranked: list[Setting]
     """Settings with a run that has reached it, best first."""
     promoted: list[Setting]
-    """Settings that go on from it, or have gone on."""
+    """Settings that are promoted from it, or have been."""
 
 
 class Standing(NamedTuple):
-    """The decision of the rule."""
+    """The result of applying the halving rule."""
 
     rungs: list[Rung]
     """All rungs; the last is the end of the longest runs."""
     due: dict[str, int]
-    """Runs that are to train, with the epoch at which they pause: the highest rung first, there the best first."""
+    """Runs that should train, with the epoch at which they pause: highest rung first, and within a rung best first."""
 
 
 def standing(rule: Halving, trials: Iterable[Trial]) -> Standing:
-    """Return which runs are to train, and how far.
+    """Return which runs should train, and up to which epoch.
 
-    A setting goes on from a rung when all its runs have reached it, and it is among the best n // factor of the n
-    settings there. Once no more can come, the best one goes on even if n is smaller than the factor. If some
-    runs cannot be compared, all go on.
+    A setting is promoted from a rung when all its runs have reached it, and it is among the best n // factor of the n
+    settings there. Once no more settings can arrive, the best one is promoted even if n is smaller than the factor. If
+    some runs cannot be compared, all are promoted.
     """
     settings: dict[str, list[Trial]] = {}
     aside = {}
@@ -187,12 +187,12 @@ def standing(rule: Halving, trials: Iterable[Trial]) -> Standing:
 
 
 def _past(setting: Setting, rung: int, following: int) -> bool:
-    """Return whether a setting has gone on from a rung. A run that was left between two rungs competes again."""
+    """Return whether a setting was already promoted from a rung. A run abandoned between two rungs competes again."""
     return any(run.until > rung or run.epoch >= following or (run.done and run.epoch > rung) for run in setting)
 
 
 def _merit(rule: Halving, setting: Setting, level: int) -> tuple[float, float, float, str] | None:
-    """Return what orders settings at a rung, smallest first; None if none of a setting's runs has reached it."""
+    """Return the sort key of a setting at a rung, best first; None if none of its runs has reached the rung."""
     there = [run for run in setting if run.done or level < len(run.scores)]
     if not there:
         return None
@@ -201,9 +201,9 @@ def _merit(rule: Halving, setting: Setting, level: int) -> tuple[float, float, f
 
 
 def mean(setting: Setting, level: int) -> tuple[float, float, float]:
-    """Return the share of a setting's runs at a rung that have diverged, and the others' mean accuracy and loss.
+    """Return the fraction of a setting's runs at a rung that diverged, and the mean accuracy and loss of the others.
 
-    The share is infinite if all runs that are there have failed or are cancelled.
+    The fraction is infinite if all runs at the rung have failed or are cancelled.
     """
     scores = [run.score(level) for run in setting if not run.out and (run.done or level < len(run.scores))]
     finite = list(filter(None, scores))

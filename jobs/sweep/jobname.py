@@ -1,6 +1,6 @@
-"""The name of a SLURM job: 12, 12_3 in an array, and 12_3@beta where there are several clusters.
+"""Names of SLURM jobs: 12, 12_3 in an array, and 12_3@beta at a site with several clusters.
 
-Each cluster counts its jobs by itself, so a number alone may mean two jobs.
+Each cluster numbers its jobs independently, so an id alone may be ambiguous.
 """
 
 from collections.abc import Iterable, Mapping
@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import Final
 
 CLUSTER: Final = "STRUCTLEARN_JOB_CLUSTER"
-"""The environment variable that tells a job the cluster in its name. SLURM_CLUSTER_NAME does not: it is also set where
-names have no cluster, and a federation may start a job on another cluster than the one that took it."""
+"""Environment variable that tells a job the cluster part of its name. SLURM_CLUSTER_NAME cannot serve: it is also set
+where names have no cluster, and a federation may start a job on another cluster than the one that accepted it.
+"""
 
 
 def joined(number: str, cluster: str) -> str:
@@ -18,13 +19,13 @@ def joined(number: str, cluster: str) -> str:
 
 
 def split(name: str) -> tuple[str, str]:
-    """Return (the job as SLURM's commands take it, its cluster or nothing)."""
+    """Return (the job id for SLURM's commands, the cluster or an empty string)."""
     number, _, cluster = name.partition("@")
     return number, cluster
 
 
 def by_cluster(names: Iterable[str]) -> dict[str, list[str]]:
-    """Return the jobs of each cluster, as SLURM's commands take them."""
+    """Return the job ids for SLURM's commands, grouped by cluster."""
     found: dict[str, list[str]] = {}
     for number, cluster in map(split, names):
         found.setdefault(cluster, []).append(number)
@@ -38,7 +39,7 @@ def own(environ: Mapping[str, str]) -> str:
 
 
 def log(logs: Path, name: str) -> Path:
-    """Return the file with the output of a job's batch script. An array with a cluster in its name has a folder."""
+    """Return the output file of a job's batch script. An array whose name includes a cluster has its own folder."""
     number, cluster = split(name)
     folder = logs / joined(number.partition("_")[0], cluster) if cluster else logs
     return folder / f"{number}_0_log.out"

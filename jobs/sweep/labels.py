@@ -1,4 +1,4 @@
-"""Short texts that tell the runs of a sweep apart."""
+"""Short labels that distinguish the runs of a sweep, such as "lr=0.1 seed=2"."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -16,7 +16,7 @@ def labels(every: Sequence[Mapping[str, Any]]) -> list[str]:
 
 
 def _short(keys: Sequence[str]) -> dict[str, str]:
-    """Return a short name for each key: its last word, or the whole key if others have that word, too.
+    """Return a short name for each dotted key: its last component, or the whole key if that would be ambiguous.
 
     A key that ends in `.name` is named by its section.
     """
@@ -31,7 +31,7 @@ def _short(keys: Sequence[str]) -> dict[str, str]:
 
 
 def _texts(values: Sequence[Any]) -> list[str]:
-    """Return a key's values as texts: a section by its name, with its keys if other values have that name, too."""
+    """Format all values of one key. A section is shown by its name, plus its options if the name is not unique."""
     named: dict[str, set[str]] = {}
     for value in values:
         if isinstance(value, Mapping):
@@ -45,7 +45,7 @@ def _texts(values: Sequence[Any]) -> list[str]:
 
 
 def _text(value: Any) -> str:
-    """Return a value as a short text without spaces."""
+    """Format a value as a short string without spaces."""
     if isinstance(value, float):
         return f"{value:g}"
     if isinstance(value, Mapping):

@@ -1,7 +1,7 @@
-"""The state of a sweep's halving, in ``sweep/halving.json``: the rule, and each run's scores at the rungs.
+"""The persistent state of successive halving, in ``sweep/halving.json``: the rule, and each run's scores at the rungs.
 
-It is changed under the sweep's lock, and replaced atomically. Scores are copies from the runs' records, so that a
-decision reads one file, and not thousands. What a killed job has not copied, the next command does.
+It is modified under the sweep's lock, and replaced atomically. Scores are cached from the runs' records, so that a
+decision reads one file instead of thousands. Scores that a killed job did not copy are copied by the next command.
 """
 
 import hashlib
@@ -27,17 +27,17 @@ from structlearn.jobs.sweep.states import State
 
 @dataclass
 class Ladder:
-    """The runs of a sweep that take part in halving, by their ids. Changes are in memory until :meth:`save`."""
+    """The trials of a sweep under halving, by run id. Changes stay in memory until :meth:`save`."""
 
     folder: SweepFolder
     rule: Halving
     trials: dict[str, Trial] = field(default_factory=dict)
     parallel: dict[str, int] = field(default_factory=dict)
-    """`resources.parallel`, by the names of resources (:func:`needs_of`)."""
+    """`resources.parallel` for each :func:`resources_key`."""
 
     @classmethod
     def read(cls, folder: SweepFolder) -> "Ladder | None":
-        """Return a sweep's ladder; None if it has no halving. Raises ConfigError if the file is damaged."""
+        """Load a sweep's halving state; None if it does not use halving. Raises ConfigError if the file is damaged."""
         try:
             values = json.loads(folder.halving.read_bytes())
             trials = {each["id"]: Trial(**each) for each in values["trials"]}
@@ -51,16 +51,16 @@ class Ladder:
             ) from None
 
     def save(self) -> None:
-        """Write the file. The caller locks the folder."""
+        """Write the file. The caller must hold the sweep's lock."""
         values = {"rule": asdict(self.rule), "parallel": self.parallel, "trials": list(map(vars, self.trials.values()))}
         write_atomically(self.folder.halving, json.dumps(values, separators=(",", ":")) + "\n")
 
     def standing(self) -> Standing:
-        """Apply the rule."""
+        """Apply the halving rule to the trials as they are in memory."""
         return standing(self.rule, self.trials.values())
 
     def enrol(self, rule: Halving, runs: Sequence[Run], states: Sequence[State]) -> None:
-        """Let only these runs compete, by a rule that may be new. Raises ConfigError if there are too many."""
+        """Let exactly these runs compete, under a possibly new rule. Raises ConfigError if there are too many."""
         named = {run.id for run in runs}
         check_count(len(self.trials.keys() | named))
         differ = losses_differ([run.config for run in runs])
@@ -82,7 +82,7 @@ class Ladder:
             trial.aside = trial.id not in named
 
     def observe(self, trial: Trial) -> None:
-        """Bring a trial up to date with its folder. Its job lets go of it if it is at its rung, done or out."""
+        """Update a trial from its run folder. Its job releases it if it is at its rung, done, failed or cancelled."""
         run_dir = self.folder.run_dir(trial.id)
         status = read_status(run_dir)
         done, paused = status.get("state") == "done", paused_at(status)
@@ -99,7 +99,7 @@ class Ladder:
                 trial.epoch = min(trial.epoch, trial.epochs - 1)
 
     def catch_up(self, states: Sequence[State]) -> None:
-        """Observe the trials whose folders may say something new."""
+        """Refresh the trials whose run folders may have changed."""
         for state in states:
             if (trial := self.trials.get(state.id)) is None:
                 continue
@@ -108,13 +108,13 @@ class Ladder:
                 self.observe(trial)
 
     def outlook(self, states: Sequence[State]) -> Standing:
-        """Apply the rule to what the folders say. If the whole sweep is cancelled, its runs keep their places."""
+        """Refresh the trials and apply the rule. If the whole sweep is cancelled, its runs keep their ranking."""
         self.catch_up(states)
         back = {state.id for state in states if state.cancelled} if self.folder.halted.exists() else set()
         return standing(self.rule, (replace(run, out=False) if run.id in back else run for run in self.trials.values()))
 
     def refine(self, states: Sequence[State], *, live: bool) -> list[State]:
-        """Return the states as halving has them. `live` says whether a job of the sweep waits or runs.
+        """Return the run states adjusted for halving. `live` is whether any job of the sweep is pending or running.
 
         A promoted run that the next free job will take is pending, and has no job.
         """
@@ -131,12 +131,12 @@ class Ladder:
         return list(map(refined, states))
 
     def claim(self, states: Sequence[State], wanted: Collection[str], *, promote: bool = True) -> list[str]:
-        """Return the runs that need a new job, most urgent first, and count them as having one.
+        """Return the runs that need a new job, most urgent first, and mark them as assigned.
 
         Args:
             states: the states of all runs.
-            wanted: runs without a job that the user wants made, even if they have failed or were cancelled.
-            promote: also return other runs that are promoted, and that no job has taken.
+            wanted: runs without a job that the user wants trained, even if they failed or were cancelled.
+            promote: also return other promoted runs that no job has taken.
         """
         self.catch_up(states)
         for run in self.trials.keys() & wanted:
@@ -155,11 +155,11 @@ class Ladder:
 def plan(
     folder: SweepFolder, rule: Halving | None, runs: Sequence[Run], states: Sequence[State], missing: Sequence[str]
 ) -> tuple[Ladder | None, list[str]]:
-    """Return the ladder after a submission, None if no run is under halving then, and the runs that need a job.
+    """Return the halving state after a submission (None if no run is under halving), and the runs that need a job.
 
     Args:
-        folder: the sweep's folder, which is not changed.
-        rule: the submission's; None: its runs go to their end, even if they are paused.
+        folder: the sweep's folder, which is not modified.
+        rule: the submission's rule; None trains its runs to the end, even if they are paused.
         runs: the submission's runs.
         states: the states of all runs in the folder.
         missing: the submission's runs that have no job, and are neither done nor failed.
@@ -179,7 +179,7 @@ def plan(
 
 
 def needs_of(resources: Resources) -> str:
-    """Return a name for resources. A job can make any run whose resources have the name of its own."""
+    """Return a hash of resources. A job can train any run whose resources have the same key as its own."""
     return _name(asdict(resources))
 
 
@@ -188,9 +188,9 @@ def _name(values: dict[str, Any]) -> str:
 
 
 def _scores(record: Path, loss_column: str, metric: str) -> tuple[dict[int, Score], int, bool]:
-    """Return a record's scores by epoch, its selected epoch, and whether it lacks a loss that would decide.
+    """Return a record's scores by epoch, its selected epoch, and whether it lacks a loss that the ranking needs.
 
-    There are no scores if it cannot be read.
+    An unreadable record has no scores.
     """
     try:
         with open_unlocked(record) as file:

@@ -1,4 +1,4 @@
-"""The origin of a sweep's runs: the code and the environment that make them."""
+"""Provenance of a submission: the code version and the environment."""
 
 import functools
 import getpass
@@ -14,7 +14,7 @@ from typing import Any
 
 @functools.cache
 def origin() -> dict[str, Any]:
-    """Return a submission's origin: code, packages, user, machine, folder and command.
+    """Return the code version, packages, user, host, working directory and command of this process.
 
     All packages of the environment are listed, with their versions: about 3 kB.
     """

@@ -1,16 +1,16 @@
-"""The output of a run's ranks, or of a job itself."""
+"""Find the last meaningful line in the log of a run or a job, for error messages."""
 
 import re
 from pathlib import Path
 from typing import Final
 
 OUTPUT: Final = "output.log"
-"""File in a run's logs/: the output of its ranks, from all its starts."""
+"""File in a run's logs/ with the output of its ranks from all attempts."""
 _TAIL: Final = 8192
 
 
 def tail(output: Path, start: int) -> str:
-    """Return the last meaningful line of a file after the position `start`. See :func:`last_line`."""
+    """Return the last meaningful line of a file after byte offset `start`. See :func:`last_line`."""
     try:
         with output.open("rb") as file:
             file.seek(max(start, output.stat().st_size - _TAIL))
@@ -20,7 +20,7 @@ def tail(output: Path, start: int) -> str:
 
 
 def last_line(output: str) -> str:
-    """Return the last meaningful line of an output: a rank's own line, if there is one, before SLURM's about it."""
+    """Return the last meaningful line of some output, preferring a rank's own lines to those of SLURM."""
     lines = [line.strip() for line in output.splitlines() if line.strip() and not line.lstrip().startswith("{")]
     own = [line for line in lines if not re.match(r"(srun|slurmstepd)(-\S+)?:", line)]
     return (own or [line for line in lines if "error" in line] or lines or [""])[-1]

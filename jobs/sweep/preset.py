@@ -1,4 +1,4 @@
-"""A site's preset: a file with keys of ``resources`` that hold for every sweep that does not set them."""
+"""The site preset: a YAML file with default ``resources`` for every sweep on a cluster."""
 
 import os
 from collections.abc import Mapping
@@ -15,19 +15,19 @@ from structlearn.hpc.errors import ConfigError
 from structlearn.jobs.sweep.resources import Resources
 
 VARIABLE: Final = "STRUCTLEARN_SITE"
-"""The environment variable that names a preset in place of the home folder's; empty: none."""
+"""Environment variable that names a preset to use instead of the one in the home folder; empty disables presets."""
 HOME: Final = "~/.config/structlearn/site.yaml"
 _OF_SWEEPS: Final = ("ranks", "nodes", "site")
-"""Keys that a preset must not have. The number of ranks changes results, and a sweep file means the same everywhere."""
+"""Keys that a preset must not set. The number of ranks changes results, and a sweep file means the same everywhere."""
 
 
 def applied(resources: Resources, given: Mapping[str, Any]) -> Resources:
-    """Return resources with the preset's values for the keys that are not given, and with its path as `site`.
+    """Return resources with the preset's values for the keys missing from `given`, and with its path as `site`.
 
-    The options of `sbatch` are joined one by one.
+    The options under `sbatch` are merged one by one.
 
     Raises:
-        ConfigError: the preset cannot be read, or has mistakes.
+        ConfigError: the preset is unreadable or invalid.
     """
     named = resources.site if "site" in given else _default()
     if not named:
@@ -49,7 +49,7 @@ def _spelled(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _read(path: Path) -> dict[str, Any]:
-    """Return the checked values of a preset. Its keys stand alone, or below `resources` as in a sweep file."""
+    """Return the validated values of a preset. Its keys are at the top level, or under `resources` as in a sweep."""
     try:
         values = yamls.load(path) or {}
     except OSError as error:

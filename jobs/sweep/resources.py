@@ -1,4 +1,7 @@
-"""The section ``resources`` of a sweep file: what its runs need of a machine."""
+"""The ``resources`` section of a sweep file: ranks, cores, GPUs, time limit and SLURM options of each run.
+
+The pickles of queued jobs refer to this module, the class and its fields by name.
+"""
 
 from typing import Annotated, Final
 
@@ -18,7 +21,7 @@ OURS: Final = {
     "parsable": _OWN, "wait": _OWN, "test-only": "use structlearn submit --dry-run",
     "export": "ranks need the environment of submit; leave it out",
 }  # fmt: skip
-"""Options of sbatch that a sweep file must not give, and what to do instead."""
+"""Options of sbatch that a sweep file must not set, and what to do instead."""
 _LONGEST_SIGNAL_S: Final = 65535
 """Largest number of seconds in sbatch's --signal (its manual, 20.11 to 26.05)."""
 

@@ -1,7 +1,8 @@
-"""The space of a random search (Bergstra and Bengio 2012), and the sequence of settings that a seed draws from it.
+"""Random search (Bergstra and Bengio 2012): parse a search space, and sample a reproducible sequence of settings.
 
-A value is a hash of the seed, its key and the number of the draw. Run ids depend on it, so it must stay the same for
-years: numpy does not promise that of its generators. Numbers are rounded, as machines differ in the last bit of exp.
+Each value is derived from a hash of the seed, its key and the index of the draw. Run ids depend on it, so it must stay
+the same for years, which numpy does not promise for its generators. Numbers are rounded, because machines differ in the
+last bit of exp.
 """
 
 import hashlib
@@ -16,7 +17,7 @@ DIGITS: Final = 4
 """Significant digits of a drawn number, not counting those that all numbers of its interval have in common."""
 LARGEST: Final = 1e15
 TRIES: Final = 20
-"""Draws for each setting that is asked for, after which a space counts as used up."""
+"""Draws per requested setting after which a search space counts as exhausted."""
 
 
 def _uniform(low: float, high: float, share: float) -> float:
@@ -42,14 +43,14 @@ QUANTILES: Final[dict[str, Callable[[float, float, float], float]]] = {
 KINDS: Final = (*QUANTILES, "choice")
 
 _Draw = Callable[[str], Any]
-"""Returns a value for a text that names seed, draw and key."""
+"""Maps a string that identifies seed, draw and key to a value."""
 
 
 def dotted(space: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a space with dotted keys in place of sections, so that a draw leaves the file's other keys as they are.
+    """Return a search space with dotted keys instead of sections, so that a draw keeps the file's other keys.
 
     Raises:
-        ConfigError: a key is given in both ways.
+        ConfigError: a key is given both nested and dotted.
     """
     found = {}
     for section, whole in space.items():
@@ -71,15 +72,15 @@ def leaves(key: str, value: Any) -> Iterator[tuple[str, Any]]:
 
 
 def drawn(space: Mapping[str, Any], runs: int, seed: int) -> list[dict[str, Any]]:
-    """Return the first different settings of a seed's sequence.
+    """Return the first `runs` distinct settings in a seed's sequence.
 
     Args:
-        space: for each key a distribution, or a list or section that has distributions in it.
-        runs: how many.
-        seed: names the sequence.
+        space: for each key a distribution, or a list or section that contains distributions.
+        runs: the number of settings.
+        seed: selects the sequence.
 
     Raises:
-        ConfigError: a distribution is wrong, or the space has too few settings.
+        ConfigError: a distribution is invalid, or the space has too few settings.
     """
     if problems := [f"sweep.random: {key}: {each}" for key, value in space.items() for each in _problems(value)]:
         raise ConfigError(problems)
@@ -123,7 +124,7 @@ def _problems(value: Any) -> Iterator[str]:
 
 
 def _wanted(kind: str, given: Any) -> str:
-    """Return what the arguments of a distribution should be; empty if they are."""
+    """Return a description of valid arguments for a distribution; empty if `given` is valid."""
     if kind == "choice":
         return "" if isinstance(given, list) and given else "a list of one value or more"
     types, what = ({int}, "whole numbers") if kind.endswith("integer") else ({int, float}, "numbers")
@@ -154,5 +155,5 @@ def _drawing(value: Any) -> _Draw:
 
 
 def _share(text: str) -> float:
-    """Return a uniform number in [0, 1) that depends on a text alone."""
+    """Hash a string to a uniformly distributed number in [0, 1)."""
     return int.from_bytes(hashlib.blake2b(text.encode(errors="replace"), digest_size=6).digest()) / 2**48

@@ -1,4 +1,4 @@
-"""Keys and values that stand in several places of a sweep file, and are typed differently there."""
+"""Match keys and values that are spelled differently in different parts of a sweep file (SGD and sgd, 01 and 1)."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
@@ -14,7 +14,7 @@ _SECTIONS: Final = (*(each.name for each in fields(Config)), *OF_SWEEPS)
 
 
 def with_sections(values: Mapping[Any, Any]) -> dict[str, Any]:
-    """Return values whose keys begin with the section's own spelling. Raise ConfigError if two keys are then one."""
+    """Normalize the section name at the start of each key. Raises ConfigError if two keys then coincide."""
     found = {}
     for key, value in values.items():
         first, dot, rest = str(key).partition(".")
@@ -26,7 +26,7 @@ def with_sections(values: Mapping[Any, Any]) -> dict[str, Any]:
 
 
 def check_distinct(varied: Mapping[str, Any], values: Mapping[str, Any]) -> None:
-    """Raise ConfigError if two keys that vary are one. Options of a user's own function have their letter case."""
+    """Raise ConfigError if two varied keys are spellings of one key. Options of custom functions are case-sensitive."""
     own = {key.partition(".")[0] for key, value in [*values.items(), *varied.items()] if _names_own(key, value)}
     seen: dict[str, str] = {}
     for key in varied:
@@ -44,7 +44,7 @@ def _names_own(key: str, value: Any) -> bool:
 
 
 def as_varied(rule: Mapping[str, Any], varied: Mapping[str, Sequence[Any]]) -> dict[str, Any]:
-    """Return a rule of `exclude` with its keys and values spelled as they are where they vary."""
+    """Return an `exclude` rule with its keys and values spelled as in the grid, zip or random search."""
     found = {}
     for word, value in with_sections(rule).items():
         key = alike(word, varied) or word

@@ -1,4 +1,4 @@
-"""The states of a sweep's runs: from their folders, refined by the scheduler if one answers."""
+"""Derive the state of each run (pending, running, lost, ...) from its folder, and from the scheduler if it responds."""
 
 import time
 from collections import Counter
@@ -19,39 +19,38 @@ KINDS: Final[tuple[Kind, ...]] = ("new", "pending", "running", "stopped", "lost"
 SILENT_S: Final = 120.0
 """Seconds without a heartbeat after which a run no longer counts as running, unless a scheduler says that it is."""
 _READERS: Final = 16
-"""Number of threads that read files: on a network file system each waits for a server."""
+"""Number of threads that read files. On a network file system they mostly wait for the server."""
 _AT_ONCE: Final = 32
-"""Number of runs that a thread reads before it asks for more."""
+"""Number of runs in one task of the thread pool."""
 
 Scheduled = Literal["pending", "running"]
-"""State of a job in a scheduler, which does not list jobs that have ended."""
+"""State of a job in a scheduler. Finished jobs are not listed."""
 
 
 @dataclass(frozen=True)
 class State:
-    """The state of one run.
+    """The state of one run. The field names are keys of ``status --json``.
 
     Attributes:
         id: the run's id.
-        label: the settings that vary over the sweep.
-        kind: "new": never submitted, or its jobs ended before it began. "pending": its job has still to start it.
-            "running": its ranks train or start. "stopped": it was told to stop; a waiting job or `structlearn retry`
-            continues it. "lost": it was running, and its processes are gone. "failed". "paused": halving has left it
-            at a rung. "done".
-        job: name of its newest job in the scheduler; empty: none.
-        epoch: number of epochs trained.
-        epochs: number of epochs planned; 0: not known yet.
-        samples_per_second: recent speed; None if it does not train.
-        seconds_left: estimate from its speed so far; None if it does not train.
-        accuracy: accuracy on the test set; None if it is not done.
+        label: the run's values of the keys that vary over the sweep.
+        kind: "new": never submitted, or its jobs ended before it began. "pending": its job has not launched it yet.
+            "running": its ranks are starting or training. "stopped": stopped on request; a pending job or `structlearn
+            retry` resumes it. "lost": it was running, and its processes are gone. "failed". "paused": halving has left
+            it at a rung. "done".
+        job: the name of its most recent job in the scheduler; empty if there is none.
+        epoch: the number of epochs trained.
+        epochs: the number of epochs planned; 0 if not known yet.
+        samples_per_second: recent throughput; None unless it is training.
+        seconds_left: estimated from its speed so far; None unless it is training.
+        accuracy: the test accuracy; None unless it is done.
         error: the first line of the error.
-        failed: why a run that is done has failed to learn: "diverged", "chance"; empty: it has learnt something, or it
-            is not known.
-        starts: how often it has been started.
-        stops: how often it was preempted or reached its time limit, and could go on.
-        host: the machine on which its last ended start began.
-        starting: whether it is running, but has not trained yet since it was started.
-        cancelled: whether it is not done, was cancelled, and has not been submitted since.
+        failed: how a finished run failed to learn: "diverged" or "chance"; empty if it learned, or if that is unknown.
+        starts: the number of attempts.
+        stops: how often it was preempted or reached its time limit, and could resume.
+        host: the machine on which its last completed attempt began.
+        starting: whether it is running, but has not begun to train in this attempt.
+        cancelled: whether it is unfinished, was cancelled, and has not been submitted since.
     """
 
     id: str
@@ -99,9 +98,9 @@ def look(
 
     Args:
         folder: the sweep's folder.
-        scheduled: the states of jobs in the scheduler; None: it was not asked, or does not answer.
-        now: seconds since 1970.
-        unheard: the jobs of clusters that do not answer.
+        scheduled: the job states in the scheduler; None if it was not queried or did not respond.
+        now: the current Unix time.
+        unreachable: the jobs on clusters that did not respond.
     """
     runs, jobs = folder.runs(), newest_jobs(folder.submissions())
     at = time.time() if now is None else now
@@ -117,7 +116,7 @@ def look(
         return state
 
     def if_done(run: Planned) -> State | None:
-        """Return the state of a run that is done, which no lock changes; begin to watch the locks of any other."""
+        """Return the state of a finished run, which locks cannot change; for any other, start watching its locks."""
         run_dir = folder.run_dir(run.id)
         if (status := read_status(run_dir)).get("state") == "done":
             return one(run, run_dir, status)
@@ -134,14 +133,14 @@ def look(
 
 
 def _read(state: Callable[[Planned], State | None], runs: Sequence[Planned]) -> dict[str, State]:
-    """Call a function for all runs, in threads; return the states that it finds by their ids."""
+    """Call `state` for all runs in a thread pool; return the results that are not None, by run id."""
     parts = [runs[start : start + _AT_ONCE] for start in range(0, len(runs), _AT_ONCE)]
     with ThreadPoolExecutor(_READERS) as pool:
         return {each.id: each for part in pool.map(lambda part: list(map(state, part)), parts) for each in part if each}
 
 
 def log_of(folder: SweepFolder, job: str) -> Path | None:
-    """Return the file with a job's own output, before and between its runs; None if there is none."""
+    """Return the file with a job's own output, from before and between its runs; None if there is none."""
     files = (jobname.log(folder.logs, job), folder.logs / f"{job}.log")  # written by submitit; by --cluster local
     return next((file for file in files if job and file.exists()), None)
 
@@ -161,18 +160,18 @@ def state_of(
 
     Args:
         run: the run.
-        job: its newest job.
+        job: its most recent job.
         status: the content of its status file.
-        past: its starts that have ended.
-        has: the job's state in the scheduler.
-        known: whether the scheduler has answered.
-        now: seconds since 1970.
-        doing: what its processes do, by their locks on its folder.
+        attempts: its attempt log.
+        job_state: the job's state in the scheduler.
+        known: whether the scheduler responded.
+        now: the current Unix time.
+        doing: what its processes are doing, according to the locks on its folder.
     """
     said = status.get("state")
     if (doing == "starting" and said != "done") or (doing and said == "running"):
         kind: Kind = "running"
-    elif cancelled(past) and said != "running":  # its job, if there is one, makes other runs
+    elif cancelled(past) and said != "running":  # its job, if any, trains other runs
         kind = _kind("", status, None, given_up=given_up(past), known=True, now=now)
     else:
         kind = _kind(job, status, has, given_up=given_up(past), known=known, now=now)
@@ -202,7 +201,7 @@ def state_of(
 
 
 def _failed(status: Mapping[str, Any]) -> str:
-    """Return why a run that is done has failed to learn. Earlier versions only say that it has diverged."""
+    """Return how a finished run failed to learn. Status files of earlier versions only record divergence."""
     return str(status.get("failed") or ("diverged" if status.get("ended_by") == "diverged" else ""))
 
 
@@ -215,9 +214,9 @@ def _kind(
     if said == "running" and has != "pending":
         alive = has == "running" or now - status.get("heartbeat", 0) < SILENT_S  # perhaps started by hand
         return "running" if alive else "lost"
-    if given_up:  # even if its job runs: that makes other runs
+    if given_up:  # even if its job is still running: it trains other runs
         return "failed"
     if has is not None or (job and not known and said is None):
-        return "pending"  # its job starts it, perhaps again, or makes other runs first
+        return "pending"  # its job will launch or restart it, possibly after other runs
     kinds: dict[Any, Kind] = {"failed": "failed", "stopped": "stopped", "running": "lost"}
     return kinds.get(said, "new")

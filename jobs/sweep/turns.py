@@ -1,7 +1,14 @@
-"""The order in which a job makes runs: its own, and under halving the promoted runs that no other job has taken.
+"""Choose the next run for a job: those it was submitted with, and under halving promoted runs that no job has taken.
 
-A job that brings a run to a rung is free just when another may be promoted. So promotions do not wait in a queue, and
-no process has to watch the sweep.
+Halving has no process of its own. A job that brings a run to a rung becomes free just when another run may be promoted,
+so promotions do not wait in the scheduler's queue. Between two runs, a job:
+
+1. locks the sweep, and copies the scores of the run it has just trained into the halving state;
+2. applies the rule, takes the run that goes to the highest rung, and logs this as a submission;
+3. saves the state and unlocks;
+4. starts ``commands/promote.py`` if promoted runs remain that no job is about to take.
+
+Ranks learn their rung from an environment variable, so it is not part of a run's identity.
 """
 
 import contextlib
@@ -26,20 +33,20 @@ PATIENCE_S: Final = 1800.0
 """Seconds that a job waits for the sweep's lock: a thousand jobs may start together."""
 
 Turn = tuple[Path, int]
-"""A run's folder, and the epoch at which it pauses; 0: at none."""
+"""A run's folder, and the epoch at which it pauses; 0 trains it to the end."""
 
 
 @dataclass
 class Turns:
-    """The turns of one job. The caller ends each before it asks for the next.
+    """Yields the runs for one job. The caller finishes each before it requests the next.
 
     Attributes:
-        run_dirs: the folders of the job's own runs.
+        run_dirs: the folders of the runs that the job was submitted with.
         cluster: the cluster's name.
         job: the job's name in the scheduler.
-        resources: the job's resources. None: it is the submitting command, which makes any run, and has the lock.
-        mine: returns whether a run still belongs to this job.
-        env: the environment in which further jobs are submitted; None: that of this process.
+        resources: the job's resources. None for ``--cluster debug``, which trains any run and already holds the lock.
+        owns_run: returns whether a run still belongs to this job.
+        env: the environment in which further jobs are submitted; None inherits this process's.
     """
 
     run_dirs: Sequence[Path]
@@ -51,24 +58,24 @@ class Turns:
     _submitting: "subprocess.Popen[bytes] | None" = field(default=None, init=False)
 
     def __call__(self, stopping: Callable[[], bool] = lambda: False) -> Iterator[Turn]:
-        """Yield the turns. Raises RunError if the sweep's lock does not come in time, or before the job is to stop."""
+        """Yield the assignments. Raises RunError if waiting for the sweep's lock times out or `stopping` ends it."""
         folder, own = SweepFolder(self.run_dirs[0].parent), deque(self.run_dirs)
         last: Turn | None = None
         while last := self._next(folder, own, last, stopping):
             yield last
             if last[1] and paused_at(read_status(last[0])):  # the rule may have changed meanwhile
                 own.appendleft(last[0])
-        if self._submitting:  # it would end with the job
+        if self._submitting:  # the subprocess would be killed with the job
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._submitting.wait(PATIENCE_S)
 
     def _next(
         self, folder: SweepFolder, own: deque[Path], last: Turn | None, stopping: Callable[[], bool]
     ) -> Turn | None:
-        """Note what the last turn has come to, and return the next; None if the job has nothing more to do."""
+        """Record the result of the last assignment, and return the next; None if the job has nothing left to do."""
         halving = folder.halving.exists() or (last is not None and last[1])
         if halving and last:
-            import_module("h5py")  # for its record: on a network file system this takes too long to do under the lock
+            import_module("h5py")  # for the record; on a network file system, too slow to do under the lock
         with folder.locked(PATIENCE_S, stopping) if halving and self.resources else contextlib.nullcontext():
             if not halving or (ladder := Ladder.read(folder)) is None:
                 return (own.popleft(), 0) if own else None
@@ -85,14 +92,14 @@ class Turns:
         return turn
 
     def _waits(self, ladder: Ladder, run_dir: Path) -> bool:
-        """Return whether one of the job's own runs is still to be made by it."""
+        """Return whether this job still has to train one of the runs it was submitted with."""
         if (trial := ladder.trials.get(run_dir.name)) is None:
             return True
         ladder.observe(trial)
         return bool(trial.until) and self.mine(run_dir)
 
     def _take(self, ladder: Ladder, own: deque[Path]) -> tuple[Turn | None, dict[str, int]]:
-        """Take the run that goes to the highest rung, of equals the job's own; return it and all that are due."""
+        """Take the run that goes to the highest rung, on ties the job's own; return it and all runs that are due."""
         folder, needs = ladder.folder, self.resources and needs_of(self.resources)
         while True:
             due = ladder.standing().due
@@ -111,7 +118,7 @@ class Turns:
         return ((own.popleft(), rung) if own else None), due
 
     def _call_for_jobs(self, folder: SweepFolder) -> None:
-        """Have jobs submitted for promoted runs. If that fails, they wait for a job that is free, or for `retry`."""
+        """Submit jobs for promoted runs in a subprocess. If that fails, they wait for a free job or for `retry`."""
         line = [sys.executable, "-m", "structlearn.jobs.commands.promote", str(folder.path), self.cluster]
         try:
             if self._submitting:
@@ -124,7 +131,7 @@ class Turns:
 def unserved(ladder: Ladder, due: Mapping[str, int]) -> list[str]:
     """Return the promoted runs that need new jobs, as far as `resources.parallel` allows.
 
-    As long as runs with the same resources are on their way to the first rung, their jobs will be free soon enough.
+    No job is needed while runs with the same resources are training toward the first rung: theirs will be free soon.
     """
     trials, found = [ladder.trials[run] for run in due], []
     taken = Counter(trial.needs for trial in trials if trial.until)

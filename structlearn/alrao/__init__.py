@@ -1,6 +1,6 @@
 """Alrao, "all learning rates at once": units have random learning rates, so none is tuned (Wolinski 2020, chapter 2).
 
-`Alrao` gives any network K output layers, mixed by the switch; `SGD` and `Adam` give each of its units its own learning
+`Alrao` gives any model K output layers, mixed by the switch; `SGD` and `Adam` give each of its units its own learning
 rate. :func:`adopt` does both::
 
     net, optimizer = adopt(net)
@@ -31,12 +31,12 @@ OPTIMIZERS: Final = {"sgd": SGD, "adam": Adam}
 
 
 def adopt(model: nn.Module, *, optimizer: str = "sgd", **options: Any) -> tuple[Alrao, PerUnit]:
-    """Return a network as an :class:`Alrao` module, and an optimiser for it.
+    """Wrap a model in :class:`Alrao`, and return it with its optimizer.
 
     Args:
-        model: The network; it is changed in place, as :class:`Alrao` says.
+        model: The model; it is changed in place, as described in :class:`Alrao`.
         optimizer: "sgd" or "adam".
-        **options: Arguments of :class:`Alrao` (`task`, `heads`, `head`, `theta`, `per`, `same`) and of the optimiser
+        **options: Arguments of :class:`Alrao` (`task`, `heads`, `head`, `theta`, `per`, `same`) and of the optimizer
             (`lr_min`, `lr_max`, `momentum`, `weight_decay`, ...).
     """
     check_choice("optimizer", optimizer, OPTIMIZERS)

@@ -18,21 +18,21 @@ if TYPE_CHECKING:
 class Adam(PerUnit):
     """torch.optim.Adam with one learning rate per unit.
 
-    It is less reliable than Alrao-SGD: it fits well but may generalise badly (Wolinski 2020, section 2.9.4, figure
+    It is less reliable than Alrao-SGD: it fits well but may generalize badly (Wolinski 2020, section 2.9.4, figure
     2.9). With one common rate its steps equal those of torch.optim.Adam up to rounding.
 
     Args:
-        network: Any network; usually an :class:`structlearn.alrao.Alrao`.
+        network: Any model; usually an :class:`structlearn.alrao.Alrao`.
         lr_min: Lower end of the interval of rates.
         lr_max: Upper end. Steps are about as long as the rate, however small the gradient is: a rate of 10, as in
             Alrao-SGD, can make units jump from step to step. With 0.1 the middle of the interval is Adam's usual 0.001.
         betas: Decay rates of the running averages of gradients and of their squares.
         eps: Added to the denominator.
         weight_decay: This factor times the weight is added to the gradient.
-        decay: Parameters that weight decay acts on: "all", or "weights" (:func:`structlearn.decay.spared`).
+        decay: Parameters that weight decay acts on: "all", or "weights" (:mod:`structlearn.decay`).
         frozen: Probability that a unit has the rate 0.
         seed: Seed for drawing the rates.
-        clip_units: Longest step of a unit, relative to its weights (:class:`structlearn.alrao.clip.Clip`); None: any.
+        clip_units: Longest step of a unit, relative to its weights (see :class:`PerUnit`); None: no limit.
     """
 
     averages = ("exp_avg", "exp_avg_sq")

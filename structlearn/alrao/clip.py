@@ -1,4 +1,4 @@
-"""A bound on learning rates that keeps units from exploding, from the lengths of weights and gradients in a layer."""
+"""A per-layer cap on learning rates, from the norms of weights and gradients, that keeps units from diverging."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ if TYPE_CHECKING:
 
 
 class Clip:
-    """Finds the highest rate that a layer's units may have in a step.
+    """Computes the highest learning rate that each layer's units may use in a step.
 
-    A unit whose rate is too high for it leaves its minimum in ever longer steps, and spoils what other layers have
-    learnt from it. With a highest rate, it stays near by. In a layer whose units have n weights each, a unit with a
-    gradient of the usual length may make a step of `share` max(w, 1) / sqrt(n) at most, where w is the length of the
-    units' weights (lengths are root mean squares over the layer's units). New weights have a length near 1. The root is
-    there because a gradient lies along the inputs, and new weights do not: a step of w / sqrt(n) changes a unit's
-    output by about as much as there is of it, whatever n.
+    A unit whose rate is too high leaves its minimum in ever longer steps, and destroys what other layers have learned
+    from it. With a cap, it stays close. In a layer whose units have n weights each, a unit with a typical gradient may
+    take a step of at most `share` max(w, 1) / sqrt(n), where w is the norm of a unit's weights (norms are root mean
+    squares over the layer's units; w is near 1 at initialization). The square root is needed because a gradient is
+    aligned with the inputs and initial weights are not: a step of w / sqrt(n) changes a unit's output by about its own
+    size, whatever n.
 
-    Brock and others (2021) clip gradients by the lengths of weights in a similar way.
+    Brock et al. (2021) clip gradients by weight norms in a similar way.
 
     Args:
-        parameters: The tensors that are trained.
-        index: The units of their entries, as in :class:`structlearn.units.Units`. Biases and normalisations follow the
-            largest tensor of their units.
-        share: Longest step, as a share of the units' weights.
+        parameters: The trainable tensors.
+        index: The units of their entries, as in :class:`structlearn.units.UnitTable`. Biases and normalization
+            parameters get the cap of the largest tensor of their units.
+        share: The longest step, relative to the norm of the units' weights.
     """
 
     def __init__(self, parameters: Sequence[Tensor], index: Sequence[Tensor], share: float) -> None:
@@ -45,15 +45,15 @@ class Clip:
         self._device = parameters[0].device
         self._places: list[int] = []
         self._leaders: list[int] = []
-        """Positions, among the tensors with gradients, of those that others follow; only these are measured."""
+        """Positions, among the tensors with gradients, of those whose cap others share; only these are measured."""
 
     def limits(self, parameters: list[Tensor], directions: list[Tensor], places: list[int], factor: float) -> Tensor:
-        """Return the highest rate of the units of each of some tensors, [len(places)].
+        """Return the highest learning rate for the units of each given tensor, [len(places)].
 
         Args:
-            parameters: The tensors.
-            directions: What `factor` times the rate is multiplied with, to make a step.
-            places: The tensors' numbers.
+            parameters: The tensors that have gradients.
+            directions: Their update directions; a step is `factor` times the rate times the direction.
+            places: Their indices among all trainable tensors.
             factor: A factor on all rates.
         """
         if places != self._places:
@@ -67,7 +67,7 @@ class Clip:
         return torch.as_tensor(highest[self._from], device=self._device)
 
     def _choose(self, places: list[int]) -> None:
-        """Store the numbers that belong to some tensors: those that have gradients."""
+        """Precompute the constants for the tensors that have gradients."""
         at = {place: number for number, place in enumerate(places)}
         follows = [at.get(self._largest[place], number) for number, place in enumerate(places)]
         leaders, follow = torch.tensor(follows, device="cpu").unique(return_inverse=True)

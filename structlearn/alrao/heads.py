@@ -16,13 +16,13 @@ class Heads(nn.Module):
     """K copies of a linear layer (or of a 1x1 convolution), side by side.
 
     The copies' outputs are stacked along the batch axis, as if the batch were K times as large: (batch, ...) becomes
-    (K batch, ...). So the rest of the network treats each copy's output as it treats that of a single output layer.
+    (K batch, ...). So the rest of the model treats each copy's output as it treats that of a single output layer.
 
     In training each output is there twice, (2 K batch, ...), with equal values. The gradient of the first half goes to
     the features, that of the second half to the copies' weights. So one forward pass serves the mixture's loss, from
     which the features learn, and each copy's own loss, from which the copy learns (Wolinski 2020, algorithm 1, lines 10
     and 11). The publication makes a second forward and backward pass of each head instead. Here the outputs are
-    computed once, and whatever the network does after its output layer is differentiated for both losses.
+    computed once, and whatever the model does after its output layer is differentiated for both losses.
 
     Args:
         layer: The output layer. Copy 0 starts with its values; the others are drawn by its `reset_parameters`.

@@ -13,7 +13,7 @@ from structlearn.alrao.hand import at_hand, is_at_hand
 Task = Literal["classification", "regression"]
 
 FAR: Final = 1e15
-"""A head is given up when its mean log-likelihood reaches this size."""
+"""A head is disabled when the absolute value of its mean log-likelihood reaches this."""
 
 
 def mixture_loss(task: Task, outputs: Tensor, targets: Tensor, posterior: Tensor) -> tuple[Tensor, Tensor]:
@@ -111,7 +111,7 @@ def _mix(log_p: Tensor, posterior: Tensor) -> tuple[Tensor, Tensor, Tensor, Tens
 
 
 def _all_take_part(likelihoods: Tensor, posterior: Tensor) -> bool:
-    """Return whether all heads are sound and have a weight; for so few numbers Python is quicker than numpy."""
+    """Return whether all heads are in range and have a weight; for so few numbers Python is faster than numpy."""
     return all(map(sound, at_hand(likelihoods))) and all(each > -math.inf for each in posterior.tolist())
 
 

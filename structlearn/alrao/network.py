@@ -1,4 +1,4 @@
-"""A network with K output layers, mixed by the switch."""
+"""The `Alrao` wrapper: a model with K copies of its output layer, mixed by the switch posterior."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
 
 BOUND: Final = {"classification": 4.0, "regression": 100.0}
-"""A loss above this factor times 1 + the loss of an uninformed prediction shows that a unit has exploded."""
+"""A loss above this factor times (1 + the loss of an uninformed prediction) indicates that a unit has diverged."""
 
 
 class Alrao(nn.Module):
-    """A network with K copies of its output layer, each with its own learning rate (Wolinski 2020, section 2.4.2).
+    """A model with K copies of its output layer, each with its own learning rate (Wolinski 2020, section 2.4.2).
 
     The copies, its heads, are weighted by the posterior of the switch. In a training loop::
 
@@ -44,12 +44,12 @@ class Alrao(nn.Module):
             optimizer.zero_grad()
         net.eval()
         net(x)                                    # log-probabilities (batch, C)
-        plain = net.best()                        # the network as it was, with its best head
+        plain = net.best()                        # the model as it was, with its best head
 
-    The optimisers of this package call :meth:`update` after each step; with another one, call it yourself.
+    The optimizers of this package call :meth:`update` after each step; with another one, call it yourself.
 
     Args:
-        model: Any network whose output comes from a linear layer or a 1x1 convolution. It is changed in place: the
+        model: Any model whose output comes from a linear layer or a 1x1 convolution. It is changed in place: the
             heads replace its output layer. The first axis is the batch, and whatever follows the output layer (pooling,
             reshaping) treats each example separately.
         task: "classification" (the loss is cross-entropy) or "regression" (normal densities of variance 1).
@@ -67,7 +67,7 @@ class Alrao(nn.Module):
     first: Tensor
     """The first finite loss; 0 before it."""
     only: int | None = None
-    """Number of the head that is left, if the others were removed; None while there are all."""
+    """Index of the remaining head after the others were removed; None while all are present."""
 
     def __init__(
         self,
@@ -108,11 +108,11 @@ class Alrao(nn.Module):
 
     @property
     def evidence(self) -> Tensor:
-        """Sums since the last update, [K + 2], float64. Ranks that train in step add theirs up before an update.
+        """Sums since the last update, [K + 2], float64. Synchronous ranks all-reduce them before an update.
 
         They are the examples' log-likelihoods under each head, the number of examples, and the number of losses out of
-        bounds. A loss is out of bounds if it is not finite, or reaches both BOUND times 1 + the loss of an uninformed
-        prediction (all classes equally likely; the output 0) and twice the first loss.
+        bounds. A loss is out of bounds if it is not finite, or reaches both twice the first loss and LOSS_BOUND_FACTOR
+        times (1 + the loss of an uninformed prediction: uniform probabilities, or the output 0).
         """
         return self._evidence
 
@@ -127,7 +127,7 @@ class Alrao(nn.Module):
 
         The heads' outputs are (2, K, batch, ...): gradients with respect to the first half reach the features, those
         with respect to the second half the heads' own weights (:class:`Heads`). Without gradients they are
-        (1, K, batch, ...). The network gets the arguments as they are; the first tensor among them has the batch.
+        (1, K, batch, ...). The model gets the arguments as they are; the first tensor among them has the batch.
         """
         stacked = self.model(*inputs, **named)
         x = next(each for each in (*inputs, *named.values()) if isinstance(each, Tensor))
@@ -145,24 +145,24 @@ class Alrao(nn.Module):
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return the mixture's mean negative log-likelihood; backward gives all gradients (Wolinski 2020, algorithm 1).
 
-        A loss out of bounds (:attr:`evidence`) is replaced by the bound, so that one such step does not spoil a mean
+        A loss out of bounds (:attr:`evidence`) is replaced by the bound, so that one such step does not distort a mean
         over many.
 
         Args:
             outputs: The result of :meth:`forward` in training, or a part of it: (2, K, ...), then the examples' axes.
             targets: Classes (...), int64; or the classes' probabilities, or for regression the values, shaped as one
-                head's output. Each place of a sequence counts as an example.
+                head's output. Each position of a sequence counts as an example.
         """
         outputs, targets = self._flat(outputs, targets)
         loss, likelihoods = mixture_loss(self.task, outputs, targets, self.switch.posterior())
         if self.training and outputs.requires_grad:
             note = self._note if is_at_hand(loss) else self._note_on_device
             note(loss, likelihoods, outputs.shape[2], self._bound(outputs, targets))
-            self.__dict__["_observed"] = True  # quicker than a module's setattr
+            self.__dict__["_observed"] = True  # faster than a module's setattr
         return loss
 
     def predict(self, outputs: Tensor) -> Tensor:
-        """Return the network's prediction, (batch, ...), from the heads' outputs, (times, K, batch, ...).
+        """Return the model's prediction, (batch, ...), from the heads' outputs, (times, K, batch, ...).
 
         For classification these are the log-probabilities of the mixture. For regression it is the output of the head
         with the highest posterior. The mixture's mean would follow heads that diverge: after t steps each of them keeps
@@ -193,8 +193,8 @@ class Alrao(nn.Module):
 
         Args:
             best: The head's number.
-            optimizer: The optimiser that trains the network. With it the others are removed, and steps get quicker.
-                Without it they stay, with the posterior 0, as an optimiser may hold state for them.
+            optimizer: The optimizer that trains the model. With it the others are removed, and steps get faster.
+                Without it they stay, with the posterior 0, as an optimizer may hold state for them.
         """
         alive = self.switch.alive
         chosen = self.switch.posterior().argmax() if best is None else best
@@ -204,13 +204,13 @@ class Alrao(nn.Module):
             alive.copy_(torch.arange(len(alive), device=alive.device) == chosen)
 
     def keep(self, head: int, optimizer: Optimizer | None = None) -> Cut:
-        """Remove all heads but one from the network, and from the state of its optimiser, if it has one.
+        """Remove all heads but one from the model, and from the state of its optimizer, if it has one.
 
         Returns:
-            The cut, for other tensors that have the shape of the network's.
+            The cut, for other tensors that have the shape of the model's.
 
         Raises:
-            ValueError: there is no such head, or the optimiser's state has parts that cannot be cut.
+            ValueError: there is no such head, or the optimizer's state has parts that cannot be cut.
         """
         count, name = self.switch.count, f"model.{self.head}"
         if not 0 <= head < count:
@@ -232,7 +232,7 @@ class Alrao(nn.Module):
         return cut
 
     def best(self) -> nn.Module:
-        """Return a copy of the plain network, whose output layer is the head with the highest posterior."""
+        """Return a copy of the plain model, whose output layer is the head with the highest posterior."""
         plain = copy.deepcopy(self.model)
         parent, _, leaf = self.head.rpartition(".")
         layer = self.heads.plain(int(self.switch.posterior().argmax()))
@@ -240,13 +240,13 @@ class Alrao(nn.Module):
         return plain
 
     def _bound(self, outputs: Tensor, targets: Tensor) -> Tensor | float:
-        """Return BOUND times 1 + the loss of an uninformed prediction."""
+        """Return LOSS_BOUND_FACTOR times (1 + the loss of an uninformed prediction)."""
         if self.task == "classification":
             return BOUND[self.task] * (1 + math.log(outputs.shape[-1]))
         return BOUND[self.task] * (1 + 0.5 * targets.detach().square().sum(-1).mean())
 
     def _note(self, loss: Tensor, likelihoods: Tensor, examples: int, bound: Tensor | float) -> None:
-        """Add a batch to :attr:`evidence`, and bound its loss; allow for the first loss, as inputs may be unscaled."""
+        """Add a batch to :attr:`evidence` and clamp its loss. The first loss raises the bound, for unscaled inputs."""
         seen, first, value = at_hand(self._evidence), at_hand(self.first), float(at_hand(loss))
         if not first and math.isfinite(value):
             first[...] = value
@@ -258,7 +258,7 @@ class Alrao(nn.Module):
             loss.data.nan_to_num_(nan=torch.inf).clamp_(max=most)
 
     def _note_on_device(self, loss: Tensor, likelihoods: Tensor, examples: int, bound: Tensor | float) -> None:
-        """Do the same as :meth:`_note` without reading a number."""
+        """Do the same as :meth:`_record_batch` without synchronizing with the device."""
         seen, first, value = self._evidence, self.first, loss.data
         first.copy_(torch.where((first == 0) & value.isfinite(), value, first))
         most = torch.where(2 * first > bound, 2 * first, bound)
@@ -318,5 +318,5 @@ def _output_layer(model: nn.Module, name: str | None) -> tuple[str, nn.Linear | 
 
 
 def _small(layer: nn.Conv2d) -> bool:
-    """Return whether a convolution is a linear layer at each place."""
+    """Return whether a convolution is 1x1, and so a linear layer at each position."""
     return layer.kernel_size == layer.stride == (1, 1) and layer.padding == (0, 0) and layer.groups == 1

@@ -1,4 +1,4 @@
-"""The base of all optimisers with one learning rate per unit: rates, steps, and lost units."""
+"""Base class of the optimizers with one learning rate per unit, including the handling of diverged units."""
 
 from __future__ import annotations
 
@@ -26,38 +26,41 @@ if TYPE_CHECKING:
     from structlearn.structure import Cut
 
 SHARE: Final = 0.5
-"""After a loss out of bounds, units are given up whose weights have grown by at least SHARE times as much as those of
-the fastest unit, and are more than 1 / SHARE times as large as at the start. (Measured in networks without
-normalisation: experiments/alrao_robustness.)"""
+"""After a loss out of bounds, a unit is disabled if its weights have grown by at least this fraction of the fastest
+unit's growth, and are more than 1 / this times their initial size. (Measured on models without normalization:
+experiments/alrao_robustness.)
+"""
 
 
 class PerUnit(Optimizer):
-    """An optimiser with one learning rate per unit, drawn once, at the start (Wolinski 2020, section 2.4.3).
+    """An optimizer with one learning rate per unit, drawn once at the start (Wolinski 2020, section 2.4.3).
 
     A parameter group's ``rates`` holds the rates of all units as one vector, in the order of
-    :func:`structlearn.units.units`; ``lr`` is a factor on all of them, 1 at the start, so that any learning-rate
-    schedule multiplies them all. A head of :class:`Alrao` is one unit; the heads' rates form a grid.
+    :func:`structlearn.units.build_unit_table`; ``lr`` is a factor on all of them, initially 1, so that any learning
+    rate scheduler scales them all. A head of :class:`Alrao` is one unit; the heads' rates form a grid.
 
-    In an :class:`Alrao` network, a unit that explodes does not spoil the others. It shows in the next loss. If that is
-    out of bounds (:attr:`Alrao.evidence`), the gradients of the step are set to 0, and the units whose largest weights
-    have grown most since the start are *lost*: their parameters and their rates become 0. Running statistics
-    (BatchNorm's) go back to their values before the explosion. (Watching the weights themselves would take one more
-    pass through them, 0.6 of a whole step without momentum.) On a CPU all this happens at once. On a device, reading
-    the loss would mean waiting for it: the gradients are zeroed there, and the units are given up when the number has
-    arrived.
+    In an :class:`Alrao` model, a diverging unit does not ruin the others. It shows in the next loss. If that is out of
+    bounds (:attr:`Alrao.evidence`), the step's gradients are zeroed, and the units whose largest weights have grown
+    most since the start are *lost*: their parameters and their rates become 0. BatchNorm statistics are reset to their
+    values before the divergence. (Monitoring the weights directly would take another pass over them, 0.6 of a whole
+    step without momentum.) On a CPU all this happens at once. On a device, reading the loss would synchronize: the
+    gradients are zeroed there, and the units are disabled a few steps later, when the flag has reached the host.
+
+    To add an update rule, subclass this in a file beside ``sgd.py``.
 
     Args:
-        network: Any network; if it is an :class:`Alrao`, a step also updates its switch.
+        network: Any model; if it is an :class:`Alrao`, a step also updates its switch.
         defaults: Options of the update rule.
-        lr_min: Lower end of the interval that rates are drawn from, log-uniform.
+        lr_min: Lower end of the interval that rates are drawn from, log-uniformly.
         lr_max: Its upper end.
         frozen: Probability that a unit has the rate 0.
         seed: Seed for drawing the rates.
-        decay: Parameters that weight decay acts on (:func:`structlearn.decay.spared`).
-        clip_units: Longest step of a unit, relative to its weights (:class:`structlearn.alrao.clip.Clip`); None: any.
+        decay: Parameters that weight decay applies to (:func:`structlearn.decay.no_decay_parameters`).
+        clip_units: Longest step of a unit, relative to its weights (:class:`structlearn.alrao.clip.StepClipper`);
+            None: no limit.
 
     Raises:
-        ValueError: an argument is out of its range, or the network has nothing to train.
+        ValueError: an argument is out of its range, or the model has nothing to train.
     """
 
     averages: tuple[str, ...] = ()
@@ -134,11 +137,11 @@ class PerUnit(Optimizer):
         return decayed
 
     def _move(self, parameters: list[Tensor], directions: list[Tensor], rates: list[Tensor], value: float) -> None:
-        """Add `value` times directions and rates to parameters.
+        """Add `value` * direction * rate to each parameter.
 
-        A device does this in one kernel for all parameters whose rates have their shape (biases, scales), but not if
-        others are in the same call. A CPU begins with the last parameter, whose direction is still in the cache, and
-        ends with the first, which the next forward pass begins with.
+        A device does this in one kernel for all parameters whose rates have their shape (biases, scales), but only if
+        no others are in the same call. A CPU starts with the last parameter, whose direction is still in the cache, and
+        ends with the first, which the next forward pass needs first.
         """
         if self._late is None:
             torch._foreach_addcmul_(parameters[::-1], directions[::-1], rates[::-1], value=value)
@@ -201,14 +204,14 @@ class PerUnit(Optimizer):
         self._spread()
 
     def restart(self) -> None:
-        """Take the present weights for those of the start. Lost units get their rates back."""
+        """Treat the current weights as the initial ones. Lost units get their rates back."""
         (group,) = self.param_groups
         self.redraw(torch.where(group["lost"], self._drawn.to(group["rates"]), group["rates"]))
         self._keep_statistics()
         group["start"] = self._sizes().clamp_(min=1e-3)
 
     def restructure(self, cut: Cut) -> None:
-        """Adapt to a network whose units were cut or reordered: each remaining unit keeps its rate.
+        """Adapt to a model whose units were pruned or reordered: each remaining unit keeps its rate.
 
         Args:
             cut: The changes made by :meth:`structlearn.structure.Structure.apply`, which calls this method.
@@ -227,7 +230,7 @@ class PerUnit(Optimizer):
         self._find_statistics()
 
     def _number(self, table: Units, device: torch.device) -> None:
-        """Store a numbering of the units."""
+        """Store the unit table and the indices derived from it."""
         self._table = table
         self.layers = dict(table.layers)
         """The numbers of each layer's units."""
@@ -263,7 +266,7 @@ class PerUnit(Optimizer):
     # --- units that are lost ---------------------------------------------------------------------------
 
     def _look_after(self, network: Alrao, gradients: list[Tensor]) -> None:
-        """Give up exploded units if the loss was out of bounds, and heads that the switch gave up, before a step."""
+        """Before a step, disable diverged units if the loss was out of bounds, and heads that the switch has lost."""
         (group,) = self.param_groups
         heads = self._heads
         own, alive = slice(heads.start, heads.stop), network.switch.alive
@@ -289,7 +292,7 @@ class PerUnit(Optimizer):
             torch._foreach_copy_(self._before, self._statistics)
 
     def _restore_statistics(self) -> None:
-        """Undo the last change of the running statistics: an exploding unit spoils them before it shows in the loss."""
+        """Undo the last update of the running statistics, which a diverging unit corrupts before the loss shows it."""
         if self._statistics:
             torch._foreach_copy_(self._statistics, self._before)
 
@@ -311,9 +314,9 @@ class PerUnit(Optimizer):
         return sizes
 
     def _exploded(self) -> Tensor:
-        """Return which units have grown most, [units], bool; heads only if no other unit has.
+        """Return a mask [units] of the units that have grown most; it includes heads only if no other unit has grown.
 
-        Heads come last because the switch judges them by their likelihoods.
+        Heads come last because the switch already weights them by their likelihoods.
         """
         (group,) = self.param_groups
         heads = self._heads
@@ -325,7 +328,7 @@ class PerUnit(Optimizer):
         return fastest.logical_and_(grown > 1 / SHARE)
 
     def _lose(self, units: Tensor) -> None:
-        """Give up the units marked in `units`, [units], bool."""
+        """Zero the parameters, state and rates of the units in the boolean mask `units`, [units]."""
         (group,) = self.param_groups
         group["lost"].logical_or_(units)
         group["rates"].masked_fill_(units, 0.0)
@@ -340,9 +343,9 @@ class PerUnit(Optimizer):
 
 
 def keep_if(condition: Tensor, tensors: list[Tensor], others: list[Tensor] | None = None) -> None:
-    """Replace tensors by others (by default: 0) unless a condition on the device holds, in a few kernels for all.
+    """Replace `tensors` in place by `others` (default: 0) unless an on-device condition holds, in a few kernels.
 
-    Their bits are multiplied by 1 or 0 as whole numbers: a float times 0 is not 0 if it is not finite.
+    Their bits are multiplied by 1 or 0 as integers, because a non-finite float times 0 is not 0.
     """
     for size, whole in ((2, torch.int16), (4, torch.int32), (8, torch.int64)):
         places = [place for place, each in enumerate(tensors) if each.element_size() == size]
@@ -356,9 +359,9 @@ def keep_if(condition: Tensor, tensors: list[Tensor], others: list[Tensor] | Non
 
 
 class Late:
-    """Flags from a CUDA device, read LAG steps later, when they have arrived. From other devices they are never read.
+    """Flags copied asynchronously from a CUDA device and read LAG steps later. On other devices they are never read.
 
-    The delay is fixed, so that ranks that train one network give up the same units at the same step.
+    The delay is fixed, so that all replicas of a model disable the same units at the same step.
     """
 
     LAG: Final = 4

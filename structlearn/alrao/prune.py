@@ -19,7 +19,7 @@ Filling = Literal["zero", "noise", "initial"]
 
 
 class Kept(NamedTuple):
-    """Performance of the network when one layer keeps only the units whose rates are in [low, high]."""
+    """Performance of the model when one layer keeps only the units whose rates are in [low, high]."""
 
     low: float
     high: float
@@ -52,7 +52,7 @@ def narrow(
         for low, high, accuracy, left in narrow(plain, optimizer.rates, "features.0", lambda: accuracy_of(plain)): ...
 
     A unit is pruned with all its incoming parameters (:mod:`structlearn.units`): its weights, its bias, the scale and
-    shift of the normalisation that follows. Running statistics stay those of the trained unit, as the publication does
+    shift of the normalization that follows. Running statistics stay those of the trained unit, as the publication does
     not mention them. `evaluate` may compute new ones: each call starts from the trained ones. Afterwards all parameters
     and buffers are as before, bit for bit, even if `evaluate` raised.
 
@@ -68,15 +68,15 @@ def narrow(
       noise is drawn once, not at each step.
 
     Args:
-        model: The trained network, usually from :meth:`structlearn.alrao.Alrao.best`; `evaluate` must use this object.
-        rates: The rates of each layer's units, by the layer's name: an optimiser's `rates`, with the names in the model
+        model: The trained model, usually from :meth:`structlearn.alrao.Alrao.best`; `evaluate` must use this object.
+        rates: The rates of each layer's units, by the layer's name: an optimizer's `rates`, with the names in the model
             or in the Alrao that it was taken from.
-        layer: The layer's name in the table of units. Not the output layer of a plain network that was an Alrao: its
+        layer: The layer's name in the table of units. Not the output layer of a plain model that was an Alrao: its
             units share one rate.
         evaluate: Returns the performance; higher is better. It must not change the parameters.
         filling: The new values of a pruned unit's parameters. "zero": 0. "initial": their values before training.
             "noise": normal, with the mean and deviation of all initial entries of the same parameter. This is like
-            another initialisation; a parameter whose entries started equal (biases; scales with 1) gets that value.
+            another initialization; a parameter whose entries started equal (biases; scales with 1) gets that value.
         initial: Each parameter's value before training, by its name in the model; for "noise" and "initial". A copy of
             the model's `state_dict()` will do.
         interval: (a_min, a_max) at the start.
@@ -125,7 +125,7 @@ def _better(one: float, other: float) -> bool:
 
 
 class _Trial:
-    """A network in which units of one layer are pruned in place, and restored."""
+    """A model in which units of one layer are pruned in place, and restored."""
 
     def __init__(self, model: nn.Module, table: Units, layer: str, fillings: dict[str, Tensor]) -> None:
         self._model, self._fillings = model, fillings

@@ -22,16 +22,16 @@ class SGD(PerUnit):
     is torch's sum times 1 - momentum: this takes one pass through memory where torch's sum takes two.
 
     Args:
-        network: Any network; usually an :class:`structlearn.alrao.Alrao`.
+        network: Any model; usually an :class:`structlearn.alrao.Alrao`.
         lr_min: Lower end of the interval of rates.
         lr_max: Upper end.
         momentum: Momentum, below 1.
         weight_decay: This factor times the weight is added to the gradient, so its effect grows with the unit's rate.
         nesterov: Nesterov's form of momentum.
-        decay: Parameters that weight decay acts on: "all", or "weights" (:func:`structlearn.decay.spared`).
+        decay: Parameters that weight decay acts on: "all", or "weights" (:mod:`structlearn.decay`).
         frozen: Probability that a unit has the rate 0.
         seed: Seed for drawing the rates.
-        clip_units: Longest step of a unit, relative to its weights (:class:`structlearn.alrao.clip.Clip`); None: any.
+        clip_units: Longest step of a unit, relative to its weights (see :class:`PerUnit`); None: no limit.
     """
 
     averages = ("momentum_buffer",)

@@ -25,11 +25,11 @@ class Switch(nn.Module):
     It is a posterior over *sequences* of predictors. The first predictor is drawn uniformly. At each step t = 1, 2, ...
     the predictor changes with probability 1/(t+1), to one drawn uniformly. After the first draw and after each change,
     no more changes follow with probability 1 - theta. The state is log weights, [2, K]: row 0 for sequences that may
-    change again, row 1 for those that will not. Wolinski prints the prior for the number of changes unnormalised; this
+    change again, row 1 for those that will not. Wolinski prints the prior for the number of changes unnormalized; this
     recursion is van Erven's, as in the authors' code.
 
-    Everything is on the device, so an update never waits. The state is float64, because the weights in row 1 grow by
-    1e-8 of their value in a step, which float32 would drop. (Ranks that mix their networks mix these as float32.)
+    Everything is on the device, so an update never syncs. The state is float64, because the weights in row 1 grow by
+    1e-8 of their value in a step, which float32 would drop. (Ranks that mix their models mix these as float32.)
 
     Args:
         count: Number of predictors, K.
@@ -61,7 +61,7 @@ class Switch(nn.Module):
         self.register_buffer("steps", torch.zeros((), dtype=torch.int64))
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> Switch:
-        """Move to another device with the network, but stay float64 if the network becomes float32 or less."""
+        """Move to another device with the model, but stay float64 if the model becomes float32 or less."""
 
         def moved(tensor: Tensor) -> Tensor:
             there = fn(tensor)
@@ -83,7 +83,7 @@ class Switch(nn.Module):
         """Compute and store the posterior; right after an update this takes a tenth of the time that it takes later."""
         both = xp.where(alive, xp.logaddexp(logw[0], logw[1]), -math.inf)
         both = _normalised(xp, both)
-        self.__dict__["_known"] = torch.from_numpy(both) if xp is np else both, *self._place()  # quicker than setattr
+        self.__dict__["_known"] = torch.from_numpy(both) if xp is np else both, *self._place()  # faster than setattr
 
     def _place(self) -> tuple[int, ...]:
         """Return a key that changes when other code writes into the state; numpy's writes here do not change it."""
@@ -113,7 +113,7 @@ class Switch(nn.Module):
         evidence.zero_()
 
     def _observe(self, mean: Any, examples: Any, spoilt: Any) -> None:
-        """Make an :meth:`update` with results of :func:`at_hand`."""
+        """Make an :meth:`update` with results of :func:`to_backend_array`."""
         xp, logw, alive, steps = library(self.logw), *map(at_hand, (self.logw, self.alive, self.steps))
         finite = sound(mean) & alive
         evidence = mean if self.per == "batch" else mean * examples
@@ -136,14 +136,14 @@ class Switch(nn.Module):
         self._remember(xp, logw, alive)
 
     def settle(self) -> None:
-        """Begin again with the one predictor that is left after the others were cut off."""
+        """Reset the state for the single predictor that is left after the others were removed."""
         self._refill += math.log(self.count)
         self.count = 1
         self.logw.copy_(self._refill)
         self.alive.fill_(True)
 
     def lose(self, lost: Tensor) -> None:
-        """Give up the predictors marked in `lost`, [K], bool, for good; do nothing if none would be left."""
+        """Permanently disable the predictors in the mask `lost`, [K]; do nothing if none would be left."""
         left = self.alive & ~lost
         self.alive.copy_(torch.where(left.any(), left, self.alive))
 

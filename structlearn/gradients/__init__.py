@@ -1,6 +1,6 @@
-"""Measurements of a network's gradient during training: its noise, and the smoothness of the loss along it.
+"""Gradient diagnostics during training: the gradient noise, and the smoothness of the loss along the gradient.
 
-Both pass a batch through the network once more, and leave the training as it was, bit for bit.
+Both run extra passes of a batch, and leave the training bit-identical.
 """
 
 from structlearn.gradients.noise import sample_variance

@@ -22,13 +22,17 @@ if TYPE_CHECKING:
 def sample_variance(model: nn.Module, compute: Callable[[], tuple[Tensor, Tensor]], *, axis: int = 0) -> Tensor:
     """Return an unbiased estimate of tr(S) from the difference between the gradients of a batch's two halves.
 
-    One backward pass gives that difference: the second half's gradients enter it with the other sign. The network sees
-    the whole batch, so BatchNorm acts as in a step. Nothing waits for a device.
+    One backward pass computes that difference, by negating the second half's output gradients. The model sees the whole
+    batch, so BatchNorm behaves as in a training step. Does not synchronize with the device.
+
+    This is a separate forward pass, after which buffers, attributes and generators are restored. A second backward pass
+    through the training step's graph would fail where a backward function frees what it saved, as compiled code does.
+    Gradients of successive steps would not do either: they oppose each other at high learning rates.
 
     Args:
-        model: The network, in the mode in which it is trained.
-        compute: Returns the mean loss of a batch, and the network's outputs that it was computed from.
-        axis: The outputs' axis along which the samples lie.
+        model: The model, in the mode in which it is trained.
+        compute: Returns the mean loss of a batch, and the model outputs that it was computed from.
+        axis: The batch axis of the outputs.
 
     Raises:
         ValueError: the batch has one sample.

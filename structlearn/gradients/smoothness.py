@@ -46,7 +46,7 @@ def smoothness(
     changes. It needs the memory of four more copies of the weights.
 
     Args:
-        model: The network, in the mode in which it is trained.
+        model: The model, in the mode in which it is trained.
         compute: Returns the loss of one batch, always the same one.
         lr: The learning rate.
         mean: Replaces tensors by their means over all processes that share the batch.

@@ -1,4 +1,4 @@
-"""The values of a network that training changes, and norms of their gradients."""
+"""The trainable parameters of a model, and their gradients with sparsity masks applied."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ if TYPE_CHECKING:
 
 
 class Trained:
-    """The parameters of a network that have gradients. Pruned weights of a sparse layer count for nothing.
+    """The parameters of a model that require gradients. Gradients of pruned weights count as zero.
 
     Raises:
-        ValueError: the network has no such parameter.
+        ValueError: the model has no such parameter.
     """
 
     def __init__(self, model: nn.Module) -> None:

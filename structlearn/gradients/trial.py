@@ -1,4 +1,4 @@
-"""Passes through a network in training that leave no trace."""
+"""Passes through a model in training that leave no trace."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def undisturbed(model: nn.Module) -> Iterator[None]:
     """
     with ExitStack() as back:
         back.callback(random.setstate, random.getstate())
-        back.callback(np.random.set_state, np.random.get_state())  # noqa: NPY002 - the one that a network may use
+        back.callback(np.random.set_state, np.random.get_state())  # noqa: NPY002 - the one that a model may use
         for layer in model.modules():
             for held in (vars(layer), layer._buffers):  # noqa: SLF001 - with those that are None
                 back.callback(_put_back, held, dict(held))

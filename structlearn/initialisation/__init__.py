@@ -1,9 +1,9 @@
-"""Initial weights for any network, and a report on how a signal passes through it.
+"""Weight initialization for any model, and a report on signal propagation through it.
 
-- :func:`initialise` draws the weights of a network by one of `STARTS`.
-- :func:`edge_of_chaos` finds the deviations of weights and biases at which gradients neither grow nor vanish.
-- :func:`scale_residuals` keeps the sums of a residual network bounded at any depth.
-- :func:`report` measures values and gradients layer by layer, and warns of a poor start.
+- :func:`initialise` initializes a model with one of the schemes in `STARTS`.
+- :func:`edge_of_chaos` finds the standard deviations of weights and biases at which gradients neither grow nor vanish.
+- :func:`scale_residuals` keeps the activations of a residual network bounded at any depth.
+- :func:`report` measures activations and gradients layer by layer, and warns of a poor initialization.
 """
 
 from structlearn.initialisation.edge import Edge, NoEdgeError, edge_of_chaos

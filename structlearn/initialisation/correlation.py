@@ -1,4 +1,4 @@
-"""How alike two inputs become with depth, in an infinitely wide network on the edge of chaos."""
+"""How the correlation of two inputs grows with depth, in an infinitely wide network on the edge of chaos."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ if TYPE_CHECKING:
 
 @torch.no_grad()
 def gaps(activation: Activation, edge: Edge, layers: int) -> list[float]:
-    """Return 1 - c after each layer, where c is the correlation of two inputs that begin without any.
+    """Return 1 - c after each layer, where c is the correlation of two initially uncorrelated inputs.
 
-    1 - c is weight^2 E (f(u) - f(v))^2 / 2q, which stays accurate where c is nearly 1. The mean is taken in polar
-    coordinates, split where u or v is 0: that is exact for a kink at 0.
+    1 - c is computed as weight^2 E (f(u) - f(v))^2 / 2q, which stays accurate for c close to 1. The expectation is
+    taken in polar coordinates, split where u or v is 0, which is exact for a kink at 0.
     """
     function = MeanField(activation).activation
     radii, along = legendre(torch.tensor([0.0, 0.25, 1.0, 3.0, 8.0], dtype=torch.float64), 12)

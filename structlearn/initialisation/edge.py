@@ -1,4 +1,4 @@
-"""The edge of chaos: deviations of weights and biases at which gradients keep their size from layer to layer."""
+"""The edge of chaos: standard deviations of weights and biases that preserve the gradient norm across layers."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from structlearn.checks import check_positive
 from structlearn.initialisation.meanfield import VARIANCES, Activation, MeanField
 
 USUAL_BIASES: Final = (0.2, 0.5, 1.0)
-"""Deviations of biases, of which the least with a stable edge is the default, except for ReLU and its like."""
+"""The default bias standard deviation is the smallest of these with a stable edge, except for ReLU-like functions."""
 _OFFERED: Final = tuple(step / 20 for step in range(61))
-"""Deviations of biases among which another one is offered."""
+"""Bias standard deviations that an error message may suggest."""
 _STEPS: Final = 141
-"""Variances at which a root is looked for, twenty for each power of ten."""
+"""Grid points for the root search over variances, twenty per decade."""
 
 
 class Edge(NamedTuple):
@@ -23,17 +23,17 @@ class Edge(NamedTuple):
     weight: float
     bias: float
     q: float
-    """Variance before the activation that all layers keep. ReLU and its like keep any: it is 1 then."""
+    """Fixed point of the pre-activation variance. For ReLU-like functions every variance is one, and this is 1."""
     slope: float
-    """V'(q): the factor, from layer to layer, on a small distance of the variance from q. Above 1 it is unstable."""
+    """V'(q): the factor by which each layer scales a small deviation from q. Above 1 the edge is unstable."""
 
 
 class NoEdgeError(ValueError):
-    """An activation has no edge of chaos at a deviation of biases, or only an unstable one.
+    """An activation has no stable edge of chaos at the given bias standard deviation.
 
     Attributes:
         unstable: The unstable edge; None if there is no edge at all.
-        nearest: The nearest deviation of biases with a stable edge, in steps of 0.05; None if there is none up to 3.
+        nearest: The nearest bias standard deviation with a stable edge, in steps of 0.05; None if none up to 3.
     """
 
     def __init__(self, message: str, unstable: Edge | None = None, nearest: float | None = None) -> None:
@@ -42,19 +42,19 @@ class NoEdgeError(ValueError):
 
 
 def edge_of_chaos(activation: Activation, bias: float | None = None) -> Edge:
-    """Return the stable edge of chaos of any activation (Hayou 2019).
+    """Find the stable edge of chaos of any activation function (Hayou 2019).
 
-    On the edge the variance q is a fixed point, V(q) = q, and chi is 1; see :class:`MeanField`. Of several such points
-    it is that with the least variance.
+    On the edge the variance q is a fixed point, V(q) = q, and chi is 1; see :class:`MeanField`. If there are several
+    such points, the one with the smallest variance is returned.
 
     Args:
-        activation: A function of torch's tensors, or a module, that acts on each value by itself.
-        bias: Standard deviation of the biases. By default it is 0 for ReLU and its like, and otherwise the least of
+        activation: An elementwise function of tensors, or an elementwise module.
+        bias: Standard deviation of the biases. By default 0 for ReLU-like functions, and otherwise the smallest of
             0.2, 0.5 and 1 whose edge is stable.
 
     Raises:
         NoEdgeError: there is no edge, or it is not stable.
-        ValueError: the bias is below 0; the activation jumps, is not finite, or has no slope.
+        ValueError: the bias is negative, or the activation is discontinuous, not finite, or constant.
     """
     curve = _Curve(MeanField(activation))
     usual = (0.0,) if curve.keeps_any else USUAL_BIASES
@@ -89,19 +89,19 @@ class _Curve:
         self._variances = np.geomspace(*VARIANCES, _STEPS)
         self._needed = np.array([self._bias_variance(q) for q in self._variances])
         self.keeps_any = bool((abs(self._needed) < 1e-6 * self._variances).all())
-        """Whether every variance is a fixed point without biases, as for ReLU and its like."""
+        """Whether every variance is a fixed point without biases, as for ReLU-like functions."""
 
     def first_stable(self, biases: tuple[float, ...] | list[float]) -> Edge | None:
-        """Return the edge at the first of these deviations of biases that has a stable one."""
+        """Return the edge at the first of these bias standard deviations that has a stable one."""
         edges = (edge for bias in biases if (edge := self.at(bias)) is not None)
         return next((edge for edge in edges if self.keeps_any or edge.slope < 1 - 1e-6), None)
 
     def at(self, bias: float) -> Edge | None:
-        """Return the edge with the least variance at a deviation of biases, stable or not."""
+        """Return the edge with the smallest variance at a bias standard deviation, stable or not."""
         if self.keeps_any:
             return None if bias else Edge(self._weight(1.0), 0.0, 1.0, 1.0)
         excess = self._needed - bias**2
-        clear = abs(excess) > 1e-9 * self._variances  # a smaller one is rounding, whose sign makes no root
+        clear = abs(excess) > 1e-9 * self._variances  # smaller values are rounding noise, not sign changes
         variances, above = self._variances[clear], excess[clear] > 0
         crossings = np.flatnonzero(above[1:] != above[:-1])
         if not len(crossings):

@@ -1,4 +1,4 @@
-"""The layers of a network that a start draws, and the activation between them."""
+"""Finding the layers of a model that are initialized, and the activation function between them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Layers: TypeAlias = "Mapping[str, Layer]"
 LAYERS: Final = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
 NORMALISATIONS: Final = (_NormBase, nn.GroupNorm, nn.LayerNorm, nn.RMSNorm)
 _NO_ACTIVATIONS: Final = (nn.MultiheadAttention, nn.Softmax, nn.Softmax2d, nn.Softmin, nn.LogSoftmax)
-"""Modules that torch keeps among its activations, and that do not act on single values."""
+"""Modules that torch lists among its activations, but that are not elementwise."""
 
 
 def layers_of(network: nn.Module, *, output: bool) -> dict[str, Layer]:
@@ -50,7 +50,7 @@ def fan_in(layer: Layer) -> int:
 
 
 def activation_of(network: nn.Module) -> nn.Module:
-    """Return the one kind of activation that a network has as modules before its output layer.
+    """Return the single kind of activation module that a model uses before its output layer.
 
     Raises:
         ValueError: there are several kinds, or none.

@@ -1,4 +1,4 @@
-"""What one infinitely wide layer does to the variance of its values and to the size of gradients."""
+"""Mean-field theory: how an infinitely wide layer changes the variance of activations and the norm of gradients."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ import torch
 from torch import Tensor, nn
 
 Activation = Callable[[Tensor], Tensor]
-"""A function that maps (values, 1) to (values, channels), each row by itself."""
+"""A function that maps (values, 1) to (values, channels), row by row."""
 
 VARIANCES: Final = (1e-4, 1e3)
-"""Least and largest variance q for which the integrals are accurate."""
+"""Range of variances q for which the integrals are accurate."""
 _NODES: Final = 8
-"""Nodes of Gauss and Legendre's rule in each panel."""
+"""Gauss-Legendre nodes in each panel."""
 _TOLERANCE: Final = 1e-6
 """Error in the integral of the slope over one panel, above which the panel is halved."""
 _HALVINGS: Final = 30
@@ -25,16 +25,16 @@ _PANELS: Final = 2**16
 
 
 class MeanField:
-    """Means over normal values of an activation f, for weights N(0, weight^2 / fan_in) and biases N(0, bias^2).
+    """Gaussian expectations of an activation f, for weights N(0, weight^2 / fan_in) and biases N(0, bias^2).
 
-    The activation is called once, on a fine grid that is split at its kinks. Rejected: Gauss and Hermite's rule, whose
-    nodes at a large variance miss the bend near 0, and which then finds edges of GELU and Swish that do not exist.
+    The activation is evaluated once, on a fine grid that is split at its kinks. Gauss-Hermite quadrature is not used:
+    at a large variance its nodes miss the curvature near 0, and it finds spurious edges for GELU and Swish.
 
     Args:
-        activation: Any function of torch's tensors; autograd gives its slope.
+        activation: Any function of tensors; autograd gives its derivative.
 
     Raises:
-        ValueError: the activation jumps, is not finite, or has no slope.
+        ValueError: the activation is discontinuous, not finite, or constant.
     """
 
     def __init__(self, activation: Activation) -> None:
@@ -51,7 +51,7 @@ class MeanField:
         return float(self._unscaled(q) @ values) / sqrt(2 * pi * q)
 
     def weights(self, q: Tensor) -> Tensor:
-        """Return the weights of :attr:`grid` in a mean over N(0, q), a row for each variance of a column."""
+        """Return the quadrature weights of :attr:`grid` under N(0, q), one row for each variance in the column q."""
         return self._unscaled(q) / (2 * pi * q).sqrt()
 
     def _unscaled(self, q: float | Tensor) -> Tensor:
@@ -61,7 +61,7 @@ class MeanField:
 
     @property
     def grid(self) -> Tensor:
-        """Values at which the activation is known."""
+        """Points at which the activation was evaluated."""
         return self._x
 
     def variance(self, q: float, weight: float, bias: float) -> float:
@@ -78,14 +78,14 @@ class MeanField:
 
 
 def legendre(ends: Tensor, nodes: int) -> tuple[Tensor, Tensor]:
-    """Return the points and weights of Gauss and Legendre's rule in all panels between increasing ends."""
+    """Return the Gauss-Legendre nodes and weights of all panels between the increasing ``ends``."""
     places, weights = map(torch.from_numpy, np.polynomial.legendre.leggauss(nodes))
     half = ends.diff().unsqueeze(1) / 2
     return (ends[:-1].unsqueeze(1) + half * (1 + places)).flatten(), (half * weights).flatten()
 
 
 def evaluated(activation: Activation, x: Tensor) -> tuple[Tensor, Tensor]:
-    """Return an activation's values and slopes at points, each (points, channels)."""
+    """Return an activation's values and derivatives at the points x, each (points, channels)."""
     with torch.inference_mode(False), torch.enable_grad():
         points = x.clone().requires_grad_()
         try:
@@ -126,8 +126,8 @@ def _precise(activation: Activation) -> Activation:
 def _panels(activation: Activation) -> Tensor:
     """Return the ends of panels within which an activation is smooth.
 
-    They grow from 0 to both sides, so that they suit every variance. A panel holds a kink if the rule's integral of the
-    slope is not the difference of the values at its ends.
+    Panels grow geometrically from 0 in both directions, so that they suit every variance. A panel contains a kink if
+    the quadrature of the derivative differs from the difference of the values at its ends.
     """
     side = torch.logspace(-12, 8, 161, base=2, dtype=torch.float64, device="cpu")
     ends = torch.cat([-side.flip(0), side.new_zeros(1), side])

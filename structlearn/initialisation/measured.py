@@ -1,4 +1,4 @@
-"""Weights that are scaled by what a batch makes of them."""
+"""Data-dependent initialization: weights that are scaled by the statistics of a batch (LSUV, edge of chaos)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def same_random_state(network: nn.Module) -> AbstractContextManager[None]:
-    """Return a context after which torch's generators are as before, on the host and on the network's devices."""
+    """Return a context that restores torch's RNG state on exit, on the CPU and on the model's devices."""
     forked: AbstractContextManager[None]
     forked = torch.random.fork_rng({each.device for each in network.parameters() if each.is_cuda})
     return forked
@@ -39,9 +39,9 @@ def first_input(network: nn.Module, layers: Layers, batch: Example) -> tuple[str
 
 
 def unit_variance(network: nn.Module, layers: Layers, batch: Example) -> None:
-    """Divide the weights of each layer by the deviation of its outputs on a batch. The biases must be 0.
+    """Divide each layer's weights by the standard deviation of its outputs on a batch. The biases must be 0.
 
-    One pass is enough: each layer passes on what it will compute with its new weights.
+    One forward pass is enough, because each layer passes on its output as rescaled.
     """
     deviations: dict[str, float] = {}
 
@@ -70,13 +70,13 @@ def _checked(square: float, what: str) -> float:
 def _follow(
     network: nn.Module, layers: Layers, batch: Example, visit: Callable[[str, Tensor, Tensor], Tensor | None]
 ) -> None:
-    """Pass a batch through a copy of a network: without dropout, and normalised as in training.
+    """Run a batch through a copy of a model, without dropout but with normalization layers in training mode.
 
     Args:
-        network: The network.
+        network: The model.
         layers: Layers to visit.
-        batch: Its input.
-        visit: Called with a layer's name, input and output; it may return another output.
+        batch: The model's input.
+        visit: Called with a layer's name, input and output; it may return a replacement for the output.
     """
     trial, visited = copied(network, training=True), set()
 

@@ -1,4 +1,4 @@
-"""A report on how values and gradients pass through a network, measured on one batch."""
+"""A report on how activations and gradients propagate through a model, measured on one batch."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 FAR: Final = 100.0
-"""Factor between the first and the last hidden layer, on a mean square, above which a report warns."""
+"""Ratio of mean squares between the first and the last hidden layer above which a report warns."""
 FAR_NORMALISED: Final = 1e6
-"""The same for gradients where layers are normalised. Common networks with BatchNorm have thousands, and train."""
+"""The same for gradients in normalized models. Common models with BatchNorm reach thousands, and still train."""
 ALIKE: Final = 0.99
 """Correlation of two inputs in the last hidden layer above which a report warns."""
 _MEND: Final = "the usual remedies are the start edge, less dropout, and with shortcuts the residual scale stable"
@@ -43,18 +43,18 @@ class Row:
     correlation: float
     """Mean cosine between the outputs for two samples."""
     backward: float = nan
-    """Squared norm of the gradient at the outputs; in a scaled residual branch, without the square of its factor."""
+    """Squared norm of the gradient at the outputs; in a scaled residual branch, divided by the squared factor."""
     chi: float = nan
-    """`backward` over that of the next layer. Beside a shortcut, only products over whole blocks mean something."""
+    """`backward` divided by that of the next layer. With shortcuts, only products over whole blocks are meaningful."""
     gradient: float = nan
     """Norm of the gradient of the layer's weights."""
     normalised: bool = False
-    """Whether a normalisation is called between this layer and the next."""
+    """Whether a normalization layer is called between this layer and the next."""
 
 
 @dataclass(frozen=True)
 class Report:
-    """Result of :func:`report`; printed, it is a table with its findings below."""
+    """Result of :func:`report`. It prints as a table, followed by its warnings."""
 
     layers: tuple[Row, ...]
     """A row for each call of a layer, in order. The last one is taken as the output layer."""
@@ -78,14 +78,14 @@ class Report:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """A sentence for each sign that the network will train poorly from this start."""
+        """One message for each sign that the model will train poorly from this initialization."""
         return tuple(self._warnings())
 
     def _warnings(self) -> Iterator[str]:
         if broken := next((row for row in self.layers if not isfinite(row.q)), None):
             yield f"values are not finite from the layer {broken.name} on; check the inputs; {_MEND}"
             return
-        if self.hidden[0].linear:  # recurrent layers shrink values at their usual start, and train all the same
+        if self.hidden[0].linear:  # recurrent layers shrink values at their default init, and still train
             yield from self._trends(self.hidden[0], self.hidden[-1])
         if stuck := [row.name for row in self.layers if not 0 < row.gradient < inf]:
             more = f" and {len(stuck) - 1} more layers" if len(stuck) > 1 else ""
@@ -133,18 +133,18 @@ class Report:
 
 
 def report(network: nn.Module, batch: Example) -> Report:
-    """Measure how a batch passes through a network in training mode, and how a gradient comes back.
+    """Measure how a batch propagates through a model in training mode, forward and backward.
 
-    A copy is measured: the network, its gradients and running statistics, and torch's random state stay as they are.
-    No targets are needed. The gradient is that of the mean of the answers along a random direction of length 1 for each
-    sample, which is about as long as the gradient of the cross-entropy at the start.
+    A copy is measured, so the model, its gradients and running statistics, and torch's RNG state are unchanged.
+    No targets are needed. The loss is the batch mean of each output's projection on a random unit vector, whose
+    gradient is about as large as that of the cross-entropy at initialization.
 
     Args:
-        network: Any module. Each part with a matrix of weights is a layer: linear, convolution, recurrent, attention.
-        batch: Typical inputs, with the samples on the first axis; or a tuple or dict of the network's arguments.
+        network: Any module. Each submodule with a weight matrix is a layer: linear, convolution, recurrent, attention.
+        batch: Typical inputs, with the samples on the first axis; or a tuple or dict of the model's arguments.
 
     Raises:
-        ValueError: the network calls no such layer, or its answer has no gradient.
+        ValueError: the model calls no such layer, or its output has no gradient.
     """
     with same_random_state(network), torch.inference_mode(False), torch.enable_grad():
         trial = copied(network, training=True)

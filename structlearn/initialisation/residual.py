@@ -1,4 +1,4 @@
-"""Constant factors on the branches of a residual network, which keep its sums bounded at any depth (Hayou 2021)."""
+"""Constant factors on residual branches, which keep activations bounded at any depth (Hayou 2021)."""
 
 from __future__ import annotations
 
@@ -21,8 +21,9 @@ SCALES: Final[Mapping[str, Callable[[int, int], float]]] = {
     "stable": lambda _place, blocks: 1 / sqrt(blocks),
     "decreasing": lambda place, _blocks: 1 / (sqrt(place) * log(place + 1)),
 }
-"""The factor of a block by its place, from 1, and the number of all blocks. The squares of `stable` add up to 1, and
-those of `decreasing` to less than 3.4."""
+"""A block's factor, given its position (from 1) and the number of blocks. The squared factors of `stable` add up to 1,
+and those of `decreasing` to less than 3.4.
+"""
 
 
 def scale_residuals(network: nn.Module, scale: str = "stable") -> nn.Module:
@@ -56,7 +57,7 @@ def scale_residuals(network: nn.Module, scale: str = "stable") -> nn.Module:
 
 @torch.no_grad()
 def fold_residuals(network: nn.Module) -> nn.Module:
-    """Multiply each block's factor into the last layer of its branch, in place; the network computes the same."""
+    """Fold each block's factor into the last layer of its branch, in place. The model's outputs do not change."""
     for name, block in _blocks(network).items():
         if block.factor != 1:
             for parameter in _last(name, block):
@@ -67,7 +68,7 @@ def fold_residuals(network: nn.Module) -> nn.Module:
 
 @torch.no_grad()
 def unfold_residuals(network: nn.Module) -> None:
-    """Divide the last layer of each branch by its block's factor: for weights that were loaded from a plain network."""
+    """Divide the last layer of each branch by its block's factor, after loading weights with folded factors."""
     for name, block in _blocks(network).items():
         if block.factor != 1:
             for parameter in _last(name, block):

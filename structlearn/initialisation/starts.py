@@ -1,4 +1,4 @@
-"""Starts: the ways to draw the initial weights of a network."""
+"""Weight initialization schemes: He (Kaiming), edge of chaos, Glorot (Xavier), orthogonal, normal, LSUV."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ STARTS: Final[Mapping[str, tuple[str, ...]]] = {
     "normal": (),
     "lsuv": ("batch",),
 }
-"""Names of the starts, each with the arguments of :func:`initialise` that it depends on."""
+"""The initialization schemes, each with the arguments of :func:`initialise` that it uses."""
 NORMAL: Final = 0.01
-"""Standard deviation of the weights in the start `normal`."""
+"""Standard deviation of the weights in the scheme `normal`."""
 
 
 def initialise(
@@ -44,29 +44,29 @@ def initialise(
     bias: float | None = None,
     output: bool = False,
 ) -> nn.Module:
-    """Draw the weights and biases of a network's linear layers and convolutions, in place; return the network.
+    """Initialize the weights and biases of a model's linear layers and convolutions in place, and return the model.
 
-    They come from torch's global generator. All other layers stay as they are. Biases are 0, except with `edge`.
+    Values are drawn from torch's global generator. Other layers are unchanged. Biases are 0, except with `edge`.
 
-    - `he`: N(0, gain^2 / fan_in), with the gain at which the activation keeps a variance of 1.
-    - `edge`: weights and biases as :func:`edge_of_chaos` says. The first layer is scaled by the mean square of its
-      input, so that the variance begins at its fixed point.
+    - `he`: N(0, gain^2 / fan_in), with the gain at which the activation preserves a variance of 1.
+    - `edge`: weights and biases from :func:`edge_of_chaos`. The first layer is scaled by the mean square of its
+      input, so that the variance starts at its fixed point.
     - `glorot`: uniform, with the variance 2 / (fan_in + fan_out).
     - `orthogonal`: orthogonal rows (or columns, if they are fewer), with the mean square of `he`.
     - `normal`: N(0, 0.01^2).
-    - `lsuv`: orthogonal; then each layer is divided by the deviation of its outputs on the batch.
+    - `lsuv`: orthogonal; then each layer is divided by the standard deviation of its outputs on the batch.
 
     Args:
         network: Any module, on any device.
-        start: One of `STARTS`.
-        batch: Typical inputs, or a tuple or dict of the network's arguments, for `edge` and `lsuv`.
-        activation: The function between the layers, for `he`, `edge` and `orthogonal`. By default it is the one kind of
-            activation that the network has as modules.
+        start: The scheme, one of `STARTS`.
+        batch: Typical inputs, or a tuple or dict of the model's arguments, for `edge` and `lsuv`.
+        activation: The function between the layers, for `he`, `edge` and `orthogonal`. By default, the single kind of
+            activation module in the model.
         bias: Standard deviation of the biases, for `edge`; see :func:`edge_of_chaos`.
-        output: Draw the output layer, too. By default it keeps its weights.
+        output: Initialize the output layer too. By default it keeps its weights.
 
     Raises:
-        ValueError: an argument is missing or is not for this start, or the start does not suit the network.
+        ValueError: an argument is missing or unused by this scheme, or the scheme does not suit the model.
     """
     check_choice("start", start, STARTS)
     for name, given in (("batch", batch), ("activation", activation), ("bias", bias)):
@@ -103,7 +103,7 @@ def _draw(layer: Layer, start: str, gain: float) -> None:
             weight.uniform_(-bound, bound)
         case "normal":
             weight.normal_(std=NORMAL)
-        case _:  # torch's own needs contiguous weights of 32 bits or more
+        case _:  # orthogonal_ needs a contiguous tensor of 32 bits or more
             tall = sqrt(max(1.0, len(weight) / fan_in(layer)))
             weight.copy_(nn.init.orthogonal_(torch.empty(weight.shape, device=weight.device), gain * tall))
     if layer.bias is not None:

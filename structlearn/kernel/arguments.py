@@ -1,4 +1,4 @@
-"""Checks of the samples that a kernel is asked for."""
+"""Validation of the arguments of the kernel functions."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ if TYPE_CHECKING:
 
 Values: TypeAlias = "Tensor | npt.NDArray[Any]"
 MOST_ENTRIES: Final = 2**28
-"""Most numbers in one result: 2 GiB."""
+"""Maximum number of elements in one result: 2 GiB."""
 
 
 def count_of(what: str, given: Values) -> int:
-    """Return the number of samples in real numbers with at least one axis and one value. No value is read."""
+    """Return the number of samples in a real, non-empty array with at least one axis, without reading its values."""
     array = isinstance(given, np.ndarray) and given.dtype.kind in "biuf"
     if not array and (not isinstance(given, Tensor) or given.is_complex()):
         kind = f"{type(given).__name__} {getattr(given, 'dtype', '')}".strip()
@@ -28,7 +28,7 @@ def count_of(what: str, given: Values) -> int:
 
 
 def tensor_of(what: str, given: Values) -> Tensor:
-    """Return finite numbers as a tensor without a gradient, with at least one axis and one value."""
+    """Return a finite, real, non-empty array with at least one axis as a detached tensor."""
     count_of(what, given)
     if not isinstance(given, Tensor):
         given = torch.from_numpy(given.copy())
@@ -38,6 +38,6 @@ def tensor_of(what: str, given: Values) -> Tensor:
 
 
 def check_size(what: str, entries: int, advice: str, most: int = MOST_ENTRIES) -> None:
-    """Raise ValueError if a result would have too many numbers."""
+    """Raise ValueError if a result would have too many elements."""
     if entries > most:
         raise ValueError(f"{what} would have {entries:,} numbers, and at most {most:,} are allowed; {advice}")

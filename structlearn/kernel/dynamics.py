@@ -33,15 +33,16 @@ class Moments(NamedTuple):
 def sgd_moments(
     kernel: Values, residuals: Values, *, rate: float, steps: int, batch_size: int | None = None, momentum: float = 0.0
 ) -> Moments:
-    """Return the exact mean and variance of SGD's path. Each step draws its batch anew, without replacement.
+    """Return the exact mean and variance of SGD's trajectory. Each step draws a fresh batch, without replacement.
 
-    Without momentum, for n samples and the rate e, the mean follows r <- (I - e K / n) r, and the second moment
-    C <- C - (e / n) (K C + C K) + e^2 K M K. M is C / (b n) within a sample, and C (b - 1) / (b n (n - 1)) between two.
-    Here this is computed in K's eigenvectors, for C less the mean's square, which keeps small variances accurate.
+    Without momentum, for n samples and the learning rate e, the mean follows r <- (I - e K / n) r, and the second
+    moment C <- C - (e / n) (K C + C K) + e^2 K M K. M is C / (b n) within a sample, and C (b - 1) / (b n (n - 1))
+    between two. This is computed in K's eigenbasis, and for the covariance rather than C, which keeps small variances
+    accurate.
 
     Args:
-        kernel: A full kernel, or a traced one, with which each output moves by itself.
-        residuals: Outputs less targets at the start, (samples, ...).
+        kernel: A full kernel, or a traced one, under which the outputs evolve independently.
+        residuals: Initial outputs minus targets, (samples, ...).
         rate: The learning rate.
         steps: Number of steps.
         batch_size: Samples in a batch; by default all, which is gradient descent.
@@ -81,12 +82,12 @@ def sgd_moments(
 def linearised_run(
     kernel: Values, residuals: Values, batches: Values | Sequence[Values], *, rate: float, momentum: float = 0.0
 ) -> Tensor:
-    """Return the residuals of one run at the start and after each step, (steps + 1, samples, ...).
+    """Return the residuals of one run, initially and after each step, (steps + 1, samples, ...).
 
     Args:
-        kernel: A full kernel, or a traced one, with which each output moves by itself.
-        residuals: Outputs less targets at the start, (samples, ...).
-        batches: The indices of each step's samples, by any rule: those of a real run, say.
+        kernel: A full kernel, or a traced one, under which the outputs evolve independently.
+        residuals: Initial outputs minus targets, (samples, ...).
+        batches: The sample indices of each step, for example those of a real run.
         rate: The learning rate.
         momentum: As in ``torch.optim.SGD``.
     """

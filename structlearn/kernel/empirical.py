@@ -1,4 +1,4 @@
-"""The neural tangent kernel of a network as it is (Jacot 2018)."""
+"""The empirical neural tangent kernel of a model at its current weights (Jacot 2018)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
 MEMORY: Final = 2**30
-"""Default of the bytes that a block of the Jacobian takes."""
+"""Default size in bytes of one block of the Jacobian."""
 _MOST_BLOCKS: Final = 1000
 Block = list[tuple[Tensor, slice]]
 """Columns of a Jacobian: parameters, each with a range of its flattened entries."""
@@ -32,22 +32,22 @@ def empirical_kernel(
     select: Select | None = None,
     memory: int = MEMORY,
 ) -> Tensor:
-    """Return K = J J', where J is the Jacobian of a network's outputs by its parameters that are not frozen.
+    """Return K = J J', where J is the Jacobian of a model's outputs with respect to its trainable parameters.
 
-    A copy of the network is called, in evaluation mode. Plain autograd gives the rows of J, sample by sample, so all
-    that can be trained works. The result is float64, on the CPU.
+    A copy of the model is called, in evaluation mode. Plain autograd gives the rows of J, sample by sample, so any
+    trainable model works. The result is float64, on the CPU.
 
     Args:
-        network: Any module that takes a batch as its one argument.
+        network: Any module that takes a batch as its only argument.
         inputs: Samples along the first axis.
         others: The samples of the columns; by default the inputs again.
         full: Return all pairs of outputs, (samples, outputs, others, outputs). Otherwise the result is the trace over
             the outputs, divided by their number, (samples, others): the kernel of an average output.
-        select: Takes the outputs from the network's answer. They are flattened for each sample.
+        select: Extracts a tensor from the model's return value. It is flattened for each sample.
         memory: Bytes for a block of J's columns. Each block takes a pass over all samples.
 
     Raises:
-        ValueError: the network does not answer for each sample by itself; the result or J is too large.
+        ValueError: a sample's output is random or depends on its batch; the result or J is too large.
     """
     sets = sets_of(inputs, others)
     check_count("memory", memory)
@@ -74,7 +74,7 @@ def empirical_kernel(
 
 
 def _blocks(parameters: Sequence[Tensor], column: int, memory: int) -> Iterator[Block]:
-    """Yield blocks of all columns, each of which takes so many bytes."""
+    """Split the Jacobian's columns, of ``column`` bytes each, into blocks of at most ``memory`` bytes."""
     width, columns = memory // column, sum(each.numel() for each in parameters)
     if columns > width * _MOST_BLOCKS:
         raise ValueError(

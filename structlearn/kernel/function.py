@@ -1,4 +1,4 @@
-"""A network as a function of single samples, which can be differentiated twice."""
+"""A model as a twice differentiable function of single samples."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 Select = Callable[[Any], Tensor]
-"""A function that takes the outputs of interest from a network's answer; the first axis stays that of the samples."""
+"""Extracts the outputs of interest from a model's return value. The first axis must remain the batch."""
 
 BATCH: Final = 64
-"""Most samples in one call of the network."""
+"""Maximum batch size of a forward pass."""
 _ALIKE: Final = 0.02
-"""Relative difference up to which two answers count as equal. Convolutions on GPUs round to about 1e-3."""
+"""Relative difference up to which two outputs count as equal. Convolutions on GPUs round to about 1e-3."""
 
 
 class Function:
-    """A copy of a network in evaluation mode, with its outputs flattened to (samples, outputs).
+    """A copy of a model in evaluation mode, with its outputs flattened to (samples, outputs).
 
     Attributes:
         network: The copy.
-        parameters: Its parameters that are not frozen; a shared one counts once. Pruned weights get no gradient.
+        parameters: Its trainable parameters; a shared one counts once. Pruned weights get no gradient.
         outputs: Number of outputs of one sample.
 
     Raises:
-        ValueError: the network has nothing to train, fails on the inputs, or does not answer for each sample by itself.
+        ValueError: the model has nothing to train, fails on the inputs, or its outputs are random or batch-dependent.
     """
 
     def __init__(self, network: nn.Module, inputs: Tensor, select: Select | None) -> None:
@@ -67,7 +67,7 @@ class Function:
 
     @contextmanager
     def differentiable(self) -> Iterator[None]:
-        """Record gradients, without autocast, by operations with second derivatives; keep the random state."""
+        """Enable gradients, disable autocast, select twice differentiable kernels, and preserve the RNG state."""
         with ExitStack() as stack:
             for each in (torch.inference_mode(False), torch.enable_grad(), sdpa_kernel(SDPBackend.MATH)):
                 stack.enter_context(each)

@@ -1,4 +1,4 @@
-"""The share of linear layers in a kernel, without their Jacobians.
+"""The contribution of linear layers to a kernel, computed without their Jacobians.
 
 The gradient of a linear layer's weights is the outer product of its input a and the gradient d at its output. So the
 layer adds (a a' + 1) * (d d'), which takes inputs + outputs operations for a pair of samples, not inputs * outputs.
@@ -49,14 +49,14 @@ def plain_layers(function: Function, sets: Sequence[Tensor]) -> list[nn.Linear]:
 
 
 def trained(layer: nn.Linear) -> list[Tensor]:
-    """Return a layer's weight and bias, as far as they are not frozen."""
+    """Return a layer's weight and bias, unless they are frozen."""
     return [each for each in (layer.weight, layer.bias) if each is not None and each.requires_grad]
 
 
 def add_layers(
     kernel: Tensor, function: Function, layers: Sequence[nn.Linear], sets: Sequence[Tensor], outputs: Sequence[int]
 ) -> None:
-    """Add the share of plain layers to a kernel (samples, outputs, other samples, outputs)."""
+    """Add the contribution of fast-path layers to a kernel (samples, outputs, other samples, outputs)."""
     factors = [_factors(function, layers, inputs, outputs) for inputs in sets]
     for layer, (given, back), (other_given, other_back) in zip(layers, factors[0], factors[-1], strict=True):
         inner = given @ other_given.T * layer.weight.requires_grad
@@ -98,7 +98,7 @@ def _called(function: Function, layers: Iterable[nn.Linear], batch: Tensor) -> t
 
 
 def _uses(answer: Tensor) -> Counter[Tensor]:
-    """Count for each parameter the operations that take it and lead to an answer."""
+    """Count each parameter's uses in the autograd graph of a prediction."""
     uses: Counter[Tensor] = Counter()
     waiting: list[Any] = [answer.grad_fn]
     seen = set()
@@ -113,7 +113,7 @@ def _uses(answer: Tensor) -> Counter[Tensor]:
 
 
 def _in_order(answer: Tensor, made: dict[nn.Linear, Tensor]) -> list[nn.Linear]:
-    """Return the layers whose row i acts on sample i alone: a factor on a sample must arrive at its own row."""
+    """Return the layers whose row i belongs to sample i: scaling a sample's gradient must scale only that row."""
     made = {layer: output for layer, output in made.items() if output.requires_grad}
     if not made:
         return []

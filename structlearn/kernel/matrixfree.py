@@ -17,17 +17,17 @@ if TYPE_CHECKING:
 
 
 class MatrixFree:
-    """The kernel of :func:`empirical_kernel` as a map: ``kernel @ vector`` is J (J' vector).
+    """The kernel of :func:`empirical_kernel` as a linear operator: ``kernel @ vector`` is J (J' vector).
 
-    Time grows with the number of samples, not with its square. Memory is that of a batch and a few copies of the
-    parameters. The network is copied, so later changes of it have no effect.
+    Time is linear in the number of samples. Memory is that of a batch and a few copies of the parameters. The model is
+    copied, so later changes to it have no effect.
 
     Args:
         network: Any module whose operations have second derivatives in torch.
         inputs: Samples along the first axis.
         full: The kernel of all pairs of outputs, for vectors (samples, outputs). Otherwise the traced one, for vectors
             (samples,); its product costs as much for each output as the full one does for all.
-        select: Takes the outputs from the network's answer.
+        select: Extracts a tensor from the model's return value.
 
     Attributes:
         shape: Shape of the vectors.
@@ -69,7 +69,7 @@ class MatrixFree:
             return finite(torch.cat([self._along(batch, step) for batch in self._batches]).to("cpu", torch.float64))
 
     def _along(self, batch: Tensor, step: Sequence[Tensor]) -> Tensor:
-        """Return J step, as the gradient of step' J' v by v: more layers have that than have forward derivatives."""
+        """Return J step by double backward, which more layers support than forward-mode differentiation."""
         answer = self._function(batch)
         vector = torch.zeros_like(answer, requires_grad=True)
         gradients = torch.autograd.grad(answer, self._function.parameters, vector, create_graph=True, allow_unused=True)

@@ -1,4 +1,4 @@
-"""A kernel in its eigenvectors, and the noise of batches there."""
+"""The eigendecomposition of a kernel, and mini-batch noise in its eigenbasis."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from structlearn.checks import check_count
 from structlearn.kernel.arguments import Values, tensor_of
 
 MOST_ROWS: Final = 4096
-"""Most rows of a kernel whose second moments are computed: a step takes 4 rows^3 operations."""
+"""Maximum rows of a kernel whose second moments are computed: a step takes 4 rows^3 operations."""
 _ROUNDING: Final = 1e-4
-"""Asymmetry and negative eigenvalues up to this share of the largest are taken for rounding."""
+"""Asymmetry and negative eigenvalues up to this fraction of the largest value count as rounding errors."""
 
 
 def matrix_of(kernel: Values) -> tuple[Tensor, int]:

@@ -1,4 +1,4 @@
-"""Means of f(u) f(v) and of f'(u) f'(v) for an activation f, over pairs of correlated normal values."""
+"""The dual activation: E f(u) f(v) and E f'(u) f'(v) for correlated Gaussians u and v."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from structlearn.initialisation.meanfield import VARIANCES, Activation, MeanFiel
 _TERMS: Final = 64
 """Terms of Mehler's series."""
 _TOLERANCE: Final = 1e-6
-"""Relative bound on the rest of the series, above which a pair is integrated by itself."""
+"""Relative bound on the remainder of the series, above which a pair is integrated numerically."""
 _SAME: Final = 1e-12
 """Distance from 1 within which a correlation is that of a sample with itself."""
 _IN_CACHE: Final = 16
@@ -23,11 +23,11 @@ _AT_ONCE: Final = 64
 
 
 class Pairs:
-    """The means for one activation: in closed form for (leaky) ReLU, otherwise by Mehler's series or by quadrature.
+    """Both expectations for one activation: in closed form for (leaky) ReLU, else by Mehler's series or quadrature.
 
-    With f's coefficients a and b in Hermite's polynomials at the two variances, the mean at the correlation c is the
-    sum of a_k b_k c^k. That takes one integral for each sample, not for each pair. The series is slow where f has a
-    kink and c is nearly 1; its rest has a known bound, and such pairs are integrated in the plane.
+    With f's Hermite coefficients a and b at the two variances, the expectation at the correlation c is the sum of
+    a_k b_k c^k. That takes one integral per sample, not per pair. The series converges slowly if f has a kink and c is
+    close to 1. Its remainder has a known bound, and such pairs are integrated in two dimensions.
     """
 
     def __init__(self, activation: Activation) -> None:

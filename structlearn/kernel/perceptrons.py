@@ -72,7 +72,7 @@ def ntk_perceptron(
 ) -> nn.Sequential:
     """Return a perceptron in the NTK parametrisation, drawn from torch's global generator.
 
-    It flattens each sample to so many `inputs`. The other arguments are those of :func:`infinite_kernel`. As there,
+    It flattens each sample to `inputs` features. The other arguments are those of :func:`infinite_kernel`. As there,
     parameters of the activation are not trained.
     """
     function = _activation(activation)

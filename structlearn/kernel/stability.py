@@ -19,11 +19,11 @@ if TYPE_CHECKING:
     from structlearn.kernel.function import Select
 
 _FLAT: Final = 1e-12
-"""Curvature, as a share of the largest, below which a mode counts as flat."""
+"""Curvature, as a fraction of the largest, below which a mode counts as flat."""
 
 
 class Ceiling(NamedTuple):
-    """One highest stable rate, for two scales of the loss."""
+    """The highest stable learning rate, for two scalings of the loss."""
 
     rate: float
     """For half the squared residual, summed over the outputs and averaged over the batch."""
@@ -98,7 +98,7 @@ def network_ceiling(
         memory: As for :func:`empirical_kernel`.
     """
     population = count_of("inputs", inputs)
-    noise_factor(batch_size, population)  # refusals come before the kernel, which may take minutes
+    noise_factor(batch_size, population)  # validate before the kernel, which may take minutes
     check_share("momentum", momentum, zero=True)
     places = generator(seed, "probe").permutation(population)[: check_count("samples", samples)]
     chosen = tensor_of("inputs", inputs[places])

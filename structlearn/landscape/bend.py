@@ -1,4 +1,4 @@
-"""A path of low loss between two networks: two straight pieces, whose common point is trained (Garipov 2018)."""
+"""Mode connectivity: a low-loss path between two networks, made of two segments with a trained bend (Garipov 2018)."""
 
 from __future__ import annotations
 
@@ -27,26 +27,26 @@ _MOMENTS: Final = ("exp_avg", "exp_avg_sq")
 
 
 class Bend:
-    """The training of a path's middle point, step by step. :func:`bent_path` does all of it.
+    """Trains the middle point of a path step by step; :func:`bent_path` runs the whole loop.
 
-    Each step draws a place on the path and lowers the loss of a batch there, in training mode, by Adam at a rate that
-    falls linearly to 0. Entries that are equal in both networks stay: common zeros, and layers that were frozen.
-    Steps leave the first network somewhere on the path.
+    Each step samples a position on the path and lowers a batch's loss there, in training mode, using Adam with a
+    learning rate that decays linearly to 0. Entries that are equal in both networks are not trained, such as common
+    zeros and frozen layers. Steps leave the first network somewhere on the path.
 
     Args:
-        first: The network at 0; its code computes all points.
+        first: The network at 0. Its module is used to evaluate all points.
         second: The network at 1.
-        loss: Returns the mean loss of answers against targets.
-        steps: Number of all steps.
-        lr: The first learning rate.
-        seed: Seed of the places, and of what the network draws.
+        loss: Returns the mean loss of outputs against targets.
+        steps: Total number of steps.
+        lr: The initial learning rate.
+        seed: Seed for the positions, and for the network's own random numbers.
 
     Attributes:
         path: The slice whose first coordinate goes from 0 to 1; its second is 0 on the straight line and 1 on the path.
         made: Number of steps so far.
 
     Raises:
-        ValueError: the networks do not fit each other, or are equal.
+        ValueError: the networks have different architectures, or equal weights.
     """
 
     def __init__(
@@ -105,7 +105,7 @@ class Bend:
         return loss.item()
 
     def state_dict(self) -> Weights:
-        """Return the tensors that a training goes on from, not copies; after the last step, without Adam's."""
+        """Return references to the tensors needed to resume. After the last step, Adam's state is left out."""
         state = {"made": torch.tensor(self.made)} | {f"middle.{name}": each for name, each in self._middle.items()}
         if self.made < self.steps:
             for name, values in self._middle.items():
@@ -113,7 +113,7 @@ class Bend:
         return state
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        """Go on from a result of :meth:`state_dict`."""
+        """Resume from a result of :meth:`state_dict`."""
         self.made = int(state["made"])
         for name, values in self.state_dict().items():
             values.copy_(state[name])

@@ -1,4 +1,4 @@
-"""Random directions in which each unit's part is as long as that unit's weights (filter normalisation, Li 2018)."""
+"""Random directions in which each unit's part is as long as that unit's weights (filter normalization, Li 2018)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 def random_direction(network: nn.Module, seed: int = 0, number: int = 0) -> Weights:
     """Return a Gaussian direction for the weights of a network, by their names; the same on every device.
 
-    Units are those of :mod:`structlearn.units`, in each tensor apart. Biases and the parameters of normalisations have
+    Units are those of :mod:`structlearn.units`, in each tensor apart. Biases and the parameters of normalizations have
     no entry. Weights that are exactly 0 get 0, so that a sparse network stays as sparse.
 
     Args:

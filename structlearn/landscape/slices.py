@@ -26,7 +26,7 @@ Axis = np.ndarray[Any, np.dtype[np.float64]]
 Point = tuple[float, ...]
 
 FLAT: Final = 1e-3
-"""Distance of a third network from the line through two, over their distance, below which they span no plane."""
+"""Least distance of a third network from the line through two, relative to their distance, to span a plane."""
 
 
 @dataclass(frozen=True, eq=False)

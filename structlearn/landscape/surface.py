@@ -1,4 +1,4 @@
-"""The loss on a grid of a slice."""
+"""Evaluate the loss on a grid over a slice of weight space."""
 
 from __future__ import annotations
 
@@ -50,11 +50,11 @@ def measure(
     Args:
         section: The slice.
         batches: Pairs of inputs and targets. They are read once and kept, so that all points see the same samples.
-        loss: Returns the mean loss of answers against targets.
+        loss: Returns the mean loss of outputs against targets.
         points: Points along each axis; by default the slice's own number.
         margin: Reach of the grid beyond the networks; by default the slice's own.
         statistics: Running statistics of BatchNorm: `kept` as they are, or measured `anew` at each point, which takes a
-            second pass. By default they are kept around one network, and measured anew between several.
+            second pass. By default they are kept around one network, and recomputed between several.
         calibration: Batches on which statistics are measured; by default `batches`.
 
     Raises:
@@ -81,10 +81,10 @@ def measure(
 
 
 def visit(section: Slice, point: Point, calibration: Iterable[Batch] | None = None) -> None:
-    """Put a slice's network at a point in evaluation mode, with statistics from batches if there are any.
+    """Move a slice's network to a point, in evaluation mode, and recompute BatchNorm statistics if given batches.
 
-    A BatchNorm that the network holds in evaluation mode while it trains is frozen, and is not measured.
-    Generators are seeded, so that even a network that draws in evaluation gives a loss that depends on the point alone.
+    A BatchNorm that stays in evaluation mode during training is frozen, and keeps its statistics. Generators are
+    seeded, so the loss depends only on the point, even for a network that draws random numbers in evaluation mode.
     """
     section.move(*point)
     reseed(section.network, 0)
@@ -103,7 +103,7 @@ def fresh(batches: Iterable[Batch], network: nn.Module) -> Iterator[Batch]:
 
 
 def large(batches: Sequence[Batch]) -> list[Batch]:
-    """Return the batches with more than half the samples of the largest: in BatchNorm's statistics all count alike."""
+    """Return the batches over half the size of the largest, since BatchNorm's statistics weigh all batches equally."""
     most = max(len(inputs) for inputs, _ in batches)
     return [batch for batch in batches if 2 * len(batch[0]) > most]
 

@@ -1,4 +1,4 @@
-"""Parameters and buffers of networks by name, and a context in which they may be changed."""
+"""Collect and compare the parameters and buffers of networks by name."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ def tensors_of(network: nn.Module) -> Weights:
 
 
 def differing(networks: Sequence[nn.Module]) -> list[Weights]:
-    """Return copies of each network's real and complex tensors, on the first one's device, but those they share.
+    """Return copies of the float and complex tensors that differ between the networks, on the first one's device.
 
     Raises:
-        ValueError: the networks have other tensors or shapes, or two of them have the same parameters.
+        ValueError: the networks have different tensors or shapes, or two of them have equal parameters.
     """
     first, *others = map(tensors_of, networks)
     for number, other in enumerate(others, 2):

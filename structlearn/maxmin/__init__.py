@@ -1,4 +1,4 @@
-"""MaxMin in place of ReLU, in any network (Blot 2018, chapter 3)."""
+"""MaxMin in place of ReLU, in any model (Blot 2018, chapter 3)."""
 
 from structlearn.maxmin.conversion import Conversion, convert
 from structlearn.models.activations import MaxMin

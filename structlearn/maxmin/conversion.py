@@ -1,4 +1,4 @@
-"""Conversion of any network from ReLU to MaxMin, at equal width or with equally many parameters."""
+"""Conversion of any model from ReLU to MaxMin, at equal width or with equally many parameters."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Conversion:
-    """A network that was converted to MaxMin.
+    """A model that was converted to MaxMin.
 
     Attributes:
-        model: The new network.
+        model: The new model.
         activations: The names of the activations that are now MaxMin.
         parameters_before: The number of parameters before.
         parameters: The number of parameters now.
@@ -54,23 +54,23 @@ def convert(
     hold: Sequence[str] = (),
     draw: bool | None = None,
 ) -> Conversion:
-    """Return a copy of a network with MaxMin, `concat(relu(x), relu(-x))`, for each ReLU (Blot 2018, chapter 3).
+    """Return a copy of a model with MaxMin, `concat(relu(x), relu(-x))`, for each ReLU (Blot 2018, chapter 3).
 
-    Layers that take a MaxMin's channels are widened to twice as many: linear layers, also behind a flattening,
+    Layers that take a MaxMin's channels are widened to twice as many: linear layers, also after a flatten,
     convolutions, and BatchNorms. A depthwise convolution returns twice as many, too. An example is traced to find these
     layers, so this works for any forward pass whose activations are modules.
 
-    At equal width the network's output stays the same, up to rounding, since the weights of new channels are zero (Blot
-    2018, section 3.3.4). They still learn, because their inputs are not zero. This is for networks that have been
+    At equal width the model's output stays the same, up to rounding, since the weights of new channels are zero (Blot
+    2018, section 3.3.4). They still learn, because their inputs are not zero. This is for models that have been
     trained. To train from the start, as Blot does, give `draw=True`: MaxMin and ReLU then start alike.
 
     Args:
-        model: The network. It is not changed.
-        example: A batch for the network, or a tuple or dict of its arguments, on its device.
+        model: The model. It is not changed.
+        example: A batch for the model, or a tuple or dict of its arguments, on its device.
         keep: What stays equal: "width", the number of units in each layer; or "parameters", their total number (Blot
             2018, table 3.1). With "parameters" all hidden widths are multiplied by one factor, and the layers get new
             initial weights. The difference that is left is at most half of the parameters of one unit in some layer.
-        activations: The classes of modules to replace. The network's function can stay the same only for ReLU; with
+        activations: The classes of modules to replace. The model's function can stay the same only for ReLU; with
             others all layers get new initial weights.
         skip: Names of modules that stay as they are, with all their submodules.
         hold: For "parameters": layers that keep their widths. Blot varies the numbers of convolutional filters, and
@@ -113,7 +113,7 @@ def convert(
 
 
 def _unregularised(model: nn.Module) -> None:
-    """Raise ValueError if regularisers are attached to the network, because their state has its present sizes."""
+    """Raise ValueError if regularizers are attached to the model, because their state has its current sizes."""
     for module in model.modules():
         for hook in [*module._forward_pre_hooks.values(), *module._forward_hooks.values()]:  # noqa: SLF001
             owner = getattr(hook, "__self__", hook)
@@ -155,7 +155,7 @@ def _replace(model: nn.Module, names: Sequence[str]) -> None:
 
 
 def _steady(function: Any, model: nn.Module, arguments: tuple[Any, ...], *more: Any) -> Any:
-    """Return a function's result, with the same random numbers each time."""
+    """Call a function with a fixed seed, and restore the random state afterwards."""
     where = [each.device for each in model.parameters() if each.device.type == "cuda"][:1]
     with torch.random.fork_rng(where):
         torch.manual_seed(0)

@@ -1,4 +1,4 @@
-"""New initial weights, for training from the start."""
+"""Reinitialize a converted model, for training from scratch."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def draw(model: nn.Module, structure: Structure) -> None:
 
     The weights of linear layers and convolutions are normal with deviation gain / sqrt(fan_in), and their biases are
     zero. The gain is that of MaxMin, which equals ReLU's: each of its two parts has half of the second moment, and
-    there are twice as many channels. Output layers and all other layers of torch's start as torch initialises them.
+    there are twice as many channels. Output layers and all other layers of torch's start as torch initializes them.
     Parameters without a layer stay as they are.
     """
     ends = {name for name, why in structure.fixed.items() if why == ANSWER}

@@ -1,4 +1,4 @@
-"""Widening of layers for the channels that MaxMin adds, by tracing an example."""
+"""Trace where the channels added by MaxMin go, and widen the layers that receive them."""
 
 from __future__ import annotations
 
@@ -34,16 +34,16 @@ def follow(model: nn.Module, arguments: tuple[Any, ...], activations: Sequence[s
     them.
 
     Each layer is widened when the example reaches it, so one pass is enough. Rejected: to repeat the forward pass until
-    nothing fails; to take the second half of a layer's inputs as the new ones. In a concatenation, or behind a second
+    nothing fails; to take the second half of a layer's inputs as the new ones. In a concatenation, or after a second
     MaxMin, new channels are among old ones.
 
     Args:
-        model: The network, in evaluation mode, with its activations replaced.
-        arguments: The arguments to call the network with.
+        model: The model, in evaluation mode, with its activations replaced.
+        arguments: The arguments to call the model with.
         activations: The names of the new activations.
 
     Returns:
-        The network's output.
+        The model's output.
 
     Raises:
         ValueError: new channels reach something that cannot be widened.
@@ -72,7 +72,7 @@ def follow(model: nn.Module, arguments: tuple[Any, ...], activations: Sequence[s
 
 
 class _RefusedError(ValueError):
-    """An error for the caller, which a forward pass does not raise by itself."""
+    """An error raised by this module for the caller, as opposed to one from the model's forward pass."""
 
 
 class _Blaming(Watching):

@@ -1,4 +1,4 @@
-"""A check for activations that a forward pass calls as functions: these cannot be replaced as modules can."""
+"""Detect activations that a forward pass calls as functions, since only modules can be replaced."""
 
 from __future__ import annotations
 
@@ -43,16 +43,16 @@ class _Listening(TorchFunctionMode):
 
 
 def run(model: nn.Module, arguments: tuple[Any, ...], kinds: tuple[type[nn.Module], ...], left: Sequence[str]) -> Any:
-    """Return a network's output for an example, if it calls no activation of these kinds as a function.
+    """Return a model's output for an example, checking that it calls none of these activations as a function.
 
     Args:
-        model: The network, in evaluation.
-        arguments: The arguments to call the network with.
-        kinds: Classes of activations.
-        left: Names of modules that may call such functions.
+        model: The model, in evaluation mode.
+        arguments: The arguments to call the model with.
+        kinds: Activation classes.
+        left: Names of modules that are allowed to call such functions.
 
     Raises:
-        ValueError: the network calls such a function, or cannot be run.
+        ValueError: the model calls such a function, or cannot be run.
     """
     wanted = {
         function: name
@@ -87,4 +87,4 @@ def run(model: nn.Module, arguments: tuple[Any, ...], kinds: tuple[type[nn.Modul
 
 
 _THEIR_OWN: Final = ("torch.nn.modules.activation", "structlearn.models.activations")
-"""Activations are defined in these Python modules, and may call their own functions."""
+"""The Python modules that define activation classes, which may call their own functional forms."""

@@ -1,4 +1,4 @@
-"""Scaling of all widths by one factor, to a given number of parameters."""
+"""Scale all widths by one factor to match a given number of parameters."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ HALVINGS = 60
 
 
 class Count:
-    """The number of parameters that a network has if its sets of units have other sizes."""
+    """Counts the parameters that a model would have if its coupled sets had other sizes."""
 
     def __init__(self, structure: Structure) -> None:
         self._shapes = {name: list(each.shape) for name, each in structure.model.named_parameters()}
@@ -43,19 +43,20 @@ class Count:
 
 
 def matched(structure: Structure, parameters: int, hold: Iterable[str]) -> tuple[Plan, float]:
-    """Return a plan that brings a network near a number of parameters, and the factor on all widths.
+    """Return a plan that brings a model near a number of parameters, and the factor on all widths.
 
-    Each set keeps this share of its units, rounded down or up, and at least one. At first all sizes are rounded down.
-    Then sets are rounded the other way if that brings the number nearer, those with the most parameters per unit first,
-    until no change helps. So the difference that is left is at most half of the parameters of one unit in some set.
+    Each set keeps this fraction of its units, rounded down or up, and at least one. At first all sizes are rounded
+    down. Then sets are rounded the other way if that brings the number nearer, those with the most parameters per unit
+    first, until no change helps. So the difference that is left is at most half of the parameters of one unit in some
+    set.
 
     Args:
-        structure: The network's structure.
+        structure: The model's structure.
         parameters: The number of parameters to reach.
         hold: Sets that stay as they are, or layers whose units stay.
 
     Raises:
-        ValueError: there is no such set, or the network is too large with one unit in each of the others.
+        ValueError: there is no such set, or the model is too large with one unit in each of the others.
     """
     full, count = structure.widths, Count(structure)
     held = _held(structure, hold)

@@ -1,4 +1,4 @@
-"""A record of the module that a forward pass is in."""
+"""Track which module a forward pass is currently in, for error messages."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class Within:
-    """The modules that a forward pass is in, from the outside in. After an error: those in which it was raised."""
+    """The stack of running modules, outermost first. After an error, it shows where the error was raised."""
 
     def __init__(self) -> None:
         self.names: list[str] = []
@@ -21,7 +21,7 @@ class Within:
 
     @property
     def name(self) -> str:
-        """The name of the innermost module; "" for the network itself."""
+        """The name of the innermost module; "" for the model itself."""
         return self.names[-1] if self.names else ""
 
     def enter(self, name: str, _module: nn.Module, inputs: tuple[Any, ...], named: dict[str, Any]) -> None:
@@ -37,7 +37,7 @@ class Within:
 
 @contextmanager
 def within(model: nn.Module) -> Iterator[Within]:
-    """Keep a record of the modules that a forward pass of the network is in."""
+    """Track the stack of running modules during forward passes inside the context."""
     place = Within()
     with ExitStack() as stack:
         for name, module in model.named_modules():

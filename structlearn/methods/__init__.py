@@ -1,10 +1,11 @@
-"""The methods for :func:`structlearn.prepare`. Each takes its options as keywords, named as in a configuration.
+"""The methods for :func:`structlearn.prepare`. Each takes keyword options, with the same names as in a configuration.
 
     from structlearn import methods as m
 
     structlearn.prepare(model, m.alrao(), m.dropout(rate=0.2), m.norm(strength=1e-3))
 
-A new method is a file here, and a line below: it is then a key of a run's configuration, too.
+To add a method, add a file here and a line below; it then also becomes a key of a run's configuration. Importing these
+modules must not import torch, so they import their implementations inside functions.
 """
 
 from structlearn.methods.alrao import alrao as alrao

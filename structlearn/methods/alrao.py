@@ -1,4 +1,4 @@
-"""Alrao as a method for any training: a random learning rate for every unit, so that none is tuned."""
+"""The `alrao` and `alrao_adam` methods: a random learning rate for every unit, so that none needs tuning."""
 
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -51,16 +51,16 @@ class AllRates(Method):
 
     key = "optimizer"
     stream = "heads"
-    last = True  # it wraps the whole network
+    last = True  # it wraps the whole model
 
     def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":
-        """Yield the options that weigh the copies of the output layer, if there is only one."""
+        """Yield the options that weight the heads, if there is only one head."""
         for option in ("theta", "per") if self.heads == 1 else ():
             if getattr(self, option) != getattr(AllRates, option):
                 yield option, "it has no effect with heads: 1, where no copies are weighted; leave it out"
 
     def convert(self, model: "nn.Module", setting: Setting) -> "nn.Module":
-        """Give the network one output layer for each of many learning rates."""
+        """Wrap the model in Alrao, which has one copy of the output layer for each of several learning rates."""
         from structlearn.alrao import Alrao
 
         return Alrao(
@@ -69,7 +69,7 @@ class AllRates(Method):
         )  # fmt: skip
 
     def optimizer(self, model: "nn.Module", seed: int) -> "PerUnit":
-        """Return the optimiser with the units' rates, which a seed draws."""
+        """Return the optimizer, with per-unit learning rates drawn from `seed`."""
         raise NotImplementedError
 
     def _rates(self, seed: int) -> dict[str, Any]:
@@ -88,7 +88,7 @@ class alrao(AllRates):
     """Use Nesterov's form of momentum."""
 
     def optimizer(self, model: "nn.Module", seed: int) -> "PerUnit":
-        """Return the optimiser with the units' rates, which a seed draws."""
+        """Return the optimizer, with per-unit learning rates drawn from `seed`."""
         from structlearn.alrao import SGD
 
         return SGD(model, momentum=self.momentum, nesterov=self.nesterov, **self._rates(seed))
@@ -110,7 +110,7 @@ class alrao_adam(AllRates):
     """Small number added to the denominator of the step."""
 
     def optimizer(self, model: "nn.Module", seed: int) -> "PerUnit":
-        """Return the optimiser with the units' rates, which a seed draws."""
+        """Return the optimizer, with per-unit learning rates drawn from `seed`."""
         from structlearn.alrao import Adam
 
         return Adam(model, betas=self.betas, eps=self.eps, **self._rates(seed))

@@ -1,4 +1,4 @@
-"""BN-Lasso as a method for any training."""
+"""The `bn_lasso` method: model slimming, which prunes channels by their BatchNorm scales."""
 
 from typing import TYPE_CHECKING, Literal
 
@@ -33,7 +33,7 @@ class bn_lasso(UnitPruning):
     ``optimizer: {name: sgd, lr: 1, momentum: 0}``. null: leave the network as it is."""
 
     def shrinks(self, *, sgd: bool) -> bool:
-        """Return whether the method takes proximal steps: by default where the optimiser allows them."""
+        """Return whether the method takes proximal steps: by default, whenever the optimizer allows them."""
         return sgd if self.proximal is None else self.proximal
 
     def convert(self, model: "nn.Module", setting: Setting) -> "nn.Module":
@@ -41,7 +41,7 @@ class bn_lasso(UnitPruning):
         return model if self.scaling is None else scaled(model, self.scaling, setting, batch_norm=True)
 
     def prune(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "Pruner":
-        """Return the pruner of a network."""
+        """Return the pruner for the model."""
         from structlearn.pruning import BnLasso
 
         return BnLasso(

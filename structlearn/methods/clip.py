@@ -1,4 +1,4 @@
-"""Clipping of gradients, as a method for any training."""
+"""The `clip` method: gradient clipping by the global norm."""
 
 from typing import TYPE_CHECKING, Literal
 
@@ -28,12 +28,12 @@ class clip(Method):
     last = True
 
     def act(self, model: "nn.Module", setting: Setting) -> "Clipping":
-        """Clip the gradients of a network."""
+        """Return the hook that clips the gradients before each step."""
         return Clipping(model, self.norm, shorten=self.shorten)
 
 
 class Clipping(Acting):
-    """Clips the gradients of all parameters but those of Alrao's output layers."""
+    """A step hook that clips the gradients of all parameters except Alrao's heads."""
 
     def __init__(self, model: "nn.Module", norm: float, *, shorten: bool) -> None:
         from structlearn.alrao import Heads
@@ -43,7 +43,7 @@ class Clipping(Acting):
         self._norm, self._shorten = norm, shorten
 
     def regularise(self) -> "Tensor | None":
-        """Scale the gradients down if they are longer than the norm, and return the factor for proximal steps."""
+        """Clip the gradients, and return the factor by which proximal steps are shortened."""
         from torch.nn.utils import clip_grad_norm_
 
         length = clip_grad_norm_(self.parameters, self._norm)

@@ -1,4 +1,4 @@
-"""Dropout of connections as a method for any training."""
+"""The `dropconnect` method: dropout of single weights."""
 
 from typing import TYPE_CHECKING, Literal
 
@@ -34,7 +34,7 @@ class dropconnect(Method):
             yield "first_layer", "got true beside layers, which overrides it; name the first layer in layers instead"
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
-        """Attach it to a network."""
+        """Attach the regularizer to the model."""
         from structlearn import regularizers
 
         layers = present(self.layers, model)

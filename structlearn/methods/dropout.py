@@ -1,4 +1,4 @@
-"""Dropout of units as a method for any training."""
+"""The `dropout` method: dropout before the linear layers of any model."""
 
 from typing import TYPE_CHECKING, Literal
 
@@ -26,7 +26,7 @@ class dropout(Method):
     input."""
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
-        """Attach it to a network."""
+        """Attach the regularizer to the model."""
         from structlearn import regularizers
 
         return regularizers.Dropout(model, self.rate, layers=present(self.layers, model))

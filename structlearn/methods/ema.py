@@ -1,4 +1,4 @@
-"""A running average of the weights, as a method for any training."""
+"""The `ema` method: an exponential moving average of the weights."""
 
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -27,20 +27,20 @@ class ema(Method):
     last = True  # the average is that of weights after all changes
 
     def act(self, model: "nn.Module", setting: Setting) -> "Average":
-        """Average the network's weights from now on."""
+        """Return the hook that updates the average after each step."""
         return Average(model, self.decay)
 
 
 class Average(Acting):
-    """The average of a network's parameters and buffers, by the rule of :mod:`structlearn.structure.averaging`.
+    """A moving average of a model's parameters and buffers, by the rules of :mod:`structlearn.structure.averaging`.
 
-    torch's AveragedModel holds a second network, and fails once the first one is cut.
+    Unlike torch's AveragedModel, it holds no second model, and keeps working after the model is pruned.
 
     Attributes:
-        values: The averages by name, in float32 or wider. Those of constants may be NaN: :meth:`answer` skips them, so
-            that a step need not tell them from statistics.
-        frozen: Names of the BatchNorms that were in evaluation mode in the last step: their statistics are never
-            measured again.
+        values: The averages by name, in float32 or wider. Those of constant buffers may be NaN: :meth:`answer` skips
+            them, so that a step need not distinguish them from running statistics.
+        frozen: Names of the BatchNorms that were in evaluation mode in the last step; their statistics are never
+            recomputed.
     """
 
     def __init__(self, model: "nn.Module", decay: float) -> None:
@@ -54,7 +54,7 @@ class Average(Acting):
         self._places: list[tuple[nn.Module, str]] = []
 
     def after_step(self, optimizer: "Optimizer") -> None:
-        """Add the present values to the average."""
+        """Update the average with the current values."""
         import torch
 
         if not self._places:  # a state_dict in every step takes three times as long as this list (ResNet-50)
@@ -76,28 +76,28 @@ class Average(Acting):
         return 1 - min(self._decay, self.steps / (self.steps + 9))
 
     def absorb(self, shifts: "Mapping[str, Tensor]") -> None:
-        """Add to the average what was added to the network's biases."""
+        """Add to the average the shifts that were added to the model's biases."""
         for name, shift in shifts.items():
             self.values[name] += shift
 
     def restart(self, steps: int) -> None:
-        """Take the network's present values for the average of so many steps."""
+        """Reset the average to the model's current values, and count it as `steps` steps old."""
         from structlearn.structure.averaging import averaged_tensors
 
         self.values = {name: _wide_copy(value) for name, value in averaged_tensors(self._model).items()}
         self.steps, self._places = steps, []
 
     def start_again(self) -> None:
-        """Begin the average anew, with the network's present values."""
+        """Reset the average to the model's current values."""
         self.restart(0)
 
     def follow(self, cut: "Cut") -> None:
-        """Cut the average as the network was cut."""
+        """Prune the average like the model."""
         self.values = {name: cut.carry(name, value) for name, value in self.values.items()}
         self._places = []
 
     def answer(self, model: "nn.Module") -> None:
-        """Load the average into the network or a copy of it, which holds the present values."""
+        """Load the average into the model, or into a copy of it that holds the current values."""
         from structlearn.structure.averaging import load_average
 
         load_average(model, self.values)
@@ -115,7 +115,7 @@ class Average(Acting):
         self.steps, self.frozen = int(state["steps"]), list(state.get("frozen", ()))
 
     def _renamed(self, values: "dict[str, Tensor]") -> "dict[str, Tensor]":
-        """Return averages by their tensors' names. Earlier versions used state_dict's keys, which wrappers change."""
+        """Convert an earlier version's state, which used state_dict keys (wrappers change these), to tensor names."""
         from structlearn.structure.averaging import averaged_tensors
 
         names = {id(tensor): name for name, tensor in averaged_tensors(self._model).items()}

@@ -1,4 +1,4 @@
-"""Label smoothing as a method for any training."""
+"""The `label_smoothing` method."""
 
 from typing import TYPE_CHECKING, Literal
 
@@ -20,7 +20,7 @@ class label_smoothing(Method):
     """Share of each target that is spread over all classes, the right one included."""
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
-        """Attach it to a network."""
+        """Attach the regularizer to the model."""
         from structlearn import regularizers
 
         if setting.task == "regression":

@@ -1,4 +1,4 @@
-"""Signs of training in a network's weights; they are found by :mod:`structlearn.learnt`."""
+"""Signs of training in a model's weights; they are found by :mod:`structlearn.learned`."""
 
 from structlearn.learnt import MARGIN, STEPS, has_learnt
 

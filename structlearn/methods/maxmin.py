@@ -1,4 +1,4 @@
-"""MaxMin as a method for any training."""
+"""The `maxmin` method: MaxMin activations in place of ReLUs."""
 
 from typing import TYPE_CHECKING, Literal
 
@@ -25,7 +25,7 @@ class maxmin(Method):
     first = True  # it changes the sizes of layers
 
     def convert(self, model: "nn.Module", setting: Setting) -> "nn.Module":
-        """Return a network with MaxMin."""
+        """Return a model with MaxMin."""
         from structlearn import maxmin
 
         return maxmin.convert(model, setting.example, keep=self.keep, skip=self.skip, draw=self.draw).model

@@ -1,4 +1,4 @@
-"""The interface of methods: what each may do to a network, and around the steps of its training."""
+"""The base class of methods, with the hooks through which they change a model and its training."""
 
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal
@@ -17,41 +17,41 @@ if TYPE_CHECKING:
 
 Task = Literal["classification", "regression", "sequence"]
 DEFAULT_SHARE: Final = 0.1
-"""Strength of a penalty as a share of that of a prior."""
+"""Default strength of a penalty, as a fraction of the strength of the corresponding prior."""
 
 
 @dataclass(frozen=True)
 class Setting:
-    """Facts about a training that methods may need."""
+    """Information about the task and the data that methods may need."""
 
     task: Task = "classification"
-    """Kind of problem that the network is trained for."""
+    """The kind of task."""
     samples: int | None = None
-    """Number of answers in the training samples: one for each sample, in sequences one for each place."""
+    """Number of targets in the training set: one for each sample, or for each position of a sequence."""
     inputs: "Example | None" = None
-    """A batch that the network can be called with, or None where nobody has given one."""
+    """An example batch for the model, or None if none was given."""
     trained: bool | None = None
-    """Whether the network was trained before, and must keep what it has learnt; None: its weights show it."""
+    """Whether the model is pretrained, so that methods must preserve its function; None: detect it from the weights."""
     deviation: "Tensor | None" = None
-    """Standard deviation by which the targets of a regression were divided; None: they are in their own units."""
+    """Standard deviation by which regression targets were divided; None: they are in their original units."""
     batches: "Batches | None" = None
-    """Pairs of training inputs and targets that can be read again and again, or None where nobody has given any."""
+    """A re-iterable of (inputs, targets) training batches, or None if none was given."""
 
     @property
     def example(self) -> "Example":
-        """A batch that the network can be called with; raises ValueError where there is none."""
+        """An example batch for the model; raises ValueError if none was given."""
         if self.inputs is None:
             raise MissingError("it follows an example through the network; give one: prepare(..., example=inputs[:2])")
         return self.inputs
 
     def keeps(self, model: "nn.Module") -> bool:
-        """Return whether a network was trained before, so that new layers must keep its function."""
+        """Return whether the model is pretrained, so that new layers must preserve its function."""
         from structlearn.learnt import has_learnt
 
         return has_learnt(model) if self.trained is None else self.trained
 
     def share(self, strength: float | None, share: float = 1.0) -> float:
-        """Return a strength; None stands for a share over the number of training samples, which is 1 for a prior."""
+        """Return `strength`, or if it is None, `share` / N for N training samples. A prior corresponds to 1 / N."""
         if strength is not None:
             return strength
         if self.samples is None:
@@ -63,69 +63,69 @@ class Setting:
 
 
 class MissingError(ValueError):
-    """A method needs something that was not given."""
+    """A method needs an argument of `prepare` that was not given."""
 
 
 class Method:
-    """A training method: its options, and what it does to a network. A new one is one file.
+    """Base class of training methods: the options, and the hooks that apply the method to a model.
 
-    The class is made a :func:`~structlearn.methods.options.section`, whose fields are the options, and overrides one or
-    more of the functions below. :func:`structlearn.prepare` calls them in the right order, whatever the order of the
-    methods. A ValueError in them says why the method does not suit the network.
+    A subclass is decorated with :func:`~structlearn.methods.options.section`, declares its options as fields, and
+    overrides one or more of the hooks below. :func:`structlearn.prepare` calls them in the right order, whatever the
+    order of the methods. A hook raises ValueError to explain why the method cannot be applied to the model.
     """
 
     name: str
     """Name of the method, by default that of its class."""
     key: ClassVar[str] = "regularizers"
-    """Section of a run's configuration that takes the method; empty: none does."""
+    """The section of a run's configuration that accepts the method; empty if none does."""
     stream: ClassVar[Literal["pruning", "heads"]] = "pruning"
-    """Stream of random numbers from which :meth:`convert` draws new weights, where the training has a seed."""
+    """The random stream from which :meth:`convert` draws new weights, if the training has a seed."""
     first: ClassVar[bool] = False
-    """Whether the method comes before the others: it draws weights that others change."""
+    """Whether to apply the method before the others, because it draws weights that they modify."""
     last: ClassVar[bool] = False
-    """Whether the method comes after the others: it wraps the whole network, or acts on what others have made."""
+    """Whether to apply the method after the others, because it wraps the whole model or uses their results."""
 
     undecayed: ClassVar[str] = ""
-    """Parameters of the method that weight decay must not shrink; empty: it has none."""
+    """Description of the method's parameters that must not have weight decay; empty if there are none."""
 
     def __init_subclass__(cls) -> None:
-        """Name the class, unless its name is an option."""
+        """Default `name` to the class name, unless `name` is a field."""
         super().__init_subclass__()
         option = any("name" in vars(each).get("__annotations__", {}) for each in cls.__mro__ if each is not Method)
         if not option and not hasattr(cls, "name"):
             cls.name = cls.__name__
 
     def overridden_options(self) -> "Iterator[tuple[str, str]]":
-        """Yield (option, reason) for each option whose value another option overrides. New trainings refuse them."""
+        """Yield (option, reason) for each option that another option overrides. New trainings reject these."""
         yield from ()
 
     def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":
-        """Yield (option, reason) for each option that was changed and has nothing to act on. They cause a warning.
+        """Yield (option, reason) for each option that was set but has no effect. These cause a warning.
 
         Args:
-            trained: Returns whether the network was trained before.
+            trained: Returns whether the model is pretrained.
         """
         yield from ()
 
     def convert(self, model: "nn.Module", setting: Setting) -> "nn.Module":
-        """Return the network with layers that the method needs; it may be changed in place."""
+        """Return the model with the layers that the method needs; it may be modified in place."""
         return model
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer | None":
-        """Return a regulariser that acts inside the network, or on the targets and the loss."""
+        """Return a regularizer that acts inside the model, or on the targets and the loss."""
         return None
 
     def act(self, model: "nn.Module", setting: Setting) -> "Acting | None":
-        """Return what acts around each step of the optimiser. The network is on its device."""
+        """Return a step hook, which runs around each optimizer step. The model is on its final device."""
         return None
 
     def prune(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "Pruner | None":
-        """Return what removes units of the network."""
+        """Return a pruner, which removes units from the model."""
         return None
 
 
 def share_beside_strength(method: Any) -> "Iterator[tuple[str, str]]":
-    """Yield the option `share` of a method if it was changed beside a `strength`: see :meth:`Setting.share`."""
+    """Yield the option `share` if it was set together with `strength`, which overrides it (:meth:`Setting.share`)."""
     if method.strength is not None and method.share != DEFAULT_SHARE:
         yield (
             "share",
@@ -137,21 +137,21 @@ def share_beside_strength(method: Any) -> "Iterator[tuple[str, str]]":
 
 
 def inner(model: "nn.Module") -> "nn.Module":
-    """Return the network itself, whose layers have the names that it was given with, without Alrao around it."""
+    """Return the model without its Alrao wrapper, if any, so that its layers have their original names."""
     from structlearn.alrao import Alrao
 
     return model.model if isinstance(model, Alrao) else model
 
 
 def present(layers: "Sequence[str] | None", model: "nn.Module") -> list[str] | None:
-    """Return the present names of layers that are named as in the network that was given."""
+    """Translate layer names of the user's model to their names in `model`, which Alrao may have wrapped."""
     if layers is None:
         return None
     return [name if inner(model) is model else f"model.{name}" for name in layers]
 
 
 def sgd(optimizer: "Optimizer") -> bool:
-    """Return whether an optimiser takes steps of one length, for which proximal steps are defined."""
+    """Return whether an optimizer is torch's SGD, whose single step size proximal steps rely on."""
     from torch.optim import SGD
 
     return isinstance(optimizer, SGD)

@@ -1,4 +1,4 @@
-"""Noise on inputs, weights, normalised units and targets as methods for any training."""
+"""The methods that add noise: to inputs, weights, BatchNorm outputs and targets."""
 
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -22,7 +22,7 @@ class input_noise(Method):
     """Standard deviation of the noise, where inputs have standard deviation 1."""
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
-        """Attach it to a network."""
+        """Attach the regularizer to the model."""
         from structlearn import regularizers
 
         if not getattr(setting.inputs, "is_floating_point", lambda: True)():
@@ -43,7 +43,7 @@ class weight_noise(Method):
     """Names of the layers, linear or convolutions; null: all of them."""
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
-        """Attach it to a network."""
+        """Attach the regularizer to the model."""
         from structlearn import regularizers
 
         return regularizers.WeightNoise(model, self.deviation, layers=present(self.layers, model))
@@ -66,7 +66,7 @@ class norm_noise(Method):
     """How far the samples of a batch differ from these means: at most in the shift, as a deviation in the scale."""
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
-        """Attach it to a network."""
+        """Attach the regularizer to the model."""
         from structlearn import regularizers
 
         return regularizers.NormNoise(model, self.shift, self.scale, self.spread)
@@ -84,7 +84,7 @@ class label_noise(Method):
     their own deviation where the run standardises them, else 0.1."""
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
-        """Attach it to a network."""
+        """Attach the regularizer to the model."""
         from structlearn import regularizers
 
         regression = setting.task == "regression"

@@ -1,4 +1,4 @@
-"""Pruning by norms as a method for any training."""
+"""The `norm` method: structured pruning by the norms of penalized weights."""
 
 from typing import TYPE_CHECKING, Literal
 
@@ -39,11 +39,11 @@ class norm(UnitPruning):
     """With `penalty: sparse_group_lasso`, the share of l1 in the mixture; null: 0.5."""
 
     def shrinks(self, *, sgd: bool) -> bool:
-        """Return whether the method takes proximal steps: by default where the optimiser allows them."""
+        """Return whether the method takes proximal steps: by default, whenever the optimizer allows them."""
         return sgd and self.penalty != "l2" if self.proximal is None else self.proximal
 
     def prune(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "Pruner":
-        """Return the pruner of a network."""
+        """Return the pruner for the model."""
         from structlearn.pruning import Norm
 
         if self.mix is not None and self.penalty != "sparse_group_lasso":

@@ -1,4 +1,4 @@
-"""Options of methods, which are also keys of a configuration: strict numbers and the frozen, closed dataclass."""
+"""Declaration of options, for methods and for the configuration: strict field types and the `section` decorator."""
 
 import ast
 import inspect
@@ -23,16 +23,16 @@ Natural = Annotated[int, Strict(), Field(ge=0)]
 Positive = Annotated[float, Strict(), Field(gt=0, allow_inf_nan=False)]
 NonNegative = Annotated[float, Strict(), Field(ge=0, allow_inf_nan=False)]
 Fraction = Annotated[float, Strict(), Field(ge=0, lt=1)]
-"""A share in [0, 1)."""
+"""A number in [0, 1)."""
 Flag = Annotated[bool, Strict()]
 Text = Annotated[str, Strict()]
 PLACE: Final = "place"
-"""Mark of texts that are paths: in a configuration, ``~`` and ``$HOME`` are replaced in them."""
+"""Marks a string field as a path: in a configuration, ``~`` and ``$HOME`` are expanded in it."""
 Place = Annotated[str, Strict(), PLACE]
 
 
 def _no_flag(value: Any) -> Any:
-    """Refuse true and false: pydantic takes true for 1 where a literal may be 1."""
+    """Reject booleans, since pydantic accepts True for the literal 1."""
     if isinstance(value, bool):
         raise PydanticKnownError("literal_error", {"expected": "1 or 2"})
     return value
@@ -40,14 +40,14 @@ def _no_flag(value: Any) -> Any:
 
 OneOrTwo = Annotated[Literal[1, 2], BeforeValidator(_no_flag)]
 Layers = Annotated[tuple[Text, ...], Field(min_length=1)] | None
-"""Names of layers; None: those that the method is for."""
+"""Layer names; None selects the method's default layers."""
 SECTIONS: Final[dict[str, type]] = {}
-"""All sections, by the names of their classes, which the JSON schema has, too."""
+"""All sections by class name, which is also their name in the JSON schema."""
 
 
 @dataclass_transform(kw_only_default=True, frozen_default=True)
 def section(cls: type[T]) -> type[T]:
-    """Make a class a section of the configuration: frozen, keyword-only, closed to unknown keys."""
+    """Turn a class into a configuration section: a validated, frozen, keyword-only dataclass without unknown keys."""
     config = ConfigDict(extra="forbid", defer_build=True)
     made: Any = dataclass(config=config, frozen=True, kw_only=True)(cls)
     init = made.__init__
@@ -78,10 +78,10 @@ def describe(schema: dict[str, Any]) -> None:
 
 
 def descriptions(cls: type) -> dict[str, str]:
-    """Return the docstrings under the fields of a section, by their names.
+    """Return the docstrings under the fields of a section, by field name.
 
-    Only this reads the source. With pydantic's `use_attribute_docstrings`, loading the configuration would do so, and
-    take half as long again.
+    The source is parsed only here. With pydantic's `use_attribute_docstrings` it would be parsed whenever a
+    configuration is loaded, which would take 50 % longer.
     """
     found = {}
     for base in reversed([each for each in cls.__mro__ if "__dataclass_fields__" in vars(each)]):
@@ -100,7 +100,7 @@ def _default(field: Any) -> Any:
 
 
 def _told(cls: Any, error: ValidationError) -> Iterator[str]:
-    """Yield a sentence for each option that is wrong."""
+    """Yield an error message for each invalid option."""
     name = getattr(cls, "name", cls.__name__)
     known = [field.name for field in fields(cls) if field.name != "name"]
     for problem in error.errors(include_url=False):

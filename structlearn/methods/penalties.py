@@ -1,4 +1,4 @@
-"""Penalties on a network's weights, which are added to its loss, as methods for any training."""
+"""The methods that add a weight penalty to the loss: L1, L2 and the group lassos."""
 
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -40,7 +40,7 @@ class LayerPenalty(Method):
         return share_beside_strength(self)
 
     def act(self, model: "nn.Module", setting: Setting) -> "NetworkPenalty":
-        """Penalise a network's weights."""
+        """Return the hook that applies the penalty in each step."""
         from structlearn.penalties import penalise
 
         options: dict[str, Any] = {"mix": self.mix} if isinstance(self, sparse_group_lasso_penalty) else {}

@@ -1,4 +1,4 @@
-"""Options common to methods that prune."""
+"""Base class of the structured pruning methods, with their common options."""
 
 from typing import TYPE_CHECKING, Any
 
@@ -40,11 +40,11 @@ class UnitPruning(Method):
     key = "pruning"
 
     def shrinks(self, *, sgd: bool) -> bool:
-        """Return whether the method takes proximal steps, beside torch's SGD or another optimiser."""
+        """Return whether the method takes proximal steps, given whether the optimizer is torch's SGD."""
         return False
 
     def _phases(self, optimizer: "Optimizer") -> dict[str, Any]:
-        """Return the options of a pruner that say when its phases end."""
+        """Return the pruner's arguments that determine when its phases end."""
         if self.fine_tuning:
             if self.min_lr is not None:
                 raise ValueError("min_lr is for fine_tuning=False; leave it out")

@@ -1,4 +1,4 @@
-"""REVE as a method for any training."""
+"""The `reve` method: a regularizer that compresses the last features, given the class."""
 
 from typing import TYPE_CHECKING, Literal
 
@@ -37,7 +37,7 @@ class reve(Method):
             yield "refresh", "it has no effect with on: y, which decomposes no weights; leave it out"
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
-        """Attach it to a network."""
+        """Attach the regularizer to the model."""
         from structlearn import regularizers
 
         if setting.task == "regression":

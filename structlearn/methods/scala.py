@@ -1,4 +1,4 @@
-"""ScaLa as a method for any training."""
+"""The `scala` method: scaling layers that make the learning rate independent of the width."""
 
 from typing import TYPE_CHECKING, Literal
 
@@ -10,9 +10,9 @@ if TYPE_CHECKING:
 
 
 def scaled(model: "nn.Module", scaling: str, setting: Setting, *, batch_norm: bool) -> "nn.Module":
-    """Put each layer of a network behind a scaling of its inputs.
+    """Insert a scaling of the inputs before each layer of a model.
 
-    New weights are drawn, as the method wants them, and BatchNorms added; a network that was trained before keeps its
+    The weights are reinitialized as the method requires, and BatchNorms are added. A pretrained model keeps its
     function instead, and gets no BatchNorm.
     """
     from structlearn import scala
@@ -38,7 +38,7 @@ class Scaled(Method):
     key = "pruning"
 
     def convert(self, model: "nn.Module", setting: Setting) -> "nn.Module":
-        """Put each layer behind a scaling of its inputs."""
+        """Insert a scaling of the inputs before each layer."""
         return scaled(model, self.scaling, setting, batch_norm=self.batch_norm)
 
 

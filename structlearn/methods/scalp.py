@@ -1,4 +1,4 @@
-"""ScaLP as a method for any training."""
+"""The `scalp` method: structured pruning with ScaLa's scaling layers."""
 
 from typing import TYPE_CHECKING, Literal
 
@@ -35,11 +35,11 @@ class scalp(UnitPruning, Scaled):
     then become exactly 0. Needs ``optimizer: {name: sgd}``, and a penalty other than l2."""
 
     def shrinks(self, *, sgd: bool) -> bool:
-        """Return whether the method takes proximal steps: by default where the optimiser allows them."""
+        """Return whether the method takes proximal steps."""
         return self.proximal
 
     def prune(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "Pruner":
-        """Return the pruner of a network."""
+        """Return the pruner for the model."""
         from structlearn.pruning import ScaLP
 
         return ScaLP(

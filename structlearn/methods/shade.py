@@ -1,4 +1,4 @@
-"""SHADE as a method for any training."""
+"""The `shade` method: a regularizer on the conditional entropy of units."""
 
 from typing import TYPE_CHECKING, Literal
 
@@ -24,7 +24,7 @@ class shade(Method):
     Alrao, which has several last layers."""
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
-        """Attach it to a network."""
+        """Attach the regularizer to the model."""
         from structlearn import regularizers
 
         if self.logits and setting.task == "regression":

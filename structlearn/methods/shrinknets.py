@@ -1,4 +1,4 @@
-"""ShrinkNets as a method for any training."""
+"""The `shrinknets` method: structured pruning with learned switches."""
 
 from typing import TYPE_CHECKING, Literal
 
@@ -46,7 +46,7 @@ class shrinknets(UnitPruning):
             yield "init", "it has no effect on a trained network, whose switches start at 1; leave it out"
 
     def convert(self, model: "nn.Module", setting: Setting) -> "nn.Module":
-        """Put a switch behind each unit."""
+        """Insert a switch after each unit."""
         from structlearn import shrinknets
 
         keep = setting.keeps(model)
@@ -57,7 +57,7 @@ class shrinknets(UnitPruning):
         return model
 
     def prune(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "Pruner":
-        """Return the pruner of a network."""
+        """Return the pruner for the model."""
         from structlearn.shrinknets import ShrinkNets
 
         for option, value, rule in (("threshold", self.threshold, "threshold"), ("gamma", self.gamma, "sign_variance")):

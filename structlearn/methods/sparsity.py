@@ -1,4 +1,4 @@
-"""Pruning of single weights, at initialisation or for lottery tickets, as methods for any training."""
+"""The unstructured pruning methods: pruning at initialization, and lottery tickets."""
 
 import math
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
@@ -30,7 +30,7 @@ class Sparsity(Method):
     key = "sparsity"
 
     def sparsifier(self, structure: "Structure", setting: Setting, seed: int | None) -> "Sparsifier":
-        """Return what chooses the weights of a network, and holds the others at zero."""
+        """Return the sparsifier, which selects the weights to keep and masks the others."""
         raise NotImplementedError
 
 
@@ -61,7 +61,7 @@ class ByScore(AtStart):
     """global: one threshold for all layers; layer: each layer loses that share."""
 
     def sparsifier(self, structure: "Structure", setting: Setting, seed: int | None) -> "Sparsifier":
-        """Return what keeps the weights with the highest scores."""
+        """Return the sparsifier that keeps the weights with the highest scores."""
         from structlearn.sparse import Scored
 
         score: Any = self.name
@@ -140,7 +140,7 @@ class ticket(Sparsity):
     """Multiply the kept weights of each layer so that their squares add up to those of all its weights at the start."""
 
     def rates(self) -> list[float]:
-        """Return the share of the remaining weights that each round prunes. Raises ValueError if keys disagree."""
+        """Return the fraction of the remaining weights that each round prunes; raise ValueError if options conflict."""
         if self.rounds is not None:
             if self.share is None:
                 return [self.rate or RATE] * self.rounds
@@ -157,7 +157,7 @@ class ticket(Sparsity):
         return [*[rate] * whole, 1 - left / (1 - rate) ** whole]
 
     def sparsifier(self, structure: "Structure", setting: Setting, seed: int | None) -> "Sparsifier":
-        """Return what finds the tickets of a network."""
+        """Return the sparsifier for iterative magnitude pruning."""
         from structlearn.sparse import Ticket
 
         return Ticket(

@@ -1,4 +1,4 @@
-"""The mean of the weights over the last part of a training, as a method for any training (Izmailov and others 2018)."""
+"""The `swa` method: stochastic weight averaging over the last part of training (Izmailov et al. 2018)."""
 
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -32,7 +32,7 @@ class swa(Method):
     last = True  # the mean is that of weights after all changes
 
     def act(self, model: "nn.Module", setting: Setting) -> "Mean":
-        """Average the network's weights once the first steps have passed."""
+        """Return the hook that averages the weights once the first steps have passed."""
         from structlearn.structure.statistics import batch_norms
 
         if setting.batches is None and any(norm.training == model.training for norm in batch_norms(model).values()):
@@ -43,17 +43,17 @@ class swa(Method):
 
 
 def steps_before(start: float, steps: int) -> int:
-    """Return how many of a training's steps are not in the mean; the last one always is."""
+    """Return the number of steps before averaging starts. The last step is always averaged."""
     return min(round(start * steps), steps - 1)
 
 
 class Mean(Average):
-    """An average in which all steps count alike.
+    """A weight average in which all steps count equally.
 
     Args:
-        model: The network.
-        wait: Number of steps before the first that counts.
-        batches: Samples on which :meth:`answer` measures the statistics of BatchNorms; None: they are averaged, too.
+        model: The model.
+        wait: Number of steps before averaging starts.
+        batches: Batches on which :meth:`answer` recomputes BatchNorm statistics; None: average the statistics, too.
     """
 
     def __init__(self, model: "nn.Module", wait: int, batches: "Batches | None" = None) -> None:
@@ -64,7 +64,7 @@ class Mean(Average):
         return 1 / self.steps
 
     def after_step(self, optimizer: "Optimizer") -> None:
-        """Add the present values to the mean, if its time has come."""
+        """Add the current values to the mean, once averaging has started."""
         if self.wait:
             self.wait -= 1
             return
@@ -73,12 +73,12 @@ class Mean(Average):
         super().after_step(optimizer)
 
     def start_again(self) -> None:
-        """Forget the mean, and wait as at first."""
+        """Discard the mean, and wait for the initial number of steps again."""
         super().start_again()
         self.wait = self._first
 
     def answer(self, model: "nn.Module") -> None:
-        """Load the mean into a copy of the network, with its own statistics. Before the mean begins, do nothing."""
+        """Load the mean into a copy of the model and recompute its statistics. Do nothing before averaging starts."""
         from structlearn.structure.statistics import measure_statistics
 
         if self.steps:
@@ -87,7 +87,7 @@ class Mean(Average):
                 measure_statistics(model, (inputs for inputs, _ in self._batches), frozen=self.frozen)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the mean, the number of steps in it, and that of the steps until it begins."""
+        """Return the mean, the number of steps in it, and the number of steps until averaging starts."""
         return {**super().state_dict(), "wait": self.wait}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

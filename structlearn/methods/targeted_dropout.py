@@ -1,4 +1,4 @@
-"""Dropout of small weights as a method for any training."""
+"""The `targeted_dropout` method: dropout of each unit's smallest weights."""
 
 from typing import TYPE_CHECKING, Literal
 
@@ -27,7 +27,7 @@ class targeted_dropout(Method):
     """Names of the layers, linear or convolutions; null: all of them."""
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
-        """Attach it to a network."""
+        """Attach the regularizer to the model."""
         from structlearn import regularizers
 
         return regularizers.TargetedDropout(model, self.share, self.rate, layers=present(self.layers, model))

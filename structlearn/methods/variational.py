@@ -1,4 +1,4 @@
-"""Variational inference as a method for any training."""
+"""The `variational` method: variational inference with a Gaussian posterior over the weights."""
 
 from typing import TYPE_CHECKING, Literal
 
@@ -49,7 +49,7 @@ class variational(Method):
         return share_beside_strength(self)
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
-        """Attach it to a network."""
+        """Attach the regularizer to the model."""
         from structlearn import regularizers
 
         return regularizers.Variational(

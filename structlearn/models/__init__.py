@@ -16,7 +16,7 @@ except for MaxMin and WELDON's pooling, so that `torch.fx` can trace it. Options
 `stem` picks the published form where there are two: "cifar" for small images, "imagenet", or "auto": the
 latter if the image's shorter side has at least 96 pixels.
 
-Weights come from torch's global generator (see `base.initialise`): seed it to get the same network again.
+Weights come from torch's global generator (see `base.init_sequential`): seed it to get the same network again.
 """
 
 from __future__ import annotations

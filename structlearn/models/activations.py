@@ -1,7 +1,7 @@
-"""The activations that a model's `activation` option names.
+"""The activations that a model's `activation` option can name.
 
-A new one is one line in `ACTIVATIONS`; every model then takes it. It may return more channels than it gets (MaxMin,
-CReLU): models size the next layer by `growth`, and `gain` computes its factor for the initialisation.
+To add one for all models, add a line to `ACTIVATIONS`. It may return more channels than it receives (MaxMin, CReLU):
+models size the next layer by `channel_growth`, and `activation_gain` computes its gain for the initialization.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Activation(NamedTuple):
-    """A function that makes one activation layer, and the number of channels it returns for each that it gets."""
+    """A factory for an activation layer, and its number of output channels per input channel."""
 
     make: Callable[[], nn.Module]
     growth: int = 1
@@ -69,14 +69,14 @@ def activation_layer(name: str) -> nn.Module:
 
 
 def growth(name: str) -> int:
-    """Return the number of channels that the activation returns for each that it gets: 1, or 2 for MaxMin."""
+    """Return the activation's number of output channels per input channel: 1, or 2 for MaxMin."""
     return _entry(name).growth
 
 
 def gain(name: str) -> float:
-    """Return the factor on the weights' deviation that keeps the second moment from layer to layer.
+    """Return the factor on the weights' standard deviation that preserves the second moment from layer to layer.
 
-    It is `gain_of` that activation. For ReLU its square is 2.
+    It is `gain_of` the activation called `name`. For ReLU its square is 2.
     """
     return gain_of(activation_layer(name))
 

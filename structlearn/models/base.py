@@ -1,4 +1,4 @@
-"""Parts that all models share: the class `Net`, the width factor, common layers and the initialisation."""
+"""Building blocks that all models share: the class `Net`, the width multiplier, common layers and initialization."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ if TYPE_CHECKING:
 
 
 class Net(nn.Module):
-    """A network of features, one linear output layer, and a pooling of its scores.
+    """A feature extractor, one linear output layer, and a pooling of its scores.
 
-    All methods rely on this form: Alrao copies `head`, REVE reads its input, pruning never cuts its outputs.
+    All methods rely on this structure: Alrao copies `head`, REVE reads its input, and pruning never removes its
+    outputs.
 
     Args:
         features: All layers before the output layer. Their output has `inputs` entries on the last axis or, with a
@@ -54,11 +55,12 @@ class Block(nn.Module):
 
     branch: nn.Module
     factor: float = 1.0
-    """Set by :func:`structlearn.initialisation.scale_residuals`. It is a number and no buffer: buffers are saved with
-    the weights, and ranks mix them, which would round it."""
+    """Set by :func:`structlearn.initialisation.scale_residuals`. It is a float and not a buffer, because buffers are
+    saved with the weights and averaged between ranks, which would round it.
+    """
 
     def branched(self, x: Tensor) -> Tensor:
-        """Return the branch's part of the sum."""
+        """Return the output of the branch, times `factor`."""
         y: Tensor = self.branch(x)
         return y if self.factor == 1 else y * self.factor
 
@@ -79,14 +81,14 @@ class Residual(Block):
 
 
 def scaled(units: int, width: float) -> int:
-    """Return `units` times the factor `width`, rounded half up, at least 1."""
+    """Return `units` times the width multiplier, rounded half up, and at least 1."""
     if not (width > 0 and isfinite(width)):
         raise ValueError(f"width must be a factor above 0 on the published sizes, got {width!r}; use 1 for those")
     return max(1, int(check_count("a layer's width", units) * width + 0.5))
 
 
 def conv(inputs: int, outputs: int, kernel: int, *, stride: int = 1, groups: int = 1) -> nn.Conv2d:
-    """A convolution with same padding (odd kernels) and without bias: a BatchNorm stands before or after."""
+    """Return a convolution with same padding (for odd kernels) and no bias, for use next to a BatchNorm."""
     return nn.Conv2d(inputs, outputs, kernel, stride, padding=kernel // 2, groups=groups, bias=False)
 
 
@@ -109,17 +111,17 @@ def conv_norm_act(
 
 
 def imagenet_stem(inputs: int, outputs: int, activation: str) -> list[nn.Module]:
-    """The stem of ResNet, DenseNet and GoogLeNet: 7 x 7 at stride 2 and a pooling; a quarter of each side is left."""
+    """Return the stem of ResNet, DenseNet and GoogLeNet: 7 x 7 at stride 2 and a pooling, downsampling by 4."""
     return [conv_norm_act(inputs, outputs, 7, stride=2, activation=activation), half_pool()]
 
 
 def half_pool() -> nn.MaxPool2d:
-    """Overlapping 3 x 3 max pooling; halves a side, rounding up, so no image is too small."""
+    """Return an overlapping 3 x 3 max pooling. It halves each side, rounding up, so no image is too small."""
     return nn.MaxPool2d(3, stride=2, padding=1)
 
 
 def global_pool() -> list[nn.Module]:
-    """Mean over all positions, then one vector per image."""
+    """Return the layers of global average pooling, which give one vector per image."""
     return [nn.AdaptiveAvgPool2d(1), nn.Flatten()]
 
 
@@ -134,10 +136,10 @@ def pooled(
     regions: int,
     dropout: float = 0.0,
 ) -> Net:
-    """Return a network of `layers` that give maps of `channels`, and a pooling over all positions.
+    """Return a network of `layers`, whose feature maps have `channels` channels, and a pooling over all positions.
 
     Raises:
-        ValueError: the maps of images of `shape` have fewer positions than `regions`.
+        ValueError: for images of `shape`, the feature maps have fewer positions than `regions`.
     """
     check_pooling(pooling, regions)
     if pooling == "mean":
@@ -171,11 +173,11 @@ def hidden_linear(
 
 
 def initialise(layers: Iterable[nn.Module], activation: str) -> nn.Sequential:
-    """Return `layers` in a row, with He's initialisation for the activation.
+    """Return `layers` as a `Sequential`, with Kaiming (He) initialization for the activation.
 
-    Weights of convolutions and linear layers are normal with deviation gain / sqrt(fan_in), biases zero,
-    drawn from torch's global generator. BatchNorm keeps torch's start (scale 1, shift 0). The output layer
-    is not among `layers`: it keeps torch's uniform +-1/sqrt(fan_in), so that the first predictions are nearly uniform.
+    Weights of convolutions and linear layers are normal with standard deviation gain / sqrt(fan_in), drawn from torch's
+    global generator. Biases are zero. BatchNorm keeps torch's default (scale 1, shift 0). The output layer is not among
+    `layers`: it keeps torch's uniform +-1/sqrt(fan_in), so that the first predictions are nearly uniform.
     """
     chain = nn.Sequential(*layers)
     factor = gain(activation)

@@ -1,4 +1,4 @@
-"""Checks of builders' arguments: names, sizes and input shapes.
+"""Validation of the models' input shapes, and the sizes of their feature maps.
 
 Every message says which value was given, which are allowed, and what to do.
 """
@@ -40,10 +40,10 @@ def check_image(model: str, input_shape: tuple[int, ...]) -> tuple[int, int, int
 
 
 def small_images(stem: Stem, input_shape: tuple[int, int, int]) -> bool:
-    """Whether to build the form for small images ("cifar") and not the one for ImageNet.
+    """Return whether to build the variant for small images ("cifar") rather than the one for ImageNet.
 
-    "auto" takes the ImageNet form when the shorter side has at least `IMAGENET_SIDE` pixels: below that
-    its stem and poolings (32 x in all) would leave less than 3 x 3 positions.
+    "auto" chooses the ImageNet variant if the shorter side has at least `IMAGENET_SIDE` pixels. Below that, its stem
+    and poolings, which downsample by 32, would leave fewer than 3 x 3 positions.
     """
     check_choice("stem", stem, ("auto", "cifar", "imagenet"))
     if stem == "auto":
@@ -69,9 +69,9 @@ def map_size(model: str, trunk: nn.Module, input_shape: tuple[int, int, int]) ->
 
 
 def side_after(trunk: nn.Module, side: int) -> int:
-    """Return how much `trunk` leaves of an image's side, or 0 if nothing.
+    """Return the side length of the feature maps after `trunk`, or 0 if nothing is left.
 
-    Layers count in the order in which they were registered, so side branches (shortcuts) must keep the size.
+    Layers are applied in the order in which they were registered, so side branches (shortcuts) must keep the size.
     """
     for layer in trunk.modules():
         if isinstance(layer, nn.Conv2d | nn.MaxPool2d | nn.AvgPool2d):
@@ -83,7 +83,7 @@ def side_after(trunk: nn.Module, side: int) -> int:
 
 
 def _first(size: object) -> int:
-    """Return the size along one side: convolutions keep pairs, poolings what they were given; all are square."""
+    """Return the size along one side. Convolutions store pairs and poolings what they were given; all are square."""
     one = size[0] if isinstance(size, tuple) else size
     assert isinstance(one, int), f"no number of pixels: {size!r}"
     return one

@@ -1,4 +1,4 @@
-"""The choice of a network's normalisation: over the batch, over the layer, or none."""
+"""The `norm` option of the models: BatchNorm, LayerNorm or no normalization."""
 
 from __future__ import annotations
 
@@ -15,16 +15,17 @@ BATCH_NORMS: Final = (nn.BatchNorm1d, nn.BatchNorm2d)
 
 
 def with_norm(net: Net, norm: Norm) -> Net:
-    """Give a new network another normalisation, in place. Nothing is drawn: with any norm it has the same weights.
+    """Replace the normalization of a new network in place. No random numbers are drawn, so its weights stay the same.
 
-    Where the network has BatchNorms, the norm takes their places, and all layers keep their names. Otherwise it comes
-    behind each hidden linear layer and convolution.
+    If the network has BatchNorms, they are replaced and all layers keep their names. Otherwise the norm is inserted
+    after each hidden linear layer and convolution.
 
-    "layer" normalises each sample by itself, over all units of the layer, and in a map also over all positions (Ba and
-    others 2016). Scale and shift are per unit, so that images may have any size: for maps, `GroupNorm(1, channels)`.
+    "layer" normalizes each sample separately over all units of the layer, and in a feature map also over all positions
+    (Ba and others 2016). Scale and shift are per channel, so that images may have any size: for feature maps it is
+    `GroupNorm(1, channels)`.
 
     Raises:
-        ValueError: there is no such norm, or the network has no place for one.
+        ValueError: the norm is unknown, or the network cannot take one.
     """
     check_choice("norm", norm, get_args(Norm))
     if not any(isinstance(layer, BATCH_NORMS) for layer in net.modules()):
@@ -41,7 +42,7 @@ def with_norm(net: Net, norm: Norm) -> Net:
 
 
 def _with_batch_norms(features: nn.Sequential) -> nn.Sequential:
-    """Return the layers with a BatchNorm behind each linear layer and convolution."""
+    """Return the layers with a BatchNorm after each linear layer and convolution."""
     if any(isinstance(layer, nn.RNNBase) for layer in features.modules()):
         raise ValueError("norm: a recurrent network has no place for one inside its cells; leave it out")
     found = nn.Sequential()
@@ -61,10 +62,10 @@ def _layer_norm(instead: nn.BatchNorm1d | nn.BatchNorm2d) -> nn.Module:
 
 @torch.no_grad()
 def _start_without_norms(net: Net) -> None:
-    """Make up for the BatchNorms that are gone: biases for their shifts, and residual branches that start small.
+    """Compensate for the removed BatchNorms: add biases for their shifts, and scale down the residual branches.
 
-    From He's start each of L residual blocks would double the variance. With the last weights of each branch divided by
-    sqrt(L), all of them together multiply it by a bounded factor (Hayou and others 2021).
+    With Kaiming init each of L residual blocks would double the variance. With the last weights of each branch
+    divided by sqrt(L), all blocks together multiply it by a bounded factor (Hayou and others 2021).
     """
     for layer in net.modules():
         if isinstance(layer, nn.Conv2d) and layer.bias is None:

@@ -1,7 +1,7 @@
-"""Names and weights of the same networks in torchvision and timm.
+"""Loading the weights of the same networks from torchvision and timm, by translating their layer names.
 
-Both libraries publish trained weights of the networks that this package builds for ImageNet. Their layers come in the
-same order as ours, under other names.
+Both libraries publish trained weights for the ImageNet networks of this package. Their layers come in the same order as
+ours, under other names.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ if TYPE_CHECKING:
 
 COUNT: Final = "num_batches_tracked"
 GOOGLENET_EPS: Final = 1e-3
-"""The number that torchvision's GoogLeNet adds to variances. Ours has torch's default."""
+"""The BatchNorm epsilon of torchvision's GoogLeNet. Ours has torch's default."""
 
 
 def from_published(name: str, model: nn.Module, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return the weights of a network of torchvision or timm under the names that its layers have here.
+    """Rename the `state_dict` of a torchvision or timm network to the layer names used here.
 
     Args:
         name: A key of `MODELS`.
-        model: The network by that name.
+        model: The network of that name.
         tensors: The other network's `state_dict()`.
 
     Returns:
-        The weights, in the shapes that they have there; empty if they are those of another network.
+        The weights in their original shapes; empty if they belong to a different network.
     """
     # Weights of torchvision's DenseNet are published with names from before the layers were renamed.
     given = {re.sub(r"(denselayer\d+\.[a-z]+)\.", r"\1", key): value for key, value in tensors.items()}
@@ -55,7 +55,7 @@ def _layer(key: str) -> str:
 
 
 def _same_function(name: str, key: str, value: Tensor) -> Tensor:
-    """Return a tensor with which our network computes what theirs does."""
+    """Adjust a tensor for a different BatchNorm epsilon, so that both networks compute the same function."""
     if name == "googlenet" and key.endswith("running_var"):
         return value + (GOOGLENET_EPS - nn.BatchNorm2d(1).eps)
     return value

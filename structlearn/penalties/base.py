@@ -12,14 +12,14 @@ if TYPE_CHECKING:
 
 
 class Penalty(ABC):
-    """A function of weights that is small if few of them differ from 0, or if they are small.
+    """A function of weights that is small if the weights are small or sparse.
 
-    None of its methods waits for the device, and none has a loop over units.
+    No method synchronizes with the device or loops over units.
 
-    The gradient is in closed form, and is added to what backward has left. So it works with every loss, and a proximal
-    step can take its place in the same training loop. As a term of the loss the penalty has the same gradient, which is
-    tested, but takes longer: for a group Lasso the closed form takes 60 to 75 % of that time (1.8M and 20M weights, one
-    core, beside other processes).
+    The gradient is computed in closed form and added to `.grad` after backward. So it works with every loss, and a
+    proximal step can replace it in the same training loop. Adding the penalty to the loss gives the same gradient (this
+    is tested) but is slower: for a group Lasso the closed form takes 60 to 75 % of that time (1.8M and 20M weights, one
+    core, with other processes running).
     """
 
     @abstractmethod
@@ -32,16 +32,16 @@ class Penalty(ABC):
 
     @abstractmethod
     def shrink(self, amount: Tensor | float, moved: Container[Tensor] | None = None) -> None:
-        """Make a proximal step: the weights w become the u for which ||u - w||^2 / 2 + amount penalty(u) is least.
+        """Take a proximal step: replace the weights w by the u that minimizes ||u - w||^2 / 2 + amount penalty(u).
 
         Args:
-            amount: See above.
-            moved: The weights that have just been trained; the others are left alone. None: all.
+            amount: The step size times the strength.
+            moved: The weights that the optimizer has just updated; the others are left alone. None means all.
         """
 
 
 def is_moved(weight: Tensor, moved: Container[Tensor] | None) -> bool:
-    """Return whether the weight is among those that have just been trained; None stands for all."""
+    """Return whether the optimizer has just updated this weight; `moved=None` means all weights."""
     return moved is None or weight in moved
 
 

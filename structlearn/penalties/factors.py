@@ -10,13 +10,13 @@ is P. For a reversed group d is n, the number of units that the input goes to, t
 | norm of a group | sqrt(P (d + 1)) | sqrt(d) |
 
 If each weight is a single number, a penalty r is, up to a constant, the KL divergence from the prior exp(-r) (Wolinski
-2020, section 4.4.3). With the factor "bayesian" this prior matches the initialisation of Glorot and Bengio 2010: each
+2020, section 4.4.3). With the factor "bayesian" this prior matches the initialization of Glorot and Bengio 2010: each
 weight has the second moment 1 / P, so that the incoming weights of a unit have together 1 (Wolinski 2020, section
 4.5.1, condition (#')). For a group of d weights the prior is exp(-f ||w||), whose second moment is d (d + 1) / f^2;
 this must be d / P. The publication gives it for d = P and, with linear layers, for d = n; d = 1 is the L1 penalty.
 
 So 1 / P is the wanted second moment of a weight. P is 1 if the inputs of a unit are not added up, or are scaled before:
-for an embedding (one symbol at a time), for a BatchNorm's scale (one input), and for a layer behind a scaling
+for an embedding (one symbol at a time), for a BatchNorm's scale (one input), and for a scaled layer
 (:mod:`structlearn.scala`), whose weights are drawn from N(0, 1).
 """
 

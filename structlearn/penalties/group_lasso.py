@@ -1,4 +1,4 @@
-"""The sum of norms of groups: group Lasso, plain or reversed (Wolinski 2020, sections 3.4.1, 3.5.3 and 4.5.2)."""
+"""Group Lasso, plain or reversed (Wolinski 2020, sections 3.4.1, 3.5.3, 4.5.2), and sparse group Lasso (eq. 4.11)."""
 
 from __future__ import annotations
 

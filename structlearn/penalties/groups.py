@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class Entries(NamedTuple):
-    """Axes of a tensor whose entries are assigned to groups, each with all weights behind it."""
+    """The axes of a tensor along which groups are assigned. Each index covers a whole slice of the other axes."""
 
     axes: tuple[int, ...]
     """The axes; entries are numbered with the last axis changing fastest."""
@@ -48,9 +48,9 @@ class Groups:
         return self.in_order(lines)
 
     def in_order(self, lines: Tensor) -> Tensor:
-        """Return the sum over each group, [groups], of one number for each entry, added in a fixed order.
+        """Return the sum over each group, [groups], of one number per entry, added in a fixed order.
 
-        On a CUDA device index_add has no fixed order: ranks that should hold equal networks would drift apart.
+        On CUDA, `index_add` is nondeterministic, so ranks that should hold equal models would drift apart.
         """
         return torch.cat([lines, lines.new_zeros(1)])[self._table].sum(1)
 
@@ -66,7 +66,7 @@ class Groups:
 
 
 def _table(groups: Tensor, count: int) -> Tensor:
-    """Return the entries of each group, [groups, most entries of one]; the number of all entries stands for none."""
+    """Return the entries of each group, [groups, largest group size], padded with the total number of entries."""
     order = groups.argsort(stable=True)
     lengths = groups.bincount(minlength=count)
     place = torch.arange(len(order), device=groups.device) - (lengths.cumsum(0) - lengths)[groups[order]]

@@ -1,4 +1,4 @@
-"""The sum of absolute values: Lasso (Wolinski 2020, sections 3.5.3 and 4.5.2)."""
+"""The L1 penalty or Lasso (Wolinski 2020, sections 3.5.3 and 4.5.2) and the L2 penalty (sections 3.4.1 and 4.5.2)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The parameters that can be penalised: the linear maps of a network, and the scales of its BatchNorms."""
+"""The parameters that can be penalized: the linear maps of a model, and the scales of its BatchNorms."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 Side = Literal["in", "out"]
-"""A side of a unit's weights: "out" are its incoming ones, which make its output; "in" are its outgoing ones, through
-which it is an input of others. These are the roles of places in :mod:`structlearn.structure`."""
+"""Which weights of a unit: "out" are its incoming weights, which produce its output; "in" are its outgoing weights,
+which consume it as an input. These are the roles of :class:`structlearn.structure.Place`.
+"""
 
 COLUMNS: Final = (nn.Embedding, nn.EmbeddingBag)
 
@@ -51,7 +52,7 @@ def axes_of(module: nn.Module, key: str) -> dict[Side, int] | None:
 
 
 def inputs_of(module: nn.Module, tensor: nn.Parameter, out: int) -> int:
-    """Return P of a tensor whose outputs are along an axis; see factors.py for the cases where it is 1."""
+    """Return P of a tensor whose outputs lie along the axis `out`; layer_factors.py lists the cases where it is 1."""
     if isinstance(module, (*COLUMNS, Scaled)):
         return 1
     if isinstance(module, Heads):
@@ -61,7 +62,7 @@ def inputs_of(module: nn.Module, tensor: nn.Parameter, out: int) -> int:
 
 
 class Layer(NamedTuple):
-    """Weights that are penalised with one factor."""
+    """Weights that are penalized with one factor."""
 
     name: str
     """Name of the module."""
@@ -73,10 +74,10 @@ class Layer(NamedTuple):
 
 
 def linear_maps(model: nn.Module) -> list[Layer]:
-    """Return the trained weights of all linear maps of a network, each tensor once, under its first name.
+    """Return the trained weights of all linear maps of a model, each tensor once, under its first name.
 
     These are linear layers, convolutions, also transposed and grouped ones, recurrent layers, embeddings, their scaled
-    forms (ScaLa) and Alrao's heads. Biases, normalisations and depthwise kernels are left out. So are parameters of
+    forms (ScaLa) and Alrao's heads. Biases, normalizations and depthwise kernels are left out. So are parameters of
     custom modules and of attention (except its output projection), as torch does not tell which axis is an input. Each
     tensor of a recurrent layer is a separate map, with the gates of its cells as units; so is each head, and each group
     of a convolution's channels.
@@ -98,7 +99,7 @@ def linear_maps(model: nn.Module) -> list[Layer]:
 
 
 def batch_norms(model: nn.Module) -> list[Layer]:
-    """Return the trained scales of all BatchNorms of a network."""
+    """Return the trained scales of all BatchNorms of a model."""
     return [
         Layer(name, module.weight, {}, 1)
         for name, module in model.named_modules()

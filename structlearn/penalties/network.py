@@ -1,4 +1,4 @@
-"""A penalty on the layers of any network, in any training loop."""
+"""A penalty on the layers of any model, in any training loop."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ Factors = Rule | Mapping[str, float]
 class NetworkPenalty(Acting):
     """`strength` times the sum over layers of a factor times the layer's penalty (Wolinski 2020, section 4.6).
 
-    :func:`penalise` makes one. If the network is cut, the factors follow: a layer that has lost inputs has fewer
+    :func:`penalise` makes one. If the model is cut, the factors follow: a layer that has lost inputs has fewer
     weights per unit, and the prior is on a unit as it is now. (Wolinski 2020 cuts units, too, but does not mention
-    this.) The factors are computed from the present sizes and never saved, so a resumed run has the same ones.
+    this.) The factors are computed from the current sizes and never saved, so a resumed run has the same ones.
 
     Attributes:
         name: Name of the penalty.
@@ -49,7 +49,7 @@ class NetworkPenalty(Acting):
 
     @property
     def layers(self) -> list[str]:
-        """The names of the layers that are penalised."""
+        """The names of the layers that are penalized."""
         return list(dict.fromkeys(layer.name for layer in self._layers()))
 
     def value(self) -> Tensor:
@@ -57,24 +57,25 @@ class NetworkPenalty(Acting):
         return self.strength * self._current().value()
 
     def regularise(self) -> None:
-        """Add the gradient of :meth:`value` to .grad, after backward and before the optimiser's step.
+        """Add the gradient of :meth:`value` to .grad, after backward and before the optimizer's step.
 
-        This does not wait for the device. Weights without a gradient are left alone. With `proximal` nothing happens.
+        Does not synchronize with the device. Weights without a gradient are left alone. With `proximal` nothing
+        happens.
         """
         if not self.proximal:
             self._current().add_gradient(self.strength)
 
     def after_step(self, optimizer: Optimizer) -> None:
-        """Make the proximal step, as long as the optimiser's, if `proximal` is set; this does not wait for the device.
+        """Take the proximal step, with the optimizer's step size, if `proximal` is set. No device sync.
 
         Raises:
-            ValueError: the optimiser is not SGD with one learning rate and one momentum.
+            ValueError: the optimizer is not SGD with one learning rate and one momentum.
         """
         if self.proximal:
             shrink_after(optimizer, self._current(), self.strength * self.share)
 
     def _current(self) -> Penalty:
-        """Return the penalty for the present network; cuts change its sizes, and moves its devices."""
+        """Return the penalty, rebuilt if the model was pruned, frozen or moved to another device."""
         if self._built_of != _state(self._model):
             self._penalty, self._built_of = self._build()
         return self._penalty
@@ -123,7 +124,7 @@ def penalise(
     mix: float | None = None,
     proximal: bool = False,
 ) -> NetworkPenalty:
-    """Return a penalty on the weights of a network.
+    """Return a penalty on the weights of a model.
 
     In a training loop::
 
@@ -144,21 +145,21 @@ def penalise(
     | "sparse_group_lasso" | `mix` times l1 plus 1 - `mix` times group_lasso, each with its own factor |
     | "bn_lasso" | sum of abs(gamma) over the scales of a BatchNorm, and nothing on linear maps |
 
-    The layers are those of :func:`structlearn.penalties.layers.linear_maps`. Biases and normalisations are not
-    penalised, except by "bn_lasso".
+    The layers are those of :func:`structlearn.penalties.layers.linear_maps`. Biases and normalizations are not
+    penalized, except by "bn_lasso".
 
     Args:
-        model: Any network.
+        model: Any model.
         name: See above.
         strength: lambda; the penalty is added to the mean loss of a batch. A penalty that stands for a prior belongs to
             the loss of all samples together, so in theory lambda is 1 / their number (Wolinski 2020, remark 6); the
             best values found there are 10 to 100 times smaller (table 4.2).
         factors: Factors of the layers: "bayesian" or "usual", by their sizes (:mod:`structlearn.penalties.factors`), or
-            a number for each layer by its name; layers that are not named are not penalised. With numbers, both parts
+            a number for each layer by its name; layers that are not named are not penalized. With numbers, both parts
             of the sparse group Lasso have that of the layer.
-        mix: Share of the L1 penalty in the sparse group Lasso, alpha in Wolinski 2020; for this penalty only, 0.5 by
+        mix: Weight of the L1 penalty in the sparse group Lasso, alpha in Wolinski 2020; for this penalty only, 0.5 by
             default.
-        proximal: Apply the penalty by proximal steps, after the optimiser's and as long as these, and not as a part of
+        proximal: Apply the penalty by proximal steps, after the optimizer's and as long as these, and not as a part of
             the gradient: only these make exact zeros. Then call `penalty.after_step(optimizer)` after each step. For
             torch.optim.SGD, and not for "l2".
 

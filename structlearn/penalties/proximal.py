@@ -1,4 +1,4 @@
-"""Proximal steps after an optimiser's: their length, and the penalties that they suit."""
+"""Proximal steps after an optimizer step: their step size, and which penalties support them."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ if TYPE_CHECKING:
 
 
 def shrink_after(optimizer: Optimizer, penalty: Penalty, strength: Tensor | float) -> None:
-    """Make the proximal step of `strength` times a penalty, for the weights that an optimiser has just moved.
+    """Take the proximal step of `strength` times a penalty, on the weights that the optimizer has just updated.
 
-    This does not wait for the device.
+    Does not synchronize with the device.
 
     Raises:
         ValueError: see :func:`step_length`.
@@ -26,16 +26,16 @@ def shrink_after(optimizer: Optimizer, penalty: Penalty, strength: Tensor | floa
 
 
 def step_length(optimizer: Optimizer) -> float:
-    """Return how far a steady gradient of 1 moves a parameter in a step of SGD: the learning rate over 1 - momentum.
+    """Return SGD's effective step size under a constant gradient: the learning rate over 1 - momentum.
 
-    With this length, a weight of 0 stays there exactly if the loss's gradient is at most lambda, as the penalty
-    requires. With the learning rate alone, a momentum of 0.9 would reduce the penalty to a tenth.
+    With this step size, a zero weight stays zero exactly if the loss's gradient is at most lambda, as the penalty
+    requires. With the learning rate alone, a momentum of 0.9 would weaken the penalty tenfold.
 
     Raises:
-        ValueError: the optimiser is not torch.optim.SGD, or its parameters have several such lengths.
+        ValueError: the optimizer is not torch.optim.SGD, or its parameter groups have different step sizes.
     """
     if not isinstance(optimizer, torch.optim.SGD):
-        raise ValueError(  # noqa: TRY004  it is an optimiser, which does not go with this option
+        raise ValueError(  # noqa: TRY004  it is an optimizer, which does not go with this option
             f"proximal steps are as long as the optimiser's, and those of {type(optimizer).__name__} have another "
             f"length for each parameter; use torch.optim.SGD, or proximal=False"
         )

@@ -21,7 +21,7 @@ class SparseGroupLasso(Penalty):
     Args:
         l1: The L1 penalty.
         group_lasso: The group Lasso of the same weights.
-        mix: Share of the L1 penalty; alpha in Wolinski 2020, and gamma in its section 4.5.2.
+        mix: Weight of the L1 penalty; alpha in Wolinski 2020, and gamma in its section 4.5.2.
     """
 
     def __init__(self, l1: L1, group_lasso: GroupLasso, mix: float) -> None:

@@ -1,4 +1,4 @@
-"""The theorem's answer for a penalty and a posterior."""
+"""The result of :func:`prior_of`: whether a penalty has a prior under a posterior, and which."""
 
 from __future__ import annotations
 

@@ -13,10 +13,10 @@ if TYPE_CHECKING:
 
 
 def kink(f: Callable[[Array], Array], centre: float, around: float) -> float | None:
-    """Return a place where the slope of `f` jumps, within `around` of `centre`; None if none is found.
+    """Return a point within `around` of `centre` where the slope of `f` jumps; None if none is found.
 
-    (f(x + h) - 2 f(x) + f(x - h)) / h is halved with h where f is smooth, and stays where the slope jumps. The search
-    follows it through 20 halvings, from where it is largest and from the centre.
+    (f(x + h) - 2 f(x) + f(x - h)) / h is proportional to h where f is smooth, and constant where the slope jumps. The
+    search follows it through 20 halvings of h, starting from its largest values and from the center.
     """
     x, h = np.linspace(centre - around, centre + around, 2001, retstep=True)
     best = x[np.argsort(-_bend(f, x, h))[:8]]

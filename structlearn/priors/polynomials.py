@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     Coefficient = float | Callable[[float], float]
 
 HIGHEST = 8
-"""The highest degree that :func:`recognised` tries."""
+"""The highest degree that :func:`recognize_polynomial` tries."""
 
 
 class Polynomial:

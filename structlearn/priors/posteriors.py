@@ -135,7 +135,7 @@ class ByCharacteristicFunction(Smooth):
     Args:
         characteristic: phi(xi) = E exp(i xi x), of an array; phi(0) = 1.
         log_density: ln beta_0, of an array.
-        name: Its name in answers.
+        name: Its name in results.
     """
 
     def __init__(
@@ -257,7 +257,7 @@ class ByCharacteristicFunction(Smooth):
         return xi, amplitudes, pi / step
 
     def _inverted(self, x: Array) -> Array:
-        """Return the density by the trapezoidal rule, which is as good as exact here; 0 where it is below FAINT."""
+        """Return the density by the trapezoidal rule, which is as good as exact here; 0 below the noise floor."""
         xi, amplitudes, half_period = self._waves
         density = np.zeros(x.size)
         inside = np.flatnonzero(np.abs(x.ravel()) < half_period)

@@ -25,7 +25,7 @@ NEGLIGIBLE: Final = 60.0
 """Values this far below the peak, in logarithms, are left out: 1e-26 of it."""
 
 NARROWEST: Final = 2.0**-40
-"""The narrowest a peak may be, relative to where it is: some thousand floats."""
+"""Minimum width of a peak relative to its position: a few thousand float64 steps."""
 
 OVERFLOW: Final = 46.0
 """From this ln x on (x = 1e20) nan is taken for an overflow; the trend of the last number continues."""
@@ -92,7 +92,7 @@ def integral(f: Function, edges: Array, tolerance: float = 1e-13) -> float:
         halved = first + second
         rough = np.abs(halved - whole) > tolerance * abs(done + halved.sum())
         done += float(halved[~rough].sum())
-        # So many panels that still change are noise of the function's own rounding.
+        # If this many panels still change, the cause is the function's rounding noise.
         if not rough.any() or np.count_nonzero(rough) > 1024:
             return done + float(halved[rough].sum())
         left, right = np.concatenate([left[rough], middle[rough]]), np.concatenate([middle[rough], right[rough]])

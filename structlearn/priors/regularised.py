@@ -133,6 +133,6 @@ def _cutoff(posterior: Smooth) -> float:
 
 
 def _window(share: Array) -> Array:
-    """Return the window: 1 up to FLAT, 0 from 1 on, smooth between."""
+    """Return the window: 1 in the passband, 0 from 1 on, smooth between."""
     fall = np.clip((share - FLAT) / (1 - FLAT), 1e-9, 1 - 1e-9)
     return np.asarray((1 - np.tanh((1 / (1 - fall) - 1 / fall) / 2)) / 2)

@@ -63,7 +63,7 @@ def prior_of(
 
 
 def _deterministic(penalty: Penalty, posterior: Dirac) -> Answer:
-    """Answer for a Dirac posterior: A = -r (Wolinski 2020, section 4.4.3)."""
+    """Solve for a Dirac posterior: A = -r (Wolinski 2020, section 4.4.3)."""
     r = _checked(penalty)
     coefficients = penalty.at() if isinstance(penalty, Polynomial) else recognised(r)
     name = _name(penalty, coefficients)
@@ -81,7 +81,7 @@ def _deterministic(penalty: Penalty, posterior: Dirac) -> Answer:
 
 
 def _polynomial(coefficients: Array, posterior: Smooth) -> Answer:
-    """Answer for a polynomial r: A is one, too, as F r has the support {0}; only the posterior's moments count."""
+    """Solve for a polynomial r. F r is supported at 0, so A is a polynomial that depends on the posterior's moments."""
     answer = partial(Answer, written(coefficients, "mu"), repr(posterior), outside=posterior.outside)
     degree = len(coefficients) - 1
     if not isfinite(posterior.moment(degree + degree % 2)):
@@ -103,7 +103,7 @@ def _polynomial(coefficients: Array, posterior: Smooth) -> Answer:
 
 
 def _learned(penalty: Penalty, posterior: Gaussian, variances: Sequence[float]) -> Answer:
-    """Answer for a learned variance: one A must suit all variances (degree 2: Wolinski 2020, corollary 7)."""
+    """Solve for a learned variance: one A must suit all variances (degree 2: Wolinski 2020, corollary 7)."""
     values = [check_positive("variance", variance) for variance in variances]
     if len(set(values)) < 2:
         raise ValueError(f"variances must be at least two different ones, got {list(variances)!r}")
@@ -160,7 +160,7 @@ def _depends(varying: list[int], rows: list[Array]) -> str:
 
 
 def _learned_no_polynomial(penalty: Penalty, posterior: Gaussian, members: list[Gaussian]) -> Answer:
-    """Answer for a learned variance and no polynomial: without a candidate, as each variance would have its own."""
+    """Solve for a learned variance and a non-polynomial r. There is no candidate: each variance would have its own."""
     name = _name(penalty, None)
     outside = (NO_COMPACT_SUPPORT,)
     place = next((at for m in members if (at := kink(_at(penalty, m.fixed), 0.0, 5 * m.scale + 5)) is not None), None)
@@ -171,7 +171,7 @@ def _learned_no_polynomial(penalty: Penalty, posterior: Gaussian, members: list[
 
 
 def _regularised(penalty: Penalty, posterior: Smooth, cutoff: float | None) -> Answer:
-    """Answer for a penalty that is no polynomial: a candidate without its high frequencies."""
+    """Solve for a non-polynomial r, with a candidate that lacks its high frequencies."""
     r = _checked(penalty)
     quotient = Regularised(r, posterior, cutoff)
     outside = (NO_COMPACT_SUPPORT, *posterior.outside)

@@ -1,6 +1,6 @@
-"""Pruning: penalties that make units useless during training, and rules that select the units to cut.
+"""Structured pruning during training: penalties that drive units to zero, and criteria that select units to remove.
 
-Each method is a :class:`Pruner` for the structure of a network; the training loop is shown there.
+Each method is a :class:`Pruner`, whose docstring shows the training loop.
 
 | method | parameters pushed to zero | units are selected by |
 |---|---|---|

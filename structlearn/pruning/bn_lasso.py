@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 class BnLasso(Penalised):
     """Pruning by the scales gamma of BatchNorm layers; the penalty is `strength` times the sum of |gamma|.
 
-    A unit is cut when the largest |gamma| on its way is below `threshold`. If several layers normalise one set of
-    channels (the paths into a residual sum, the layers behind a concatenation), gamma must be small in all of them.
+    A unit is cut when the largest |gamma| on its way is below `threshold`. If several layers normalize one set of
+    channels (the paths into a residual sum, the layers after a concatenation), gamma must be small in all of them.
     Sets without a BatchNorm keep all their units. A channel is cut with its shift, so the constant that it still passed
     to the next layer is lost, as in Wolinski 2020.
 
@@ -31,11 +31,11 @@ class BnLasso(Penalised):
     783K of 20M parameters, but no threshold and no strength. Liu et al. 2017 use strengths of 1e-4 and 1e-5.
 
     Args:
-        structure: Structure of a network that has BatchNorm layers with scales.
+        structure: Structure of a model that has BatchNorm layers with scales.
         strength: lambda; the penalty is added to the mean loss of a batch.
         threshold: Units whose largest |gamma| is below this are cut.
         proximal: See :class:`structlearn.pruning.penalised.Penalised`. With SGD it should be True: Liu et al. use
-            subgradients, but they cut a chosen share of the channels after training, not those below a threshold.
+            subgradients, but they cut a chosen fraction of the channels after training, not those below a threshold.
         patience: Epochs without an improvement that end a phase; 50 in Wolinski 2020.
         min_factor: See :class:`structlearn.pruning.Pruner`.
 

@@ -1,4 +1,7 @@
-"""A cut as plain data, which one process decides on and others apply."""
+"""A pruning decision as plain data, made by one process and applied by all.
+
+Ranks on different CPUs round differently, so they would prune different units if each decided for itself.
+"""
 
 from __future__ import annotations
 
@@ -22,21 +25,21 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Decision:
-    """A cut as plain data."""
+    """A pruning plan together with the bias shifts that precede it, as plain data."""
 
     plan: Plan = field(default_factory=Plan)
-    """The units that stay."""
+    """The units to keep."""
     shifts: Mapping[str, tuple[float, ...]] = field(default_factory=dict)
     """Values added to biases and running means before the cut: the absorbed contribution of the removed units."""
     head: int | None = None
-    """Number of the one output layer of Alrao that stays; None: they all stay as they are."""
+    """Index of the only Alrao head to keep; None leaves the heads unchanged."""
 
     def __bool__(self) -> bool:
         return bool(self.plan) or self.head is not None
 
     @torch.no_grad()
     def shift(self, structure: Structure) -> dict[str, Tensor]:
-        """Add the shifts to a network's tensors, right before the cut, and return them as tensors."""
+        """Add the shifts to a model's tensors, right before the cut, and return them as tensors."""
         tensors = structure.tensors()
         shifts = {name: tensors[name].new_tensor(values) for name, values in self.shifts.items()}
         for name, shift in shifts.items():
@@ -57,19 +60,19 @@ class Decision:
 
 @torch.no_grad()
 def decide(pruner: Pruner, samples: Example | None) -> tuple[Decision, int]:
-    """Decide on a cut of the current network, without changing it.
+    """Decide how to prune the current model, without changing it.
 
-    What the biases absorb is computed from this network and returned as plain numbers. Other processes add these to
-    their own networks: the mean of those is then the one that was cut. It would not be if each computed them from its
-    own weights.
+    The bias shifts are computed from this model and returned as plain numbers. The other processes add the same numbers
+    to their models, so the mean of all models is the pruned consensus. That would not hold if each process computed the
+    shifts from its own weights.
 
     Args:
         pruner: The pruning method.
-        samples: Typical inputs. They show what removed units still contribute, so that the next biases can absorb it.
-            None: that contribution is lost.
+        samples: Typical inputs, used to measure what the removed units still contribute, so that the next biases can
+            absorb it. If None, that contribution is lost.
 
     Returns:
-        The decision, and the number of sets that would lose all their units, and keep one.
+        The decision, and the number of sets that keep one unit only because they would otherwise be empty.
     """
     plan, floor = pruner.judge()
     return Decision(plan, absorbed(pruner.structure, plan, samples) if plan and samples is not None else {}), len(floor)
@@ -77,7 +80,7 @@ def decide(pruner: Pruner, samples: Example | None) -> tuple[Decision, int]:
 
 @torch.no_grad()
 def absorbed(structure: Structure, plan: Plan, samples: Example) -> dict[str, tuple[float, ...]]:
-    """Return what biases and running means take over from the units that a plan removes. Nothing changes."""
+    """Return the shifts by which biases and running means absorb the removed units. The model is not changed."""
     tensors = {name: tensor for name, tensor in structure.tensors().items() if tensor.dim() == 1}
     before = {name: tensor.clone() for name, tensor in tensors.items()}
     changed = absorb(structure, plan, samples).into

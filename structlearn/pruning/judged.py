@@ -1,4 +1,4 @@
-"""The sets of units judged so far, and the strengths of other sets' connections to the units that stay."""
+"""Per-unit sums over weights that leave out connections to units already selected for removal."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ class Strengths(NamedTuple):
 
 
 class Judged:
-    """The units that stay in the sets judged so far; each plan makes a new object.
+    """The surviving units of the sets judged so far. Each plan uses a new instance.
 
     Args:
-        structure: Structure of the network.
+        structure: Structure of the model.
     """
 
     def __init__(self, structure: Structure) -> None:
@@ -42,7 +42,7 @@ class Judged:
                 self._places.setdefault(place.tensor, []).append((name, place))
 
     def add(self, name: str, stays: Tensor) -> None:
-        """Record that only the units marked in `stays`, [units], bool, are left of the set `name`."""
+        """Record which units of the set `name` survive; `stays` is [units], bool."""
         self._stays[name] = stays
 
     def strengths(self, name: str, side: Side, magnitude: Callable[[str, Tensor], Tensor]) -> Strengths:

@@ -35,8 +35,8 @@ class Norm(Penalised):
     The factors f are those of :mod:`structlearn.penalties.factors`: "usual" (1, or the square root of the group's size)
     or "bayesian" (derived from priors in Wolinski 2020). They depend on P, the number of a unit's incoming weights. It
     is counted over all tensors of the unit together, but for l2, l1 and outgoing weights in each tensor separately. All
-    layers are penalised: the network's outputs and inputs are groups, too, but are never cut. Biases, normalisations
-    and depthwise kernels are not penalised.
+    layers are penalized: the model's outputs and inputs are groups, too, but are never cut. Biases, normalizations
+    and depthwise kernels are not penalized.
 
     Norms are 2-norms, and not averaged. A unit's weights are those in all layers that its set ties together: a channel
     of a residual sum is cut when the weights of all its terms are small. With the reversed group Lasso, weights towards
@@ -49,7 +49,7 @@ class Norm(Penalised):
     The learning rate is tuned for each, between 1e-4 and 1e-2.
 
     Args:
-        structure: Structure of the network.
+        structure: Structure of the model.
         penalty: See above.
         strength: lambda; the penalty is added to the mean loss of a batch.
         factors: Rule for f, see above; f is computed again after each cut.
@@ -57,14 +57,14 @@ class Norm(Penalised):
         proximal: See :class:`structlearn.pruning.penalised.Penalised`. With SGD it should be True (except for "l2",
             which makes no exact zeros). With subgradients, norms hover above the threshold, the further the larger the
             learning rate, and few units or none are cut (``experiments/pruning_pareto`` has both).
-        mix: Share of the L1 penalty in the sparse group Lasso, alpha in Wolinski 2020, where it is 0.5. The other
+        mix: Weight of the L1 penalty in the sparse group Lasso, alpha in Wolinski 2020, where it is 0.5. The other
             penalties do not use it.
         patience: Epochs without an improvement that end a phase; 50 in Wolinski 2020.
         min_factor: See :class:`structlearn.pruning.Pruner`.
 
     Raises:
         ValueError: an unknown penalty or rule, a number out of its range, proximal steps with "l2", which make no exact
-            zeros, or a network without trained weights.
+            zeros, or a model without trained weights.
     """
 
     def __init__(

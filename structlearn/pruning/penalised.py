@@ -21,19 +21,19 @@ class Penalised(Pruner):
     """A pruning method with a penalty on some of the parameters.
 
     Args:
-        structure: Structure of the network that is trained.
-        strength: lambda: the objective is the mean loss of a batch plus `strength` times the penalty, in every step.
-        threshold: Limit for cutting a unit, as each method defines it.
-        proximal: Apply the penalty by proximal steps after the optimiser's, of the same length, and not as a part of
-            the gradient (:mod:`structlearn.penalties.proximal`). Only these make exact zeros: with subgradients,
-            weights hover around 0. For plain SGD this is the proximal gradient method; with momentum it has the same
-            fixed points. Other optimisers scale each parameter's step differently: proximal steps would then belong to
-            another penalty, and are refused.
-        patience: Epochs without an improvement that end a phase.
+        structure: Structure of the model that is trained.
+        strength: lambda. In every step, the objective is the batch's mean loss plus `strength` times the penalty.
+        threshold: Threshold for pruning a unit, as defined by each method.
+        proximal: Apply the penalty by a proximal step after each optimizer step, with the same step size, instead of
+            adding it to the gradient (:mod:`structlearn.penalties.proximal_step`). Only proximal steps produce exact
+            zeros; with subgradients, weights hover around 0. For plain SGD this is the proximal gradient method, and
+            with momentum it has the same fixed points. Other optimizers are refused: they scale each parameter's step
+            differently, so the proximal step would correspond to a different penalty.
+        patience: Epochs without improvement that end a phase.
         min_factor: See :class:`structlearn.pruning.Pruner`.
 
     Raises:
-        ValueError: a number is out of its range, or the network has no unit that can be cut.
+        ValueError: a number is out of range, or the model has no prunable unit.
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class Penalised(Pruner):
 
     @abstractmethod
     def _build(self) -> Penalty:
-        """Return the penalty for the network's present shape; called again after each cut."""
+        """Return the penalty for the model's current shape; called again after each cut."""
 
     def _current(self) -> Penalty:
         version = self.structure.version

@@ -1,4 +1,4 @@
-"""The phases of pruning and fine-tuning (Wolinski 2020, sections 3.4.2, 3.5.4 and 4.8.1), or pruning alone."""
+"""The schedule of pruning, fine-tuning and learning-rate drops (Wolinski 2020, sections 3.4.2, 3.5.4 and 4.8.1)."""
 
 from __future__ import annotations
 
@@ -9,29 +9,29 @@ from structlearn.checks import check_count, check_share
 
 Phase = Literal["pruning", "fine_tuning", "done"]
 DROPS: Final = 2
-"""Number of times that the learning rate falls during fine-tuning; the plateau after that ends it."""
+"""Number of learning-rate drops during fine-tuning; the next plateau ends training."""
 ROUNDING: Final = 1e-9
-"""A factor counts as below the least one if it is so by more than this part of it."""
+"""Relative tolerance when the learning-rate factor is compared with `min_factor`."""
 
 
 class Phases:
-    """Phase A, pruning, until nothing improves; then phase B, fine-tuning, with a learning rate that falls twice.
+    """Phase A prunes until nothing improves; phase B then fine-tunes, with two learning-rate drops.
 
     Phase A ends when neither the number of units nor the best validation accuracy has improved for `patience` epochs
-    (Wolinski 2020, section 3.5.4). In phase B there is no penalty and no pruning. When its best accuracy has not
-    improved for `patience` epochs, the learning rate is divided by 10; the third time, training ends instead. Phase B
-    keeps its own best network: those of phase A are larger, and may have been better only for that reason.
+    (Wolinski 2020, section 3.5.4). Phase B has no penalty and no pruning. When its best accuracy has not improved for
+    `patience` epochs, the learning rate is divided by 10; the third time, training ends instead. Phase B tracks its
+    best model separately, since those of phase A are larger and may have been better for that reason alone.
 
-    With `min_factor` there is no phase B (ShrinkNets draft, sections 3 and 4.1.1). Units are pruned to the end. When
-    the best accuracy has not improved for `patience` epochs, the learning rate is divided by 10; training ends where it
-    would fall below `min_factor` times what it was at first.
+    With `min_factor` there is no phase B (ShrinkNets draft, sections 3 and 4.1.1), and pruning continues until training
+    ends. When the best accuracy has not improved for `patience` epochs, the learning rate is divided by 10. Training
+    ends when it would fall below `min_factor` times the initial one.
 
     Args:
-        patience: Epochs without an improvement; 50 in Wolinski 2020, 5 in the ShrinkNets draft.
-        min_factor: Least factor on the learning rate without fine-tuning; None: with fine-tuning.
+        patience: Epochs without improvement; 50 in Wolinski 2020, 5 in the ShrinkNets draft.
+        min_factor: Smallest factor on the learning rate. None enables fine-tuning.
 
     Raises:
-        ValueError: `patience` is not a whole number of at least 1, or `min_factor` is not between 0 and 1.
+        ValueError: `patience` is not a positive integer, or `min_factor` is not between 0 and 1.
     """
 
     def __init__(self, patience: int = 50, min_factor: float | None = None) -> None:
@@ -39,7 +39,7 @@ class Phases:
         self.min_factor = None if min_factor is None else check_share("min_factor", min_factor)
         self.phase: Phase = "pruning"
         self.best = False
-        """Whether the last epoch was the best one so far: of fine-tuning, or of all if there is none."""
+        """Whether the last epoch was the best so far within fine-tuning, or overall if there is no fine-tuning."""
         self._waited = 0
         self._drops = 0
         self._accuracy = -inf
@@ -76,18 +76,18 @@ class Phases:
             self.phase = "done"
 
     def fine_tune(self) -> None:
-        """End phase A now, if it is still on and a phase B follows."""
+        """End phase A now, if it is still running and a phase B follows."""
         if self.phase == "pruning" and self.min_factor is None:
             self.phase, self._accuracy, self._waited = "fine_tuning", -inf, 0
 
     def _falls(self) -> bool:
-        """Return whether the learning rate falls after a plateau, and training goes on."""
+        """Return whether a plateau lowers the learning rate instead of ending training."""
         if self.min_factor is None:
             return self._drops < DROPS
         return 0.1 ** (self._drops + 1) >= self.min_factor * (1 - ROUNDING)
 
     def reopen(self) -> None:
-        """Continue if training has ended: it ends again after `patience` epochs without an improvement."""
+        """Resume a finished schedule. It ends again after `patience` epochs without improvement."""
         if self.phase == "done":
             self.phase = "fine_tuning" if self.min_factor is None else "pruning"
 

@@ -1,4 +1,4 @@
-"""The interface of pruning methods: a penalty during training, a plan and a cut at an epoch's end, two phases."""
+"""`Pruner`: the base class of structured pruning methods."""
 
 from __future__ import annotations
 
@@ -22,27 +22,27 @@ if TYPE_CHECKING:
 
 
 class Verdict(NamedTuple):
-    """A method's judgement of the units of one set."""
+    """A method's scores and pruning decisions for the units of one set."""
 
     score: Tensor
-    """[units], float: larger is better. If all units would be cut, the one with the largest score stays (the first)."""
+    """[units], float; larger is better. If all units would be pruned, the first with the largest score is kept."""
     goes: Tensor
-    """[units], bool: the units that the method's rule cuts."""
+    """[units], bool: the units that the method's criterion prunes."""
 
 
 class Judgement(NamedTuple):
-    """A method's judgement of a network at present."""
+    """A method's pruning plan for the current weights."""
 
     plan: Plan
-    """The units that stay, in their new order."""
+    """The units to keep, in their new order."""
     floor: tuple[str, ...]
-    """The sets that would lose all their units by the rule, and keep one."""
+    """The sets that keep one unit although the criterion would prune all."""
 
 
 class Pruner(Acting, ABC):
-    """A method that makes a network smaller while it is trained.
+    """A method that prunes units of a model during training.
 
-    Around any training loop::
+    In any training loop::
 
         loss.backward()
         pruner.regularise()
@@ -55,28 +55,28 @@ class Pruner(Acting, ABC):
         if pruner.best: ...                        # keep these weights
         # the learning rate of the next epoch is the schedule's times pruner.factor
 
-    There are two phases (:class:`structlearn.pruning.phases.Phases`). Units are penalised, counted, sorted and cut only
-    in "pruning"; in "fine_tuning" the method does nothing. With `min_factor`, pruning goes on to the end.
+    There are two phases (:class:`structlearn.pruning.phase_schedule.PhaseSchedule`). Units are penalized, counted,
+    sorted and pruned only during "pruning"; during "fine_tuning" the method does nothing. With `min_factor`, pruning
+    continues until training ends.
 
-    A method defines :meth:`_penalty` and :meth:`_verdict`, and :meth:`_regularise`, :meth:`_after_step` and
-    :meth:`_mend` if it needs them. All but :meth:`_mend` are called in the phase "pruning" only.
+    A subclass implements :meth:`_penalty` and :meth:`_verdict`, and optionally :meth:`_regularise`, :meth:`_after_step`
+    and :meth:`_after_cut`. All but the last are called only during "pruning".
 
-    A method only says what each unit is worth, and whether it goes. This class decides the rest: the way from the last
-    set to the first, the order of the units, and the one that a set keeps. With a loop in each method instead, plans
-    would differ, and a method could empty a layer.
+    A subclass only scores each unit and says whether to prune it. This class visits the sets from last to first, orders
+    the units, and keeps at least one in each set, so all methods plan alike and none can empty a layer.
 
     Args:
-        structure: Structure of the network that is trained.
-        patience: Epochs without an improvement that end a phase.
-        min_factor: Leave out fine-tuning: `patience` epochs without a better accuracy divide the learning rate by 10,
-            until it would be less than `min_factor` times the first one. None: with fine-tuning.
+        structure: Structure of the model that is trained.
+        patience: Epochs without improvement that end a phase.
+        min_factor: Skip fine-tuning. After `patience` epochs without a better accuracy the learning rate is divided by
+            10, until it would fall below `min_factor` times the initial one. None enables fine-tuning.
 
     Raises:
-        ValueError: a number is out of its range, or the network has no unit that can be cut.
+        ValueError: a number is out of range, or the model has no prunable unit.
     """
 
     sorts = False
-    """Whether the method sorts the units that stay by their scores, the largest first."""
+    """Whether the method sorts the remaining units by descending score."""
 
     def __init__(self, structure: Structure, *, patience: int = 50, min_factor: float | None = None) -> None:
         if not structure.sets:
@@ -88,7 +88,7 @@ class Pruner(Acting, ABC):
 
     @property
     def phase(self) -> Phase:
-        """The present phase; in "done" training may end."""
+        """The current phase; training may end once it is "done"."""
         return self._phases.phase
 
     @property
@@ -98,7 +98,7 @@ class Pruner(Acting, ABC):
 
     @property
     def factor(self) -> float:
-        """Factor to apply to the learning rate: 1 until fine-tuning, then 1, 0.1 and 0.01. Without it, see above."""
+        """Factor on the learning rate: 1 while pruning, then 1, 0.1 and 0.01 in fine-tuning. See also `min_factor`."""
         return self._phases.factor
 
     @property
@@ -108,7 +108,7 @@ class Pruner(Acting, ABC):
 
     @property
     def best(self) -> bool:
-        """Whether the last epoch was the best so far, of fine-tuning where there is one: keep its network."""
+        """Whether the last epoch was the best so far (within fine-tuning, if any), so its model should be kept."""
         return self._phases.best
 
     def penalty(self) -> Tensor:
@@ -118,34 +118,34 @@ class Pruner(Acting, ABC):
         return next(self.structure.model.parameters()).new_zeros(())
 
     def regularise(self) -> None:
-        """Add the penalty's gradient to the parameters' gradients, after backward and before the optimiser's step.
+        """Add the penalty's gradient to the parameters' gradients, after backward and before the optimizer's step.
 
-        This does not wait for the device. Parameters without a gradient are left alone.
+        Does not synchronize with the device. Parameters without a gradient are left alone.
         """
         if self.phase == "pruning":
             self._regularise()
 
     def after_step(self, optimizer: Optimizer) -> None:
-        """Make proximal steps and update the method's statistics, after the optimiser's step.
+        """Make proximal steps and update the method's statistics, after the optimizer's step.
 
-        This does not wait for the device.
+        Does not synchronize with the device.
 
         Args:
-            optimizer: The optimiser that has made the step, with its learning rate.
+            optimizer: The optimizer that has made the step, with its learning rate.
 
         Raises:
-            ValueError: the method takes proximal steps, and the optimiser has several learning rates.
+            ValueError: the method takes proximal steps, and the optimizer has several learning rates.
         """
         if self.phase == "pruning":
             self._after_step(optimizer)
 
     @torch.no_grad()
     def judge(self) -> Judgement:
-        """Decide by the present weights which units stay, and in which order; change nothing.
+        """Decide from the current weights which units to keep, and in which order. Nothing is changed.
 
-        Sets are judged from the last to the first (Wolinski 2020, algorithm 3), so that weights towards units that are
-        cut at the same time do not save a unit. No set loses all its units: the one with the largest score stays. After
-        pruning no unit is cut, and `floor` is empty.
+        Sets are judged from last to first (Wolinski 2020, algorithm 3), so that weights into units pruned in the same
+        cut do not keep a unit alive. Every set keeps at least its highest-scoring unit. After the pruning phase, the
+        plan and `floor` are empty.
         """
         if self.phase != "pruning":
             return Judgement(Plan({}), ())
@@ -168,19 +168,19 @@ class Pruner(Acting, ABC):
         return self.judge().floor
 
     def cut(self, plan: Plan, optimizer: Optimizer | None = None) -> Cut:
-        """Cut the network and the optimiser's state as planned, and update the method.
+        """Prune the model and the optimizer state as planned, and update the method.
 
-        With any method, layers of :mod:`structlearn.scala` whose inputs were cut or reordered get new sigmas. So the
-        sum rule holds, the function stays, and units have the places in the sequence that they have in their set
-        (Wolinski 2020, section 3.4.2, step 3).
+        With any method, scaled layers (:mod:`structlearn.scala`) whose inputs were pruned or reordered get new sigmas.
+        This preserves the sum rule and the model's function, and gives each unit the same position in the scaling
+        sequence as in its set (Wolinski 2020, section 3.4.2, step 3).
 
         Args:
-            plan: The result of :meth:`plan`, here or on another rank.
-            optimizer: The optimiser that trains the network.
+            plan: The result of :meth:`plan`, on this or another rank.
+            optimizer: The optimizer that trains the model.
 
         Raises:
-            ValueError: the plan does not fit the present structure, or the optimiser keeps state that cannot be
-                adapted. Then nothing has changed.
+            ValueError: the plan does not fit the current structure, or the optimizer has state that cannot be adapted.
+                Nothing is changed.
         """
         if optimizer is not None:
             for layer in scaled_layers(self.structure.model).values():
@@ -194,7 +194,7 @@ class Pruner(Acting, ABC):
         """Update the phase, after the cut at an epoch's end.
 
         Args:
-            accuracy: Accuracy of the present network on the validation set; higher is better.
+            accuracy: Accuracy of the current model on the validation set; higher is better.
         """
         self._phases.after_epoch(accuracy, sum(coupled.size for coupled in self.structure.sets.values()))
 
@@ -203,7 +203,7 @@ class Pruner(Acting, ABC):
         self._phases.fine_tune()
 
     def reopen(self) -> None:
-        """Continue with the last phase if it has ended, for a training that goes on after all."""
+        """Re-enter the last phase if it has ended, for training that is resumed after all."""
         self._phases.reopen()
 
     def state_dict(self) -> dict[str, Any]:
@@ -211,7 +211,7 @@ class Pruner(Acting, ABC):
         return {"phases": self._phases.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load the result of :meth:`state_dict`; the network must already have the shape that it had then."""
+        """Load the result of :meth:`state_dict`; the model must already have the shape that it had then."""
         self._phases.load_state_dict(state["phases"])
 
     @abstractmethod
@@ -220,7 +220,7 @@ class Pruner(Acting, ABC):
 
     @abstractmethod
     def _verdict(self, name: str, judged: Judged) -> Verdict:
-        """Judge the units of the set `name`; `judged` holds the sets behind it."""
+        """Score the units of the set `name`; `judged` holds the later sets, which were judged first."""
 
     def _regularise(self) -> None:
         """Add the penalty's gradient to .grad, without waiting for the device."""
@@ -236,7 +236,7 @@ class Pruner(Acting, ABC):
         return tuple(name for name, verdict in verdicts.items() if bool(verdict.goes.all()))
 
     def _verdicts(self) -> dict[str, Verdict]:
-        """Judge all sets; return the verdicts on the host, in the order of the network."""
+        """Judge all sets; return the verdicts on the CPU, in the order of the model."""
         judged = Judged(self.structure)
         verdicts: dict[str, Verdict] = {}
         for name in reversed(self.structure.sets):

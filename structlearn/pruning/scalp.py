@@ -36,7 +36,7 @@ class ScaLP(Penalised):
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
 
     The penalty is on w~, the trained weights of a scaled layer. The effective weights are w = sigma w~, so units with a
-    small sigma are penalised more. All layers are penalised, also the first and the last one (Wolinski 2020,
+    small sigma are penalized more. All layers are penalized, also the first and the last one (Wolinski 2020,
     proposition 3):
 
     | penalty | its value |
@@ -45,8 +45,8 @@ class ScaLP(Penalised):
     | "l1" | sum of abs(w~) |
     | "group_lasso" | sum over units of the 2-norm of the outgoing w~, without a factor for the group's size |
 
-    Biases, normalisations and depthwise kernels are not penalised. A group holds a unit's outgoing weights in all
-    layers; the network's inputs are groups, too, but are never cut. Layers without a scaling (an LSTM's, say) have
+    Biases, normalizations and depthwise kernels are not penalized. A group holds a unit's outgoing weights in all
+    layers; the model's inputs are groups, too, but are never cut. Layers without a scaling (an LSTM's, say) have
     sigma = 1.
 
     After an epoch, sets of units are judged from the last to the first. Units are sorted by m, the 2-norm of their
@@ -62,7 +62,7 @@ class ScaLP(Penalised):
     1.38e-6 (the best) and 1.38e-7; 2.95M to 0.4M of 20M parameters are left (tables 3.1 and 3.2).
 
     Args:
-        structure: Structure of a network with scaled layers; made after :func:`structlearn.scala.adopt`.
+        structure: Structure of a model with scaled layers; made after :func:`structlearn.scala.adopt`.
         penalty: "l2", "l1" or "group_lasso".
         strength: lambda; the penalty is added to the mean loss of a batch.
         threshold: epsilon in Wolinski 2020, which gives no value here; 0.001 is that of section 4.8.1.
@@ -72,7 +72,7 @@ class ScaLP(Penalised):
 
     Raises:
         ValueError: an unknown penalty, a number out of its range, proximal steps with "l2", which make no exact zeros,
-            or a network without scaled layers or without trained weights.
+            or a model without scaled layers or without trained weights.
     """
 
     sorts = True

@@ -17,18 +17,18 @@ if TYPE_CHECKING:
 
 
 def renew(structure: Structure, cut: Cut, optimizer: Optimizer | None = None) -> None:
-    """Compute new sigmas for the scaled layers whose inputs a cut has changed; the function stays.
+    """Compute new sigmas for the scaled layers whose inputs a cut has changed, preserving the model's function.
 
-    A unit's place in the sequence is that in its set, so all its entries have one sigma: all positions of a flattened
-    channel, both halves behind MaxMin. The propositions of Wolinski 2020 need this. If several sets are concatenated,
-    each begins at the sequence's start, and the rule for the sum of squares holds for the whole input. So no set is
-    favoured, and units keep their places, and the order of their sigmas, when another set is cut. Places counted
-    through the concatenation would change. Inputs that are never cut have places in their own order.
+    A unit's position in the scaling sequence is its index in its set, so all its entries share one sigma: all positions
+    of a flattened channel, both halves after MaxMin. The propositions of Wolinski 2020 require this. If several sets
+    are concatenated, each starts at the beginning of the sequence, and the sum rule holds for the whole input. So no
+    set is favored, and pruning one set does not change the positions or the sigma order in another, as it would if
+    positions were counted through the concatenation. Inputs that are never pruned are numbered in their own order.
 
     Args:
         structure: The structure after the cut.
-        cut: The cut. Its `factors` are filled in: the factors that each layer's weights were multiplied by.
-        optimizer: The optimiser whose state is adapted, as :func:`structlearn.scala.rescale` says.
+        cut: The cut. Its `factors` are filled with the factors applied to each layer's weights.
+        optimizer: The optimizer whose state is adapted; see :func:`structlearn.scala.rescale`.
     """
     changed = set(cut.names)
     layers = scaled_layers(structure.model)
@@ -42,12 +42,12 @@ def renew(structure: Structure, cut: Cut, optimizer: Optimizer | None = None) ->
 
 
 def scaled_layers(model: nn.Module) -> dict[str, Scaled]:
-    """Return the scaled layers of a network, by name."""
+    """Return the scaled layers of a model, by name."""
     return {name: module for name, module in model.named_modules() if isinstance(module, Scaled)}
 
 
 def _ranks(structure: Structure, names: set[str]) -> dict[str, Tensor]:
-    """Return, for each of these layers, the place of each input in its set; int64, on the host."""
+    """Return, for each of these layers, the index of each input within its set; int64, on the CPU."""
     found = {name: torch.full((len(structure.model.get_buffer(f"{name}.scale")),), -1) for name in sorted(names)}
     for coupled in structure.sets.values():
         for place in coupled.places:

@@ -1,4 +1,4 @@
-"""The penalised weights of a network, and their groups, by its structure."""
+"""Find the weights that a pruner penalizes, and group them by the units of the model's structure."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def weights_of(structure: Structure) -> list[Weight]:
 
     These are the weights of linear maps: of linear layers, convolutions, recurrent layers and embeddings (which are
     linear maps of symbols), and any other tensor with an axis of inputs or outputs that can be cut. Parameters that act
-    on each channel separately are left out: biases, normalisations, depthwise kernels. Wolinski 2020 penalises weights
+    on each channel separately are left out: biases, normalizations, depthwise kernels. Wolinski 2020 penalizes weights
     alone, too.
 
     Raises:
@@ -62,7 +62,7 @@ def groups_of(structure: Structure, weights: Sequence[Weight], side: Side) -> Gr
 
     A unit's group holds all its weights, in all tensors that its set ties together: both paths into a residual sum, all
     layers that a concatenation feeds, all gates of a cell, all positions of a flattened channel. Inputs and outputs
-    that are never cut (above all those of the network) are a group each, separately in each layer.
+    that are never cut (above all those of the model) are a group each, separately in each layer.
     """
     index = [torch.full((weight.tensor.shape[weight.axes[side]],), -1) for weight in weights]
     numbers = {weight.name: number for number, weight in enumerate(weights)}

@@ -1,6 +1,6 @@
-"""Regularisers that act inside a network during training.
+"""Regularizers that act inside a model during training.
 
-Each is a :class:`Regularizer`, attached to a network in one line; its documentation shows the training loop.
+Each is a :class:`Regularizer`, attached to a model in one line; its documentation shows the training loop.
 
 | method | what it does |
 |---|---|

@@ -1,4 +1,4 @@
-"""DropConnect: connections drop out, not units (Michiardi's lecture slides; Wan and others 2013)."""
+"""DropConnect: connections drop out, not units (Michiardi's lecture slides; Wan et al. 2013)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class DropConnect(Shadowed):
     once.
 
     Args:
-        model: The network.
+        model: The model.
         rate: The probability that a connection drops out.
         layers: Names of linear layers, convolutions, or Alrao's heads; by default all linear layers and heads.
         first: Whether the first of these is among them by default, where there are others. Without connections from the

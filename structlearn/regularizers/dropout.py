@@ -1,4 +1,4 @@
-"""Dropout before layers of any network (Michiardi's lecture slides; Srivastava and others 2014)."""
+"""Dropout before layers of any model (Michiardi's lecture slides; Srivastava et al. 2014)."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ class Dropout(Regularizer):
     """Dropout on the input of layers: each entry is 0 with probability `rate`, and otherwise divided by 1 - rate.
 
     The expectation is the entry itself, so evaluation needs no change. (Michiardi's slides instead multiply weights by
-    the probability to stay at test time, which gives the same network.)
+    the probability to stay at test time, which gives the same model.)
 
     Args:
-        model: The network.
+        model: The model.
         rate: The probability that an entry drops out.
         layers: Names of layers, of any kind that takes floating-point numbers. By default all linear layers, Alrao's
-            heads included, except those that get the network's own input, which is data.
+            heads included, except those that get the model's own input, which is data.
 
     Raises:
         ValueError: the rate is not in [0, 1), there is no such layer, or a layer has dropout before it already.
@@ -92,7 +92,7 @@ def _linear(model: nn.Module) -> list[str]:
 def behind_others(model: nn.Module) -> list[str]:
     """Return the names of the linear layers whose input comes from other layers with weights.
 
-    The network's graph shows this. Without a graph, layers are taken to follow each other in order of registration.
+    The model's graph shows this. Without a graph, layers are taken to follow each other in order of registration.
     """
     alrao = isinstance(model, Alrao)
     inner = model.model if isinstance(model, Alrao) else model

@@ -18,10 +18,10 @@ FLOOR: Final = 1e-6
 """Smallest variance of a mode; without it a constant coordinate would have an infinite density."""
 
 CACHED: Final = 1 << 16
-"""Number of values in a part on a CPU, so that a dozen passes over a part stay in the cache."""
+"""Number of values in a chunk on a CPU, so that a dozen passes over a chunk stay in the cache."""
 
 _ROOM: Final = 1 << 24
-"""Number of values in a part on other devices, where only memory is scarce."""
+"""Number of values in a chunk on other devices, where only memory is scarce."""
 
 
 class Modes(NamedTuple):
@@ -45,11 +45,11 @@ def negative_log_density(
     Samples are z = V (x_n + noise_{s,n}), for all rows n and all draws s. q is fitted to these samples: by the M-step
     with the responsibilities sigmoid(z) of mode 1 (Blot 2018, section 5.3.2), or as one Gaussian with their mean and
     variance. No gradient flows to q's parameters. (Blot does not say; this is a choice, as for SHADE's means: the
-    samples' own gradient is what makes them likelier.) Variances are at least :data:`FLOOR`.
+    samples' own gradient is what makes them likelier.) Variances are at least :data:`MIN_VARIANCE`.
 
     Let v be the narrower mode of a coordinate, w the wider, and a_v and a_w their weighted log densities. Then log q =
     a_w + softplus(d), where d = a_v - a_w is a quadratic in z: nothing cancels far from the narrow mode. a_w and its
-    gradient need only sums. The rest is computed in parts that stay in a CPU's cache, so z is never stored as a whole.
+    gradient need only sums. The rest is computed in chunks that stay in a CPU's cache, so z is never stored as a whole.
     The same pass computes the gradient, summed over draws.
 
     Args:
@@ -166,9 +166,9 @@ def _squares(centred: Tensor, basis: Tensor | None) -> Tensor:
 
 
 def _parts(centred: Tensor, basis: Tensor | None) -> Iterator[tuple[slice, Tensor, Tensor, Tensor]]:
-    """Yield parts: the rows, their z - centre [some draws of these rows, D], and two work arrays of the same size.
+    """Yield chunks: the rows, their z - centre [some draws of these rows, D], and two work arrays of the same size.
 
-    All parts use the same memory: on a CPU, new memory for each part would cost more than the work in it.
+    All chunks use the same memory: on a CPU, new memory for each one would cost more than the work in it.
     """
     draws, rows, columns = centred.shape
     dimension = columns if basis is None else len(basis)

@@ -19,16 +19,16 @@ if TYPE_CHECKING:
 
 
 class InputNoise(Regularizer):
-    """Normal noise on the network's inputs.
+    """Normal noise on the model's inputs.
 
     Args:
-        model: The network. All tensors among its positional arguments must hold floating-point numbers. If there are
+        model: The model. All tensors among its positional arguments must hold floating-point numbers. If there are
             none, floating-point tensors get noise that are given by name, or in a list or dict.
         deviation: The noise's standard deviation, in the inputs' own units.
 
     Raises:
-        ValueError: the deviation is below 0, or the network has noise on its inputs already. When the network is
-            called: an input holds whole numbers.
+        ValueError: the deviation is below 0, or the model has noise on its inputs already. When the model is
+            called: an input holds integers.
     """
 
     def __init__(self, model: nn.Module, deviation: float) -> None:
@@ -49,7 +49,7 @@ class _Added:
         self._deviation = deviation
 
     def before(self, model: nn.Module, inputs: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Add noise to the inputs when the network is called in training."""
+        """Add noise to the inputs when the model is called in training."""
         if not model.training:
             return None
         if any(isinstance(each, Tensor) for each in inputs):
@@ -73,7 +73,7 @@ class WeightNoise(Shadowed):
     The weight gets the gradient of the noisy weight. Evaluation uses the weight without noise.
 
     Args:
-        model: The network.
+        model: The model.
         deviation: The noise's standard deviation, as a fraction of the root mean square of each layer's weight, since
             the size of weights differs between layers. No gradient flows through the root mean square.
         relative: False for a deviation in the weights' own units.
@@ -110,12 +110,12 @@ class LabelNoise(Regularizer):
     """Noise on targets in training.
 
     For classes, a label becomes another class with probability `rate`. All other classes are equally likely, so the
-    rate is exactly the expected share of wrong labels. Negative labels, which losses ignore, stay. Where targets are
+    rate is exactly the expected fraction of wrong labels. Negative labels, which losses ignore, stay. Where targets are
     probabilities, those of all classes of an example move on by the same number of classes. For regression the noise is
     normal.
 
     Args:
-        model: The network.
+        model: The model.
         rate: The probability that a class label is wrong.
         deviation: The standard deviation of the noise on regression targets, in their own units: one for all, or a
             tensor with one for each. Give either this or the rate.
@@ -189,5 +189,5 @@ class LabelNoise(Regularizer):
         return own.gather(-1, before % self.classes).movedim(-1, self._axis)
 
     def remove(self) -> None:
-        """Turn the noise off; nothing is attached to the network."""
+        """Turn the noise off; nothing is attached to the model."""
         self.rate, self.deviation = 0.0, 0.0

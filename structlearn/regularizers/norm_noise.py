@@ -1,4 +1,4 @@
-"""Noise behind BatchNorms, which undoes their stable means and variances (Santurkar and others 2018)."""
+"""Noise behind BatchNorms, which undoes their stable means and variances (Santurkar et al. 2018)."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ class NormNoise(Regularizer):
 
     In each step each unit draws a mean shift from U(-shift, shift) and a mean scale from U(1, scale). Each sample then
     draws its own for that unit: the shift from U(-spread, spread) around its mean, the scale from a normal distribution
-    with the deviation `spread`. So the next layer never sees the same distribution twice. If the network trains as well
+    with the deviation `spread`. So the next layer never sees the same distribution twice. If the model trains as well
     as without, stable distributions are not what BatchNorm helps by.
 
-    There is no noise in evaluation, nor without gradients: then statistics are gathered, and nothing is learnt.
+    There is no noise in evaluation, nor without gradients: then statistics are gathered, and nothing is learned.
 
     Args:
-        model: The network.
+        model: The model.
         shift: The largest mean shift.
         scale: The largest mean scale, at least 1.
         spread: How far samples differ from their unit's means.
 
     Raises:
-        ValueError: a number is out of range, or the network has no BatchNorm, or has this noise already.
+        ValueError: a number is out of range, or the model has no BatchNorm, or has this noise already.
     """
 
     def __init__(self, model: nn.Module, shift: float = 0.5, scale: float = 1.25, spread: float = 0.1) -> None:

@@ -1,4 +1,4 @@
-"""A network's output layer, plain or Alrao's."""
+"""A model's output layer, plain or Alrao's."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Output:
     """An output layer.
 
     Attributes:
-        name: The layer's name within the network.
+        name: The layer's name within the model.
         layer: The layer.
         alrao: The Alrao module that the heads belong to; None for a plain layer.
     """
@@ -35,7 +35,7 @@ class Output:
 
     @property
     def axis(self) -> int:
-        """The axis of the classes in the network's answer, and so in targets that are probabilities."""
+        """The axis of the classes in the model's output, and so in targets that are probabilities."""
         return 1 if self.convolution else -1
 
     @property
@@ -55,7 +55,7 @@ class Output:
 def are_probabilities(targets: Tensor, classes: int, axis: int) -> bool:
     """Return whether targets hold a probability for each class, on an axis, and not one class for each example.
 
-    Values of a regression, which may have the same shape, show by their sign; on a device that would mean waiting.
+    Regression targets of the same shape are recognized by negative values, but only on the CPU, to avoid a sync.
     """
     if not targets.is_floating_point() or targets.dim() < 2 or targets.shape[axis] != classes:
         return False
@@ -66,7 +66,7 @@ def output_layer(model: nn.Module, head: str | None = None) -> Output:
     """Return the output layer called `head`, or find it if no name is given.
 
     Raises:
-        ValueError: it is not a linear layer, a 1x1 convolution or Alrao's heads within the network.
+        ValueError: it is not a linear layer, a 1x1 convolution or Alrao's heads within the model.
     """
     alrao = next((module for module in model.modules() if isinstance(module, Alrao)), None)
     layers = dict(model.named_modules())
@@ -86,5 +86,5 @@ def output_layer(model: nn.Module, head: str | None = None) -> Output:
 
 
 def _small(layer: nn.Conv2d) -> bool:
-    """Whether a convolution is a linear layer at each position."""
+    """Return whether a convolution is a linear layer at each position."""
     return layer.kernel_size == layer.stride == (1, 1) and layer.padding == (0, 0) and layer.groups == 1

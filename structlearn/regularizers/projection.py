@@ -21,7 +21,7 @@ def row_space(weight: Tensor) -> Tensor:
 
     Columns of singular values that are zero to rounding (at most eps * max(C, D) times the largest, as in
     torch.linalg.matrix_rank) are set to zero, and so are values of W that are not finite. So the shape never depends on
-    values. On other devices V is that of :func:`spanned`, because the host would wait for torch's SVD.
+    values. On other devices V is that of :func:`polar_basis`, because torch's SVD synchronizes with the host.
 
     Args:
         weight: W, [C, D].
@@ -35,7 +35,7 @@ def row_space(weight: Tensor) -> Tensor:
 
 
 def spanned(weight: Tensor) -> Tensor:
-    """Return another V with W V V^T = W, by products alone, for which the host need not wait.
+    """Return another V with W V V^T = W, by matrix products alone, which need no synchronization.
 
     It is the polar factor of W^T, by Newton and Schulz's iteration: singular values go to 1, and zeros stay. REVE
     depends on V V^T only, the projection on what W uses. In that, a singular value of a thousandth of W's norm is right
@@ -58,7 +58,7 @@ class Projection(nn.Module):
     """The basis V of an output layer, computed again every `refresh` batches.
 
     V is saved: a run that continues from a checkpoint continues with the same V. V is not a buffer, because ranks that
-    mix their networks mix buffers, and the mean of two bases is not a basis. When the network is cut, V is discarded.
+    mix their models mix buffers, and the mean of two bases is not a basis. When the model is pruned, V is discarded.
 
     Args:
         refresh: The number of batches that use one V.
@@ -80,7 +80,7 @@ class Projection(nn.Module):
         basis, shape = self.basis, (weight.shape[1], min(weight.shape))
         if basis is None or self.age >= self.refresh or basis.shape != shape:
             basis, self.age = row_space(weight), 0
-        self.basis = basis.to(weight)  # changes only after a checkpoint, or a move of the network
+        self.basis = basis.to(weight)  # changes only after a checkpoint, or a move of the model
         self.age += 1
         return self.basis
 
@@ -104,5 +104,5 @@ class Projection(nn.Module):
             self.basis = state[2:].view(-1, columns).clone()
 
     def extra_repr(self) -> str:
-        """Return the refresh interval, for the printed network."""
+        """Return the refresh interval, for the printed model."""
         return f"refresh={self.refresh}"

@@ -1,4 +1,4 @@
-"""The interface of regularisers: each is attached to a network, and adds a term to the loss in training."""
+"""The base class of regularizers, and a container for several of them."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ if TYPE_CHECKING:
 
 
 class Regularizer:
-    """A regulariser that acts inside a network during training, and never in evaluation.
+    """A regularizer that acts inside a model during training, and never in evaluation.
 
-    It registers hooks on the network's modules. Its state is in these modules and is saved with them; buffers are also
-    mixed between ranks and cut with the network. In a training loop::
+    It registers hooks on the model's modules. Its state lives in these modules, so that checkpoints hold it; buffers
+    are also averaged between ranks and pruned with the model. In a training loop::
 
         shade = Shade(model, images[:2], strength=1e-4)
         for x, y in batches:
-            y = shade.targets(y)                      # only methods for labels change them
+            y = shade.targets(y)                      # only label regularizers change them
             loss = cross_entropy(model(x), y) + shade.loss(y)
             loss.backward()
 
-    After units were cut or permuted, call :meth:`restructured`. Attach regularisers after the network was adopted by
+    After units were pruned or permuted, call :meth:`restructured`. Attach regularizers after the model was adopted by
     Alrao or ScaLa, or converted to MaxMin.
 
     Args:
-        model: The network to attach it to.
+        model: The model to attach it to.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -44,10 +44,10 @@ class Regularizer:
         """
 
     def restructured(self) -> None:
-        """Adapt the state after units of the network were cut or permuted."""
+        """Adapt the state after units of the model were pruned or permuted."""
 
     def remove(self) -> None:
-        """Remove the regulariser's hooks and buffers from the network."""
+        """Remove the regularizer's hooks and buffers from the model."""
         raise NotImplementedError
 
 

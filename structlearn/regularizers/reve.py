@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from structlearn.alrao import Alrao
 
 NAME: Final = "reve"
-"""Name of REVE's part of the network."""
+"""Name of REVE's part of the model."""
 
 
 class Reve(Regularizer):
@@ -35,19 +35,19 @@ class Reve(Regularizer):
 
         - mean over examples and draws of [log softmax(W_d z + b)_c + sum_i log q(z_i)]        (equation 5.13)
 
-    with a mixture q of two Gaussians for each coordinate, fitted to the batch. The network's own output and loss have
+    with a mixture q of two Gaussians for each coordinate, fitted to the batch. The model's own output and loss have
     no noise. Positions of maps and sequences are samples of q too, and the mean is taken over them as over examples. No
-    gradient flows to V and q; W_d and b learn from this loss as from the network's own. A dropout before the output
+    gradient flows to V and q; W_d and b learn from this loss as from the model's own. A dropout before the output
     layer acts on Y if it was attached first.
 
-    For a 1x1 convolution `after` pools the scores of Z as the network pools its own. With Alrao's heads W_d is the
+    For a 1x1 convolution `after` pools the scores of Z as the model pools its own. With Alrao's heads W_d is the
     stack of all heads, and r(c|z) is their mixture, weighted by the switch's posterior; each head learns from its own
     loss.
 
     Blot found strengths of about 1e-4 and variances of about 1e-2 by validation.
 
     Args:
-        model: A network that predicts classes, with a linear layer or a 1x1 convolution as its output layer.
+        model: A model that predicts classes, with a linear layer or a 1x1 convolution as its output layer.
         strength: The factor in the loss of a mini-batch.
         variance: Variance of the noise on Y.
         samples: Number S of noise draws for each example.
@@ -56,12 +56,12 @@ class Reve(Regularizer):
         on: "z", or "y": without the projection, which Blot found less effective. With "y" the noise has as many
             dimensions as Y, and memory for all draws of Y is held until the backward pass.
         head: The output layer's name; by default it is found automatically.
-        after: The module or function that the network applies to the output layer's output. It gets tensors in the
+        after: The module or function that the model applies to the output layer's output. It gets tensors in the
             shape of that output. By default this is the attribute `pool` beside a convolution, and nothing for a linear
             layer.
 
     Raises:
-        ValueError: a number is out of range, there is no such output layer, `after` is missing, the network does not
+        ValueError: a number is out of range, there is no such output layer, `after` is missing, the model does not
             predict classes, or it has REVE already.
     """
 
@@ -100,7 +100,7 @@ class Reve(Regularizer):
         """Return the term for the last forward pass, or None if there was none in training.
 
         Args:
-            targets: Classes, int64, or their probabilities, shaped as the network's own loss takes them.
+            targets: Classes, int64, or their probabilities, shaped as the model's own loss takes them.
         """
         y = self.part.seen.take()
         if y is None:
@@ -121,7 +121,7 @@ class Reve(Regularizer):
         return targets.movedim(self.output.axis, -1)
 
     def restructured(self) -> None:
-        """Discard V after features were cut or permuted, because it no longer fits."""
+        """Discard V after features were pruned or permuted, because it no longer fits."""
         self.part.projection.forget()
 
     def remove(self) -> None:
@@ -224,7 +224,7 @@ class Reve(Regularizer):
 
 
 class Part(nn.Module):
-    """REVE's part of a network: the projection, which is state, and the last input of the output layer."""
+    """REVE's part of a model: the projection, which is state, and the last input of the output layer."""
 
     projection: Projection
 
@@ -239,7 +239,7 @@ class Part(nn.Module):
 
 
 class Seen:
-    """An output layer's last input in training. It is not copied with the network."""
+    """An output layer's last input in training. It is not copied with the model."""
 
     def __init__(self) -> None:
         self._y: Tensor | None = None

@@ -1,4 +1,4 @@
-"""Several regularisers of one network, as one."""
+"""Several regularizers of one model, as one."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ if TYPE_CHECKING:
 
 
 class Regularizers:
-    """All regularisers of a network. Their state is in its buffers.
+    """All regularizers of a model. Their state is in its buffers.
 
     Args:
-        each: The regularisers, any number of them, in the order in which they were attached.
+        each: The regularizers, any number of them, in the order in which they were attached.
     """
 
     def __init__(self, each: Sequence[Regularizer] = ()) -> None:
@@ -25,13 +25,13 @@ class Regularizers:
         """Whether :meth:`added` was called since this was last set to False."""
 
     def targets(self, targets: Tensor) -> Tensor:
-        """Return the targets of a training step, as changed by the regularisers."""
+        """Return the targets of a training step, as changed by the regularizers."""
         for each in self.each:
             targets = each.targets(targets)
         return targets
 
     def added(self, loss: Tensor, targets: Tensor) -> Tensor:
-        """Return the task's loss of the last batch, with the terms that the regularisers add."""
+        """Return the task's loss of the last batch, with the terms that the regularizers add."""
         self.heard = True
         for each in self.each:
             if (term := each.loss(targets)) is not None:
@@ -39,11 +39,11 @@ class Regularizers:
         return loss
 
     def restructured(self) -> None:
-        """Tell the regularisers that the network was cut."""
+        """Tell the regularizers that the model was pruned."""
         for each in self.each:
             each.restructured()
 
     def remove(self) -> None:
-        """Remove the regularisers from the network."""
+        """Remove the regularizers from the model."""
         for each in reversed(self.each):
             each.remove()

@@ -1,4 +1,4 @@
-"""Temporary weights for one forward pass, with gradients to the network's own weights."""
+"""Base classes of regularizers that replace weights for one forward pass, with gradients to the real parameters."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ WEIGHED = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, Heads)
 
 
 class Shadowed(Regularizer):
-    """A regulariser that changes weights for each forward pass in training, and restores them afterwards.
+    """A regularizer that changes weights for each forward pass in training, and restores them afterwards.
 
-    Each weight is changed once per call of the network, however many layers use it and however often.
+    Each weight is changed once per call of the model, however many layers use it and however often.
 
     Args:
-        model: The network.
+        model: The model.
         layers: Names of the layers.
         shadow: The object that changes their weights.
 
     Raises:
-        ValueError: the network has this regulariser already.
+        ValueError: the model has this regularizer already.
     """
 
     def __init__(self, model: nn.Module, layers: Iterable[str], shadow: Shadow) -> None:
@@ -51,9 +51,9 @@ class Shadowed(Regularizer):
 
 
 class Shadow:
-    """Hooks that replace layers' weights: Python finds an instance's own attribute before its parameter.
+    """Forward hooks that shadow layers' weights: Python finds an instance attribute before a parameter of its name.
 
-    The object is copied and pickled with the network, as methods of hooks are, and then refers to the copy's layers.
+    The hooks are bound methods, so the object is copied and pickled with the model, and then refers to the copy.
     """
 
     structural: ClassVar = False
@@ -62,10 +62,10 @@ class Shadow:
         self.layers: list[nn.Module] = []
 
     def cast(self, model: nn.Module, _: Any) -> None:
-        """Replace the weights when the network is called.
+        """Replace the weights when the model is called.
 
-        If several regularisers change one weight, each changes the result of the one before. Without gradients weights
-        are not replaced: then statistics are gathered or the structure is traced, and nothing is learnt.
+        If several regularizers change one weight, each changes the result of the one before. Without gradients weights
+        are not replaced: then statistics are gathered or the structure is traced, and nothing is learned.
         """
         if not (model.training and torch.is_grad_enabled()):
             return
@@ -129,7 +129,7 @@ def chosen(
 
 
 def _own(layer: nn.Module) -> bool:
-    """Whether the layer's weight is one of its own parameters."""
+    """Return whether the layer's weight is one of its own parameters."""
     return layer._parameters.get("weight") is not None  # noqa: SLF001  its attribute may be computed
 
 

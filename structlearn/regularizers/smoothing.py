@@ -18,14 +18,14 @@ IGNORED: Final = -100
 
 
 class LabelSmoothing(Regularizer):
-    """Label smoothing: a share of each target is spread evenly over all classes.
+    """Label smoothing: a fraction of each target is spread evenly over all classes.
 
     Targets become probabilities: 1 - rate + rate / C for the right class, and rate / C for each other one of C classes.
     With them, the cross-entropy is that of `torch.nn.functional.cross_entropy(..., label_smoothing=rate)`.
 
     Args:
-        model: A network that predicts classes.
-        rate: The share.
+        model: A model that predicts classes.
+        rate: The fraction.
         classes: The number of classes; by default that of the output layer.
 
     Raises:
@@ -49,7 +49,7 @@ class LabelSmoothing(Regularizer):
         """Return smooth targets in training, otherwise the targets themselves.
 
         Args:
-            targets: Classes, whole numbers; or the classes' probabilities, shaped as the network's answer.
+            targets: Classes, integers; or the classes' probabilities, shaped as the model's output.
         """
         if not self.model.training or not self.rate:
             return targets
@@ -65,7 +65,7 @@ class LabelSmoothing(Regularizer):
     def _smooth(self, targets: Tensor) -> Tensor:
         """Return probabilities for classes.
 
-        Ignored examples have none, and the others more by as much: a loss then is the mean over these.
+        Ignored examples get all zeros, and the others are scaled up, so that the loss is the mean over these.
         """
         axis = self._axis % (targets.dim() + 1)
         low, counted = self.rate / self.classes, targets != IGNORED
@@ -76,5 +76,5 @@ class LabelSmoothing(Regularizer):
         return smooth.mul_((share / share.mean().clamp(min=torch.finfo(self._dtype).tiny)).unsqueeze(axis))
 
     def remove(self) -> None:
-        """Turn the smoothing off; nothing is attached to the network."""
+        """Turn the smoothing off; nothing is attached to the model."""
         self.rate = 0.0

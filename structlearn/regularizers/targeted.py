@@ -1,4 +1,4 @@
-"""Targeted dropout: only small weights drop out, so that they can be pruned later (Gomez and others 2019)."""
+"""Targeted dropout: only small weights drop out, so that they can be pruned later (Gomez et al. 2019)."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ class TargetedDropout(Shadowed):
     """Targeted dropout: of each unit's incoming weights, the smallest are 0 with probability `rate`.
 
     A unit is a row of a linear layer, or a filter of a convolution. Each batch has one mask, and its own candidates: a
-    weight that grows is one no more. The other weights are not scaled up, and evaluation uses all weights.
+    weight that grows stops being one. The other weights are not scaled up, and evaluation uses all weights.
 
     Args:
-        model: The network.
-        share: The share of a unit's weights that are candidates, rounded down. Weights as large as the smallest one
-            that is no candidate are none.
+        model: The model.
+        share: The fraction of a unit's weights that are candidates, rounded down. Weights that tie with the smallest
+            non-candidate are not candidates.
         rate: The probability that a candidate drops out.
         layers: Names of linear layers, convolutions, or Alrao's heads; by default all of these.
 

@@ -1,4 +1,4 @@
-"""Variational inference: a Gaussian posterior over weights, by the reparametrisation trick.
+"""Variational inference: a Gaussian posterior over weights, by the reparametrization trick.
 
 See Wolinski 2020, sections 1.3 and 4.3.
 """
@@ -29,16 +29,16 @@ KINDS: Final = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
 
 
 class Variational(Regularizer):
-    """A Gaussian posterior over weights: w = mu + sigma xi, with mu and sigma learnt and xi drawn for each batch.
+    """A Gaussian posterior over weights: w = mu + sigma xi, with mu and sigma learned and xi drawn for each batch.
 
-    The layer's `weight` is mu, and its new parameter `log_deviation` is ln sigma: create the optimiser after this. The
+    The layer's `weight` is mu, and its new parameter `log_deviation` is ln sigma: create the optimizer after this. The
     term added to the loss is `strength` times KL(posterior || prior), summed over all weights. With the mean loss of a
     mini-batch and a strength of 1 / n_data, the sum of both is equation 4.2 of Wolinski 2020 divided by n_data. In
-    evaluation the network returns the mean over draws; for classification, the log of the mean probabilities. The draws
-    are the same for each batch, and do not affect torch's own random numbers. Biases and normalisations are unchanged.
+    evaluation the model returns the mean over draws; for classification, the log of the mean probabilities. The draws
+    are the same for each batch, and do not affect torch's own random numbers. Biases and normalizations are unchanged.
 
     Args:
-        model: The network.
+        model: The model.
         strength: The factor in the loss of a mini-batch.
         prior: "gaussian" or "laplace", with mean 0 (Wolinski 2020, example 1.3.4; the divergence has a closed form); or
             a function that returns ln prior of each weight, up to a constant, for weights in units of
@@ -53,8 +53,8 @@ class Variational(Regularizer):
             keep plain weights.
 
     Raises:
-        ValueError: a number is out of range, the network has no such layer or a shared weight, or it is variational
-            already. In evaluation: the network's output is not a tensor.
+        ValueError: a number is out of range, the model has no such layer or a shared weight, or it is variational
+            already. In evaluation: the model's output is not a tensor.
     """
 
     def __init__(
@@ -167,9 +167,9 @@ def _laplace(mu: Tensor, log_sigma: Tensor) -> Tensor:
 
 
 class _Draws:
-    """Hooks that draw weights when the network is called, and average its output over draws in evaluation.
+    """Hooks that draw weights when the model is called, and average its output over draws in evaluation.
 
-    The object is copied and pickled with the network, as methods of hooks are, and then refers to the copy's layers.
+    The object is copied and pickled with the model, as methods of hooks are, and then refers to the copy's layers.
     """
 
     structural: ClassVar = False
@@ -183,7 +183,7 @@ class _Draws:
         self._generator: torch.Generator | None = None
 
     def cast(self, model: nn.Module, _: Any) -> None:
-        """Draw weights when the network is called."""
+        """Draw weights when the model is called."""
         device = self.layers[0][0].weight.device
         self._generator = None if model.training else torch.Generator(device).manual_seed(0)
         drawn = self.draw()
@@ -199,7 +199,7 @@ class _Draws:
         if self._generator is None or output is None:
             return output
         if not isinstance(output, Tensor):
-            raise ValueError(  # noqa: TRY004  the network's output is wrong, not an argument
+            raise ValueError(  # noqa: TRY004  the model's output is wrong, not an argument
                 f"a variational network answers with a mean over draws, and this one answers with a "
                 f"{type(output).__name__}; let it answer with one tensor"
             )

@@ -1,6 +1,6 @@
 """ScaLa: a fixed scaling before each layer makes learning rate 1 suit any width (Wolinski 2020, section 3.3).
 
-:func:`adopt` converts any network::
+:func:`adopt` converts any model::
 
     net = adopt(net, scaling="sqrt_log", batch_norm=True)
     optimizer = torch.optim.SGD(net.parameters(), lr=1.0)

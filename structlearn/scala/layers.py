@@ -1,4 +1,4 @@
-"""Linear layers and convolutions behind a fixed scaling of their inputs."""
+"""Linear layers and convolutions with a fixed, untrained scaling of their inputs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 class Scaled(nn.Module):
     """Base class of scaled layers: `y = W~ (S x) + b` with S = diag(scale), which is not trained.
 
-    The layer's `weight` is W~: it starts as N(0, 1) and is what the optimiser sees. The equivalent plain layer has the
+    The layer's `weight` is W~: it starts as N(0, 1) and is what the optimizer sees. The equivalent plain layer has the
     weight W = W~ S (:meth:`effective`). One step of SGD on W~ moves W by sigma_k^2 times the gradient with respect to
     W. As the squares of sigma have a bounded sum, the learning rate 1 suits any width (Wolinski 2020, sections 3.3.2
     and 3.3.3).
@@ -34,7 +34,7 @@ class Scaled(nn.Module):
     """
 
     plain: ClassVar[type[nn.Module]]
-    """torch's class of the layer without scaling."""
+    """The corresponding torch layer without scaling."""
     weight: Tensor
     scale: Tensor
     scaling: str
@@ -55,7 +55,7 @@ class Scaled(nn.Module):
             nn.init.normal_(bias, std=self.tau_b2**0.5) if self.tau_b2 else nn.init.zeros_(bias)
 
     def sigma(self, ranks: Tensor | None = None) -> Tensor:
-        """Return the factors for the layer's present inputs, float64, by :func:`structlearn.scala.scaling`.
+        """Return the factors for the layer's current inputs, float64, by :func:`structlearn.scala.scaling`.
 
         Args:
             ranks: See there; by default the inputs are units of one layer, in order.
@@ -88,11 +88,11 @@ class Scaled(nn.Module):
         return values.view(-1, self.weight.shape[1], *[1] * (self.weight.dim() - 2))
 
     def extra_repr(self) -> str:
-        """Sizes and scaling."""
+        """Return the sizes and the scaling."""
         return f"{super().extra_repr()}, scaling={self.scaling}, s2={self.s2:g}"
 
     def _halves(self, x: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the input and the weight, the smaller of them scaled."""
+        """Return the input and the weight, with the scaling applied to whichever is smaller."""
         # With several channels a group, the weight's columns are no inputs, and Structure could not follow the factors.
         grouped = self.weight.shape[1] not in {1, len(self.scale)}
         if self.weight.numel() <= x.numel() and not grouped:
@@ -101,7 +101,7 @@ class Scaled(nn.Module):
 
 
 class ScaledLinear(Scaled, nn.Linear):
-    """A linear layer behind a scaling; takes torch's arguments, and `scaling`, `s2` and `tau_b2` by name."""
+    """A linear layer with scaled inputs. Takes torch's arguments, plus the keywords `scaling`, `s2` and `tau_b2`."""
 
     plain = nn.Linear
 
@@ -116,24 +116,24 @@ class _Convolution(Scaled):
     _conv_forward: Callable[..., Tensor]
 
     def forward(self, input: Tensor) -> Tensor:  # noqa: A002  torch's name
-        """Map (batch, in_channels, *places) to (batch, out_channels, *places), or both without a batch."""
+        """Map (batch, in_channels, *spatial) to (batch, out_channels, *spatial); the batch axis is optional."""
         return self._conv_forward(*self._halves(input), self.bias)
 
 
 class ScaledConv1d(_Convolution, nn.Conv1d):
-    """A convolution over one dimension behind a scaling; arguments as for :class:`ScaledLinear`."""
+    """A 1D convolution with scaled inputs; see :class:`ScaledLinear` for the arguments."""
 
     plain = nn.Conv1d
 
 
 class ScaledConv2d(_Convolution, nn.Conv2d):
-    """A convolution over two dimensions behind a scaling; arguments as for :class:`ScaledLinear`."""
+    """A 2D convolution with scaled inputs; see :class:`ScaledLinear` for the arguments."""
 
     plain = nn.Conv2d
 
 
 class ScaledConv3d(_Convolution, nn.Conv3d):
-    """A convolution over three dimensions behind a scaling; arguments as for :class:`ScaledLinear`."""
+    """A 3D convolution with scaled inputs; see :class:`ScaledLinear` for the arguments."""
 
     plain = nn.Conv3d
 
@@ -149,18 +149,18 @@ def rescale(layer: Scaled, sigma: Tensor, optimizer: torch.optim.Optimizer | Non
     """Give a layer new factors, and weights that keep its function: w~ <- w~ sigma / sigma'.
 
     This is step 3 of Wolinski 2020, section 3.4.2. The gradient with respect to w~ is sigma times that with respect to
-    w, so the optimiser's state must follow: the gradient itself and momentum are multiplied by sigma' / sigma, means of
+    w, so the optimizer's state must follow: the gradient itself and momentum are multiplied by sigma' / sigma, means of
     squares by its square. Otherwise the next step would still belong to the old scaling. State that is made of steps
-    stays: these are steps of w~, which an optimiser that divides gradients by their size makes alike under any scaling.
+    stays: these are steps of w~, which an optimizer that divides gradients by their size makes alike under any scaling.
     An average of w~ changes as w~ does. (The publication has no momentum, and does not treat the state.)
 
     Args:
         layer: The layer; changed in place, the same parameters.
         sigma: The new factors, [in_features] or [in_channels], all above 0.
-        optimizer: The optimiser whose state is adapted.
+        optimizer: The optimizer whose state is adapted.
 
     Raises:
-        ValueError: there is not one factor above 0 for each input, or the optimiser keeps state of an unknown kind.
+        ValueError: there is not one factor above 0 for each input, or the optimizer keeps state of an unknown kind.
             Then nothing has changed.
     """
     if sigma.shape != layer.scale.shape or not bool((sigma > 0).all()):
@@ -196,11 +196,11 @@ _POWERS: Final = {
     "step_size": 0,
     "ax": -1,  # ASGD: an average of w~
 }
-"""Names in optimisers' states, and the power of a gradient that each is made of; -1: made of weights."""
+"""For each key of optimizer state, the power of the gradient that it scales with; -1 if it scales like the weights."""
 
 
 def check_state(layer: Scaled, optimizer: torch.optim.Optimizer) -> None:
-    """Check that :func:`rescale` can adapt all state that an optimiser keeps for a layer's weight.
+    """Check that :func:`rescale` can adapt all state that an optimizer keeps for a layer's weight.
 
     Raises:
         ValueError: it cannot.

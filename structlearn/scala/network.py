@@ -1,4 +1,4 @@
-"""Conversion of any network's plain layers to scaled ones, and back."""
+"""Convert a model's linear layers and convolutions to scaled layers, and back."""
 
 from __future__ import annotations
 
@@ -37,30 +37,30 @@ def adopt(
     s2: float | None = None,
     tau_b2: float = 0.0,
 ) -> nn.Module:
-    """Put every linear layer and convolution behind a scaling of its inputs, so that learning rate 1 suits any width.
+    """Scale the inputs of every linear layer and convolution, so that learning rate 1 suits any width.
 
-    The layers are changed in place and stay the same objects, with the same parameters: an optimiser made before still
-    holds them. Their inputs take places in the sequence in the order of the units that they come from (`ranks` of
+    The layers are changed in place and stay the same objects, with the same parameters: an optimizer made before still
+    holds them. Their inputs take positions in the sequence in the order of the units that they come from (`ranks` of
     :func:`structlearn.scala.scaling`).
 
-    Layers that see the network's own inputs are always scaled uniformly (Wolinski 2020, section 3.4.3, case l = 0).
+    Layers that see the model's own inputs are always scaled uniformly (Wolinski 2020, section 3.4.3, case l = 0).
     Each layer's s^2 depends on the first activation that its values reach: 2 for ReLU, 1 if there is none before the
     next layer, 1 / E[phi(Z)^2] for others. (The publication has the first two; the models of this package are
-    initialised in this way.) The output layer has s^2 = 1 whatever follows it. A forward pass that depends on values
+    initialized in this way.) The output layer has s^2 = 1 whatever follows it. A forward pass that depends on values
     has no graph: then a layer is taken to be followed by the module registered after it, and each layer needs an
     activation that is a module, or `s2`.
 
-    The method needs normalised inputs in all layers: data with mean 0 and variance 1, and a BatchNorm before or after
-    each layer (Wolinski 2020, section 3.3.4). `batch_norm` adds these to a network that has none.
+    The method needs normalized inputs in all layers: data with mean 0 and variance 1, and a BatchNorm before or after
+    each layer (Wolinski 2020, section 3.3.4). `batch_norm` adds these to a model that has none.
 
     Transposed convolutions, recurrent layers, attention and embeddings stay as they are, and so do layers that are not
-    exactly torch's (subclasses, parametrised ones) and those inside a TransformerEncoderLayer, which reads their
+    exactly torch's (subclasses, parametrized ones) and those inside a TransformerEncoderLayer, which reads their
     weights itself.
 
     Args:
-        model: Any network.
+        model: Any model.
         scaling: Name of the sequence; see :func:`structlearn.scala.scaling`.
-        keep_function: Keep the network's function, up to rounding: w~ = w / sigma. Otherwise weights are drawn anew
+        keep_function: Keep the model's function, up to rounding: w~ = w / sigma. Otherwise weights are redrawn
             from N(0, 1), with torch's global generator, and biases are 0 (or have variance `tau_b2`).
         batch_norm: Put a BatchNorm right after each layer whose values reach another layer without one on the way.
             Layer and BatchNorm are then an `nn.Sequential` in the layer's place. Linear layers must then see
@@ -93,7 +93,7 @@ def adopt(
 
 
 def unscaled(model: nn.Module) -> nn.Module:
-    """Return a copy of the network with plain layers that compute the same, up to rounding."""
+    """Return a copy of the model with plain layers that compute the same, up to rounding."""
     plain = copy.deepcopy(model)
     for layer in plain.modules():
         if isinstance(layer, Scaled):
@@ -103,7 +103,7 @@ def unscaled(model: nn.Module) -> nn.Module:
 
 @torch.no_grad()
 def fold(layer: Scaled) -> nn.Module:
-    """Make a scaled layer plain, in place: the function stays, and the parameters stay the same objects."""
+    """Fold a layer's scaling into its weight, in place. Its function and its parameter objects are preserved."""
     layer.weight.mul_(layer.spread(layer.scale))
     del layer.scale
     for name in ("scaling", "s2", "tau_b2"):
@@ -113,7 +113,7 @@ def fold(layer: Scaled) -> nn.Module:
 
 
 class _Graph:
-    """Each layer's neighbours by the flow of values, or by the order of registration where the flow is not known."""
+    """Each layer's neighbors by the flow of values, or by the order of registration where the flow is not known."""
 
     def __init__(self, model: nn.Module) -> None:
         self.modules = dict(model.named_modules())
@@ -133,16 +133,16 @@ class _Graph:
             self._calls |= {name: calls[name] for name in new}
 
     def is_layer(self, node: fx.Node) -> bool:
-        """Return whether a node is a layer with a weight matrix or kernel, other than a normalisation."""
+        """Return whether a node is a layer with a weight matrix or kernel, other than a normalization."""
         module = self.modules[str(node.target)] if node.op == "call_module" else None
         return module is not None and not isinstance(module, NORMS) and any(p.dim() > 1 for p in module.parameters())
 
     def sequence(self, name: str, hidden: str) -> str:
-        """Return the sequence of a layer's factors: uniform if the layer sees the network's inputs, else `hidden`."""
+        """Return the sequence of a layer's factors: uniform if the layer sees the model's inputs, else `hidden`."""
         return "uniform" if name in self._first else hidden
 
     def variance(self, name: str, hidden: float | None) -> float:
-        """Return s^2 of a layer: 1 if its values reach the network's output with no other layer in between.
+        """Return s^2 of a layer: 1 if its values reach the model's output with no other layer in between.
 
         Otherwise it is `hidden`, or if that is None the value for the next activation; 1 if there is no activation.
 
@@ -165,7 +165,7 @@ class _Graph:
         return 1.0 if found is None else found
 
     def is_unnormalised(self, name: str) -> bool:
-        """Return whether a layer's values reach another layer with no normalisation in between."""
+        """Return whether a layer's values reach another layer with no normalization in between."""
         nodes = reached(self._calls[name], lambda node: self.is_layer(node) or self._is_norm(node))
         return any(self.is_layer(node) for node in nodes)
 
@@ -200,7 +200,7 @@ def _convertible(model: nn.Module) -> dict[str, nn.Module]:
 
 
 def _places(module: nn.Module) -> Tensor | None:
-    """Return the place of each output channel among a layer's units; None if the module has no units of its own."""
+    """Return the unit index of each output channel, or None if the module does not produce units."""
     if isinstance(module, nn.RNNBase):
         return torch.arange(module.proj_size or module.hidden_size).repeat(1 + module.bidirectional)
     names = ("out_features", "out_channels", "embedding_dim", "embed_dim")
@@ -214,9 +214,9 @@ def _convert(
 ) -> None:
     """Turn a plain layer into a scaled one, in place.
 
-    The layer gets another class and a buffer. So its parameters, their names, its hooks and optimisers stay, and
-    `isinstance` holds. Rejected: a new layer; a scaling layer before it, which could not scale the weight where that is
-    smaller than the input; torch's parametrisation, which hides the trained weight under another name.
+    The layer gets another class and a buffer, so its parameters, their names, its hooks and optimizers stay valid, and
+    `isinstance` still holds. Rejected alternatives: a new layer; a separate scaling layer, which could not scale the
+    weight when that is smaller than the input; torch's parametrization, which renames the trained weight.
     """
     layer.__class__ = SCALED[type(layer)]
     assert isinstance(layer, Scaled)
@@ -236,7 +236,7 @@ def _convert(
 
 
 def _normalise(model: nn.Module, name: str) -> None:
-    """Put a BatchNorm behind a layer."""
+    """Insert a BatchNorm after a layer."""
     layer = model.get_submodule(name)
     assert isinstance(layer, Scaled)
     norm = BATCH_NORMS[layer.plain](len(layer.weight)).to(layer.weight)

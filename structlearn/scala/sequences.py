@@ -29,7 +29,7 @@ def scaling(
 ) -> Tensor:
     """Return the factors sigma of a layer's inputs: float64, all above 0, one for each input.
 
-    They are the sequence times one constant. With it the pre-activations have variance s^2 if inputs are normalised and
+    They are the sequence times one constant. With it the pre-activations have variance s^2 if inputs are normalized and
     weights are drawn from N(0, 1) (Wolinski 2020, equations 3.4 and 3.5)::
 
         kernel_area * sum(sigma ** 2) + tau_b2 == s2
@@ -38,10 +38,10 @@ def scaling(
 
     Args:
         name: "uniform", "sqrt_log" (sigma_k ~ 1 / (sqrt(k + 1) log(k + 1))) or "inverse" (sigma_k ~ 1 / k), k from 1.
-        ranks: The number of inputs, or the place of each input in the sequence, int64, from 0. Inputs from one unit
-            (the positions of a flattened map) share its place. Units of several concatenated layers have the places
+        ranks: The number of inputs, or each input's index in the sequence, int64, from 0. Inputs from one unit
+            (the positions of a flattened map) share its index. Units of several concatenated layers have the indices
             that they have in their own layers. The publication has neither case; this way whole units are cut, and no
-            part of a concatenation is favoured.
+            part of a concatenation is favored.
         kernel_area: Number of positions of the kernel, c^2 in two dimensions; 1 for a linear layer.
         s2: Wanted variance of the pre-activations: 2 before a ReLU, 1 where nothing follows.
         tau_b2: Variance of the biases at the start.

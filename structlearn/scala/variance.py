@@ -28,7 +28,7 @@ def wanted_variance(nodes: Iterable[fx.Node], modules: Mapping[str, nn.Module]) 
 
     Args:
         nodes: The nodes after the layer, the nearest first.
-        modules: The network's modules by name.
+        modules: The model's modules by name.
     """
     activation = next((found for node in nodes if (found := _activation(node, modules)) is not None), None)
     return None if activation is None else gain_of(activation) ** 2

@@ -1,4 +1,4 @@
-"""ShrinkNets: a learned switch on every channel, which a penalty turns off for good (ShrinkNets draft; later Smallify).
+"""ShrinkNets (later Smallify): a learned gate, or *switch*, on every channel, which an L1 penalty turns off for good.
 
 In a training script::
 

@@ -23,10 +23,9 @@ _UNBATCHED: Final = (
 
 
 def attach(layer: nn.Module, switch: Switch) -> None:
-    """Pass a layer's output through a switch, which becomes the layer's submodule `NAME` and is called by a hook.
+    """Pass a layer's output through a switch, registered as the submodule `SWITCH_NAME` and called by a forward hook.
 
-    So the network keeps its modules and the names of its parameters; a wrapper, or another layer in between, would
-    rename them.
+    Unlike a wrapper or an inserted layer, this keeps the names of the model's modules and parameters.
     """
     layer.add_module(NAME, switch)
     layer.register_forward_hook(_through)
@@ -47,7 +46,7 @@ def detach(layer: nn.Module) -> None:
 
 
 def _through(layer: nn.Module, _inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
-    """Apply the switch. This is the hook; as a function it is copied and pickled with the layer."""
+    """Apply the switch. This forward hook is a plain function, so that it is copied and pickled with the layer."""
     switch = layer.get_submodule(NAME)
     single = any(isinstance(layer, kinds) and output.dim() == axes for axes, kinds in enumerate(_UNBATCHED, 2))
     passed: Tensor = switch(output.unsqueeze(0)).squeeze(0) if single else switch(output)

@@ -26,15 +26,15 @@ _DROPOUTS: Final = (nn.Dropout, nn.Dropout1d, nn.Dropout2d, nn.Dropout3d)
 
 @torch.no_grad()
 def fold(model: nn.Module) -> nn.Module:
-    """Remove a network's switches, in place; it computes the same as before, up to rounding.
+    """Remove a model's switches in place, preserving its function up to rounding.
 
-    A switch is multiplied into the BatchNorm, linear layer or convolution whose output it scales. If none of these is
-    right before it, it is multiplied into the input columns of all layers behind it. It never crosses a non-linearity:
-    a ReLU would allow it for `theta > 0`, but the ShrinkNets draft excludes it. A dead channel becomes zeros; to have
-    it cut, fold after the last cut.
+    A switch is multiplied into the BatchNorm, linear layer or convolution whose output it scales. If none of these
+    directly precedes it, it is multiplied into the input columns of all layers that follow. It never crosses a
+    nonlinearity: a ReLU would allow that for `theta > 0`, but the ShrinkNets draft excludes it. A dead channel becomes
+    zeros; to have it pruned instead, fold after the last cut.
 
     Raises:
-        ValueError: a switch has no linear map beside it, or the map's weights are shared. Nothing is changed.
+        ValueError: a switch has no adjacent linear map, or that map's weights are shared. Nothing is changed.
     """
     behind = [(name, layer) for name, layer in model.named_modules() if attached(layer) is not None]
     alone = {
@@ -118,9 +118,9 @@ def _neighbours(model: nn.Module, switches: dict[str, Switch]) -> dict[str, list
 
 
 def _behind(node: fx.Node, modules: dict[str, nn.Module], switch: Switch, *, flat: bool = False) -> Iterator[fx.Node]:
-    """Yield the layers that a value reaches through nothing but linear maps that keep channels apart.
+    """Yield the layers that a value reaches through channel-wise linear operations only.
 
-    Behind a flattening (`flat`) each channel of axis 1 is several adjacent features.
+    After a flatten (`flat`), each channel of axis 1 has become several adjacent features.
     """
     for user in node.users:
         module = modules.get(str(user.target)) if user.op == "call_module" else None

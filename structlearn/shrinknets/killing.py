@@ -1,6 +1,6 @@
-"""Three rules for when a channel dies, by the signs and sizes of all switches (ShrinkNets draft, section 3.5.1).
+"""Three rules that decide from a switch's sign and size when its channel dies (ShrinkNets draft, section 3.5.1).
 
-A rule is called after each step of the optimiser. It never waits for the device, and has no loop over channels.
+A rule is called after each optimizer step. It never synchronizes with the device, and has no loop over channels.
 """
 
 from __future__ import annotations

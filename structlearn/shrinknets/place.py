@@ -1,4 +1,4 @@
-"""Places for switches in a network."""
+"""Decide which layers get a switch, and attach the switches."""
 
 from __future__ import annotations
 
@@ -22,27 +22,26 @@ NORMS: Final = (_NormBase, nn.GroupNorm)
 
 
 def adopt(model: nn.Module, example: Example, *, init: str = "positive") -> nn.Module:
-    """Put switches into a network, in place; its modules and their parameters keep their names.
+    """Add switches to a model in place. Its modules and parameters keep their names.
 
-    A switch goes behind a BatchNorm, before the activation, or behind a linear layer or convolution without a
-    BatchNorm. In detail, it goes behind each of these layers whose output reaches the next layer (or a recurrent one)
-    without another normalisation on the way, as that would cancel the switch's scale. So there is a switch behind a
-    depthwise convolution's BatchNorm, but not behind the BatchNorm before it; in a DenseNet there is one behind each
-    BatchNorm that a layer begins with.
+    A switch goes after a BatchNorm and before the activation, or after a linear layer or convolution that has no
+    BatchNorm. More precisely, it follows each of these layers whose output reaches the next layer (or a recurrent one)
+    without passing another normalization, which would cancel the switch's scale. So a depthwise convolution's BatchNorm
+    gets a switch but the BatchNorm before it does not, and in a DenseNet the BatchNorm at the start of each layer does.
 
-    Some units have no switch, and are never killed: the network's outputs and all others that cannot be cut; terms of a
-    sum (a residual network keeps the width of its shortcuts); cells of recurrent networks; units that reach some layer
-    on a path without room for a switch.
+    Some units get no switch and are never killed: the model's outputs and all other unprunable units; terms of a sum (a
+    residual network keeps the width of its shortcuts); recurrent cells; and units that reach some layer by a path on
+    which no switch can be placed.
 
-    Switches start with random factors (:class:`Switch`), so the network's function changes.
+    Switches start with random factors (:class:`Switch`), so the model's function changes.
 
     Args:
-        model: Any network.
-        example: A batch of inputs, or a tuple or dict of the network's arguments, on its device.
+        model: Any model.
+        example: A batch of inputs, or a tuple or dict of the model's arguments, on its device.
         init: "positive" (U(0, 1]), "uniform" (U(-1, 1)) or "normal" (N(0, 1)).
 
     Raises:
-        ValueError: there is no place for a switch, or the network already has switches.
+        ValueError: no switch can be placed, or the model already has switches.
     """
     check_choice("init of switches", init, INITS)
     if any(isinstance(module, Switch) for module in model.modules()):
@@ -62,7 +61,7 @@ def adopt(model: nn.Module, example: Example, *, init: str = "positive") -> nn.M
 
 
 def places(model: nn.Module, example: Example) -> list[str]:
-    """Return the names of the layers that get a switch behind them, in the order of the network."""
+    """Return the names of the layers that get a switch on their output, in model order."""
     example = arguments_of(model, example)
     structure = Structure(model, example)
     modules = dict(model.named_modules())
@@ -127,11 +126,10 @@ def _eligible(structure: Structure, modules: dict[str, nn.Module]) -> set[str]:
 
 
 def _reaching(model: nn.Module, example: Example, points: dict[str, set[str]], takers: set[str]) -> list[str]:
-    """Return the points whose output reaches a taker, or the network's output, with no other point on the way.
+    """Return the points whose output reaches a consuming layer, or the model's output, without passing another point.
 
-    The example passes through the network. Behind each point a new graph of autograd begins, so that gradients show
-    which points reach an end. A gradient that is not None means that the point reaches it. This works with any forward
-    pass, and torch.fx does not.
+    The example is run with the autograd graph detached after each point. A point reaches a consumer exactly if its
+    gradient is not None. Unlike torch.fx, this works with any forward pass.
     """
     modules = dict(model.named_modules())
     begun: list[tuple[str, Tensor]] = []

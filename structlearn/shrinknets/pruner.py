@@ -27,12 +27,12 @@ class ShrinkNets(Pruner):
     """Pruning by switches: a penalty pushes them to zero, a rule kills channels, and dead units are cut.
 
     The penalty is `strength` times the sum of |theta| over all switches, plus `weight_strength` times ||W||_p^p over
-    everything else that is trained, biases and normalisations included (ShrinkNets draft, equations 2 and 9). Leave the
-    optimiser's own weight decay at 0, as it would act on the switches, too. Without the second term there is no minimum
-    (ShrinkNets draft, section A.3): switches would shrink and weights grow for ever.
+    everything else that is trained, biases and normalizations included (ShrinkNets draft, equations 2 and 9). Leave the
+    optimizer's own weight decay at 0, as it would act on the switches, too. Without the second term there is no minimum
+    (ShrinkNets draft, section A.3): switches would shrink and weights grow forever.
 
     A unit is cut when all of its switches are dead. Its output was 0 from the step in which they died, so the cut
-    (garbage collection in the draft) changes the network's function only if the activation of 0 is not 0, such as a
+    (garbage collection in the draft) changes the model's function only if the activation of 0 is not 0, such as a
     sigmoid's 1/2: :func:`structlearn.structure.absorb.absorb` keeps that.
 
     The draft uses strengths on a logarithmic scale from 1e-2 to 1e-7, and Adam. There is no fine-tuning: the learning
@@ -40,7 +40,7 @@ class ShrinkNets(Pruner):
     and `min_factor=1e-7 / lr` it is so here.
 
     Args:
-        structure: Structure of a network with switches (:func:`structlearn.shrinknets.adopt`).
+        structure: Structure of a model with switches (:func:`structlearn.shrinknets.adopt`).
         strength: lambda; the penalty is added to the mean loss of a batch.
         weight_strength: lambda_2; above 0.
         p: 1 or 2.

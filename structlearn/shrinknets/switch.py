@@ -1,4 +1,4 @@
-"""The switch layer: a learned factor on every channel, and a mark on dead ones (ShrinkNets draft, section 3.2)."""
+"""The switch layer, a learned gate on every channel (ShrinkNets draft, section 3.2), and its attachment to layers."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
 ALIVE: Final = 0.999
-"""An entry of `alive` above this counts as living. A mean over ranks is below it as soon as a rank with a share of more
-than 1/1000 has killed the channel."""
+"""A channel is alive if its entry of `alive` is above this. The mean over ranks falls below it as soon as any rank with
+a weight above 1/1000 has killed the channel.
+"""
 
 INITS: Final[Mapping[str, Callable[[int], Tensor]]] = {
     "positive": lambda channels: 1 - torch.rand(channels),
@@ -29,7 +30,7 @@ class Switch(nn.Module):
 
     A channel is killed by a rule of :mod:`structlearn.shrinknets.killing`, and never comes back. The draft calls
     channels with `theta <= 0` off, but its equation 1, its penalty and proposition A.4 treat both signs alike (negating
-    a theta and the weights behind it changes nothing), and so does this layer. With the default start, U(0, 1], and a
+    a theta and the weights after it changes nothing), and so does this layer. With the default start, U(0, 1], and a
     rule that kills when the sign changes, a channel is off once `theta <= 0`, as in the draft.
 
     The killing rules keep their state of each channel in buffers, which are saved, mixed between ranks and cut with it.
@@ -37,7 +38,7 @@ class Switch(nn.Module):
     Args:
         channels: Number of channels.
         axis: Axis of the channels in x: 1 (after a convolution or a BatchNorm), or -1 (after a linear layer). With 1
-            there must be a batch axis; a switch that :func:`structlearn.shrinknets.adopt` has put behind a layer
+            there must be a batch axis; a switch that :func:`structlearn.shrinknets.adopt` has attached to a layer
             accepts whatever the layer accepts.
         init: "positive": U(0, 1]; "uniform": U(-1, 1), as in some of the authors' experiments; "normal": N(0, 1), as in
             the ShrinkNets draft, section 3.3.
@@ -46,11 +47,12 @@ class Switch(nn.Module):
     follows: ClassVar = True
     """The channels are units of other layers (:mod:`structlearn.units`): a theta has the learning rate of its unit."""
     beside: ClassVar = {"theta": ("alive", "mean", "variance")}
-    """Buffers that are cut as this parameter is, whether or not the forward pass uses them."""
+    """Buffers that are pruned like this parameter, whether or not the forward pass uses them."""
 
     alive: Tensor
-    """[channels]: 1, or 0 for dead. It is float so that ranks that mix their weights mix it, too: a channel that one of
-    them has killed is then dead for all (below `ALIVE`)."""
+    """[channels]: 1, or 0 for dead. It is a float so that ranks average it with their weights: a channel that one rank
+    has killed is then dead for all (below `ALIVE_THRESHOLD`).
+    """
     mean: Tensor
     """[channels]: running mean of theta's sign; at first the initial sign."""
     variance: Tensor
@@ -94,5 +96,5 @@ class Switch(nn.Module):
         return x * (self.factor if self.axis == -1 else self.factor.view(-1, *[1] * (x.dim() - 2)))
 
     def extra_repr(self) -> str:
-        """Sizes."""
+        """Return the number of channels and their axis."""
         return f"{len(self.theta)}, axis={self.axis}"

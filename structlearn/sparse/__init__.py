@@ -1,11 +1,11 @@
-"""Networks that are sparse from the start: pruning at initialisation, and lottery tickets.
+"""Unstructured pruning: pruning at initialization, and lottery tickets.
 
-In any training loop, for the network and optimiser that there are::
+In any training loop, with an existing model and optimizer::
 
     sparsify(net, optimizer, "snip", share=0.99, batches=[(images, labels)])
 
-Beside other methods, and for tickets, :func:`structlearn.prepare` takes `snip`, `obd`, `magnitude`, `random` and
-`ticket` of :mod:`structlearn.methods`.
+To combine it with other methods, or to train lottery tickets, pass `snip`, `obd`, `magnitude`, `random` or `ticket`
+from :mod:`structlearn.methods` to :func:`structlearn.prepare`.
 """
 
 from structlearn.sparse.alone import sparsify

@@ -1,4 +1,4 @@
-"""Pruning at initialisation in one call, for a training loop without other methods."""
+"""`sparsify`: pruning at initialization in one call, for a training loop that uses no other method."""
 
 from __future__ import annotations
 
@@ -34,25 +34,25 @@ def sparsify(
     criterion: Criterion = cross_entropy,
     **options: Any,
 ) -> Sparsifier:
-    """Prune a network in place, remove its dead units, and hold its masks in all later steps of an optimiser.
+    """Prune a model in place, remove its dead units, and keep the pruned weights at zero in all later optimizer steps.
 
-    In a process group of torch.distributed, all ranks call this before they wrap the network.
+    With torch.distributed, all ranks must call this before they wrap the model.
 
     Args:
-        model: The network, on its device.
-        optimizer: Its optimiser; running averages start anew.
-        by: A score, "snip", "obd", "magnitude" or "random"; or a mask for each layer, by the layer's name.
-        batches: Pairs of inputs and targets, for snip and obd: ten samples of each class are enough.
-        example: A batch for the network; by default the first of `batches`.
-        criterion: The mean loss of answers and targets, for snip and obd.
-        **options: `share`, `scope`, `rounds`, `rescale`, `remove_units`, `layers`, `control`, `seed`, as
-            :class:`Scored` takes them.
+        model: The model, on its device.
+        optimizer: Its optimizer, whose running averages are reset.
+        by: A score, "snip", "obd", "magnitude" or "random"; or a mask for each layer, by layer name.
+        batches: Pairs of inputs and targets, for snip and obd. Ten samples per class are enough.
+        example: A batch for the model; by default the first of `batches`.
+        criterion: The mean loss of outputs and targets, for snip and obd.
+        **options: `share`, `scope`, `rounds`, `rescale`, `remove_units`, `layers`, `control`, `seed`; see
+            :class:`Scored`.
 
     Returns:
-        The masks (`masks`), and what has been kept of each layer (`levels[0]`).
+        The sparsifier, with the masks (`masks`) and a summary of what each layer kept (`levels[0]`).
 
     Raises:
-        ValueError: an option is out of its range, samples are missing, or the network has nothing to prune.
+        ValueError: an option is out of range, samples are missing, or the model has nothing to prune.
     """
     batches, example = checked_samples(batches, example)
     if example is None:

@@ -1,4 +1,4 @@
-"""The layers whose single weights can be pruned."""
+"""Find the layers whose individual weights can be pruned."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ MASK: Final = "sparsity_mask"
 """Name of a pruned layer's attribute that is 1 where a weight is kept, and 0 elsewhere."""
 
 ByLayer = dict[str, Tensor]
-"""Scores or masks on the host, in the shapes of the layers' weights, by the layers' names."""
+"""Scores or masks by layer name, on the CPU, shaped like the layers' weights."""
 
 
 @dataclass(frozen=True)
@@ -32,7 +32,7 @@ class Layer:
 
     Attributes:
         module: The layer.
-        path: Name of its weight among the network's parameters.
+        path: Name of its weight among the model's parameters.
     """
 
     module: nn.Module
@@ -45,7 +45,7 @@ class Layer:
 
     @property
     def skipped(self) -> int:
-        """Number of the weight's first axes that a mask lacks: that of Alrao's output layers."""
+        """Number of leading weight axes that a mask lacks: 1 for Alrao's heads, otherwise 0."""
         return int(isinstance(self.module, Heads))
 
     @property
@@ -68,12 +68,12 @@ class Layer:
 
 
 def layers_of(model: nn.Module, names: Iterable[str] | None = None) -> dict[str, Layer]:
-    """Return layers with trainable weights of their own, named as without Alrao; of those that share a weight, one.
+    """Return the layers that have trainable weights, named as they are without Alrao. A shared weight is listed once.
 
-    Without `names`, a layer is left out that shares its weight with an embedding.
+    Without `names`, a layer that shares its weight with an embedding is left out.
 
     Raises:
-        ValueError: there is no such layer, or a name is of none.
+        ValueError: there is no such layer, or a name is unknown.
     """
     paths = {parameter: path for path, parameter in model.named_parameters() if parameter.requires_grad}
     found = {}
@@ -95,6 +95,6 @@ def layers_of(model: nn.Module, names: Iterable[str] | None = None) -> dict[str,
 
 
 def masked(layer: nn.Module, weight: Tensor) -> Tensor:
-    """Return a weight that stands in for a layer's own in one forward pass, with 0 where that one is pruned."""
+    """Apply a layer's mask, if it has one, to a tensor that replaces its weight for one forward pass."""
     mask: Tensor | None = layer.__dict__.get(MASK)
     return weight if mask is None else weight * mask.to(weight)

@@ -1,4 +1,4 @@
-"""Masks that hold the pruned weights of a network at zero."""
+"""Masks that hold the pruned weights of a model at zero."""
 
 from __future__ import annotations
 
@@ -20,16 +20,15 @@ if TYPE_CHECKING:
 
 
 class Masks:
-    """The weights of some layers that are kept; at first all.
+    """Binary masks on the weights of some layers. Initially all weights are kept.
 
     Args:
-        layers: The layers, by their names.
+        layers: The layers, by name.
 
     Attributes:
-        kept: True where a weight is kept, in the layers' present shapes.
-        whole: The same in the shapes that the layers had at first, as it was chosen: with the weights of units that
-            have been removed since.
-        sizes: Number of each layer's weights before any unit was removed.
+        kept: True where a weight is kept, in the layers' current shapes.
+        whole: The masks as they were chosen, in the layers' original shapes, including units removed since.
+        sizes: Number of weights in each layer before any unit was removed.
     """
 
     def __init__(self, layers: Mapping[str, Layer]) -> None:
@@ -39,33 +38,33 @@ class Masks:
         self.kept: ByLayer = {name: torch.ones(shape, dtype=torch.bool) for name, shape in self._shapes.items()}
         self.whole = dict(self.kept)
         self._places = {name: [_along(shape, axis) for axis in (0, 1)] for name, shape in self._shapes.items()}
-        """The first numbers of the rows and columns that are left."""
+        """The original indices of the remaining rows and columns."""
         self._weights: list[Tensor] = []
         self._factors: list[Tensor] = []
 
     def put(self, kept: Mapping[str, Tensor]) -> None:
-        """Keep these weights from now on, given in the layers' present shapes. No weight changes."""
+        """Set the masks, given in the layers' current shapes. The weights are not changed."""
         whole = {name: torch.zeros(shape, dtype=torch.bool) for name, shape in self._shapes.items()}
         for name in self.layers:
             whole[name][self._present(name)] = kept[name]
         self.load(whole)
 
     def load(self, whole: Mapping[str, Tensor]) -> None:
-        """Keep these weights from now on, given in the layers' first shapes. No weight changes."""
+        """Set the masks, given in the layers' original shapes. The weights are not changed."""
         self.whole = {name: whole[name].to("cpu", copy=True) for name in self.layers}
         self.kept = {name: mask[self._present(name)] for name, mask in self.whole.items()}
         self.attach()
 
     def _present(self, name: str) -> tuple[Tensor, Tensor]:
-        """Return the index of a layer's present weights among its first ones."""
+        """Return the index of a layer's remaining weights within its original shape."""
         rows, columns = self._places[name]
         return rows.view(-1, 1), columns.view(1, -1)
 
     def attach(self) -> None:
-        """Give the layers their masks in the type, layout and device of their weights.
+        """Store each mask on its layer, with the dtype, layout and device of the weight.
 
-        On a CPU, a product with such a mask takes a seventh of the time of one with booleans, and a third of the time
-        that it takes to gather the kept tenth of the values, clear all, and scatter these again.
+        On a CPU, multiplying by such a mask takes a seventh of the time of a boolean mask, and a third of the time of
+        gathering the kept tenth of the values, zeroing the tensor and scattering them back.
         """
         self._weights, self._factors = [], []
         for name, layer in self.layers.items():
@@ -92,7 +91,7 @@ class Masks:
             torch._foreach_mul_(self._weights, self._factors)
 
     def follow(self, cut: Cut) -> None:
-        """Follow a cut of the network."""
+        """Prune the masks as the model was pruned."""
         for name, layer in self.layers.items():
             self.kept[name] = layer.select(cut, self.kept[name])
             self._places[name] = [layer.select(cut, each) for each in self._places[name]]
@@ -104,5 +103,5 @@ class Masks:
 
 
 def _along(shape: tuple[int, ...], axis: int) -> Tensor:
-    """Return the numbers of an axis' entries, so that they broadcast to a shape."""
+    """Return the indices along an axis, shaped to broadcast to `shape`."""
     return torch.arange(shape[axis]).view([-1 if each == axis else 1 for each in range(len(shape))])

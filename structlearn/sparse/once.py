@@ -1,4 +1,4 @@
-"""Pruning at initialisation: once, before the first step, by a score or by masks that are given."""
+"""Pruning at initialization: once, before the first step, by a score or by masks that are given."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ Control = Literal["none", "shuffle", "reinitialise"]
 
 
 class Once(Sparsifier):
-    """A pruning before the first step, or one of its two controls (Frankle 2021).
+    """Pruning before the first step, optionally with one of the two ablations of Frankle 2021.
 
     Args:
-        structure: The network's units.
-        control: "shuffle": each layer keeps as many weights, at random places. "reinitialise": the same places, with
-            other initial values. These are a random permutation of all of the layer's, so that they follow its
-            distribution, whichever that is.
-        seed: Seed for what is drawn; None: torch's own generator draws one.
+        structure: The model's structure.
+        control: "shuffle": each layer keeps the same number of weights, at random positions. "reinitialise": the same
+            positions with other initial values. These are a random permutation of the layer's weights, so they follow
+            its initial distribution, whatever that is.
+        seed: Random seed. If None, it is drawn from torch's global generator.
         **options: Those of :class:`Sparsifier`.
     """
 
@@ -48,7 +48,7 @@ class Once(Sparsifier):
 
     @abstractmethod
     def _own(self, batches: Batches, criterion: Criterion, processes: Processes) -> Choice:
-        """Return the method's choice, without a control."""
+        """Return the method's masks, before any `control` is applied."""
 
     def _choose(self, batches: Batches, criterion: Criterion, processes: Processes) -> Choice:
         self._seed = processes.agree(self._seed)
@@ -72,16 +72,16 @@ class Scored(Once):
     """Keeps the weights with the highest scores.
 
     Args:
-        structure: The network's units.
+        structure: The model's structure.
         score: "snip": |w dL/dw|; "obd": H_ii w^2 / 2; "magnitude": |w|; "random".
-        share: Share of the weights that is pruned.
-        scope: "global": one threshold for all layers; "layer": each layer loses that share.
-        rounds: For snip and obd, the number of times that the weights are scored; each round prunes the same share of
-            those that are left.
-        **options: Those of :class:`Once`.
+        share: The sparsity: the fraction of weights to prune.
+        scope: "global": one threshold for all layers; "layer": each layer loses that fraction.
+        rounds: For snip and obd, how many times the weights are scored. Each round prunes the same fraction of the
+            remaining weights.
+        **options: Those of :class:`PruneAtInit`.
 
     Raises:
-        ValueError: an argument is out of its range.
+        ValueError: an argument is out of range.
     """
 
     def __init__(
@@ -129,12 +129,12 @@ class Scored(Once):
 
 
 class Given(Once):
-    """Keeps the weights that masks name: those of a ticket, say.
+    """Keeps the weights marked by given masks, such as those of a lottery ticket.
 
     Args:
-        structure: The network's units.
-        masks: Returns a mask for each layer that is pruned, by the layer's name, as :attr:`Masks.whole` has them.
-        **options: Those of :class:`Once`.
+        structure: The model's structure.
+        masks: Returns a mask for each pruned layer, by layer name, in the form of :attr:`Masks.whole`.
+        **options: Those of :class:`PruneAtInit`.
     """
 
     def __init__(self, structure: Structure, masks: Callable[[], Mapping[str, Tensor]], **options: Any) -> None:
@@ -159,7 +159,7 @@ class Given(Once):
 
 
 def _telling(found: ByLayer) -> ByLayer:
-    """Return scores. Raise ValueError if all of a layer's are 0: it would lose its weights for no reason."""
+    """Return the scores. Raise ValueError if all of a layer's are 0, since it would lose its weights for no reason."""
     if silent := [name for name, each in found.items() if not each.any()]:
         raise ValueError(
             f"all weights of {len(silent)} layer(s) have the score 0 ({', '.join(silent[:3])}), as where a layer or "
@@ -169,5 +169,5 @@ def _telling(found: ByLayer) -> ByLayer:
 
 
 def _plain(mask: Tensor) -> tuple[int, ...]:
-    """Return a shape in which a 1 x 1 convolution is a linear layer."""
+    """Return a mask's shape, treating a 1 x 1 convolution as a linear layer."""
     return tuple(mask.shape[:2] if mask.shape[2:].numel() == 1 else mask.shape)

@@ -1,4 +1,4 @@
-"""What sparsity needs of an optimiser: whether it can revive a weight, and a new beginning."""
+"""Optimizer helpers for sparse training: whether an optimizer can revive a pruned weight, and resetting its state."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ _ELEMENTWISE: Final = (optim.SGD, optim.Adam, optim.AdamW, optim.Adagrad, optim.
 
 
 def keeps_zeros(optimizer: optim.Optimizer) -> bool:
-    """Return whether a weight stays 0 whose gradients have all been 0, with any momentum and decay."""
+    """Return whether a zero weight stays zero as long as its gradients are, with any momentum and weight decay."""
     return type(optimizer) in _ELEMENTWISE or isinstance(optimizer, PerUnit)
 
 
 def forget(optimizer: optim.Optimizer) -> None:
-    """Give an optimiser the state that it began with. Those of a run keep their tensors, which messages refer to."""
+    """Reset an optimizer's state. Known optimizers are reset in place, since messages refer to their tensors."""
     if not keeps_zeros(optimizer):
         optimizer.state.clear()
         return

@@ -1,4 +1,4 @@
-"""Removal of the units that a sparse network leaves without connections."""
+"""Remove the units that unstructured pruning has left without connections."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ if TYPE_CHECKING:
 
 
 def removal(structure: Structure, wiring: Wiring, masks: ByLayer, example: tuple[Any, ...]) -> tuple[Decision, str]:
-    """Decide which units go, without changing the network. Each cut is tried on a copy, whose answers must stay.
+    """Decide which dead units to remove, without changing the model. Each plan is first checked on a copy.
 
-    The constant output of a unit without inputs goes into the next biases. Where that is not exact, as at the padded
-    border of a map, these units stay, and only those go that nothing uses.
+    The constant output of a unit without inputs is absorbed by the next biases. If that changes the output, as at the
+    padded border of a feature map, such units are kept, and only units that nothing uses are removed.
 
     Args:
-        structure: The network's units. Its weights are 0 where they are pruned.
-        wiring: The same with its pruned layers.
+        structure: The model's structure. Its pruned weights must be 0.
+        wiring: The connectivity of its pruned layers.
         masks: The weights that are kept.
-        example: The network's arguments for a batch, on its device.
+        example: The model's arguments for a batch, on its device.
 
     Returns:
-        The decision, and why dead units stay; empty if none does.
+        The decision, and the reason why dead units remain; empty if none does.
     """
     why = ""
     for constants in (True, False):
@@ -49,7 +49,7 @@ def removal(structure: Structure, wiring: Wiring, masks: ByLayer, example: tuple
 
 @torch.no_grad()
 def _tried(structure: Structure, plan: Plan, example: tuple[Any, ...]) -> Decision | None:
-    """Return a plan with what biases absorb; None if the network would answer differently, or not at all."""
+    """Return the plan with its bias shifts, or None if the pruned model fails or gives a different output."""
     trial = structure.of(copied(structure.model))
     for module in trial.model.modules():
         if isinstance(module, _BatchNorm) and module.running_mean is not None:
@@ -67,7 +67,7 @@ def _tried(structure: Structure, plan: Plan, example: tuple[Any, ...]) -> Decisi
 
 
 def _centre(norm: Any, inputs: tuple[Any, ...]) -> None:
-    """Let a BatchNorm take away all of a constant channel, as it does in training, whatever its running mean is now."""
+    """Make a BatchNorm cancel constant channels, as it does in training, whatever its current running mean."""
     if inputs:
         low, high = inputs[0].transpose(0, 1).flatten(1).aminmax(dim=1)
         norm.running_mean.copy_(torch.where(low == high, low, norm.running_mean))

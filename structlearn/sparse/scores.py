@@ -1,4 +1,4 @@
-"""Scores of single weights: those with the highest are kept."""
+"""Saliency scores of individual weights (SNIP, OBD, magnitude, random). The highest-scoring weights are kept."""
 
 from __future__ import annotations
 
@@ -25,20 +25,20 @@ if TYPE_CHECKING:
     from structlearn.sparse.layers import ByLayer, Layer
 
 Batches = Iterable[tuple[Example, Any]]
-"""Pairs of a network's inputs and their targets."""
+"""Pairs of a model's inputs and their targets."""
 Criterion = Callable[[Any, Any], Tensor]
-"""Returns the mean loss of a network's answers against targets."""
+"""Returns the mean loss of a model's outputs against targets."""
 DRAWS: Final = 100
-"""Random directions from which the curvature of a batch is estimated: its error is then below a quarter."""
+"""Number of random directions that estimate a batch's curvature; the error is then below 25 %."""
 _TRIES: Final = 8
-"""Directions from which the sizes of the loss's second derivatives are guessed. A poor guess only adds variance."""
+"""Number of directions that estimate the scale of the loss's second derivatives. A poor estimate only adds variance."""
 
 
 def checked_samples(batches: Batches, example: Example | None) -> tuple[Batches, Example | None]:
-    """Return batches that can be read again, and the example, or else the first inputs.
+    """Return re-iterable batches, and the example, which defaults to the first batch's inputs.
 
     Raises:
-        ValueError: they are not pairs of inputs and targets.
+        ValueError: the batches are not pairs of inputs and targets.
     """
     batches = list(batches) if iter(batches) is batches else batches
     first = next(iter(batches), None)
@@ -48,7 +48,7 @@ def checked_samples(batches: Batches, example: Example | None) -> tuple[Batches,
 
 
 def magnitude(model: nn.Module, layers: Mapping[str, Layer]) -> ByLayer:
-    """Return |w|; of Alrao's output layers, that of the one with the highest posterior."""
+    """Return |w|. For Alrao's heads, use the head with the highest posterior."""
     best = int(model.switch.posterior().argmax()) if isinstance(model, Alrao) else 0
     return {
         name: layer.copies(layer.weight.detach())[best * layer.skipped].abs().to("cpu", torch.float32)
@@ -66,8 +66,8 @@ def snip(
 ) -> ByLayer:
     """Return |w dL/dw| (Lee 2019), where L is the loss summed over all samples of all processes. Collective.
 
-    Normalisations take the statistics of each batch, and their running ones stay as they are. Dropout and regularisers
-    are off. The network's gradients are not touched.
+    Normalizations take the statistics of each batch, and their running ones stay as they are. Dropout and regularizers
+    are off. The model's gradients are not touched.
     """
 
     def slopes(answers: Any, targets: Any, weights: list[Tensor]) -> Sequence[Tensor]:
@@ -90,17 +90,17 @@ def obd(
     seed: int,
     draws: int = DRAWS,
 ) -> ByLayer:
-    """Return H_ii w^2 / 2: by how much the mean loss rises without a weight, at a minimum (LeCun 1990). Collective.
+    """Return H_ii w^2 / 2, the rise in mean loss when a weight is removed at a minimum (LeCun 1990). Collective.
 
-    H is the Gauss-Newton matrix J' C J, of the answers' Jacobian J and the loss's second derivatives C by the answers.
-    Its diagonal is the mean of (J' a)(J' C b) over random a and b with E[a b'] = 1, which takes two backward passes a
-    draw, for any layers and any loss. LeCun's recursion takes one pass, but drops the terms between units, and is for
-    perceptrons. The network is in the same mode as for :func:`snip`.
+    H is the Gauss-Newton matrix J' C J, where J is the Jacobian of the outputs and C the Hessian of the loss with
+    respect to the outputs. Its diagonal is the mean of (J' a)(J' C b) over random a and b with E[a b'] = 1. This takes
+    two backward passes per draw, and works for any layers and any loss. LeCun's recursion takes one pass, but drops the
+    cross terms between units and is limited to perceptrons. The model is in the same mode as for :func:`snip_scores`.
 
-    Every batch has the same draws, so that it does not matter which process has it.
+    Every batch uses the same draws, so the result does not depend on which process has it.
 
     Raises:
-        ValueError: there is no sample, the answer is not one tensor, or the loss has no curvature.
+        ValueError: there is no sample, the output is not one tensor, or the loss has no curvature.
     """
 
     def curvatures(answers: Any, targets: Any, weights: list[Tensor]) -> Sequence[Tensor]:
@@ -124,14 +124,14 @@ def _directions(
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield pairs of a and C b, with a = s e and b = e / s for random signs e.
 
-    s^2 is about the size of each row of C. With s = 1, the many answers of a trained network that are certain, and have
-    no curvature, would drown the few that have some in noise.
+    s^2 is about the size of each row of C. With s = 1, the many confident outputs of a trained model, which have no
+    curvature, would add noise that drowns the few that have some.
 
     Raises:
-        ValueError: the answer is not one tensor.
+        ValueError: the output is not one tensor.
     """
     if not isinstance(answers, Tensor):
-        raise ValueError(  # noqa: TRY004  it is the network that does not suit
+        raise ValueError(  # noqa: TRY004  it is the model that does not suit
             f"obd needs a network that answers with one tensor, got a {type(answers).__name__}; take snip or magnitude"
         )
     free = answers.detach().requires_grad_()
@@ -157,7 +157,7 @@ def _summed(
     of_batch: Callable[[Any, Any, list[Tensor]], Sequence[Tensor]],
     processes: Processes,
 ) -> tuple[list[Tensor], int]:
-    """Return the sums over all processes' samples of what each batch gives as a mean, and the number of samples."""
+    """Sum the per-batch means of `of_batch` over all samples of all processes. Return the sums and the sample count."""
     weights = [layer.weight for layer in layers.values()]
     sums, samples = [torch.zeros_like(each, dtype=torch.float32) for each in weights], 0
     with _scoring(model):
@@ -177,7 +177,7 @@ def _summed(
 
 @contextmanager
 def _scoring(model: nn.Module) -> Iterator[None]:
-    """Put a network in evaluation mode with gradients, but for its normalisations, unless the user has frozen them."""
+    """Enable gradients in evaluation mode, but let normalization layers use batch statistics unless they are frozen."""
     frozen = set(eval_modules(model))
     norms = [each for name, each in model.named_modules() if isinstance(each, _NormBase) and name not in frozen]
     tracked = [each.track_running_stats for each in norms]

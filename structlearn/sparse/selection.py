@@ -1,4 +1,4 @@
-"""The weights to keep: those with the highest scores, and a path through every layer."""
+"""Select masks from scores: keep the top weights, and a path through all layers to prevent layer collapse."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ class Choice(NamedTuple):
     masks: ByLayer
     """True where a weight is kept."""
     guarded: dict[str, int]
-    """Number of each layer's weights that only the guard has kept."""
+    """Number of weights in each layer that were kept only by the guard against layer collapse."""
 
 
 def select(scores: ByLayer, keep: int | Mapping[str, int], wiring: Wiring) -> Choice:
-    """Keep the weights with the highest scores; of equal ones, the first.
+    """Keep the weights with the highest scores, breaking ties by position.
 
-    If a layer would be left without a live weight, the guard puts a path through all layers in place of the lowest
-    scores. Exactly so many weights are kept, unless the path alone has more.
+    If a layer would be left without a live weight, a path through all layers replaces the lowest-scoring weights.
+    Exactly `keep` weights are kept, unless the path alone has more.
 
     Args:
         scores: The scores.
-        keep: How many weights stay, of all layers together or of each.
-        wiring: The network's units.
+        keep: The number of weights to keep, in total or for each layer.
+        wiring: The model's connectivity.
 
     Raises:
         ValueError: a score is not finite.
@@ -59,7 +59,7 @@ def select(scores: ByLayer, keep: int | Mapping[str, int], wiring: Wiring) -> Ch
 
 
 def wanted(counts: Mapping[str, float], scope: Scope) -> int | dict[str, int]:
-    """Return numbers of weights as :func:`select` takes them: one for all layers, or one for each."""
+    """Round weight counts to the form that :func:`select_masks` takes: one total, or one count for each layer."""
     return round(sum(counts.values())) if scope == "global" else {name: round(each) for name, each in counts.items()}
 
 
@@ -69,7 +69,7 @@ def counted(masks: ByLayer) -> dict[str, int]:
 
 
 def among(scores: ByLayer, masks: ByLayer) -> ByLayer:
-    """Return scores by which weights that are pruned already come last."""
+    """Return the scores with already pruned weights ranked last."""
     return {name: each.masked_fill(~masks[name], -1.0) for name, each in scores.items()}
 
 

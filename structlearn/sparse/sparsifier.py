@@ -1,4 +1,4 @@
-"""The base of all methods that prune single weights: masks, rescaling, and the removal of dead units."""
+"""`Sparsifier`: the base class of unstructured pruning, with masks, rescaling, and the removal of dead units."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Level:
-    """The result of one pruning, by the names of layers."""
+    """The result of one pruning round, by layer name."""
 
     kept: dict[str, int]
     """Number of weights that were kept."""
     live: dict[str, int]
     """Number of those that lie between live units."""
     guarded: dict[str, int]
-    """Number of those that only the guard has kept."""
+    """Number of those kept only by the guard against layer collapse."""
     factors: dict[str, float]
     """Factor by which the kept weights were rescaled."""
     note: str = ""
@@ -52,9 +52,9 @@ class Level:
         return [name for name, count in self.guarded.items() if count and count == self.kept[name]]
 
     def guard_warning(self) -> str:
-        """Return a sentence on the layers that made the guard act; empty if it has not.
+        """Return a warning about the layers that triggered the guard, or "" if none did.
 
-        These are the emptied ones, if there are any: the guard's path adds a weight to healthy layers, too.
+        It names the emptied layers if there are any, since the guard's path also adds a weight to healthy layers.
         """
         names = self.emptied or [name for name, count in self.guarded.items() if count]
         shown = names if len(names) <= 4 else [*names[:2], f"{len(names) - 3} more", names[-1]]  # the head is last
@@ -65,22 +65,22 @@ class Level:
 
 
 class Sparsifier(Acting, ABC):
-    """Prunes single weights of a network, and holds them at zero around the steps of its optimiser.
+    """Prunes individual weights of a model, and keeps them at zero across optimizer steps.
 
-    A pruning is :meth:`choose`, :meth:`apply`, and the cut that this returns. Rank 0 decides each of them, for ranks on
-    different devices round differently.
+    One pruning round (a *level*) is :meth:`choose`, then :meth:`apply`, then the cut that this returns. Rank 0 makes
+    each decision, because ranks on different devices round differently.
 
     Args:
-        structure: The network's units.
-        layers: Names of the layers to prune; None: all linear layers and convolutions.
-        rescale: Multiply each layer's kept weights so that the sum of their squares is that of all weights before:
-            rho = s_w / sqrt(fan_in mean(w^2 m)) (Hayou 2020), with the s_w that the layer has. None: unless the
-            network seems to have been trained.
+        structure: The model's structure.
+        layers: Names of the layers to prune; by default all linear layers and convolutions.
+        rescale: Scale each layer's kept weights so that their sum of squares equals that of all weights before:
+            rho = s_w / sqrt(fan_in mean(w^2 m)) (Hayou 2020), with the layer's actual s_w. By default this is done
+            unless the model appears to be pretrained.
         remove_units: Remove the units that are left without connections.
 
     Attributes:
         masks: The weights that are kept.
-        levels: The prunings so far.
+        levels: The pruning rounds so far.
     """
 
     planned = 1
@@ -103,12 +103,12 @@ class Sparsifier(Acting, ABC):
     # --- one pruning -----------------------------------------------------------------------------------
 
     def choose(self, batches: Batches, criterion: Criterion, processes: Processes) -> Choice:
-        """Return the weights to keep, judged by the present network. Collective.
+        """Return the masks for the current weights. Collective.
 
         Args:
             batches: This process's samples, for scores that need a loss.
             criterion: That loss.
-            processes: All that train the network. Before the first level they get rank 0's weights.
+            processes: The processes that train the model. Before the first level they receive rank 0's weights.
 
         Raises:
             ValueError: the weights cannot be scored.
@@ -123,12 +123,12 @@ class Sparsifier(Acting, ABC):
 
     @torch.no_grad()
     def apply(self, choice: Choice, example: Example, processes: Processes) -> Decision:
-        """Mask and rescale the weights, and return the cut of dead units, which the caller makes. Collective.
+        """Mask and rescale the weights, and return the cut of dead units for the caller to apply. Collective.
 
         Args:
             choice: The result of :meth:`choose`.
-            example: A batch for the network; answers to it must stay as they are without the dead units.
-            processes: All that train the network.
+            example: A batch for the model. Removing the dead units must not change its output.
+            processes: The processes that train the model.
         """
         layers, before = self.masks.layers, self._start()
         self.masks.put(choice.masks)
@@ -146,7 +146,7 @@ class Sparsifier(Acting, ABC):
         return Decision.from_dict(told)
 
     def _start(self) -> dict[str, float]:
-        """Give the network the weights that a level starts from; return each layer's sum of squares before pruning."""
+        """Load the weights that a level starts from, and return each layer's sum of squares before pruning."""
         return {name: layer.squares() for name, layer in self.masks.layers.items()}
 
     def _wiring(self) -> Wiring:
@@ -155,17 +155,17 @@ class Sparsifier(Acting, ABC):
     # --- around the steps ------------------------------------------------------------------------------
 
     def begin(self, beside: Iterable[Acting], processes: Processes) -> None:
-        """Get ready for steps on the network's present device, before each of which :meth:`regularise` is called.
+        """Prepare for steps on the model's current device. :meth:`regularise` must be called before each step.
 
-        Our own methods leave a zero as it is. With an optimiser that does so, too, masks on the gradients are enough,
-        which halves their cost.
+        This package's methods never move a zero weight. If the optimizer does not either, masking the gradients is
+        enough, which halves the cost.
 
         Args:
-            beside: What else acts around the steps.
-            processes: All that train the network.
+            beside: The other step hooks.
+            processes: The processes that train the model.
 
         Raises:
-            ValueError: rank 0 has other masks.
+            ValueError: the masks differ from those of rank 0.
         """
         self.masks.attach()
         self._trusting = all(type(each).__module__.startswith("structlearn.") for each in beside)
@@ -185,11 +185,11 @@ class Sparsifier(Acting, ABC):
             self.masks.on_weights()
 
     def follow(self, cut: Cut) -> None:
-        """Cut the masks as the network was cut."""
+        """Cut the masks as the model was cut."""
         self.masks.follow(cut)
 
     def answer(self, model: nn.Module) -> None:
-        """Take the masks from a copy of the network; its pruned weights are zeros."""
+        """Remove the masks from a copy of the model for export; its pruned weights stay zero."""
         for module in model.modules():
             vars(module).pop(MASK, None)
 
@@ -198,7 +198,7 @@ class Sparsifier(Acting, ABC):
         return {"masks": dict(self.masks.whole), "levels": [asdict(level) for level in self.levels]}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load the result of :meth:`state_dict`; the network has the shape that it had then."""
+        """Load the result of :meth:`state_dict`; the model has the shape that it had then."""
         self.masks.load(state["masks"])
         self.levels = [Level(**level) for level in state["levels"]]
 

@@ -1,4 +1,4 @@
-"""Lottery tickets (Frankle and Carbin 2019): train, prune the smallest weights, go back to the start, and repeat."""
+"""Lottery tickets (Frankle and Carbin 2019): train, prune the smallest weights, rewind the rest, and repeat."""
 
 from __future__ import annotations
 
@@ -23,20 +23,21 @@ if TYPE_CHECKING:
 
 
 class Ticket(Sparsifier):
-    """Iterative magnitude pruning. Level 0 is the dense network; each later one starts from the same weights.
+    """Iterative magnitude pruning. Level 0 is the dense model; each later level starts from the same weights.
 
-    Numbers of weights are shares of the layers' first sizes, so they do not depend on the units that were removed.
+    Weight counts are fractions of the layers' original sizes, so they do not depend on which units were removed.
 
     Args:
-        structure: The network's units.
-        rates: For each round, the share of the remaining weights that it prunes.
-        scope: "layer": each layer loses that share, the output layer half of it. "global": one threshold for all.
-        rewind: Number of steps of level 0 after which the weights are those that later levels start from.
+        structure: The model's structure.
+        rates: For each round, the fraction of the remaining weights to prune.
+        scope: "layer": each layer loses that fraction, and the output layer half of it. "global": one threshold for
+            all.
+        rewind: Later levels start from the weights after this many steps of level 0.
         **options: Those of :class:`Sparsifier`.
 
     Attributes:
-        rewind: As given, until the weights of that step are kept; then 0.
-        counts: Whether this counts steps. Otherwise the caller says by :meth:`keep` when `rewind` steps are made.
+        rewind: As given until the weights of that step are saved, then 0.
+        counts: Whether this object counts steps. If False, the caller must call :meth:`keep` after `rewind` steps.
     """
 
     def __init__(
@@ -53,7 +54,7 @@ class Ticket(Sparsifier):
         self.rewind, self.counts, self._steps = rewind, True, 0
         self._output = self.model.head if isinstance(self.model, Alrao) else last_layer(self.model, KINDS)
         self._values: dict[str, Tensor] = {}
-        """Parameters and buffers that each level starts from, on the host."""
+        """Parameters and buffers that each level starts from, on the CPU."""
         self._squares: dict[str, float] = {}
 
     def _choose(self, batches: Batches, criterion: Criterion, processes: Processes) -> Choice:
@@ -89,12 +90,12 @@ class Ticket(Sparsifier):
         return self._squares
 
     def keep(self) -> None:
-        """Let later levels start from the present parameters. Running statistics start as they did at first."""
+        """Save the current parameters as the rewind point. Running statistics still rewind to their initial values."""
         self._values |= {name: each.detach().to("cpu", copy=True) for name, each in self.model.named_parameters()}
         self._squares, self.rewind = super()._start(), 0
 
     def after_step(self, optimizer: Optimizer) -> None:
-        """Hold the masks, and keep the weights of step `rewind`."""
+        """Enforce the masks, and save the weights at step `rewind`."""
         super().after_step(optimizer)
         if self.rewind and self.counts:
             self._steps += 1
@@ -102,12 +103,12 @@ class Ticket(Sparsifier):
                 self.keep()
 
     def absorb(self, shifts: Mapping[str, Tensor]) -> None:
-        """Add to the first biases what removed units gave."""
+        """Add the bias shifts from removed units to the saved rewind weights."""
         for name, shift in shifts.items():
             self._values[name] += shift.cpu()
 
     def follow(self, cut: Cut) -> None:
-        """Cut the masks and the first weights as the network was cut."""
+        """Prune the masks and the saved rewind weights as the model was pruned."""
         super().follow(cut)
         self._values = {name: cut.carry(name, value) for name, value in self._values.items()}
 

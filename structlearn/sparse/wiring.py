@@ -1,4 +1,4 @@
-"""The units that the kept weights of a network connect."""
+"""Find which units and weights of a masked model still lie on a path from the inputs to the outputs."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ if TYPE_CHECKING:
 
 
 class _End(NamedTuple):
-    """One of the first two axes of a mask: the unit of each entry (-1: it is never removed), and what it is to them."""
+    """One of the first two axes of a mask: the unit of each entry (-1 if it is never removed), and the axis' role."""
 
     units: Tensor
     role: Role | None = None
 
 
 class Wiring:
-    """A network in its present shape, as units and the weights between them.
+    """The graph of a model's units and the weights between them, in the model's current shape.
 
-    A unit is live if a kept weight leads into it from a live unit, and one out of it into a live unit. Inputs, outputs
-    and all else that is never cut count as live. A weight is live if both of its units are.
+    A unit is *live* if it has a kept weight from a live unit and a kept weight to a live unit. Inputs, outputs and all
+    other unprunable units count as live. A weight is live if both of its units are.
 
     Args:
-        structure: The network's units.
-        layers: The layers that are pruned. All others connect all of their units.
+        structure: The model's structure.
+        layers: The masked layers. All other layers are densely connected.
     """
 
     def __init__(self, structure: Structure, layers: Mapping[str, Layer]) -> None:
@@ -93,7 +93,7 @@ class Wiring:
         """Return masks of a few weights that are live by themselves, with at least one in every layer.
 
         The path goes through the unit of each coupled set whose best weights have the highest scores. Of a filter it
-        takes the centre, which never falls on padding alone.
+        takes the center, which never falls on padding alone.
         """
         centres = {name: _centres(each) for name, each in scores.items()}
         worth = torch.zeros(len(self._whole["in"]), dtype=torch.float64)

@@ -1,7 +1,7 @@
-"""Eigenvalues of covariances, cleaned of the spread that few samples give them.
+"""Covariance eigenvalues, corrected for the spread that a small sample adds to them.
 
 - :func:`estimate` gives the spectrum of samples, and :func:`covariance` the whole matrix, by one of `ESTIMATORS`.
-- :func:`activations` and :func:`gradients` make such samples of any network, whose modules :func:`layers` lists.
+- :func:`activations` and :func:`gradients` draw such samples from any model, whose modules :func:`layers` lists.
 - :func:`analytical`, :func:`invariant` and :func:`autoencoder` clean sample eigenvalues that are already known.
 """
 

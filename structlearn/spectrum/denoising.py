@@ -23,13 +23,13 @@ if TYPE_CHECKING:
 
 MOST_FEATURES: Final = 2048
 MOST_WORK: Final = 512**3
-"""Largest p min(p, n)^2, to which the time of a simulated spectrum is in proportion."""
+"""Limit on p min(p, n)^2, which is proportional to the time to simulate a spectrum."""
 SPECTRA: Final = 2048
 STEPS: Final = 1500
 BATCH: Final = 64
 HIDDEN: Final = (64, 32, 64)
 _FLOOR: Final = 1e-12
-"""Least eigenvalue over the mean that has a logarithm of its own."""
+"""Added to the normalized eigenvalues before their logarithm is taken."""
 
 
 def autoencoder(eigenvalues: npt.ArrayLike, n: int, *, seed: int = 0) -> Values:
@@ -40,10 +40,10 @@ def autoencoder(eigenvalues: npt.ArrayLike, n: int, *, seed: int = 0) -> Values:
     Args:
         eigenvalues: All p eigenvalues of a sample covariance, the largest first.
         n: Its degrees of freedom.
-        seed: Decides the simulated spectra and the training.
+        seed: Seeds the simulated spectra and the training.
 
     Raises:
-        ValueError: see :func:`checked` and :func:`check_size`.
+        ValueError: see :func:`check_eigenvalues` and :func:`check_size`.
     """
     values, rank, p = checked(eigenvalues, n)
     found = np.zeros_like(values)
@@ -66,10 +66,10 @@ def check_size(p: int, n: int) -> None:
 
 
 class _Network:
-    """A map from the logarithms of sample eigenvalues to those of the population's, both of mean 1 before.
+    """Maps the logarithms of sample eigenvalues to those of the population's, both normalized to mean 1 first.
 
-    For each place the decoder gives a value, and the share of the sample's own logarithm that is added. Without that
-    path around the code, estimates from many samples are worse than the sample itself.
+    For each eigenvalue the decoder outputs a value, and a gate on the sample's own logarithm. Without this skip
+    connection, estimates from many samples are worse than the sample eigenvalues themselves.
     """
 
     def __init__(self, inputs: Tensor, p: int, chance: np.random.Generator) -> None:
@@ -109,7 +109,7 @@ def _trained(p: int, n: int, seed: int) -> _Network:
 
 
 def _loss(found: Tensor, wanted: Tensor) -> Tensor:
-    """Return the relative error of the eigenvalues, which the largest decide, plus a part for their logarithms."""
+    """Return the relative error of the eigenvalues, which the largest dominate, plus an L1 term on their logarithms."""
     truth = wanted.exp()
     relative: Tensor = (found.exp() - truth).norm(dim=1) / truth.norm(dim=1)
     return relative.mean() + 0.25 * (found - wanted).abs().mean()

@@ -18,7 +18,7 @@ ESTIMATORS: Final = {"analytical": "oracle", "invariant": "oracle", "autoencoder
 NEAR: Final = (0.8, 1.25)
 """Ratios p / n between which the smallest sample eigenvalues are too near 0 for the formula of the oracle."""
 UNEVEN: Final = 0.25
-"""Share of effective samples below which the user is warned. Normal samples have about a third or more."""
+"""Fraction of effective samples below which the user is warned. Gaussian samples have about a third or more."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -33,7 +33,7 @@ class Spectrum:
         samples: Number of samples.
         effective_samples: Number of equally far samples that would spread the variance as evenly as these do.
         dead: Number of features that are the same in all samples. Their eigenvalues are the last, and 0.
-        warnings: Sentences on why the estimates may be poor.
+        warnings: Reasons why the estimates may be poor.
     """
 
     eigenvalues: Values
@@ -59,8 +59,8 @@ def estimate(
         data: A matrix (samples, features), or blocks of its rows, such as :func:`activations` and :func:`gradients`.
         estimator: One of `ESTIMATORS`.
         centre: Subtract the samples' mean. Otherwise the mean is taken to be 0.
-        seed: Decides the training of the autoencoder.
-        memory_gb: Room for samples; those that take more are read several times.
+        seed: Seeds the training of the autoencoder.
+        memory_gb: Memory for caching samples; larger data are read several times.
 
     Raises:
         ValueError: the estimator is unknown, or the samples are too few, too many, or no finite numbers.
@@ -98,7 +98,7 @@ def cleaned(sample: Sample, estimator: str, seed: int = 0) -> Values:
 
 
 def levelled(values: Values, sample: Sample) -> Values:
-    """Return values along the sample's eigenvectors, with their mean in its null space, whose basis is arbitrary."""
+    """Average per-eigenvector values over the sample's null space, whose basis is arbitrary."""
     null = sample.eigenvalues == 0
     return np.where(null, values[null].mean(), values) if null.any() else values
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 _UNITS_LAST: Final = (nn.Linear, nn.RNNBase, nn.Embedding, nn.MultiheadAttention)
 _BLOCK: Final = 2**20
-"""Numbers in a block of gradients, unless one sample has more."""
+"""Elements in a block of gradients, unless one sample has more."""
 
 
 class Layer(NamedTuple):
@@ -42,7 +42,7 @@ class Layer(NamedTuple):
 
 @dataclass(frozen=True)
 class Rows:
-    """Blocks (samples, features) on the CPU, which are computed anew in each pass over the batches."""
+    """Blocks (samples, features) on the CPU, which are recomputed in each pass over the batches."""
 
     network: nn.Module
     batches: Iterable[Any]
@@ -60,7 +60,7 @@ class Rows:
         generators = [torch.default_generator, *(torch.cuda.default_generators[each] for each in devices)]
         blocks = self._all()
         for place in count():
-            # What the network or a loader draws is the same in each pass, and leaves the caller's draws alone.
+            # Seed each block, so that the model and the loader draw the same in each pass; keep the caller's RNG.
             with same_random_state(self.network):
                 for each in generators:
                     each.manual_seed(seed_for(0, "spectrum", 3, place))
@@ -198,9 +198,9 @@ def _beside(network: nn.Module, values: Any) -> Tensor:
 def _outputs(
     network: nn.Module, inputs: Any, modules: dict[str, nn.Module], take: Callable[[Tensor, int], Any]
 ) -> dict[str, list[Any]]:
-    """Return what `take` makes of the output and its axis of units, for each call of these modules.
+    """Return ``take(output, channel axis)`` for each call of these modules.
 
-    A call whose output has not the batch first gives None.
+    A call whose output is not batch-first gives None.
     """
     inputs = _beside(network, inputs)
     found: dict[str, list[Any]] = {}

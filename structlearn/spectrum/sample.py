@@ -55,10 +55,10 @@ def decompose(data: Data, *, centre: bool = True, vectors: bool = False, memory_
         data: The samples.
         centre: Subtract their mean. Otherwise the mean is taken to be 0.
         vectors: Compute the eigenvectors, too.
-        memory_gb: Room for samples. Beside it are a few vectors of all features, and the matrix that is decomposed.
+        memory_gb: Memory for caching samples, on top of a few feature vectors and the matrix that is decomposed.
 
     Raises:
-        ValueError: the samples are too few, too many, no finite numbers, or others when they are read again.
+        ValueError: the samples are too few, too many, not finite, or different when they are read again.
     """
     rows = _Rows(data, check_positive("memory_gb", memory_gb) * 1e9, centre=centre, vectors=vectors)
     n, p = rows.count - centre, int(rows.live.sum())
@@ -94,7 +94,7 @@ def check_size(p: int, samples: int, *, vectors: bool = False) -> None:
 
 
 class _Rows:
-    """Samples that have been read once, and are kept if they fit into `room` bytes."""
+    """Reads the samples once, and caches them if they fit into `room` bytes."""
 
     def __init__(self, data: Data, room: float, *, centre: bool, vectors: bool) -> None:
         whole = hasattr(data, "__array__")

@@ -5,7 +5,7 @@ above 0 and n degrees of freedom it is
 
     l / |1 - r / n + sum_j l / (l - l_j) / n|^2
 
-for p <= n and for p > n alike. Their arguments are those of :func:`checked`.
+for p <= n and for p > n alike. Their arguments are those of :func:`check_eigenvalues`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _BLOCK: Final = 256
 """Eigenvalues that are compared with all others at once."""
 _FAR: Final = 10.0
 _SERIES: Final = tuple(2 / ((2 * k + 1) * (2 * k + 3)) for k in range(8))
-"""Coefficients of t^-(2k + 1) in :func:`_hilbert`; beyond `_FAR` they give all digits."""
+"""Coefficients of t^-(2k + 1) in :func:`_hilbert_transform`; accurate to all digits beyond the threshold."""
 
 
 def analytical(eigenvalues: npt.ArrayLike, n: int) -> Values:
@@ -98,7 +98,7 @@ def _formula(
         values: The eigenvalues above 0.
         p: Number of features.
         n: Degrees of freedom.
-        places: Where the formula is taken, for each eigenvalue.
+        points: Where the formula is evaluated, for each eigenvalue.
         sums: The smoothed sum of 1 / (l - l_j), for each l.
         null: The smoothed sum of 1 / l_j.
     """

@@ -1,4 +1,4 @@
-"""Sample eigenvalues as all estimators take them."""
+"""Validation of sample eigenvalues, shared by all estimators."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from structlearn.checks import check_count
 Values = npt.NDArray[np.float64]
 
 FEWEST: Final = 12
-"""Least degrees of freedom: with fewer, the kernel of Ledoit and Wolf 2020 reaches below 0."""
+"""Minimum degrees of freedom: with fewer, the kernel of Ledoit and Wolf 2020 extends below 0."""
 
 
 class Checked(NamedTuple):
-    """Sample eigenvalues, and the sizes that an estimator goes by."""
+    """Validated sample eigenvalues, with the dimensions that estimators use."""
 
     values: Values
     rank: int

@@ -1,4 +1,13 @@
-"""Networks as sets of coupled units, and how to cut them."""
+"""Structured pruning of any model: find the channels that depend on each other, and remove them in place.
+
+A *unit* is a channel, a neuron or a recurrent cell. A *coupled set* (a dependency group) holds units that have entries
+in the same axes of the same tensors. A :class:`Plan` lists the units to keep, and a :class:`Cut` is that plan as tensor
+indices. :class:`Structure` ties these together:
+
+1. ``channel_tracing.py`` runs an example, and ``operator_rules/`` propagates channel labels through each operator.
+2. ``coupled_sets.py`` groups the labels into coupled sets.
+3. ``cut.py`` turns a plan into indices, which ``surgery.py`` applies to parameters, buffers and optimizer state.
+"""
 
 from structlearn.structure.copies import cut_copy
 from structlearn.structure.coupling import Coupled, Place

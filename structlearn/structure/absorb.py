@@ -1,4 +1,4 @@
-"""Constant outputs of removed units, added to the biases of the next layers before the cut."""
+"""Bias absorption: add the constant outputs of pruned units to the biases of the next layers, before the cut."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ TOLERANCE: Final = 1e-6
 
 @dataclass
 class Absorbed:
-    """The inputs of removed weights that were absorbed, and those that were lost.
+    """How many removed inputs were absorbed, and how many could not be.
 
     Attributes:
-        into: The number of inputs that each changed bias or running mean has absorbed.
-        lost: For each weight, the number of removed inputs that are not zero and could not be absorbed. They are not
-            constant, or the layer has neither a bias nor a BatchNorm behind it.
+        into: The number of inputs absorbed by each changed bias or running mean.
+        lost: For each weight, the number of removed nonzero inputs that could not be absorbed, because they are not
+            constant, or because the layer has no bias and is not followed by a BatchNorm.
     """
 
     into: dict[str, int] = field(default_factory=dict)
@@ -44,20 +44,20 @@ def absorb(structure: Structure, plan: Plan, example: Example) -> Absorbed:
     """Add the constant outputs of units that a plan removes to the biases of the next layers.
 
     A unit with zero incoming weights still has a constant output, which depends on its bias and activation. A unit
-    behind a dead switch has the activation's output for 0. Call this right before `structure.apply(plan)`: the
-    network's output then stays the same after the cut. This is exact for linear and recurrent layers, and for
+    after a dead switch has the activation's output for 0. Call this right before `structure.apply(plan)`: the
+    model's output then stays the same after the cut. This is exact for linear and recurrent layers, and for
     convolutions wherever their window lies within the map: at a padded border the padding's zeros differ from the
-    constant. For a convolution without bias, the running mean of the BatchNorm right behind it changes instead (in
+    constant. For a convolution without bias, the running mean of the BatchNorm right after it changes instead (in
     training BatchNorm uses the batch's own mean).
 
     Args:
-        structure: The network's structure.
+        structure: The model's structure.
         plan: The plan that will be applied.
-        example: A batch for the network, or a tuple or dict of its arguments, on its device. Inputs count as
+        example: A batch for the model, or a tuple or dict of its arguments, on its device. Inputs count as
             constant if they are constant in this batch, so it must be large enough.
 
     Raises:
-        ValueError: the plan does not fit the network as it is now.
+        ValueError: the plan does not fit the model as it is now.
     """
     structure.check(plan)
     modules = dict(structure.model.named_modules())
@@ -112,7 +112,7 @@ def _leaving(structure: Structure, plan: Plan) -> dict[str, Tensor]:
 
 @dataclass
 class _Seen:
-    """The range of each input of a layer, [inputs], and the BatchNorm that gets its output, by the layer's name."""
+    """By layer name: the range of each of its inputs, [inputs], and the BatchNorm that receives its output."""
 
     low: dict[str, Tensor] = field(default_factory=dict)
     high: dict[str, Tensor] = field(default_factory=dict)
@@ -120,7 +120,7 @@ class _Seen:
     _answers: list[tuple[str, Tensor]] = field(default_factory=list)
 
     def look(self, name: str, layer: nn.Module, inputs: tuple[Any, ...], named: dict[str, Any], output: Any) -> None:
-        """Record the inputs and the output of a layer after its call."""
+        """Record the input range and the output of a layer (a forward hook)."""
         axis = -1 - len(layer.kernel_size) if isinstance(layer, CONVOLUTIONS) else -1  # with or without a batch
         flat = _given(inputs, named).movedim(axis, -1).flatten(0, -2)
         low, high = flat.amin(0), flat.amax(0)
@@ -129,19 +129,19 @@ class _Seen:
         self._answers.append((name, output))
 
     def meet(self, norm: str, _layer: nn.Module, inputs: tuple[Any, ...], named: dict[str, Any]) -> None:
-        """Record the layers whose output a BatchNorm gets, before its call."""
+        """Record which layers' output this BatchNorm receives (a forward pre-hook)."""
         given = _given(inputs, named)
         self.norms.update({name: norm for name, answer in self._answers if answer is given})
 
 
 def _given(inputs: tuple[Any, ...], named: dict[str, Any]) -> Tensor:
-    """Return the input of one of torch's layers, given by position or by name."""
+    """Return the input of a torch layer, whether passed by position or by keyword."""
     given: Tensor = inputs[0] if inputs else named["input"]
     return given
 
 
 def _observe(model: nn.Module, layers: dict[str, nn.Module], example: Example) -> _Seen:
-    """Run the network on the example, in evaluation mode, and return what its layers got."""
+    """Run the model on the example in evaluation mode, and return the input ranges of `layers`."""
     seen, arguments = _Seen(), arguments_of(model, example)
     with ExitStack() as stack:
         for name, layer in layers.items():
@@ -167,9 +167,9 @@ def _bias(layer: nn.Module) -> str:
 
 
 def _contribution(layer: nn.Module, given: Tensor, *, switched: bool) -> Tensor:
-    """Return a layer's output for constant inputs, minus that for zeros, away from borders: [outputs].
+    """Return a layer's output for constant inputs minus its output for zeros, away from borders: [outputs].
 
-    The layer itself is called, so a scaling in it counts. With `switched` its hooks are called, too.
+    The layer itself is called, so any scaling inside it is included. With `switched`, its hooks run too.
     """
     if isinstance(layer, nn.RNNBase):
         weight = layer.weight_ih_l0

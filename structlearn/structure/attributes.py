@@ -1,4 +1,4 @@
-"""Size attributes of layers, corrected after a cut."""
+"""Update the size attributes of layers (`out_features`, `groups`, ...) after their tensors were pruned."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def resize(model: nn.Module, cut: Cut) -> None:
-    """Correct the attributes of all layers whose tensors a cut has changed."""
+    """Update the size attributes of all layers whose tensors a cut has changed."""
     modules = dict(model.named_modules())
     for name in dict.fromkeys(name.rpartition(".")[0] for name in cut.names):
         set_sizes(modules[name], depthwise=f"{name}.weight" in cut.along)
@@ -51,7 +51,7 @@ def set_sizes(module: nn.Module, *, depthwise: bool) -> None:
 
 
 def _mask_again(module: nn.Module) -> None:
-    """Compute weights again that torch.nn.utils.prune masks: each forward pass makes such a weight as a product."""
+    """Recompute weights masked by `torch.nn.utils.prune`, which caches the product of weight and mask."""
     for key, original in module.named_parameters(recurse=False):
         name = key.removesuffix("_orig")
         if name != key and hasattr(module, f"{name}_mask"):

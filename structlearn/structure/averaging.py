@@ -1,10 +1,10 @@
-"""The rule for a model's tensors in every average of models, over steps (EMA, SWA) or over ranks.
+"""Which tensors of a model are averaged, and how. These rules hold for averages over steps (EMA, SWA) and over ranks.
 
 - Parameters and persistent buffers with floating-point or complex values are averaged, in float32 or wider.
-- A tensor that is the same in all averaged models is a constant (a mask, a table, a frozen weight) and keeps its bits.
-  Arithmetic would not keep them: it rounds, ``-inf - -inf`` is NaN, and ``finfo.min + finfo.min`` overflows.
-- The vectors of spectral norm are computed from the averaged weights (:mod:`structlearn.structure.spectral_norm`).
-- All other buffers (integer, bool, 8-bit, sparse, non-persistent) keep the model's own values.
+- A tensor that is equal in all averaged models is a constant (a mask, a table, a frozen weight) and stays
+  bit-identical. Arithmetic would change it: it rounds, ``-inf - -inf`` is NaN, and ``finfo.min + finfo.min`` overflows.
+- Spectral norm's vectors are refitted to the averaged weights (:mod:`structlearn.torch_utils.spectral_norm`).
+- All other buffers (integer, bool, 8-bit, sparse, non-persistent) keep the model's values.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def is_averaged(tensor: Tensor) -> bool:
 
 
 def averaged_buffers(model: nn.Module) -> dict[str, Tensor]:
-    """Return the buffers that are averaged, by name. One that several modules share is there under each name."""
+    """Return the buffers that are averaged, by name. A shared buffer appears under each of its names."""
     return {
         f"{prefix}.{name}".strip("."): buffer
         for prefix, module in model.named_modules()
@@ -54,15 +54,15 @@ def real_view(tensor: Tensor) -> Tensor:
 
 
 def is_constant(own: Tensor, other: Tensor) -> Tensor:
-    """Return whether `other` is `own` in its dtype, apart from entries that are not finite: a bool on the device."""
+    """Return whether `other` equals `own` in `other`'s dtype, ignoring non-finite entries, as a bool on the device."""
     return ((other == own.to(other)) | ~other.isfinite()).all().to(own.device)
 
 
 @contextmanager
 def keeping_constants(tensors: Sequence[Tensor], others: Sequence[Tensor]) -> Iterator[None]:
-    """Undo on exit what mixing with `others` has done to constants, and to entries that it has made infinite or NaN.
+    """On exit, restore constant tensors, and any entries that mixing with `others` has made infinite or NaN.
 
-    Nothing waits for a device.
+    Does not synchronize with the device.
 
     Args:
         tensors: Buffers and frozen parameters that are changed in place inside the context.
@@ -76,7 +76,7 @@ def keeping_constants(tensors: Sequence[Tensor], others: Sequence[Tensor]) -> It
 
 @torch.no_grad()
 def load_average(model: nn.Module, averages: Mapping[str, Tensor]) -> None:
-    """Load averages over steps, by name, into the model whose steps they were, or into a copy of it."""
+    """Load averages over steps, by tensor name, into the model that they came from or into a copy of it."""
     tensors = averaged_tensors(model)
     norms = [(norm, [each.clone() for each in norm.vectors]) for norm in spectral_norms(model)]
     for name, average in averages.items():

@@ -1,4 +1,4 @@
-"""Copies of a network that follow its cuts: running averages, teachers, target networks."""
+"""Apply a model's cuts to its copies: running averages, teachers, target networks."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ T = TypeVar("T")
 def deep_copy(holder: T, model: nn.Module) -> T:
     """Return a deep copy of a model, or of an object that holds it.
 
-    torch refuses to copy a weight that a hook has computed (``nn.utils.spectral_norm``, ``nn.utils.prune``): it is
-    detached.
+    `deepcopy` refuses non-leaf weights computed by a hook (``nn.utils.spectral_norm``, ``nn.utils.prune``), so these
+    are detached.
     """
     tensors = (each for module in model.modules() for each in vars(module).values() if isinstance(each, torch.Tensor))
     return deepcopy(holder, {id(each): each.detach().clone() for each in tensors if not each.is_leaf})
@@ -32,7 +32,7 @@ def deep_copy(holder: T, model: nn.Module) -> T:
 
 @torch.no_grad()
 def cut_copy(copy: nn.Module, cut: Cut, shifts: Mapping[str, Tensor] | None = None) -> None:
-    """Cut a copy of a network in place, as the network was cut. The units that stay keep the copy's own values.
+    """Prune a copy of a model in place, as the model was pruned. The remaining units keep the copy's values.
 
     Call it once after each cut::
 
@@ -41,10 +41,10 @@ def cut_copy(copy: nn.Module, cut: Cut, shifts: Mapping[str, Tensor] | None = No
     Args:
         copy: The copy, or a module that holds it, such as torch's AveragedModel; on any device.
         cut: The result of `Structure.apply` or `Pruner.cut`.
-        shifts: Values that were added to the network's biases before the cut, by the bias's name.
+        shifts: Values that were added to the model's biases before the cut, by bias name.
 
     Raises:
-        ValueError: it is no copy of the network as that was before the cut. Then nothing has changed.
+        ValueError: `copy` does not match the model as it was before the cut. Nothing is changed.
     """
     inner = copy_in(copy, {name: parameter for parameter, name in cut.name_of.items()})
     tensors = _tensors(inner)
@@ -65,7 +65,7 @@ def cut_copy(copy: nn.Module, cut: Cut, shifts: Mapping[str, Tensor] | None = No
 
 
 def copy_in(holder: nn.Module, parameters: Mapping[str, nn.Parameter]) -> nn.Module:
-    """Return the module in `holder` that is a copy of the network with these parameters. Raises ValueError."""
+    """Return the module in `holder` that is a copy of the model with these parameters. Raises ValueError."""
     for module in holder.modules():
         own = dict(module.named_parameters())
         if own.keys() == parameters.keys() and not any(own[name] is each for name, each in parameters.items()):

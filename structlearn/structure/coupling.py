@@ -1,4 +1,4 @@
-"""Coupled sets: the units of a network, and all places of each unit."""
+"""Coupled sets (dependency groups): which entries of which tensors must be pruned together."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ if TYPE_CHECKING:
 
 @dataclass
 class Place:
-    """An axis of a parameter or buffer that has entries of a set's units.
+    """An axis of a parameter or buffer in which the units of a coupled set have entries.
 
     Attributes:
-        tensor: The tensor's name in the network.
-        axis: Which axis.
-        role: "out": the units are computed here (the rows of a weight, a bias). "in": they are used here (the columns
-            of the next weight); with these entries zero, a unit does nothing. "along": the tensor acts on the units on
-            their way (a normalisation's scale and running mean, a switch, a depthwise filter).
-        units: [length of the axis], int64: the number of the unit that each entry belongs to; -1 if it is not in this
-            set.
+        tensor: The tensor's name in the model.
+        axis: The axis.
+        role: "out": the tensor produces the units (the rows of a weight, a bias). "in": it consumes them (the columns
+            of the next weight); a unit has no effect if these entries are zero. "along": it acts on each unit in
+            between (a normalization's scale and running mean, a switch, a depthwise filter).
+        units: [length of the axis], int64: the index of the unit that each entry belongs to, or -1 if the entry is not
+            in this set.
     """
 
     tensor: str
@@ -38,12 +38,12 @@ class Place:
 
 @dataclass
 class Coupled:
-    """Similar units: each has entries in the same axes of the same tensors, and is cut from all of them at once.
+    """A dependency group: units with entries in the same axes of the same tensors, pruned from all of them at once.
 
     Attributes:
-        name: The first layer that computes them.
+        name: The first layer that produces the units.
         size: The number of units.
-        places: The places of the units, in the order of the forward pass.
+        places: The tensor axes that hold the units, in the order of the forward pass.
     """
 
     name: str
@@ -53,7 +53,7 @@ class Coupled:
 
 @dataclass
 class Axis:
-    """One axis of one tensor, and the units of its entries, numbered across all sets; -1: never cut."""
+    """One axis of one tensor, with the unit of each entry. Units are numbered across all sets; -1 is never pruned."""
 
     tensor: str
     axis: int
@@ -62,17 +62,17 @@ class Axis:
 
 
 def resolve(traced: Traced) -> tuple[list[Axis], dict[str, range]]:
-    """Number the units, and return all axes that may be cut, in the order of the forward pass, and each set's units.
+    """Number the units. Return all prunable axes in the order of the forward pass, and the unit range of each set.
 
-    Units are in one set if they have equally many entries in the same axes. This is enough to permute them within the
-    set, or to cut any of them.
+    Units belong to one set if they have the same number of entries in the same axes. That is enough to permute them
+    within the set, or to prune any of them.
     """
     order = {key: place for place, key in enumerate(traced.roles)}
     keys = [(name, axis) for name, axes in traced.labels.items() for axis in axes]
     keys.sort(key=lambda key: order.get(key, len(order)))
     if not keys:
         return [], {}
-    seen: dict[bytes, int] = {}  # a layer's weight, bias and normalisation have equal classes, and share one array
+    seen: dict[bytes, int] = {}  # a layer's weight, bias and normalization have equal classes, and share one array
     kinds = [seen.setdefault(traced.same.find(traced.labels[name][axis]).tobytes(), len(seen)) for name, axis in keys]
     roots = [np.frombuffer(each, np.int64) for each in seen]
     lengths = [len(each) for each in roots]
@@ -102,7 +102,7 @@ def resolve(traced: Traced) -> tuple[list[Axis], dict[str, range]]:
 
 
 def _named(axes: list[Axis], members: Labels) -> dict[str, range]:
-    """Return each set's units, by the name of the first layer that computes one of them."""
+    """Return the unit range of each set, named after the first layer that produces one of its units."""
     starts = np.flatnonzero(np.diff(members, prepend=-1)) if len(members) else np.array([], np.int64)
     ends = [*starts[1:], len(members)][: len(starts)]
     maker = [""] * len(starts)
@@ -120,7 +120,7 @@ def _named(axes: list[Axis], members: Labels) -> dict[str, range]:
 
 
 def coupled(axes: list[Axis], sets: dict[str, range], device: torch.device) -> dict[str, Coupled]:
-    """Return the sets with their places, for callers. Places with equal units share the tensor."""
+    """Build the public :class:`Coupled` objects. Places with equal units share one index tensor."""
     found = {name: Coupled(name, len(numbers)) for name, numbers in sets.items()}
     names = list(sets)
     starts = np.array([numbers.start for numbers in sets.values()])
@@ -137,14 +137,14 @@ def coupled(axes: list[Axis], sets: dict[str, range], device: torch.device) -> d
 
 
 def _inside(units: Labels, numbers: range) -> Tensor:
-    """Return units numbered from the first unit of a set; those of other sets are -1."""
+    """Renumber units from the start of a set; units of other sets become -1."""
     own = units - numbers.start
     own[(own < 0) | (own >= len(numbers))] = -1
     return torch.from_numpy(own)
 
 
 def _sets_of(units: Labels, starts: Labels) -> Labels:
-    """Return the numbers of the sets that have entries in an axis, in order."""
+    """Return the sorted indices of the sets that have entries in an axis."""
     present = np.zeros(len(starts) + 1, bool)
     present[np.searchsorted(starts, units[units >= 0], side="right") - 1] = True
     return np.flatnonzero(present)

@@ -1,4 +1,4 @@
-"""A plan as indices, for every tensor that it changes."""
+"""A pruning plan translated into indices for every tensor that it changes."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ if TYPE_CHECKING:
 
 
 class Cut:
-    """The effect of a plan on tensors: which entries of which axes stay, and where they go.
+    """A plan as tensor indices: which entries of which axes are kept, and in which order.
 
     Args:
         plan: The plan.
-        version: Number of cuts so far, this one included.
-        axes: All axes that may be cut, as before the cut.
-        sets: Each set's units, as before the cut.
-        parameters: The network's parameters by name.
+        version: Number of cuts so far, including this one.
+        axes: All prunable axes, before the cut.
+        sets: The unit range of each set, before the cut.
+        parameters: The model's parameters by name.
     """
 
     def __init__(
@@ -39,19 +39,18 @@ class Cut:
         self.name_of = {parameter: name for name, parameter in parameters.items()}
         """The name of each parameter."""
         self.factors: dict[str, Tensor] = {}
-        """Factors that tensors were multiplied with after the cut, if a pruner has changed their scale (ScaLa's
-        sigmas)."""
+        """Factors applied to tensors after the cut, if a pruner has rescaled them (ScaLa's sigmas)."""
         self.lengths = {(each.tensor, each.axis): len(each.units) for each in axes}
-        """The length before the cut of each axis that may be cut, by the tensor's name and the axis."""
+        """The length of each prunable axis before the cut, by (tensor name, axis)."""
         self.along = {each.tensor for each in axes if each.axis == 0 and each.role == "along"}
-        """Names of tensors whose first axis acts on units on their way, such as depthwise filters."""
+        """Names of tensors whose first axis has the role "along", such as depthwise filters."""
         count = max((numbers.stop for numbers in sets.values()), default=0)
-        source = np.arange(count)  # for each old place: the unit that is there now, or -1 if the place is gone
+        source = np.arange(count)  # for each old position: the unit now there, or -1 if the position is gone
         for name, units in plan.keep.items():
             start = sets[name].start
             source[start : start + len(units)] = start + np.array(units)
             source[start + len(units) : sets[name].stop] = -1
-        number = np.cumsum(source >= 0) - 1  # the new number of each place that stays
+        number = np.cumsum(source >= 0) - 1  # the new index of each remaining position
         self._index: dict[str, dict[int, Tensor]] = {}
         self._moved: dict[torch.device, dict[int, Tensor]] = {}
         self.units: list[Labels] = []
@@ -72,10 +71,10 @@ class Cut:
         return list(self._index)
 
     def select(self, name: str, value: Tensor) -> Tensor:
-        """Cut `value`, which has the old shape of tensor `name`, as that tensor was cut: momentum, a mask, a centre.
+        """Prune `value` like the tensor `name`, whose old shape it has: momentum, a mask, a center variable.
 
-        `value` may broadcast to that shape: its axes of length one stay so. The result is a new tensor in the same
-        memory format, or `value` itself if nothing changes.
+        `value` may also broadcast to that shape; its axes of length one are left alone. The result is a new tensor in
+        the same memory format, or `value` itself if nothing changes.
         """
         last = {4: torch.channels_last, 5: torch.channels_last_3d}.get(value.dim(), torch.contiguous_format)
         keeps = not value.is_contiguous() and value.is_contiguous(memory_format=last)
@@ -85,10 +84,10 @@ class Cut:
         return value.contiguous(memory_format=last) if keeps and indices else value
 
     def carry(self, name: str, value: Tensor) -> Tensor:
-        """Cut and scale `value`, an older version of tensor `name` itself: a message, an average, a centre.
+        """Prune and rescale `value`, an older version of the tensor `name`: a message, an average, a center variable.
 
-        It is cut by :meth:`select`, and then has the scale that the tensor has now. (Momentum and the like are not in
-        that scale.)
+        This is :meth:`select`, followed by any rescaling that the tensor itself got after the cut. Use :meth:`select`
+        for momentum and the like, which are not on the tensor's scale.
         """
         selected = self.select(name, value)
         factor = self.factors.get(name)
@@ -104,10 +103,10 @@ class Cut:
 
 
 def _gathered(units: Labels, source: Labels, number: Labels) -> tuple[Tensor | None, Labels]:
-    """Return the index of entries that stay on an axis, in order, and their units; no index if nothing changes.
+    """Return the index of the entries kept on an axis, and their new units. The index is None if nothing changes.
 
-    A unit may have several entries (a flattened channel; both halves behind MaxMin). Each entry moves to the position
-    of the same entry of the unit that it replaces.
+    A unit may have several entries (a flattened channel; both halves after MaxMin). Each entry moves to the position of
+    the corresponding entry of the unit that it replaces.
     """
     inside = units >= 0
     coming = np.where(inside, source[units], -1)

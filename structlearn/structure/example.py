@@ -1,4 +1,4 @@
-"""The example of a network's input, as the arguments of a call: by position or by name."""
+"""Turn an example input (a tensor, tuple, list or dict) into the arguments of a model call."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from torch.utils._pytree import tree_map_only
 from structlearn.structure.trial import copied
 
 Example: TypeAlias = Tensor | tuple[Any, ...] | list[Any] | Mapping[str, Any]
-"""A batch, a tuple or list of arguments, or a dict of arguments by name."""
+"""A batch, a tuple or list of positional arguments, or a dict of keyword arguments."""
 
 
 class Named(dict[str, Any]):
-    """Arguments by name, as the last entry of a tuple of arguments."""
+    """Keyword arguments, stored as the last entry of a tuple of arguments."""
 
 
 def arguments_of(model: nn.Module, example: Example) -> tuple[Any, ...]:
-    """Return an example as arguments for :func:`call`.
+    """Return an example as arguments for :func:`call_with_arguments`.
 
-    A list or dict is one argument if the network takes it so, as in `forward(self, batch)`. Otherwise its entries are
-    the arguments. Where the signature allows both, a copy of the network is tried.
+    A list or dict is passed as one argument if the model takes it that way, as in `forward(self, batch)`. Otherwise it
+    is unpacked. If the signature allows both, a call on a copy of the model decides.
     """
     if isinstance(example, tuple):
         return example
@@ -36,14 +36,14 @@ def arguments_of(model: nn.Module, example: Example) -> tuple[Any, ...]:
 
 
 def call(function: Any, arguments: tuple[Any, ...]) -> Any:
-    """Call a network or function with the result of :func:`arguments_of`."""
+    """Call a model or function with the result of :func:`example_arguments`."""
     if arguments and isinstance(arguments[-1], Named):
         return function(*arguments[:-1], **arguments[-1])
     return function(*arguments)
 
 
 def moved(arguments: tuple[Any, ...], device: Any) -> tuple[Any, ...]:
-    """Return the arguments with their tensors on a device, including those in lists and dicts."""
+    """Move all tensors among the arguments to a device, including those in lists and dicts."""
 
     def move(value: Any) -> Any:
         return tree_map_only(Tensor, lambda tensor: tensor.to(device), value)

@@ -1,4 +1,4 @@
-"""The single numbers that a forward pass multiplies and divides by, such as the root of a layer's width."""
+"""Record and replay the scalars that a forward pass multiplies or divides by, such as the root of a layer's width."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ _SCALING: Final = frozenset({"aten.mul", "aten.mul_", "aten.div", "aten.div_"})
 
 
 class Factors(TorchDispatchMode):
-    """Records the factors and divisors of a forward pass, or replaces them by those of an earlier pass.
+    """A dispatch mode that records scalar factors and divisors, or replaces them by those of an earlier pass.
 
     Args:
-        earlier: The record of the earlier pass; None: nothing is replaced.
+        earlier: The mode that recorded the earlier pass. If None, nothing is replaced.
     """
 
     def __init__(self, earlier: Factors | None = None) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.seen: list[dict[int, Any]] = []
-        """For each product or quotient, its single numbers by their position."""
+        """For each multiplication or division, its scalar arguments by position."""
         self._earlier = iter(earlier.seen if earlier else ())
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:

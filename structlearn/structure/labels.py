@@ -1,4 +1,4 @@
-"""Labels for the entries of axes, and the classes of labels that stand for one unit."""
+"""Integer labels for the entries of tensor axes, and a union-find that merges the labels of one unit."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ Labels = np.ndarray[Any, np.dtype[np.int64]]
 """One number for each entry of an axis."""
 
 FREE: Final = 256
-"""Labels below this one stand for entries that are never cut, one label for each reason. Labels united with one of them
-are never cut either."""
+"""Labels below this value mark entries that are never pruned, with one label for each reason. Any label united with one
+of them is never pruned either.
+"""
 
 
 class Same:
@@ -35,9 +36,9 @@ class Same:
         return np.arange(start, self._count)
 
     def unite(self, one: Labels, other: Labels) -> None:
-        """Unite each label in `one` with its partner in `other`; a single label is the partner of all.
+        """Unite the labels of `one` and `other` pairwise, with broadcasting.
 
-        Two labels that are never cut keep their own reasons.
+        Two fixed labels (below `FIRST_FREE_LABEL`) are not merged, so each keeps its reason.
         """
         left, right = one, other
         while True:
@@ -59,5 +60,5 @@ class Same:
 
 
 def _equal(one: Labels, other: Labels) -> bool:
-    """Whether two arrays of one shape are equal; for a few hundred labels this is quicker than numpy's comparison."""
+    """Return whether two arrays of one shape are equal. For a few hundred labels this beats numpy's comparison."""
     return one.tobytes() == other.tobytes()

@@ -1,4 +1,4 @@
-"""Rules for the operators of layers: products, convolutions, embeddings, attention, normalisation."""
+"""Rules for the operators of layers: matrix products, convolutions, embeddings, attention, normalization."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def contract(tracker: Tracker, one: tuple[Axes, int], other: tuple[Axes, int], what: str) -> None:
-    """Unite two axes that are multiplied and summed over: the channels of one go into the weights of the other."""
+    """Unite the two axes that a product sums over, typically an input's channels and a weight's columns."""
     labels = tracker.meet([one, other], "it is multiplied with the input")
     if one[0].data and other[0].data:
         tracker.tie([labels], f"{what} multiplies them with each other")
@@ -99,7 +99,7 @@ def _depthwise(tracker: Tracker, given: Axes, weight: Axes, many: int, *, transp
 
 
 def _grouped(tracker: Tracker, given: Axes, weight: Axes, groups: int, *, transposed: bool) -> Labels | None:
-    """Keep all groups; each loses the same of its channels."""
+    """Label a grouped convolution. All groups are kept, and each loses the same channel positions."""
     came, whole, part = given.labels[1], weight.labels[0], weight.labels[1]
     for axis, each in enumerate(weight.labels[:2]):
         tracker.mark(each, "in" if axis == (not transposed) else "out")
@@ -137,7 +137,7 @@ def _attention(tracker: Tracker, call: Call) -> list[Axes]:
     return [answer, *[Axes([None] * result.dim(), data=True) for result in call.results[1:]]]
 
 
-# --- normalisation -----------------------------------------------------------------------------------------
+# --- normalization -----------------------------------------------------------------------------------------
 
 
 @handles(
@@ -157,9 +157,9 @@ def _batch_norm(tracker: Tracker, call: Call) -> list[Axes]:
 
 @handles("native_layer_norm", "native_group_norm", "_fused_rms_norm", "rms_norm")
 def _norm(tracker: Tracker, call: Call) -> list[Axes]:
-    """Never cut channels that are normalised together: their statistics depend on their number.
+    """Fix channels that are normalized together, since their statistics depend on how many there are.
 
-    A channel that is normalised by itself can be cut.
+    A channel that is normalized on its own can be pruned.
     """
     given = tracker.get(call.args[0])
     if "group" in call.name and call.args[6] == call.args[4]:

@@ -1,4 +1,4 @@
-"""Results of common operators on the meta device, where torch takes longer for each than its rule does."""
+"""Fast output shapes for common operators on the meta device, where torch's own kernels dominate the tracing time."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _NORM: Final = frozenset({"aten.native_batch_norm", "aten.cudnn_batch_norm"})
 
 
 class Results:
-    """Calls the operators of one forward pass. On the meta device, torch checks equal convolutions only once."""
+    """Runs the operators of one forward pass. On the meta device, identical convolutions are evaluated only once."""
 
     def __init__(self) -> None:
         self._convolved: dict[tuple[Any, ...], Tensor] = {}
@@ -43,17 +43,17 @@ def _in_short(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
 
 
 def _alike(one: Any, other: Any) -> bool:
-    """Whether two values are tensors that differ only in their numbers."""
+    """Return whether two values are tensors with the same shape, strides, dtype and device."""
     return isinstance(one, Tensor) and _described(one) == _described(other)
 
 
 def _described(value: Any) -> Any:
-    """Return an argument in a form that can be compared and hashed; of a tensor, all but its numbers."""
+    """Return an argument in hashable form. A tensor is reduced to its metadata."""
     if isinstance(value, Tensor):
         return value.shape, value.stride(), value.dtype, value.device
     return tuple(value) if isinstance(value, list) else value
 
 
 def _empty(shape: tuple[int, ...], like: Tensor) -> Tensor:
-    """Return a new tensor; on the meta device `empty_like` and `new_empty` are written in Python, and this is not."""
+    """Return an empty tensor without `empty_like` or `new_empty`, which are slow Python code on the meta device."""
     return torch.empty(shape, dtype=like.dtype, device=like.device)

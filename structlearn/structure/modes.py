@@ -1,7 +1,7 @@
-"""Training and evaluation modes, switched so that modules that the user has put in `eval()` stay there.
+"""Switch between training and evaluation mode without unfreezing modules that the user has put in `eval()`.
 
-Modes are set through `train()`, which a model may override to do more than set a flag. Its result is never used: such
-an override often returns None.
+Modes are set through `train()`, which a model may override to do more than set a flag. Its return value is never used,
+because such an override often returns None.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ if TYPE_CHECKING:
 def eval_modules(model: nn.Module) -> list[str]:
     """Return the names of the modules that stay in evaluation mode while a model trains.
 
-    These are the submodules in evaluation mode, except where that mode comes from loading: in a model that is wholly
-    in it, and in a part whose class has `from_pretrained`, which returns it so. There, only the modules stay whose
-    parameters are all frozen, while others are trained.
+    These are the submodules that are now in evaluation mode, unless that mode is a side effect of loading. It counts as
+    one if the whole model is in evaluation mode, and within a module whose class has `from_pretrained`, which returns
+    modules in that mode. In those cases only fully frozen modules are listed, provided that other parameters are
+    trained.
     """
     kept: set[nn.Module] = set()
 
@@ -57,12 +58,12 @@ def set_train_mode(model: nn.Module, keep_eval: Collection[str]) -> None:
 
 
 def modes_of(model: nn.Module) -> dict[nn.Module, bool]:
-    """Return whether each module is in training mode, containers before their layers."""
+    """Return the `training` flag of each module, parents before children."""
     return {module: module.training for module in model.modules()}
 
 
 def restore_modes(modes: Mapping[nn.Module, bool]) -> None:
-    """Put each module in its mode, given as by :func:`modes_of`."""
+    """Put each module in its mode, given in the form that :func:`module_modes` returns."""
     for module, training in modes.items():
         if module.training != training:
             module.train(training)
@@ -72,7 +73,7 @@ def restore_modes(modes: Mapping[nn.Module, bool]) -> None:
 
 @contextmanager
 def evaluating(model: nn.Module) -> Iterator[None]:
-    """Put a network in evaluation mode, so that no statistics change, and restore each module's mode afterwards."""
+    """Put a model in evaluation mode, so that no statistics change, and restore each module's mode afterwards."""
     modes = modes_of(model)
     model.eval()
     try:

@@ -1,7 +1,7 @@
-"""Rules for torch's operators: which axes of their results are which axes of their arguments.
+"""Find the rule for an operator. A rule says which axes of the results correspond to which axes of the arguments.
 
-The rules are for ATen's operators, from which all of torch's layers and functions are made, so there are few. The
-arguments of an operator without a rule are never cut.
+Rules are written for ATen operators, which all of torch's layers and functions decompose into, so few are needed. The
+arguments of an operator without a rule are never pruned.
 """
 
 from __future__ import annotations
@@ -21,6 +21,6 @@ __all__ = ["layers", "rule_of", "shapes"]
 
 
 def rule_of(op: Any) -> Rule:
-    """Return an operator's own rule, the common one for operators that work entry by entry, or `unknown`."""
+    """Return an operator's registered rule, else `pointwise_rule` if torch tags it so, else `unknown_op_rule`."""
     own = RULES.get(str(op.overloadpacket))
     return own or (pointwise if torch.Tag.pointwise in op.tags else unknown)

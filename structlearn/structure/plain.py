@@ -1,4 +1,4 @@
-"""Rules for operators that work entry by entry or leave channels where they are, and for unknown operators."""
+"""Rules for operators that leave channels in place (pointwise, pooling, padding, softmax), and for unknown ones."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def unknown(tracker: Tracker, call: Call) -> list[Axes]:
 
 @handles("hardswish", "hardswish_", "_prelu_kernel", "log_sigmoid_forward", "rrelu_with_noise")  # torch tags the others
 def pointwise(tracker: Tracker, call: Call) -> list[Axes]:
-    """Handle operators that work entry by entry, with broadcasting: a channel is the same in all arguments.
+    """Handle pointwise operators with broadcasting, which couple the same channel of all arguments.
 
     Examples are a residual sum, a scale and an activation.
     """
@@ -46,7 +46,7 @@ def pointwise(tracker: Tracker, call: Call) -> list[Axes]:
 
 
 def same_axes(tracker: Tracker, call: Call) -> list[Axes]:
-    """Keep axes in place; axes whose length changes (height and width) have no labels, or are never cut."""
+    """Keep axes in place. An axis whose length changes (height, width) has no labels, or is never pruned."""
     axes = tracker.get(call.args[0])
     answers = []
     for result in call.results:
@@ -62,9 +62,9 @@ def same_axes(tracker: Tracker, call: Call) -> list[Axes]:
 
 
 def in_space(tracker: Tracker, call: Call) -> list[Axes]:
-    """Handle operators that mix neighbours along the last axes, which are positions and never units.
+    """Handle operators that mix neighbors along the last axes, which are spatial positions and never units.
 
-    The operator's name has the number of these axes.
+    The number of these axes is read from the operator's name.
     """
     axes = tracker.get(call.args[0])
     dimensions = next(int(each) for each in "123" if f"{each}d" in call.name)
@@ -103,7 +103,7 @@ def _along_one(tracker: Tracker, call: Call) -> list[Axes]:
 
 @handles("copy_")
 def _copy(tracker: Tracker, call: Call) -> list[Axes]:
-    """Handle a copy into a tensor: its old entries have the same units, as part of another tensor or a buffer."""
+    """Handle `copy_`: source and destination have the same units, as the destination may be a view or a buffer."""
     return pointwise(tracker, call.of(*call.args[:2]))
 
 
@@ -112,5 +112,5 @@ def _copy(tracker: Tracker, call: Call) -> list[Axes]:
     "scalar_tensor", "empty_strided", "new_empty_strided", "eye", "linspace", "fill_", "zero_",
 )  # fmt: skip
 def _made(_: Tracker, call: Call) -> list[Axes]:
-    """Handle new constants: they can have any length."""
+    """Handle factory functions: the new constant can have any length."""
     return [Axes([None] * result.dim(), data=False) for result in call.results]

@@ -1,4 +1,4 @@
-"""A plan of cuts, as plain data."""
+"""A pruning plan: the units to keep, as plain data."""
 
 from __future__ import annotations
 
@@ -14,17 +14,16 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Plan:
-    """The units of each coupled set that stay, and their order.
+    """The units to keep in each coupled set, in their new order.
 
-    Ranks that must cut a network alike compare digests. A checkpoint holds a plan, which rebuilds the network's shape
-    from its first shape.
+    Ranks compare the digests of their plans to check that they prune alike. A checkpoint stores a plan, from which the
+    pruned shape is rebuilt out of the original model.
 
     Attributes:
-        keep: For each set that changes, by its name: the units that stay, in their new order. Sets that are not named
-            stay as they are.
+        keep: By set name, the indices of the units to keep, in their new order. Sets that are not named are unchanged.
 
     Raises:
-        ValueError: units are not whole numbers.
+        ValueError: an index is not an integer.
     """
 
     keep: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
@@ -37,12 +36,12 @@ class Plan:
 
     @property
     def digest(self) -> str:
-        """16 hexadecimal digits that differ if plans differ."""
+        """A hash of the plan, as 16 hexadecimal digits."""
         text = json.dumps({name: list(units) for name, units in sorted(self.keep.items())}, separators=(",", ":"))
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 
     def then(self, later: Plan) -> Plan:
-        """Return one plan that has the effect of this plan and then a later one."""
+        """Compose two plans: return one with the effect of this plan followed by `later`."""
         keep = dict(self.keep)
         for name, units in later.keep.items():
             before = keep.get(name)
@@ -64,7 +63,7 @@ class Plan:
 
 
 def _whole(name: str, units: Iterable[Any]) -> tuple[int, ...]:
-    """Return the units as int; raise ValueError unless they are whole numbers (numpy's are allowed)."""
+    """Return the units as a tuple of int. Raise ValueError unless they are Python or numpy integers."""
     if isinstance(units, tuple) and {int}.issuperset(map(type, units)):
         return units
     text = isinstance(units, str | bytes)
@@ -75,7 +74,11 @@ def _whole(name: str, units: Iterable[Any]) -> tuple[int, ...]:
 
 
 def further(done: Plan, wanted: Plan) -> Plan:
-    """Return the cut that leads from one plan to another. Raise ValueError if units are gone that are wanted."""
+    """Return the plan that turns a model pruned by `done` into one pruned by `wanted`.
+
+    Raises:
+        ValueError: `wanted` keeps units that `done` has removed.
+    """
     keep = {}
     for name in {**done.keep, **wanted.keep}:
         have, want = done.keep.get(name), wanted.keep.get(name)

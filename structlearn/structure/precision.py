@@ -1,4 +1,4 @@
-"""Temporary changes of torch's backend switches that leave the user's settings as they were."""
+"""Temporarily change torch's backend precision flags, and restore the user's settings afterwards."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ if TYPE_CHECKING:
 
 @contextmanager
 def overridden(owner: Any, name: str, value: object) -> Iterator[None]:
-    """Set one switch inside the context.
+    """Set one attribute, such as a backend flag, inside the context.
 
-    `torch.backends.cudnn.flags` sets all of them, and raises an error once a program has used `fp32_precision`.
+    `torch.backends.cudnn.flags` is no substitute: it sets all flags, and raises once a program has used
+    `fp32_precision`.
     """
     before = getattr(owner, name)
     setattr(owner, name, value)
@@ -27,9 +28,9 @@ def overridden(owner: Any, name: str, value: object) -> Iterator[None]:
 
 @contextmanager
 def exact() -> Iterator[None]:
-    """Compute float32 at full precision: the rounding of TF32 and bfloat16 kernels depends on the sizes of a layer.
+    """Compute float32 at full precision, since the rounding of TF32 and bfloat16 kernels depends on layer sizes.
 
-    cuDNN is switched off, because its TF32 switches cannot be set back to their default.
+    cuDNN is disabled, because its TF32 flags cannot be reset to their default.
     """
     backends: Any = torch.backends
     with ExitStack() as stack:
@@ -46,7 +47,7 @@ def exact() -> Iterator[None]:
 
 @contextmanager
 def consistent_cudnn_switches() -> Iterator[None]:
-    """Make cuDNN's `fp32_precision` switches agree with `allow_tf32`: torch.export reads that, and fails otherwise."""
+    """Make cuDNN's `fp32_precision` flags agree with `allow_tf32`, which torch.export reads and otherwise fails on."""
     backends: Any = torch.backends
     with ExitStack() as stack:
         parents = [backends, backends.cudnn]

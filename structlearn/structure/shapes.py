@@ -1,4 +1,4 @@
-"""Rules for operators that change shapes: axes are moved, merged, split, joined, selected from or summed over."""
+"""Rules for operators that permute, merge, split, concatenate, index or reduce axes."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def _view(tracker: Tracker, call: Call) -> list[Axes]:
 
 
 def regroup(tracker: Tracker, before: list[int], axes: Axes, after: list[int]) -> list[Labels | None]:
-    """Return the labels of a tensor whose axes are merged and split; all entries of a flattened channel share one."""
+    """Return the labels of a reshaped tensor. All entries of a flattened channel share one label."""
     found: list[Labels | None] = []
     start = 0
     at = 0
@@ -142,7 +142,7 @@ def _stack(tracker: Tracker, call: Call) -> list[Axes]:
 
 @handles("split", "unsafe_split", "split_with_sizes", "unsafe_split_with_sizes", "chunk", "unsafe_chunk", "split_copy")
 def _pieces(tracker: Tracker, call: Call) -> list[Axes]:
-    """Handle a split: pieces of equal length stay equal, so all of them lose the same entries (the gates of a cell)."""
+    """Handle a split. Equally long pieces must stay so, and lose the same entries (the gates of a recurrent cell)."""
     axes = tracker.get(call.args[0])
     dim = call.argument(2, "dim", 0) % call.args[0].dim()
     whole = axes.labels[dim]
@@ -163,7 +163,7 @@ def _pieces(tracker: Tracker, call: Call) -> list[Axes]:
 
 @handles("repeat")
 def _repeat(tracker: Tracker, call: Call) -> list[Axes]:
-    """Handle repetition, which an instance normalisation applies to its scale for each sample."""
+    """Handle repetition, which an instance normalization applies to its scale for each sample."""
     axes = tracker.get(call.args[0])
     times = list(call.args[1])
     labels: list[Labels | None] = [*[None] * (len(times) - len(axes.labels)), *axes.labels]
@@ -199,7 +199,7 @@ def _glu(tracker: Tracker, call: Call) -> list[Axes]:
 
 @handles("select", "unbind", "slice", "select_copy", "slice_copy", "index_select")
 def _part(tracker: Tracker, call: Call) -> list[Axes]:
-    """Handle entries that are selected by index: a cut would change which they are."""
+    """Handle selection by index. The axis is fixed, since pruning would change which entries are selected."""
     axes = tracker.get(call.args[0])
     dim = call.argument(1, "dim", 0) % call.args[0].dim()
     labels = list(axes.labels)
@@ -214,7 +214,7 @@ def _part(tracker: Tracker, call: Call) -> list[Axes]:
 
 @handles("topk")
 def _ranked(tracker: Tracker, call: Call) -> list[Axes]:
-    """Handle the largest or smallest entries along an axis, values and indices; other axes stay."""
+    """Handle `topk`, for values and indices: its axis is fixed, and the others keep their labels."""
     axes = tracker.get(call.args[0])
     dim = call.argument(2, "dim", -1) % call.args[0].dim()
     tracker.tie([axes.labels[dim]], f"{call.name} is over them")
@@ -224,7 +224,7 @@ def _ranked(tracker: Tracker, call: Call) -> list[Axes]:
 
 @handles("_pack_padded_sequence")
 def _pack(tracker: Tracker, call: Call) -> list[Axes]:
-    """Handle packed sequences: the steps of all samples, one after the other; the other axes stay."""
+    """Handle packed sequences, which merge the time and batch axes and keep the others."""
     labels = tracker.get(call.args[0]).labels
     tracker.tie(labels[:2], f"{call.name} is over them")
     return [Axes([None, *labels[2:]], data=True), Axes([None], data=True)]

@@ -1,8 +1,8 @@
-"""The singular vectors of torch's spectral norm, for weights that were averaged.
+"""Refit the singular vectors of torch's spectral norm after weights were averaged.
 
 Spectral norm divides a weight W by u^H W v, where the buffers u and v estimate its first singular vectors. An average
-of unit vectors is shorter than 1 and belongs to no W, so it would scale the layer up. Both of torch's interfaces are
-covered: ``nn.utils.parametrizations.spectral_norm`` and the hook of ``nn.utils.spectral_norm``.
+of unit vectors is shorter than 1 and matches no W, so it would scale the layer up. Both of torch's interfaces are
+supported: ``nn.utils.parametrizations.spectral_norm`` and the hook of ``nn.utils.spectral_norm``.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 POWER_ITERATIONS: Final = 15
-"""Iterations by which vectors catch up with weights that were mixed during training; as many as torch starts with."""
+"""Power iterations after weights were mixed during training; the number that torch uses at initialization."""
 
 
 @dataclass(frozen=True)
@@ -73,7 +73,7 @@ class SpectralNorm:
 
     @torch.no_grad()
     def iterate(self) -> None:
-        """Update the vectors by power iteration, in training mode only. Nothing waits for a device."""
+        """Update the vectors by power iteration, in training mode only. Does not synchronize with the device."""
         if not self.module.training:
             return
         matrix, (u, v) = self._matrix(), self.vectors

@@ -1,4 +1,4 @@
-"""Running statistics of BatchNorms, measured anew for weights that they were not gathered with."""
+"""Recompute BatchNorm running statistics for weights that they were not collected with, such as averaged ones."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def batch_norms(model: nn.Module) -> dict[str, Any]:
-    """Return the BatchNorms that have running statistics, by their names."""
+    """Return the BatchNorm layers that track running statistics, by name."""
     layers = model.named_modules()
     return {name: each for name, each in layers if isinstance(each, _BatchNorm) and each.track_running_stats}
 
@@ -29,16 +29,16 @@ def measure_statistics(
     frozen: Collection[str] = (),
     total: Callable[[Tensor], Tensor] = lambda sums: sums,
 ) -> None:
-    """Give each BatchNorm the mean of the statistics of some batches. Nothing else changes, nor does the random state.
+    """Set each BatchNorm's running statistics to their mean over `inputs`. All else, including RNG state, is unchanged.
 
-    All other layers are in evaluation mode, as they are where the statistics are used: dropout would raise variances.
-    A BatchNorm that no batch reaches keeps its statistics.
+    The other layers run in evaluation mode, as they will when the statistics are used: dropout would raise the
+    variances. A BatchNorm that no batch reaches keeps its statistics.
 
     Args:
-        model: The network.
+        model: The model.
         inputs: The batches; they are not read if there is no BatchNorm.
-        frozen: Names of BatchNorms that keep their statistics.
-        total: Returns the sum of a tensor over all processes, where each has other batches.
+        frozen: Names of BatchNorm layers that keep their statistics.
+        total: An all-reduce that sums a tensor over processes, if each process has different batches.
     """
     norms = batch_norms(model)
     if not norms:

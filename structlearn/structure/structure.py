@@ -1,4 +1,4 @@
-"""The structure of a network: its coupled units, and the surgery on them."""
+"""`Structure`: the coupled sets of a model, and in-place pruning of them."""
 
 from __future__ import annotations
 
@@ -30,25 +30,25 @@ if TYPE_CHECKING:
 
 
 class Structure:
-    """The units of a network: slices of its tensors that belong together, found by tracing one example.
+    """The prunable units of a model and the tensor slices that belong to each, found by tracing one example.
 
     In a training loop::
 
         structure = Structure(model, images[:2])
         ...
-        plan = Plan({"features.0": (0, 3, 4)})    # three units of that layer stay
-        structure.apply(plan, optimizer)          # in all tensors at once; training goes on
+        plan = Plan({"features.0": (0, 3, 4)})    # keep three channels of that layer
+        structure.apply(plan, optimizer)          # prunes all coupled tensors; training can continue
 
-    The forward pass must take sizes from tensors. It may have residual sums, concatenations, flattening, grouped
-    convolutions, recurrent cells, and parameters without a layer. Units that cannot be cut safely are never cut
-    (:attr:`fixed`): the network's output, values that normalisation or attention mixes, entries selected by index.
+    The forward pass must read sizes from tensors and not hard-code them. It may have residual sums, concatenations,
+    flattening, grouped convolutions, recurrent cells, and bare parameters. Units that cannot be pruned safely are left
+    alone (:attr:`fixed`): the model's output, values mixed by normalization or attention, entries selected by index.
 
     Args:
-        model: The network.
-        example: A batch for the network, or a tuple or dict of its arguments. Only shapes matter.
+        model: The model.
+        example: A batch for the model, or a tuple or dict of its arguments. Only shapes matter.
 
     Raises:
-        ValueError: the network cannot be copied, or cannot be run with the example.
+        ValueError: the model cannot be copied, or cannot be run with the example.
     """
 
     def __init__(self, model: nn.Module, example: Example) -> None:
@@ -56,7 +56,7 @@ class Structure:
         traced = trace(model, example)
         self._axes, self._sets = resolve(traced)
         self.fixed = _reasons(traced)
-        """Layers whose outputs are never cut, and why."""
+        """Layers whose outputs are never pruned, each with the reason."""
         self.plan = Plan()
         """All cuts since the start, as one plan."""
         self.version = 0
@@ -65,22 +65,22 @@ class Structure:
 
     @property
     def sets(self) -> dict[str, Coupled]:
-        """The coupled sets by name, in the order in which a forward pass meets them."""
+        """The coupled sets by name, in the order of the forward pass."""
         if self._places is None:
             self._places = self.sets_on(next((each.device for each in self.model.parameters()), torch.device("cpu")))
         return self._places
 
     def sets_on(self, device: torch.device) -> dict[str, Coupled]:
-        """Return the coupled sets with the numbers of their units on a device, whatever device the network is on."""
+        """Return the coupled sets with their index tensors on `device`, wherever the model is."""
         return coupled(self._axes, self._sets, device)
 
     @property
     def axes(self) -> list[Axis]:
-        """All axes of tensors that may be cut. Their units are numbered across all sets, in the order of `widths`."""
+        """All prunable tensor axes. Their units are numbered across all sets, in the order of `widths`."""
         return list(self._axes)
 
     def of(self, other: nn.Module) -> Structure:
-        """Return this structure for a copy of the network in its present shape, without another forward pass."""
+        """Return this structure bound to a copy of the model in its current shape, without tracing again."""
         twin = copy.copy(self)
         twin.model = other
         return twin
@@ -91,12 +91,12 @@ class Structure:
         return {name: len(numbers) for name, numbers in self._sets.items()}
 
     def reduce(self, role: Role, of: Callable[[str, Tensor], Tensor]) -> dict[str, Tensor]:
-        """Return the sum over all entries of each unit at its places of one role, in float32 or wider; gradients flow.
+        """Sum a function of the weights over each unit's entries of one role, in float32 or wider. Differentiable.
 
         Args:
-            role: Which places: "in" for outgoing weights, "out" for incoming ones.
-            of: Function of a tensor's name and value (half precision as float32). It returns the values to sum, in the
-                same shape or one that broadcasts to it.
+            role: "in" for a unit's outgoing weights, "out" for its incoming ones.
+            of: Function of a tensor's name and value (half precision is upcast to float32). It returns the values to
+                sum, in the same shape or one that broadcasts to it.
 
         Returns:
             For each set, the sums [size].
@@ -109,10 +109,7 @@ class Structure:
 
     @torch.no_grad()
     def norms(self, role: Role) -> dict[str, Tensor]:
-        """Return the 2-norm of all entries of each unit at its places of one role.
-
-        For each set it is [size], in float32 or wider.
-        """
+        """Return the 2-norm of each unit's entries of one role: for each set [size], in float32 or wider."""
         found = self._sums(role, lambda _, tensor, axis: squares(tensor, axis))
         return {name: sums.sqrt() for name, sums in found.items()}
 
@@ -130,7 +127,7 @@ class Structure:
         return dict(zip(self._sets, total.split(widths), strict=True))
 
     def count(self, role: Role) -> dict[str, Tensor]:
-        """Return the number of entries of each unit at its places of one role; [size], float64."""
+        """Return the number of each unit's entries of one role: for each set [size], float64."""
         with torch.no_grad():
             return self.reduce(role, lambda _, tensor: torch.ones_like(tensor, dtype=torch.float64))
 
@@ -139,7 +136,7 @@ class Structure:
         return {**dict(self.model.named_parameters()), **dict(self.model.named_buffers())}
 
     def check(self, plan: Plan) -> None:
-        """Raise ValueError if the plan does not fit the network as it is now."""
+        """Raise ValueError if the plan does not fit the model's current shape."""
         for name, units in plan.keep.items():
             check_choice("set of units", name, self._sets)
             size = len(self._sets[name])
@@ -153,19 +150,19 @@ class Structure:
 
     @torch.no_grad()
     def apply(self, plan: Plan, optimizer: Optimizer | None = None) -> Cut:
-        """Cut and permute units in place: parameters, gradients, buffers, sizes, and the optimiser's state.
+        """Prune and permute units in place: parameters, gradients, buffers, size attributes and optimizer state.
 
-        Parameters stay the same objects, so optimisers, hooks, names and references to them stay valid; with new layers
-        or new parameters they would not. Optimiser state with the shape of its parameter is cut with it. An optimiser
-        that has other state cuts it in its own method `restructure(cut)`.
+        Parameters stay the same objects, so optimizers, hooks, names and references stay valid, which they would not
+        with new layers or new parameters. Optimizer state with the shape of its parameter is pruned with it. An
+        optimizer with other state must prune that in a method `restructure(cut)`.
 
         Returns:
-            The cut, for other tensors that have the shape of parameters (see :meth:`Cut.select`), and for copies of
-            the network, such as torch's AveragedModel (see :func:`structlearn.structure.cut_copy`).
+            The cut. Use it for other tensors shaped like parameters (:meth:`Cut.select`), and for copies of the model
+            such as torch's AveragedModel (:func:`structlearn.structure.cut_copy`).
 
         Raises:
-            ValueError: the plan does not fit the network, or the optimiser's state has parts that cannot be cut. Then
-                nothing has changed.
+            ValueError: the plan does not fit the model, or part of the optimizer state cannot be pruned. Nothing is
+                changed.
         """
         self.check(plan)
         parameters = dict(self.model.named_parameters())
@@ -194,7 +191,7 @@ class Structure:
 
 
 def _reasons(traced: Traced) -> dict[str, str]:
-    """Return a reason for each layer that has outputs which are never cut: the one that was recorded first."""
+    """Return the first recorded reason for each layer that has outputs which cannot be pruned."""
     found: dict[str, str] = {}
     for name, axes in traced.labels.items():
         for axis, labels in axes.items():

@@ -1,4 +1,4 @@
-"""A cut applied to all tensors of a network, and to what an optimiser keeps for them."""
+"""Apply a cut in place to a model's parameters, gradients and buffers, and to the optimizer state."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ if TYPE_CHECKING:
     from structlearn.structure.cut import Cut
 
 States = dict[str, dict[str, Any]]
-"""The optimiser's state of each parameter, by the parameter's name."""
+"""The optimizer's state of each parameter, by the parameter's name."""
 
 
 def states(optimizer: Optimizer | None, parameters: Mapping[str, nn.Parameter]) -> States:
-    """Return what an optimiser keeps for parameters. Raise ValueError if it has parts that cannot be cut with them."""
+    """Return the optimizer state by parameter name. Raise ValueError if part of it cannot be pruned."""
     found: States = {}
     for name, parameter in parameters.items():
         if optimizer is None or (state := optimizer.state.get(parameter)) is None:
@@ -37,7 +37,7 @@ def states(optimizer: Optimizer | None, parameters: Mapping[str, nn.Parameter]) 
 
 @torch.no_grad()
 def operate(model: nn.Module, cut: Cut, state: States) -> None:
-    """Cut parameters, gradients, buffers and an optimiser's state in place; parameters stay the same objects."""
+    """Cut parameters, gradients, buffers and an optimizer's state in place; parameters stay the same objects."""
     parameters = dict(model.named_parameters())
     buffers, owners = dict(model.named_buffers()), _owners(model)
     for name in cut.names:
@@ -65,10 +65,10 @@ def _owners(model: nn.Module) -> dict[int, list[tuple[nn.Module, str]]]:
 
 
 def _replace(parameter: nn.Parameter, value: Tensor) -> None:
-    """Replace a parameter's values by values of another shape.
+    """Replace a parameter's data by a tensor of another shape.
 
-    Autograd remembers the shape that a gradient must have as long as any graph is alive, such as that of the last loss.
-    A change of the type makes it forget.
+    Autograd caches the expected gradient shape while any graph is alive, such as that of the last loss. Changing the
+    dtype in between clears that cache.
     """
     parameter.data = value.new_empty(0, dtype=torch.float16 if value.dtype != torch.float16 else torch.float32)
     parameter.data = value

@@ -1,4 +1,4 @@
-"""The table of rules: each says, for an operator's name, what the operator does to channels."""
+"""The registry that maps operator names to their channel rules."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ RULES: Final[dict[str, Rule]] = {}
 
 
 def handles(*names: str) -> Callable[[Rule], Rule]:
-    """Register a function as the rule of operators: ATen's, or another library's with its name and a dot."""
+    """Register a function as the rule for operators. Names without a namespace, such as "mm", are ATen's."""
 
     def register(function: Rule) -> Rule:
         full = [name if "." in name else f"aten.{name}" for name in names]

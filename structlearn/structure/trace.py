@@ -1,13 +1,13 @@
-"""A forward pass without values, in which each operator's rule says what it does to channels.
+"""Trace which channels are coupled, by a forward pass on the meta device.
 
-Labels of channels pass through about a hundred of ATen's operators, by torch's dispatch mode on the meta device, and
-labels that meet are united. This works for any module with an example input: with parameters without a layer, with tied
-weights, and with recurrent layers, which torch itself takes apart. What is not understood is not cut. No values are
+A `TorchDispatchMode` propagates channel labels through about a hundred ATen operators, and unites labels that meet.
+Unlike a rule for each kind of layer, this works for any module with an example input, including bare parameters, tied
+weights, and recurrent layers, which torch decomposes itself. Whatever is not understood is not pruned. No values are
 computed, so ResNet-50 takes 0.05 s.
 
-Rejected: torch.fx, whose symbolic graph stops at control flow and at parameters without a layer, and needs a rule for
-every kind of layer. torch.export, whose graph would do, but takes 2 s for ResNet-50. Torch-Pruning, which keeps masks
-as lists in Python, does not cut the optimiser's state or stacked recurrent layers, and cannot permute units.
+Rejected alternatives: torch.fx fails on control flow and bare parameters, and needs a rule for every kind of layer.
+torch.export would work, but takes 2 s for ResNet-50. Torch-Pruning keeps masks as Python lists, does not prune
+optimizer state or stacked recurrent layers, and cannot permute units.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ class Traced:
     """The result of tracing a forward pass.
 
     Attributes:
-        labels: For each parameter and buffer, by name, the labels of each axis that may be cut, by the axis.
-        roles: The role of each axis that was used, in the order of use.
-        same: The classes of labels that stand for one unit.
-        why: The reasons why entries are never cut, by their label.
+        labels: By tensor name and axis, the labels of each prunable axis of the parameters and buffers.
+        roles: The role of each axis that was used, in order of use.
+        same: The union-find in which each class of labels is one unit.
+        why: The reasons why entries are never pruned, indexed by their label.
     """
 
     labels: dict[str, dict[int, Labels]] = field(default_factory=dict)
@@ -51,7 +51,7 @@ class Traced:
 
 
 class Watching(TorchDispatchMode):
-    """Intercepts every operator, and labels its results by the operator's rule."""
+    """A dispatch mode that labels the results of every operator by that operator's rule."""
 
     def __init__(self, tracker: Tracker) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -74,18 +74,18 @@ class Watching(TorchDispatchMode):
 
 
 def trace(model: nn.Module, example: Example) -> Traced:
-    """Follow the channels of a network through one forward pass, in evaluation.
+    """Trace the channels of a model through one forward pass in evaluation mode.
 
-    The pass runs on the meta device, with a copy without values, and takes milliseconds whatever the network's size. If
-    the forward pass reads values, it runs with a full copy. If parameters or buffers are not used in evaluation (an
-    auxiliary output, a running centre), a forward pass in training mode is traced, too.
+    The pass runs on a meta-device copy, and takes milliseconds whatever the model's size. If the forward pass reads
+    values, a full copy is used instead. If some parameters or buffers are unused in evaluation mode (an auxiliary
+    output, a running center), a pass in training mode is traced too.
 
     Args:
-        model: Any network. It is not changed.
-        example: The network's input: a tensor, a tuple of arguments, or a dict of them by name.
+        model: Any model. It is not changed.
+        example: The model's input: a tensor, a tuple of arguments, or a dict of keyword arguments.
 
     Raises:
-        ValueError: the network cannot be copied, cannot be run with the example, or returns no tensor.
+        ValueError: the model cannot be copied, cannot be run with the example, or returns no tensor.
     """
     arguments = arguments_of(model, example)
     where = next((each.device for each in chain(model.parameters(), model.buffers())), torch.device("cpu"))
@@ -123,9 +123,9 @@ def _follow(model: nn.Module, arguments: tuple[Any, ...]) -> Traced:
 
 
 def _used(tracker: Tracker, found: dict[str, Axes]) -> dict[tuple[str, int], bool]:
-    """Return, for each axis that could be cut, whether a forward pass has used it.
+    """Return, for each candidate axis, whether a forward pass has used it.
 
-    An axis without a role is used if its units are: for example a learned initial state, which meets weights alone.
+    An axis without a role counts as used if its units are, such as a learned initial state, which meets only weights.
     """
     answer, unsure = {}, {}
     for name, axes in found.items():
@@ -152,7 +152,7 @@ def _pass(tracker: Tracker, model: nn.Module, arguments: tuple[Any, ...]) -> Non
 
 
 def _tie_together(tracker: Tracker, model: nn.Module, found: dict[str, Axes]) -> None:
-    """Unite labels that a forward pass does not show to be one: cells of recurrent layers, and tensors in `beside`."""
+    """Unite labels whose coupling a forward pass does not reveal: recurrent cells, and tensors listed in `beside`."""
     for name, module in model.named_modules():
         if isinstance(module, nn.RNNBase | nn.RNNCellBase):
             prefix = f"{name}." if name else ""
@@ -184,9 +184,9 @@ def _tie_cells(tracker: Tracker, module: nn.RNNBase | nn.RNNCellBase, own: dict[
 
 
 def _beside(model: nn.Module) -> dict[str, str]:
-    """Return the names of tensors that are cut like another tensor, though a forward pass may not use them.
+    """Map the tensors that must be pruned like another one to that tensor, by name. A forward pass may not use them.
 
-    A module lists them in its attribute `beside`. Their axes are the first axes of the other tensor.
+    A module lists them in its attribute `beside`. Their axes correspond to the leading axes of the other tensor.
     """
     found = {}
     for name, module in model.named_modules():

@@ -1,4 +1,4 @@
-"""The labels of all tensors in a forward pass: which of their axes are units."""
+"""Track the channel labels of every tensor in a forward pass."""
 
 from __future__ import annotations
 
@@ -21,12 +21,13 @@ _RANK: Final = {"along": 0, "out": 1, "in": 2}
 
 @dataclass
 class Axes:
-    """Facts about a tensor.
+    """The channel labels of one tensor.
 
     Attributes:
         labels: The labels of each axis, or None if its entries are not units. In a tensor that depends on the input
-            (`data`), None is a batch, positions or input channels; in a constant, it is any axis of this length.
-        data: Whether the tensor depends on the network's input. One that does not, and has labels, is made of
+            (`data`), None marks a batch, spatial or input-channel axis; in a constant, it matches any axis of that
+            length.
+        data: Whether the tensor depends on the model's input. A labeled tensor that does not is computed from
             parameters.
     """
 
@@ -35,15 +36,15 @@ class Axes:
 
     @property
     def weight(self) -> bool:
-        """Whether the tensor is made of parameters alone."""
+        """Whether the tensor is computed from parameters alone."""
         return not self.data and any(each is not None for each in self.labels)
 
 
 class Tracker:
-    """Holds the axes of all tensors in a forward pass, for the rules to read and change.
+    """Holds the labels of all tensors in a forward pass, for the operator rules to read and update.
 
     Args:
-        same: The classes of labels.
+        same: The union-find of labels.
     """
 
     def __init__(self, same: Same) -> None:
@@ -61,7 +62,7 @@ class Tracker:
         self._known: dict[int, tuple[Tensor, Axes]] = {}
 
     def own(self, name: str, tensor: Tensor) -> Axes:
-        """Give every axis of a parameter or buffer its own labels, except axes of one entry, which cannot be cut."""
+        """Give fresh labels to every axis of a parameter or buffer, except unprunable axes of length one."""
         labels: list[Labels | None] = []
         for axis, size in enumerate(tensor.shape):
             own = None
@@ -79,7 +80,7 @@ class Tracker:
         return axes
 
     def get(self, tensor: Tensor | None) -> Axes:
-        """Return the axes of a tensor. One that was never seen was made before the forward pass, and is never cut."""
+        """Return the labels of a tensor. An unknown tensor predates the forward pass, and is never pruned."""
         known = self._known.get(id(tensor))
         if known is not None or tensor is None:
             return known[1] if known is not None else Axes([], data=False)
@@ -96,9 +97,9 @@ class Tracker:
         ]
 
     def mark(self, labels: Labels | None, role: Role) -> None:
-        """Give a role to the axes that these labels were made for.
+        """Assign a role to the parameter axes that these labels were created for.
 
-        Of several roles (tied weights) "in" comes before "out".
+        If an axis gets several roles (tied weights), "in" takes precedence over "out".
         """
         if labels is None or not self.starts:
             return
@@ -115,31 +116,31 @@ class Tracker:
         return [self.owner[number] for number in numbers]
 
     def free(self, labels: Labels | None) -> bool:
-        """Whether some of these labels could still be cut, by what is known so far."""
+        """Return whether any of these labels is still prunable, as far as is known."""
         return labels is not None and bool((self.same.find(labels) >= FREE).any())
 
     def tie(self, labels: Sequence[Labels | None], why: str) -> None:
-        """Record that these labels are never cut."""
+        """Fix these labels, so that they are never pruned, for the reason `why`."""
         for each in labels:
             if each is not None:
                 self.same.unite(each, self.tied(1, why))
 
     def lose(self, axes: Axes, axis: int, size: int, why: str) -> Labels | None:
-        """Record that an axis which loses its labels is never cut, and return its new labels.
+        """Fix an axis whose labels an operator cannot carry over, and return the labels of the resulting axis.
 
-        An axis made of parameters is not a constant, so it needs labels.
+        An axis computed from parameters gets fixed labels, since None would mark it as a constant.
         """
         self.tie([axes.labels[axis]], why)
         return None if axes.data or axes.labels[axis] is None or size == 1 else self.tied(size, why)
 
     def tied(self, size: int, why: str) -> Labels:
-        """Return labels for entries that are never cut."""
+        """Return `size` labels for entries that are never pruned."""
         if why not in self.why:
             self.why.append(why)
         return np.full(size, min(self.why.index(why), FREE - 1))
 
     def meet(self, places: Sequence[tuple[Axes, int]], why: str) -> Labels | None:
-        """Unite the labels of axes that are one, and return the labels to use from here on."""
+        """Unite the labels of axes that must match, and return the labels to use from here on."""
         found = [labels for axes, axis in places if (labels := axes.labels[axis]) is not None]
         if not found:
             return None

@@ -1,4 +1,4 @@
-"""A copy of a network for trials, so that the network itself never changes."""
+"""Fast throwaway copies of a model, optionally on the meta device, so that trial passes never change the original."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ _CONSTANT: Final = frozenset({bool, int, float, str, type(None)})
 
 
 def copied(model: nn.Module, device: str | None = None, *, training: bool = False) -> nn.Module:
-    """Return a copy of a network, in evaluation mode; on the meta device, the values are never copied.
+    """Return a copy of a model, in evaluation mode by default. With `device="meta"` no values are copied.
 
-    With `training` it is in the modes in which the network trains: modules that were put in `eval()` stay there.
+    With `training`, the copy is in training mode, except for modules that the user has put in `eval()`.
 
-    Hooks that are methods of an object with a false attribute `structural` are left out: they act in training, and do
-    not matter for the structure.
+    Hooks that are methods of an object with `structural = False` are dropped: they act only in training, and do not
+    affect the structure.
 
     Raises:
-        ValueError: the network cannot be copied.
+        ValueError: the model cannot be copied.
     """
     memo: dict[int, Any] = {}
     modules = list(model.modules())
@@ -50,7 +50,7 @@ def copied(model: nn.Module, device: str | None = None, *, training: bool = Fals
 
 
 def _begin(module: nn.Module, device: str | None, memo: dict[int, Any]) -> None:
-    """Put those attributes of a module into the memo that `deepcopy` would refuse, or copy slowly or with values."""
+    """Put into `memo` the attributes that `deepcopy` would refuse, copy slowly, or copy with unwanted values."""
     for value in vars(module).values():
         kind = type(value)
         if kind is OrderedDict or kind is dict or kind is set:
@@ -68,9 +68,9 @@ def _begin(module: nn.Module, device: str | None, memo: dict[int, Any]) -> None:
 
 
 def _plain_copy(module: nn.Module, memo: dict[int, Any]) -> nn.Module | None:
-    """Return a copy of one of torch's own modules if it holds only constants and what is in the memo, otherwise None.
+    """Copy a built-in torch module that holds only constants and objects in `memo`. Return None for other modules.
 
-    The copy is that of `deepcopy`, which takes longer than the traced forward pass.
+    The result equals that of `deepcopy`, which would take longer than the traced forward pass.
     """
     kind = type(module)
     if not kind.__module__.startswith("torch.nn.modules."):

@@ -1,4 +1,4 @@
-"""A trial cut on a copy: the network's output must stay the same without units that do nothing."""
+"""Check on a copy that a model can be pruned: removing units without effect must not change its output."""
 
 from __future__ import annotations
 
@@ -20,26 +20,26 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 TOLERANCE = 1e-3
-"""Largest change, relative to the largest output; float32 rounding in a deep network is a hundred times smaller."""
+"""Largest change, relative to the largest output; float32 rounding in a deep model is a hundred times smaller."""
 
 
 def verify(model: nn.Module, example: Example, seed: int = 0) -> None:
-    """Cut a copy of a network, and compare its output before and after: at random, then to one unit in each set.
+    """Prune a copy of a model, first at random and then to one unit per set, and compare its outputs each time.
 
-    This finds fixed sizes in a forward pass (`x.view(-1, 400)`, `x[:, :64]` of what could be cut), which cannot be seen
-    from outside. It takes four forward passes of the example, in evaluation. Call it before training: otherwise such a
-    size shows only after hours, at the first cut.
+    This detects hard-coded sizes in a forward pass (`x.view(-1, 400)`, `x[:, :64]` on a prunable axis), which tracing
+    cannot see. It takes four forward passes of the example, in evaluation mode. Call it before training: otherwise such
+    a size only fails at the first cut, possibly hours later.
 
-    A network may multiply or divide by a function of its widths, as in `x / x.shape[1] ** 0.5`. A cut changes such a
-    factor by the network's own definition, so the outputs are compared with the factors from before the cut.
+    A model may multiply or divide by a function of its widths, as in `x / x.shape[1] ** 0.5`. Pruning is meant to
+    change such a factor, so outputs are compared using the factors from before the cut.
 
     Args:
-        model: The network. It is not changed.
-        example: A batch for the network, or a tuple or dict of its arguments.
+        model: The model. It is not changed.
+        example: A batch for the model, or a tuple or dict of its arguments.
         seed: Seed of the random plan.
 
     Raises:
-        ValueError: the network cannot be cut.
+        ValueError: the model cannot be pruned.
     """
     trial = copied(model)
     arguments = arguments_of(model, example)
@@ -56,9 +56,10 @@ def verify(model: nn.Module, example: Example, seed: int = 0) -> None:
 
 @torch.no_grad()
 def _compare(structure: Structure, plan: Plan, arguments: tuple[Any, ...]) -> list[Tensor]:
-    """Silence the units that a plan removes, apply it, and return the network's output from before.
+    """Zero the outgoing weights of the units that a plan removes, apply the plan, and return the output from before.
 
-    Raise ValueError if the output has changed.
+    Raises:
+        ValueError: applying the plan changed the output.
     """
     trial = structure.model
     silence(outgoing(structure, plan))
@@ -78,7 +79,7 @@ def _compare(structure: Structure, plan: Plan, arguments: tuple[Any, ...]) -> li
 
 
 def difference(before: list[Tensor], after: list[Tensor]) -> str | None:
-    """Return how the answer after a cut differs from the one before; None: only by rounding."""
+    """Describe how the output after a cut differs from that before; return None if they differ only by rounding."""
     for one, other in zip(before, after, strict=True):
         if one.shape != other.shape:
             return f"its answer has the shape {tuple(other.shape)}, not {tuple(one.shape)}"
@@ -92,7 +93,7 @@ def difference(before: list[Tensor], after: list[Tensor]) -> str | None:
 
 @torch.no_grad()
 def _stir(model: nn.Module, seed: int) -> None:
-    """Add noise to all weights: those that start at 0 (an output layer, a branch's last scale) hide those before."""
+    """Add noise to all weights, since zero-initialized ones (an output layer, a branch's last scale) hide errors."""
     generator = torch.Generator().manual_seed(seed)
     for parameter in model.parameters():
         if parameter.is_floating_point() and parameter.numel():
@@ -103,7 +104,7 @@ def _stir(model: nn.Module, seed: int) -> None:
 def random_plan(structure: Structure, chance: np.random.Generator, *, every: float = 0.9, least: float = 0.0) -> Plan:
     """Return a random plan.
 
-    With probability `every`, a set keeps some of its units, at least the share `least`, in any order.
+    With probability `every`, a set keeps a random subset of its units in random order, at least the fraction `least`.
     """
     keep = {}
     for name, size in structure.widths.items():
@@ -130,7 +131,7 @@ def outgoing(structure: Structure, plan: Plan) -> list[tuple[Tensor, int, Tensor
 
 @torch.no_grad()
 def silence(entries: Sequence[tuple[Tensor, int, Tensor]]) -> None:
-    """Set the entries that :func:`outgoing` returned to zero, so that no layer uses these units."""
+    """Zero the entries that :func:`outgoing_entries` returned, so that no layer uses these units."""
     for tensor, axis, which in entries:
         tensor.index_fill_(axis, which, 0.0)
 

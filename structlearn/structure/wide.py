@@ -1,4 +1,4 @@
-"""Sums over many entries, in a type that is precise enough and in an order that is fast."""
+"""Fast sums over many entries, accumulated in float32 or wider."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ _BLOCK: Final = 1 << 17  # numbers: half a megabyte
 
 
 def wide_type(*tensors: Tensor) -> torch.dtype:
-    """Return float32, or a wider type that one of the tensors has.
+    """Return float32, or the tensors' dtype if that is wider.
 
-    In bfloat16 256 + 1 is 256, so a sum of thousands of entries, one by one, stops growing. In float16 the square of a
+    In bfloat16, 256 + 1 is 256, so a running sum of thousands of entries stops growing. In float16 the square of a
     small weight is 0.
     """
     return reduce(torch.promote_types, (tensor.dtype for tensor in tensors), torch.float32)
 
 
 def wide(tensor: Tensor) -> Tensor:
-    """Return the tensor in float32 or its own wider type; gradients flow."""
+    """Cast a tensor to float32, unless its dtype is wider. Differentiable."""
     return tensor.to(wide_type(tensor))
 
 

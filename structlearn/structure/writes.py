@@ -1,4 +1,4 @@
-"""Writes into a part of a tensor, through a view of it."""
+"""Track in-place writes through a view into part of a tensor."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def write(tracker: Tracker, name: str, changed: Tensor, others: list[Tensor]) -> None:
-    """Handle an operator that changes a tensor: what the tensor is a view of gets the units that are written."""
+    """Handle an in-place operator: tensors that share memory with `changed` get the labels that are written."""
     own = tracker.get(changed).labels
     new: dict[int, Labels] = {}  # by the axis, from the last one
     for other in others:
@@ -35,7 +35,7 @@ def write(tracker: Tracker, name: str, changed: Tensor, others: list[Tensor]) ->
 
 
 def _has_axes(view: Tensor, new: dict[int, Labels], whole: Tensor, axes: Axes) -> bool:
-    """Whether a tensor, constant until now, has the same axes as its view.
+    """Return whether a tensor that was constant until now has the same axes as its view.
 
     Padded sequences are filled through such views.
     """

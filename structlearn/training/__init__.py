@@ -1,4 +1,4 @@
-"""One interface for all methods, around any training loop."""
+"""`prepare` and `Training`: one interface that adds any methods to any training loop."""
 
 from structlearn.training.fit import UnfitError as UnfitError
 from structlearn.training.plain import plain as plain

@@ -1,4 +1,4 @@
-"""Agreement of all processes of a torch.distributed group, which train one network in step."""
+"""Synchronization of Alrao's head likelihoods across the ranks of a torch.distributed group."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ if TYPE_CHECKING:
 
 
 class Evidence(Acting):
-    """Adds up what all processes have seen of Alrao's output layers, before each step.
+    """A step hook that all-reduces :attr:`structlearn.alrao.Alrao.evidence` before each step.
 
-    Without it each would judge by its own batches. The networks would then differ, for good once a single process gives
-    up a unit. DistributedDataParallel only averages gradients.
+    DistributedDataParallel only averages gradients. Without this hook each rank would weight the heads by its own
+    batches, and the replicas would diverge, permanently once a single rank disables a unit.
 
     Args:
-        model: The network, with Alrao.
+        model: The model, wrapped in Alrao.
     """
 
     def __init__(self, model: Alrao) -> None:
         self._model = model
 
     def regularise(self) -> None:
-        """Add up the evidence."""
+        """Sum the evidence over all ranks."""
         if others():
             distributed.all_reduce(self._model.evidence)

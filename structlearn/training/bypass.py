@@ -1,4 +1,4 @@
-"""Errors for a prepared model that is trained without its methods."""
+"""Guards that raise an error if a prepared model is trained in a way that bypasses its methods."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class _Reservation:
-    """The right to train a parameter.
+    """The exclusive right of an optimizer to update a parameter.
 
     Attributes:
         methods: Names of the methods that another optimizer would bypass.
-        optimizer: The optimizer that has the right, as long as it exists; None: it has yet to be made.
+        optimizer: The optimizer that has the right, as long as it exists; None if it has not been created yet.
     """
 
     methods: str = ""
@@ -39,12 +39,12 @@ _CHECKED: Final[weakref.WeakKeyDictionary[Optimizer, int]] = weakref.WeakKeyDict
 
 
 def await_optimizer(model: nn.Module, methods: str) -> None:
-    """Refuse the steps of all optimizers on a model's trainable parameters, until :func:`refuse_others` names one."""
+    """Refuse the steps of all optimizers on a model's trainable parameters, until one is reserved for them."""
     _reserve((each for each in model.parameters() if each.requires_grad), _Reservation(methods))
 
 
 def refuse_others(mine: Optimizer) -> None:
-    """Refuse steps of other optimizers on the parameters of one, as long as it exists: methods would miss them."""
+    """Reject steps of other optimizers on this one's parameters, while it exists: they would bypass the methods."""
     _reserve(_parameters(mine), _Reservation(optimizer=weakref.ref(mine)))
 
 
@@ -86,13 +86,13 @@ def _parameters(optimizer: Optimizer) -> list[Tensor]:
 
 
 class UnseenSteps:
-    """Notices training that no hook of an optimizer sees: updates by hand, or through copies of the weights.
+    """Detects training that no optimizer hook sees: manual updates, or updates through copies of the weights.
 
-    It copies the first parameter that gets a gradient, and compares it later. :meth:`stop` ends that.
+    It takes a snapshot of the first parameter that gets a gradient, and compares it later, until :meth:`stop`.
 
     Args:
         model: The prepared model.
-        methods: Names of the methods that act in steps; empty: there are none, and nothing is watched.
+        methods: Names of the methods that act in steps; if it is empty, nothing is monitored.
     """
 
     def __init__(self, model: nn.Module, methods: str) -> None:

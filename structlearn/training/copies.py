@@ -1,4 +1,4 @@
-"""The user's copies of a network, kept in its shape while it is trained."""
+"""The user's copies of a model, such as an AveragedModel or a teacher, which are pruned together with it."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ if TYPE_CHECKING:
 
 
 class Copies:
-    """Copies that lose the units and output layers that a network loses."""
+    """Copies of a model from which the same units and Alrao heads are removed as from the model."""
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model
         self._copies: list[nn.Module] = []
 
     def add(self, holder: nn.Module) -> None:
-        """Add a copy, or the one in a wrapper. Raise ValueError if it is not in the network's present shape."""
+        """Register a copy, or a wrapper around one. Raise ValueError if its shapes differ from the model's."""
         parameters = dict(self._model.named_parameters())
         inner = copy_in(holder, parameters)
         for name, own in inner.named_parameters():
@@ -36,12 +36,12 @@ class Copies:
             self._copies.append(inner)
 
     def follow(self, cut: Cut, shifts: Mapping[str, Tensor]) -> None:
-        """Remove the units that the network has lost."""
+        """Remove from each copy the units that were pruned from the model."""
         for each in self._copies:
             cut_copy(each, cut, shifts)
 
     def keep(self, head: int) -> None:
-        """Remove all of Alrao's output layers but one."""
+        """Remove all of Alrao's heads but one from each copy."""
         for each in self._copies:
             assert isinstance(each, Alrao)
             each.keep(head)

@@ -1,4 +1,4 @@
-"""Checks that methods go together with each other, with a network and with an optimiser."""
+"""Checks that methods are compatible with each other, with the model and with the optimizer."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
 
 
 class UnfitError(ValueError):
-    """A method does not suit a network.
+    """A method cannot be applied to a model.
 
     Args:
-        method: the method.
-        reason: why.
+        method: The method.
+        reason: The explanation for the user.
     """
 
     def __init__(self, method: Method, reason: str) -> None:
@@ -42,7 +42,7 @@ class UnfitError(ValueError):
 
 @contextmanager
 def blaming(method: Method, model: nn.Module | None = None) -> Iterator[None]:
-    """Name the method in the errors that it raises, and layers as they are called without Alrao."""
+    """Add the method's name to the errors raised in the block, and strip Alrao's prefix from layer names in them."""
     try:
         yield
     except MissingError as error:
@@ -53,16 +53,16 @@ def blaming(method: Method, model: nn.Module | None = None) -> Iterator[None]:
 
 
 _INSIDE: Final = re.compile(r"(?<![\w.])model\.(?=\w)")
-"""Prefix of layer names in a network that Alrao has wrapped."""
+"""Prefix of layer names in a model that Alrao has wrapped."""
 
 
 def is_scaled(method: Method) -> bool:
-    """Return whether a method puts layers behind a scaling, for which the learning rate 1 is made."""
+    """Return whether a method inserts scaling layers, which are designed for the learning rate 1."""
     return getattr(method, "scaling", None) is not None
 
 
 def check_methods(methods: Sequence[Method], *, criterion: bool) -> None:
-    """Raise ValueError if methods do not go together."""
+    """Raise ValueError if methods are incompatible with each other."""
     for each in methods:
         if not isinstance(each, Method):
             given = f"the class {each.__name__}; call it, with its options" if isinstance(each, type) else repr(each)
@@ -94,7 +94,7 @@ def check_options(methods: Sequence[Method], model: nn.Module, setting: Setting)
 
 
 def needing_optimizer(methods: Sequence[Method], regularizers: Regularizers) -> str:
-    """Return the names of the methods that act in steps, or through ``run.loss``, which only a step can verify."""
+    """Return the names of the methods that act in optimizer steps, or through ``run.loss``, which a step verifies."""
     acting = [
         each.name
         for each in methods
@@ -109,7 +109,7 @@ def _overrides(instance: object, base: type, *names: str) -> bool:
 
 
 def check_optimizer(optimizer: Optimizer, model: nn.Module, methods: Sequence[Method]) -> None:
-    """Raise ValueError if an optimiser does not train the network, or does not suit its methods."""
+    """Raise ValueError if an optimizer lacks parameters of the model, or is incompatible with its methods."""
     if isinstance(optimizer, LBFGS):
         raise ValueError(  # noqa: TRY004
             "LBFGS computes the loss several times a step, which no method allows for; take SGD, say"
@@ -138,7 +138,7 @@ def check_optimizer(optimizer: Optimizer, model: nn.Module, methods: Sequence[Me
 
 
 def _shrinks(method: Method, optimizer: Optimizer) -> bool:
-    """Return whether a method takes proximal steps beside an optimiser."""
+    """Return whether a method takes proximal steps with this optimizer."""
     if isinstance(method, UnitPruning):
         return method.shrinks(sgd=isinstance(optimizer, SGD))
     return isinstance(method, KinkedPenalty) and method.proximal

@@ -1,4 +1,4 @@
-"""The loss of each task."""
+"""The default loss function of each task."""
 
 from collections.abc import Callable, Mapping
 from typing import Any, Final
@@ -30,11 +30,11 @@ LOSSES: Final[Mapping[str, Criterion]] = {
 
 
 class UnstatedTask:
-    """The cross-entropy where no task was given, over the axis that has the classes.
+    """The cross-entropy for a training without an explicit task; the class axis is inferred from the shapes.
 
-    torch takes axis 1 for them, and a sequence model has them last. Where shapes fit both, the last batch that fit only
-    one decides; without one it is an error. Float targets must be probabilities, or this is a regression; only the
-    first ones are read, because that waits for the device.
+    torch expects classes on axis 1, while a sequence model has them last. If the shapes fit both, the last unambiguous
+    batch decides; without one it is an error. Float targets must be probabilities, as they would otherwise indicate a
+    regression. Only the first batch of them is checked, because the check synchronizes with the device.
     """
 
     def __init__(self) -> None:
@@ -46,7 +46,7 @@ class UnstatedTask:
         return self.criterion(outputs, targets)(outputs, targets)
 
     def criterion(self, outputs: Tensor, targets: Tensor) -> Criterion:
-        """Return the loss that suits outputs and their targets. Raises ValueError if it is not known which."""
+        """Return the loss function for these outputs and targets. Raise ValueError if it is ambiguous."""
         if outputs.dim() > 1 and not targets.is_floating_point():
             fitting = [task for task, axis in _axes(outputs) if outputs.select(axis, 0).shape == targets.shape]
         elif outputs.dim() and targets.shape == outputs.shape and not (self._probabilities_seen or targets.is_meta):
@@ -71,7 +71,7 @@ class UnstatedTask:
 
 
 def _axes(outputs: Tensor) -> list[tuple[str, int]]:
-    """Return the tasks that outputs may be of, each with its axis of classes."""
+    """Return the tasks that are possible for these outputs, each with its class axis."""
     return [("classification", 1), ("sequence", -1)] if outputs.dim() > 2 else [("classification", -1)]
 
 

@@ -1,4 +1,4 @@
-"""Networks of plain torch layers, from those that methods have changed."""
+"""Export of a prepared model to standard torch layers, by folding in what its methods added."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ if TYPE_CHECKING:
 
 
 def plain(model: nn.Module) -> nn.Module:
-    """Return an equivalent copy of plain torch layers. An Alrao network keeps its best head only."""
+    """Return an equivalent copy made of standard torch layers. An Alrao model keeps only its best head."""
     return fold_residuals(fold(unscaled(model.best() if isinstance(model, Alrao) else model)))
 
 
 def verified_plain(model: nn.Module, example: Example | None) -> nn.Module:
-    """Return :func:`plain` of a network in evaluation mode, after comparing the outputs of both.
+    """Return :func:`plain` of a model in evaluation mode, after comparing the outputs of both.
 
     Args:
-        model: The network; it is not changed.
+        model: The model; it is not changed.
         example: A batch for it, on its device; None: nothing is compared.
 
     Raises:
-        ValueError: what methods have added cannot be folded into the network's layers.
+        ValueError: what methods have added cannot be folded into the model's layers.
     """
     model = model.best() if isinstance(model, Alrao) else model
     folded = plain(model)

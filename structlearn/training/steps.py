@@ -1,4 +1,4 @@
-"""Calls of all methods around each step of an optimiser."""
+"""The optimizer hooks that call all methods before and after each step."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ if TYPE_CHECKING:
 
 
 class Steps:
-    """Hooks of an optimiser that call the methods right before and right after each step.
+    """Pre-step and post-step hooks on an optimizer, which call the methods' step hooks.
 
-    Gradients are then complete: accumulated, averaged over processes, clipped by the user. So penalties count once a
-    step, and as much as they should.
+    At that point the gradients are final: accumulated, averaged over ranks, and clipped by the user. So a penalty is
+    applied once per step, at the right scale.
 
-    A GradScaler leaves out steps with infinite gradients. A fused optimiser does so on the device; proximal steps and
-    averages follow such a step all the same, as to ask would mean to wait for the device.
+    A GradScaler skips steps with infinite gradients. With a fused optimizer that happens on the device; proximal steps
+    and weight averages still run after such a step, because detecting it would synchronize with the device.
 
     Args:
-        optimizer: The optimiser.
-        regularizers: The regularisers whose terms the loss must have.
-        pruner: What removes units, if anything does. Its factor holds for the rate of each step.
-        acting: What else acts around steps.
+        optimizer: The optimizer.
+        regularizers: The regularizers whose terms the loss must include.
+        pruner: The pruner, if any. Its `factor` multiplies the learning rate of each step.
+        acting: The other step hooks, in the order in which they are called.
     """
 
     def __init__(
@@ -45,7 +45,7 @@ class Steps:
         optimizer.register_step_post_hook(self._after)
 
     def _before(self, optimizer: Optimizer, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Act before a step, or inside it, after the closure that computes the gradients."""
+        """Run the pre-step hooks now, or, if there is a closure, after it has computed the gradients."""
         closure = args[1] if len(args) > 1 else named.get("closure")
         if closure is None:
             self._act(optimizer)
@@ -70,7 +70,7 @@ class Steps:
                 group["lr"] = group["lr"] * self._pruner.factor
 
     def _check(self, optimizer: Optimizer) -> None:
-        """Raise RuntimeError if something was left out of the step."""
+        """Raise RuntimeError if gradients or regularizer terms are missing, or the model has changed its device."""
         if all(each.grad is None for each in _parameters(optimizer)):
             raise RuntimeError("no parameter has a gradient; call run.loss(outputs, targets).backward() first")
         if self._regularizers.each and not self._regularizers.heard:
@@ -95,7 +95,7 @@ def _parameters(optimizer: Optimizer) -> Iterator[nn.Parameter]:
 
 
 def _unscale(optimizer: Any) -> None:
-    """Divide gradients by the scale of a GradScaler, which leaves this to optimisers that can do it themselves."""
+    """Unscale the gradients: a GradScaler leaves this to fused optimizers, but the methods need it done first."""
     scale: Tensor | None = getattr(optimizer, "grad_scale", None)
     if scale is not None:
         torch._foreach_mul_([each.grad for each in _parameters(optimizer) if each.grad is not None], 1 / scale)

@@ -61,14 +61,14 @@ class Epoch(NamedTuple):
     """Result of :meth:`Training.end_epoch`."""
 
     changed: bool
-    """Whether units were removed: a wrapper (DistributedDataParallel) is then made again, or its next steps fail."""
+    """Whether units were removed. Recreate any wrapper (DistributedDataParallel) then, or its next steps fail."""
     best: bool
-    """Whether this was the best epoch so far: keep a copy of this network, by :meth:`Training.plain`.
+    """Whether this was the best epoch so far: keep a copy of the model, by :meth:`Training.export_model`.
 
-    Where a method removes units, only epochs of fine-tuning count.
+    With a pruning method, only fine-tuning epochs count.
     """
     phase: str
-    """``pruning``, ``fine_tuning`` or ``done``; empty where nothing prunes."""
+    """``pruning``, ``fine_tuning`` or ``done``; empty without a pruning method."""
 
 
 def prepare(
@@ -84,7 +84,7 @@ def prepare(
     inplace: bool = False,
     resuming: bool = False,
 ) -> Training:
-    """Prepare a network for training with any methods of :mod:`structlearn.methods`.
+    """Prepare a model for training with any methods of :mod:`structlearn.methods`.
 
     In any training loop::
 
@@ -94,30 +94,30 @@ def prepare(
             run.loss(run.model(x), y).backward()
             optimizer.step()
             optimizer.zero_grad()
-        plain = run.plain()
+        model = run.export_model()
 
     The order of the methods does not matter.
 
     Args:
-        model: The network, on any device. It is not changed, except with `inplace`.
-        *methods: Methods, each with its options.
-        example: A batch for the network, or a tuple or dict of its arguments; methods that change or follow
-            its layers need one.
-        batches: Pairs of inputs and targets, by which `snip` and `obd` score weights, and on which `swa` measures
-            the statistics of BatchNorms. The first inputs stand in for `example`.
-        task: What the network is trained for. It decides the loss: cross-entropy, or the mean squared error. In a
-            "sequence", each position has a class, on the last axis. By default it is a classification or a sequence, as
-            the shapes show; where they do not, or the targets are no classes, the loss raises an error.
-        criterion: Another loss, called with the network's answer and the targets.
-        samples: Number of training samples, for strengths that stand for a prior.
-        trained: Whether the network was trained before, so that methods keep what it has learnt; by default its weights
-            show it.
-        seed: Seed for what the methods draw; by default torch's own generator decides.
-        inplace: Change the network that is given, and not a copy.
-        resuming: Prune no weight now: the masks come with a state (:meth:`Training.load_state_dict`).
+        model: The model, on any device. It is not modified, except with `inplace`.
+        *methods: The methods, each with its options.
+        example: An input batch, or a tuple or dict of the model's arguments. Methods that change or trace the layers
+            need one.
+        batches: Pairs of inputs and targets, on which `snip` and `obd` score weights and `swa` recomputes BatchNorm
+            statistics. The first inputs are the default for `example`.
+        task: The task, which determines the loss: cross-entropy, or the mean squared error. In a "sequence", each
+            position has a class, on the last axis. By default the shapes decide between classification and sequence;
+            if they are ambiguous, or the targets are not classes, the loss raises an error.
+        criterion: A custom loss, called with the model's outputs and the targets.
+        samples: Number of training samples, for strengths that are defined relative to a prior.
+        trained: Whether the model is pretrained, so that methods preserve its function; by default this is detected
+            from its weights.
+        seed: Seed for the methods' random numbers; by default they come from torch's global generator.
+        inplace: Modify the given model instead of a copy.
+        resuming: Do not prune weights now, because :meth:`Training.load_state_dict` will load the masks.
 
     Raises:
-        ValueError: a method does not suit the network, or another method.
+        ValueError: a method is incompatible with the model, or with another method.
     """
     if task is not None:
         check_choice("task", task, LOSSES)
@@ -137,31 +137,31 @@ def prepare(
 
 
 class Training:
-    """A network, its methods, and what they do around the steps of its optimiser. :func:`prepare` makes one.
+    """A model with its methods, and their hooks on its optimizer. :func:`prepare` creates one.
 
-    Layers are converted and regularisers attached at once. Structure, pruners and penalties follow with the optimiser:
-    move the network to its device before.
+    Layers are converted and regularizers attached immediately. The structure, pruners and penalties are created with
+    the optimizer, so move the model to its device before that.
 
-    The rest hangs on the optimiser's own hooks, right before and right after each step. So accumulated gradients,
-    clipping, a GradScaler, and wrappers such as Lightning's come out right.
+    Everything else runs in the optimizer's own hooks, right before and right after each step. So gradient accumulation,
+    clipping, a GradScaler, and wrappers such as Lightning's work unchanged.
 
-    The processes of a torch.distributed group are taken to train one network in step, as with DistributedDataParallel.
+    The ranks of a torch.distributed group are assumed to train one model synchronously (DistributedDataParallel).
 
     Args:
-        model: The network; it is changed in place.
+        model: The model; it is modified in place.
         methods: The methods, in any order.
-        setting: Facts about the training.
-        criterion: The loss; None: that of the task.
-        seed: Seed for what the methods draw; None: torch's own generator decides.
+        setting: Information about the task and the data.
+        criterion: The loss function; None: that of the task.
+        seed: Seed for the methods' random numbers; None: use torch's global generator.
     """
 
     model: nn.Module
-    """The network to train: call it as the one that was given."""
+    """The model to train; it takes the same arguments as the one that was given."""
     structure: Structure | None = None
-    """The network's units, where a method prunes; for a pruner, known once there is an optimiser."""
+    """The model's dependency groups, if a method prunes; for a pruner, available once there is an optimizer."""
     pruner: Pruner | None = None
     sparsifier: Sparsifier | None = None
-    """The masks, and what each level has kept, where a method prunes single weights."""
+    """The masks, and what each level has kept, if a method prunes single weights."""
 
     def __init__(
         self,
@@ -201,7 +201,7 @@ class Training:
 
     @contextmanager
     def _drawing(self, method: Method, model: nn.Module) -> Iterator[None]:
-        """Let a method draw from its own stream of random numbers, if there is a seed."""
+        """Seed torch's generator with the method's own stream within the block, if there is a seed."""
         if self._seed is None:
             yield
             return
@@ -209,7 +209,7 @@ class Training:
             torch.manual_seed(seed_for(self._seed, method.stream))
             yield
 
-    # --- the optimiser ---------------------------------------------------------------------------------
+    # --- the optimizer ---------------------------------------------------------------------------------
 
     def refuse_bypass(self) -> None:
         """Make it an error to train the model without :meth:`optimizer` or :meth:`begin`, if methods need them."""
@@ -220,21 +220,21 @@ class Training:
     def optimizer(
         self, make: Callable[..., Optimizer] | None = None, *, decay: Decay = "all", **options: Any
     ) -> Optimizer:
-        """Return the optimiser for the network, with all methods around its steps.
+        """Create the model's optimizer, with the hooks of all methods on its steps.
 
         Args:
-            make: An optimiser's class, or a function, which is called with the parameters and the options. By default
-                it is Alrao's where that is among the methods; else SGD, with the learning rate 1 for scaled layers
-                (:mod:`structlearn.scala`) and otherwise 0.02 with the momentum 0.9.
-            decay: Parameters that the option `weight_decay` acts on: "all", or "weights", without biases and the scales
-                and shifts of normalisations.
-            **options: Options of the optimiser.
+            make: An optimizer class or factory, called with the parameters and `options`. The default is Alrao's if
+                that is among the methods; otherwise SGD, with the learning rate 1 for scaled layers
+                (:mod:`structlearn.scala`), or else 0.02 with the momentum 0.9.
+            decay: Parameters that the option `weight_decay` applies to: "all", or "weights", which excludes biases and
+                normalization layers.
+            **options: Options of the optimizer.
 
         Raises:
-            ValueError: the optimiser does not suit the methods, or lacks parameters of the network.
+            ValueError: the optimizer is incompatible with the methods, or lacks parameters of the model.
         """
         if isinstance(make, Optimizer):
-            raise TypeError(  # its parameters may not be the prepared network's
+            raise TypeError(  # its parameters may not be the prepared model's
                 f"run.optimizer makes the optimiser itself; give the class and its options: "
                 f"run.optimizer(torch.optim.{type(make).__name__}, lr=...)"
             )
@@ -252,11 +252,11 @@ class Training:
         return self.begin(make(grouped(trained, spared(self.model, decay)), **options))
 
     def begin(self, optimizer: Optimizer, samples: Callable[[], Example] | None = None) -> Optimizer:
-        """Put the methods around the steps of an optimiser that was made for :attr:`model`, and return it.
+        """Register the methods' hooks on an optimizer that was created for :attr:`model`, and return it.
 
         Args:
-            optimizer: The optimiser.
-            samples: Returns typical inputs, for a trial cut and for `absorb`; by default the example.
+            optimizer: The optimizer.
+            samples: Returns typical inputs, for a trial pruning and for `absorb`; by default the example.
         """
         if self._optimizer is not None:
             raise ValueError("this training has an optimiser already; prepare the network again for another one")
@@ -296,14 +296,13 @@ class Training:
     # --- one step --------------------------------------------------------------------------------------
 
     def loss(self, outputs: Any, targets: Any) -> Tensor:
-        """Return the loss of a batch, with all that the methods add: call backward on it.
+        """Return the loss of a batch, including the methods' terms; call backward on it.
 
-        In evaluation it is the loss of the task alone.
+        In evaluation mode it is the task's loss alone.
 
         Args:
-            outputs: The answer of :attr:`model`.
-            targets: The right answers: values of a regression, or classes; or the probabilities of all classes, shaped
-                as the network's answer.
+            outputs: The outputs of :attr:`model`.
+            targets: Regression values or class indices; or class probabilities, in the shape of the outputs.
         """
         if not isinstance(outputs, Tensor) and not self._custom_loss:
             raise TypeError(
@@ -335,7 +334,7 @@ class Training:
         return loss
 
     def _check_begun(self) -> None:
-        """Raise RuntimeError if there are methods, and no optimiser that calls them."""
+        """Raise RuntimeError if there are methods, and no optimizer that calls them."""
         if self.methods and self._optimizer is None:
             raise RuntimeError(
                 "the methods act around the steps of an optimiser that run.optimizer(...) has made, and there is none "
@@ -347,12 +346,12 @@ class Training:
     # --- the end of an epoch ---------------------------------------------------------------------------
 
     def end_epoch(self, score: float) -> Epoch:
-        """Judge an epoch. With a method that prunes, remove units, and decide on its phase.
+        """Report an epoch's validation score. A pruning method then removes units and updates its phase.
 
-        In a process group of torch.distributed, all ranks call this; rank 0 decides for all of them.
+        In a torch.distributed group, all ranks call this, and rank 0 decides for all of them.
 
         Args:
-            score: Accuracy of the present network on validation samples; for a regression, minus its loss.
+            score: Validation accuracy of the current model; for a regression, the negative loss.
         """
         self._check_begun()
         self._unseen.check()
@@ -375,13 +374,13 @@ class Training:
         return Epoch(bool(decision.plan), self.pruner.best, self.pruner.phase)
 
     def next_level(self, batches: Batches = ()) -> bool:
-        """Prune a ticket further, and begin its training anew. Return False, and change nothing, after its last level.
+        """Prune a lottery ticket further and restart its training. After the last level, do nothing and return False.
 
-        Weights, running statistics, averages, the optimiser's state and its learning rate start again. Make a schedule
-        anew, and a wrapper (DistributedDataParallel). In a process group of torch.distributed, all ranks call this.
+        Weights, running statistics, averages, the optimizer's state and its learning rate are reset. Recreate any
+        scheduler and wrapper (DistributedDataParallel). In a torch.distributed group, all ranks call this.
 
         Args:
-            batches: Samples for scores that need them; :func:`prepare` gives them for the first level.
+            batches: Batches for scores that need data; :func:`prepare` passes them for the first level.
 
         Raises:
             ValueError: no method prunes single weights, or they cannot be scored.
@@ -401,7 +400,7 @@ class Training:
         return True
 
     def start_again(self) -> None:
-        """Let the optimiser and the methods forget all steps so far: the network has got its first weights."""
+        """Reset the state of the optimizer and the methods, after the model was rewound to its initial weights."""
         if self._optimizer is not None:
             forget(self._optimizer)
             for group, rate in zip(self._optimizer.param_groups, self._first_rates, strict=False):
@@ -411,24 +410,24 @@ class Training:
         self._best = -inf
 
     def add_copy(self, other: nn.Module) -> None:
-        """Cut a copy of :attr:`model`, such as torch's AveragedModel, whenever the network is cut.
+        """Register a copy of :attr:`model`, such as torch's AveragedModel, to be pruned whenever the model is.
 
         Raises:
-            ValueError: it is no copy of the network in its present shape.
+            ValueError: it is not a copy of the model in its current shape.
         """
         self._copies.add(other)
 
     def drop_heads(self, best: int | None = None) -> None:
-        """Remove all of Alrao's output layers but one, with all that the optimiser and the methods hold for them.
+        """Remove all of Alrao's heads but one, together with their state in the optimizer and the methods.
 
-        In a process group of torch.distributed, all ranks call this; rank 0 decides for all of them. A wrapper
-        (DistributedDataParallel) is then made again.
+        In a torch.distributed group, all ranks call this, and rank 0 decides for all of them. Recreate any wrapper
+        (DistributedDataParallel) afterwards.
 
         Args:
-            best: Number of the one that stays; by default that with the highest posterior.
+            best: Index of the head to keep; by default the one with the highest posterior.
 
         Raises:
-            ValueError: there is no method alrao.
+            ValueError: alrao is not among the methods.
         """
         if not isinstance(self.model, Alrao):
             raise ValueError("only alrao has several output layers; leave drop_heads out")  # noqa: TRY004
@@ -439,12 +438,12 @@ class Training:
 
     @property
     def head(self) -> int | None:
-        """Number of the one output layer of Alrao that is left; None while there are all, and without Alrao."""
+        """Index of Alrao's only remaining head; None while all are present, and without Alrao."""
         return self.model.only if isinstance(self.model, Alrao) else None
 
     @torch.no_grad()
     def follow(self, decision: Decision) -> Cut:
-        """Apply a decision to the network, the optimiser's state, and all methods."""
+        """Apply a pruning decision to the model, the optimizer's state, and all methods."""
         if decision.head is not None:
             assert isinstance(self.model, Alrao)
             cut = self.model.keep(decision.head, self._optimizer)
@@ -461,7 +460,7 @@ class Training:
         return cut
 
     def followed(self, cut: Cut, shifts: Mapping[str, Tensor]) -> None:
-        """Tell all methods but the pruner that the network was cut, and what had been added to biases before."""
+        """Notify all methods except the pruner that the model was pruned, and of the bias shifts made before."""
         self.regularizers.restructured()
         for each in self._following():
             each.absorb(shifts)
@@ -473,13 +472,13 @@ class Training:
     # --- results and state -----------------------------------------------------------------------------
 
     def plain(self) -> nn.Module:
-        """Return the trained network as a copy of plain layers, in evaluation mode: averaged, folded, without Alrao."""
+        """Return the trained model as a copy of plain layers, in evaluation mode: averaged, folded, without Alrao."""
         self._unseen.check()
         model, regularizers = deep_copy((self.model, self.regularizers), self.model)
         for each in self._following():
             each.answer(model)
         regularizers.remove()
-        if not self._has_forward:  # accelerate has put one over it, which would still call the network itself
+        if not self._has_forward:  # accelerate has put one over it, which would still call the model itself
             vars(model).pop("forward", None)
         model.eval()
         try:
@@ -491,7 +490,7 @@ class Training:
         return model
 
     def state_dict(self) -> dict[str, Any]:
-        """Return all state, as plain values and tensors: of the network, the optimiser and the methods."""
+        """Return all state, as plain values and tensors: of the model, the optimizer and the methods."""
         return {
             "methods": [each.name for each in self.methods],
             "model": self.model.state_dict(),
@@ -506,10 +505,10 @@ class Training:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load the result of :meth:`state_dict` into a training prepared in the same way, with its optimiser.
+        """Load the result of :meth:`state_dict` into a training prepared in the same way, with its optimizer.
 
         Raises:
-            ValueError: the methods are others, or there is no optimiser yet; or this training has removed units that
+            ValueError: the methods are others, or there is no optimizer yet; or this training has removed units that
                 the state has.
         """
         if state["methods"] != (names := [each.name for each in self.methods]):
@@ -535,7 +534,7 @@ class Training:
         self._epochs, self._best = int(state["epochs"]), float(state.get("best", -inf))
 
     def _keep_as(self, head: int | None) -> None:
-        """Remove the output layers that a state lacks. Raise ValueError if some are gone that it has."""
+        """Remove the heads that a saved state lacks. Raise ValueError if it has heads that are already gone."""
         if head == self.head:
             return
         if self.head is not None:

@@ -1,1 +1,1 @@
-"""Messages between ranks: their contents, when they are sent, and how all of them are completed."""
+"""Messages between ranks: their contents and format, their transports, and the agreement on pauses."""

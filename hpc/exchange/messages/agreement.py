@@ -1,8 +1,17 @@
-"""A rolling sum of the ranks' reports: a new sum over all ranks starts whenever the last has come back.
+"""How asynchronous ranks agree on the next pause: a rolling, non-blocking all-reduce of progress reports.
 
-Every rank sees the same sequence of sums, so that all agree on the next pause without waiting for each other. A lost
-rank is noticed because the sum does not come back. Rejected: a collective at fixed steps, which makes fast ranks wait
-for slow ones; messages to a master.
+Message order, on every rank:
+
+1. After each step the trainer updates the local report: (steps made, stop requested, summands offered).
+2. The progress thread starts an all-reduce of a copy of that report. Training continues.
+3. When it completes, every rank holds the same sum, and calls ``decide`` with it.
+4. If the sum shows that all ranks have offered a summand (a sketch for the consensus error), every rank starts a second
+   all-reduce for those. All ranks see this in the same sum, so collectives start in the same order everywhere.
+5. If ``decide`` returned no pause, go to 2. Otherwise no further report is summed: each trainer sees the pause after
+   its current step, drains its transport, and later calls ``resume``.
+
+A failed rank is detected because step 3 times out. A collective at fixed steps would make fast ranks wait for slow
+ones. Reporting to a coordinator rank was rejected too.
 """
 
 import time
@@ -16,21 +25,20 @@ from structlearn.hpc.comm.communicator import Channel, Flight
 from structlearn.hpc.exchange.messages.agenda import Pause
 
 Report = np.ndarray[Any, np.dtype[np.int64]]
-"""A rank's report: steps made, whether it has been asked to stop, sketches offered."""
+"""A rank's report: steps made, whether it has been asked to stop, number of summands offered."""
 
 Offer = np.ndarray[Any, np.dtype[np.float64]]
 
 
 class Agreement:
-    """The rolling sum of reports, and sums of the arrays that all ranks offer now and then.
+    """The rolling sum of progress reports, and occasional sums of arrays that all ranks offer.
 
     Args:
         channel: the channel between the ranks.
         size: number of ranks.
-        decide: called with the sum of all reports and this rank's own report in it; returns a pause or None. The sums
-            come in the same order on all ranks, and every rank must return the same. After a pause nothing is summed
-            until :meth:`resume`.
-        watch: called as long as a sum has not come back, with its starting time and the name of what is waited for.
+        decide: maps (the sum of all reports, this rank's report in that sum) to a pause or None. All ranks see the same
+            sequence of sums, and must return the same result. After a pause nothing is summed until :meth:`resume`.
+        check_deadline: called while a sum is pending, with its start time and a description of it.
     """
 
     def __init__(
@@ -52,32 +60,32 @@ class Agreement:
         self._background: tuple[Flight, Offer] | None = None
 
     def resume(self) -> None:
-        """Start to sum again, after a pause."""
+        """Resume summing after a pause."""
         self.pause = None
 
     def offer(self, values: Offer) -> None:
-        """Offer numbers to be summed once every rank has offered its own; :attr:`sums` gets the result.
+        """Offer an array to be summed once every rank has offered one. The result is appended to :attr:`sums`.
 
-        One offer at a time: the next one only after its sum has come.
+        Do not offer the next array before that.
         """
         self._offered = values
         self.report[2] += 1
 
     def correct(self, values: Offer) -> None:
-        """Replace the numbers last offered, unless their sum is under way or has come."""
+        """Replace the last offered array, unless its sum has already started."""
         if self._offered is not None and self._background is None:
             self._offered = values
 
     def expecting(self) -> bool:
-        """Return whether this rank has offered something whose sum has not come."""
+        """Return whether this rank has offered an array whose sum has not arrived."""
         return self._offered is not None
 
     def at_rest(self) -> bool:
-        """Return whether no sum of offers is under way. After a pause that all ranks have seen, no new one starts."""
+        """Return whether no sum of offers is in flight. None starts after a pause that all ranks have seen."""
         return self._background is None
 
     def move(self) -> None:
-        """Advance the sums without waiting. Only one thread at a time may call this."""
+        """Make progress on the sums without blocking. Only one thread at a time may call this."""
         self._sum_offers()
         if self.pause is None:
             self._sum_reports()

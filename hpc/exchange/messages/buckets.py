@@ -1,4 +1,4 @@
-"""Averages gradients over ranks in buckets: each bucket is sent as soon as its last gradient is there."""
+"""Bucketed gradient all-reduce that overlaps with the backward pass, like the reducer of DDP."""
 
 import time
 from collections import deque
@@ -13,20 +13,20 @@ from structlearn.hpc.comm.communicator import Communicator, Mean
 from structlearn.hpc.comm.flat import copy_all
 from structlearn.structure.averaging import real_view
 
-# A gradient of at least so many bytes has a bucket of its own, and is sent without a copy. Copying 256 KiB takes 11 us,
+# A gradient of at least this size gets its own bucket, and is sent without a copy. Copying 256 KiB takes 11 us,
 # as long as the smallest message (12 us; MPICH 5.0 on shared memory).
 ALONE: Final = 2**18
 
-# Messages under way at a time: one is added up while the next arrives. Eight were no faster (VGG19, 2 ranks).
+# Means in flight at a time: one is summed while the next arrives. Eight were no faster (VGG19, 2 ranks).
 UNDER_WAY: Final = 2
 
 _SERVED_S: Final = 1.0
 
-# References to a gradient's memory if nothing else uses it: its own, and that of the query in `_shared`.
+# Use count of an unshared gradient's storage: the gradient itself, and the query in `_shares_storage`.
 _NOBODY_ELSE: Final = 2
 
 Look = Callable[[Sequence[torch.Tensor], Sequence[torch.Tensor]], None]
-"""Reads some parameters and their gradients."""
+"""Callback that is given some parameters and their gradients."""
 
 
 @dataclass(eq=False)
@@ -34,17 +34,17 @@ class Bucket:
     """Gradients that are sent together."""
 
     places: list[int]
-    """Indices of the parameters that they belong to."""
+    """Indices of the parameters."""
     alone: bool = False
-    """Whether it holds one gradient that is large enough for a bucket of its own."""
+    """Whether it holds a single gradient that is too large to be packed."""
     what: str = ""
-    """The name of its messages."""
+    """Names the bucket in timeout errors."""
     missing: int = 0
-    """Number of gradients of this step that are not there yet."""
+    """Number of its gradients that are not ready yet in this step."""
     work: torch.Tensor | None = None
-    """Memory in which gradients lie side by side, on their device; None: the only one is sent from its own memory."""
+    """Flat buffer of the gradients, on their device; None: the only gradient is sent in place."""
     sent: torch.Tensor | None = None
-    """Memory that MPI reads: ``work``, or pinned memory of the host if MPI does not take ``work`` from its device."""
+    """The buffer that MPI reads: ``work``, or pinned host memory if MPI does not support the device."""
     views: list[torch.Tensor] = field(default_factory=list)
     """``work`` in the shapes of the parameters."""
     gradients: list[torch.Tensor] = field(default_factory=list)
@@ -54,15 +54,15 @@ class Bucket:
 
 
 def layout(sizes: Sequence[int], limit: int, alone: int) -> list[Bucket]:
-    """Return buckets in the order in which backward fills them: that of the parameters, reversed.
+    """Assign parameters to buckets, in the order in which backward fills them: reverse parameter order.
 
-    A bucket's place is that of its last gradient. If it were that of the first, the biases of all layers, packed
-    together, would hold up every weight. The last bucket is always a packed one, even if it is empty.
+    A bucket is ordered by its last gradient. If it were ordered by its first, the biases of all layers, which are
+    packed together, would delay every weight. The last bucket is always a packed one, even if it is empty.
 
     Args:
         sizes: bytes of each parameter's gradient.
-        limit: most bytes of gradients that are packed together.
-        alone: fewest bytes of a gradient that has a bucket of its own.
+        limit: maximum bytes of a packed bucket.
+        alone: bytes from which a gradient gets its own bucket.
     """
     buckets: list[Bucket] = []
     packed, filled = Bucket([]), 0
@@ -81,46 +81,45 @@ def layout(sizes: Sequence[int], limit: int, alone: int) -> list[Bucket]:
 
 
 def _shared(gradient: torch.Tensor) -> bool:
-    """Return whether anything else uses the memory of a gradient.
+    """Return whether another tensor shares a gradient's storage.
 
-    autograd may give two parameters gradients in the same memory: for example a and b, if a + b is used and both came
-    there through views (torch 2.13). If the first were averaged in place, the second would be sent with changed values.
+    autograd may give two parameters gradients in the same storage: for example a and b, if a + b is computed through
+    views (torch 2.13). If the first were averaged in place, the second would be sent with changed values.
     """
     memory = gradient.untyped_storage()  # it is one of the users; torch 2.6 counts it only while it is held
     return int(torch._C._storage_Use_Count(memory._cdata)) > _NOBODY_ELSE  # noqa: SLF001
 
 
 class Buckets:
-    """Averages the gradients of one network over all ranks.
+    """Averages the gradients of one model over all ranks.
 
-    Each bucket is averaged while backward computes the next gradients. One Allreduce after backward would not overlap
-    with it. The mean is made of messages between pairs of ranks, not by Iallreduce (20M floats, 2 ranks, MPICH: 18 ms
-    against 36). Each rank adds up its own piece, in the order of ranks. So all ranks hold the same bits, whatever the
-    size of the buckets, and gradients can be sent in 16 bits and added in 32.
+    Each bucket is averaged while backward computes the next gradients; a single all-reduce afterwards would not
+    overlap. The mean uses point-to-point messages instead of Iallreduce (20M floats, 2 ranks, MPICH: 18 ms against 36).
+    Each rank sums one shard, in rank order. So all ranks get the same bits for any bucket size, and gradients can be
+    sent in 16 bits and summed in 32.
 
-    Every rank sends the same buckets in the same order, whatever the order in which its gradients come: a bucket that
-    is full before its turn waits. The order is fixed. torch's DDP takes rank 0's order of the first step instead. That
-    is worth a collective only if modules are registered in another order than they are used in; ours are not.
+    Every rank sends the buckets in the same fixed order, whatever the order in which its gradients become ready: a
+    bucket that fills early waits for its turn. DDP instead adopts rank 0's order of the first step. That collective
+    pays only if modules are registered in another order than they are used, which ours are not.
 
-    A parameter loses its ``grad`` when its bucket is sent, so that autograd never adds to values that MPI is reading.
-    If more comes for it afterwards (a second call of ``backward``, a reentrant checkpoint), autograd makes a new one.
-    The last bucket is sent only when backward is over. One more element in it says whether this has happened on any
-    rank; if so, the late gradients are averaged in a second round and added.
+    A parameter's ``grad`` is set to None when its bucket is sent, so that autograd never accumulates into memory that
+    MPI is reading. If more gradient arrives later (a second ``backward``, reentrant activation checkpointing), autograd
+    creates a new tensor. The last bucket is sent only after backward, with one extra element that flags late gradients
+    on any rank. If it is set, they are averaged in a second round and added.
 
-    Copies: on the CPU, autograd hands over the memory that a large gradient was computed in. MPI averages it there, and
-    it becomes the parameter's gradient again. Small gradients are copied into a bucket, and become views of it. Views
-    from the start (DDP's ``gradient_as_bucket_view``) move more data: autograd adds to a gradient that is there, so
-    that the bucket is set to zero, read and written again.
+    On the CPU, a large gradient is averaged in the memory that autograd computed it in, without a copy. Small gradients
+    are copied into a bucket, and become views of it. Permanent views (DDP's ``gradient_as_bucket_view``) move more
+    data: autograd accumulates into an existing gradient, so the bucket is zeroed, read and written again.
 
-    On a CUDA device, gradients are packed on a second stream, and copied to pinned memory; ``backward`` goes on
-    meanwhile. They come back the same way, and the next kernels wait for them. If MPI takes memory of the device,
-    nothing is copied to the host, and the other copies are those on the CPU.
+    On CUDA, gradients are packed and copied to pinned memory on a side stream while ``backward`` continues. They return
+    the same way, and later kernels wait for them. With CUDA-aware MPI nothing is copied to the host, and the remaining
+    copies are the same as on the CPU.
 
     Args:
         comm: the communicator of all ranks.
-        parameters: the parameters with gradients, all on one device; the same on every rank.
-        limit: most bytes of a message.
-        payload: the type in which gradients are sent. float32 becomes float64 if one of them has that type.
+        parameters: the trainable parameters, all on one device; the same on every rank.
+        limit: maximum bytes of a message.
+        payload: the dtype in which gradients are sent. float32 becomes float64 if any parameter is float64.
     """
 
     def __init__(
@@ -145,7 +144,7 @@ class Buckets:
             self._bucket.update(dict.fromkeys(bucket.places, bucket))
             self._lay_out(bucket)
         self.complete = True
-        """Whether gradients are complete when they arrive; if not, they stay until the next backward pass."""
+        """Whether this backward pass completes the gradients. If not, they are kept for accumulation."""
         self.look: Look | None = None
         """Called with this rank's gradients of each bucket, before they are sent."""
         self._waiting: deque[tuple[Bucket, torch.Tensor]] = deque()
@@ -176,7 +175,7 @@ class Buckets:
     # --- while backward runs ---------------------------------------------------------------------------
 
     def arrived(self, place: int) -> None:
-        """Note that a parameter's gradient is there, or was added to; send full buckets, advance those under way."""
+        """Mark a parameter's gradient as ready, send full buckets, and make progress on those in flight."""
         if not self.complete:
             return
         if not self._there[place]:
@@ -204,7 +203,7 @@ class Buckets:
         self._waiting.extend((bucket, piece) for piece in values.split(self._piece))
 
     def _take(self, place: int) -> torch.Tensor:
-        """Return a parameter's gradient as real numbers, laid out as on every rank; zeros if it took no part."""
+        """Detach a parameter's gradient, as a real tensor with the same strides on every rank; zeros if unused."""
         parameter, like = self._parameters[place], self._like[place]
         gradient, parameter.grad = parameter.grad, None
         if gradient is None:
@@ -216,7 +215,7 @@ class Buckets:
         return gradient.clone(memory_format=torch.preserve_format) if written and _shared(gradient) else gradient
 
     def _pack(self, bucket: Bucket) -> None:
-        """Copy gradients into their bucket, on a CUDA device without waiting for it."""
+        """Copy gradients into their bucket; asynchronously on CUDA."""
         assert bucket.work is not None
         assert bucket.sent is not None
         if self._side is not None:
@@ -229,11 +228,11 @@ class Buckets:
             bucket.ready = self._side.record_event()
 
     def _beside(self) -> AbstractContextManager[object]:
-        """Return a context in which kernels go to the second stream, if there is one."""
+        """Return a context that selects the side stream, if there is one."""
         return nullcontext() if self._side is None else torch.cuda.stream(self._side)
 
     def _move(self) -> None:
-        """Let MPI make progress (nothing else does), and start the next messages."""
+        """Drive MPI's progress (nothing else does), and start the next messages."""
         for mean in list(self._under_way):
             if mean.done():
                 self._under_way.remove(mean)
@@ -244,7 +243,7 @@ class Buckets:
             self._waiting.popleft()
             self._under_way.append(self._comm.start_mean(values, bucket.what))
 
-    # --- when it is over -------------------------------------------------------------------------------
+    # --- after backward --------------------------------------------------------------------------------
 
     def finish(self) -> int:
         """Wait for all buckets: every parameter's ``grad`` is then the mean over ranks. Collective.
@@ -269,7 +268,7 @@ class Buckets:
         return [place for bucket in self._buckets[: self._turn] for place in bucket.places]
 
     def _anybody_late(self) -> bool:
-        """Return whether gradients came late on any rank, as the last bucket says."""
+        """Return whether gradients arrived late on any rank, from the flag in the last bucket."""
         (*_, last) = self._buckets
         assert last.sent is not None
         return bool(last.sent[-1] > 0)
@@ -296,9 +295,9 @@ class Buckets:
         return [means[place] for place in range(len(self._parameters))]
 
     def _serve(self) -> None:
-        """Advance all means until one is ready, and start those whose gradients a device has computed meanwhile.
+        """Poll all means until one is ready, starting those whose gradients the device has finished meanwhile.
 
-        After a second this waits for the first alone, with the deadline.
+        After one second it waits for the oldest mean alone, with the deadline.
         """
         until, left = time.monotonic() + _SERVED_S, len(self._waiting) + len(self._under_way)
         while len(self._waiting) + len(self._under_way) == left:
@@ -308,7 +307,7 @@ class Buckets:
             self._move()
 
     def _unpack(self, bucket: Bucket) -> Iterable[tuple[int, torch.Tensor]]:
-        """Return (place, mean) of a bucket's parameters: the gradients as sent, views of the bucket, or copies."""
+        """Return (index, mean) for a bucket's parameters: the gradients as sent, views of the bucket, or copies."""
         if bucket.work is None or bucket.sent is None:
             return zip(bucket.places, bucket.gradients, strict=True)
         with self._beside():

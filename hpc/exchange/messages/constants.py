@@ -12,10 +12,12 @@ from structlearn.structure.averaging import keeping_constants
 
 
 class Untrained:
-    """Tells which tensors may be constants: views of buffers and of frozen parameters.
+    """The set of tensors that may be constants: views of buffers and of frozen parameters.
+
+    Mixing must leave constants unchanged, by the rule of :mod:`structlearn.structure.averaging`.
 
     Args:
-        model: the model in its present shape.
+        model: the model in its current shape.
         changing: other tensors that are known to change, such as an optimizer's running averages.
     """
 
@@ -29,7 +31,7 @@ class Untrained:
     def keeping_constants(
         self, tensors: Sequence[torch.Tensor], others: Sequence[torch.Tensor]
     ) -> AbstractContextManager[None]:
-        """Return a context in which tensors are mixed with others, and after which their constants are as before."""
+        """Return a context for mixing ``tensors`` with ``others``, which restores the constants on exit."""
         chosen = [index for index, each in enumerate(tensors) if each in self]
         return keeping_constants([tensors[index] for index in chosen], [others[index] for index in chosen])
 
@@ -39,7 +41,7 @@ def _memory(tensor: torch.Tensor) -> int:
 
 
 def same_on_all_ranks(tensors: Sequence[torch.Tensor], comm: Communicator) -> list[torch.Tensor]:
-    """Return the tensors that have the same bits on all ranks, by their checksums. Collective, unless there is none."""
+    """Return the tensors that are bit-identical on all ranks, by checksum. Collective, unless the list is empty."""
     if not tensors:
         return []
     own = [zlib.crc32(each.cpu().contiguous().view(-1).view(torch.uint8).numpy().data) for each in tensors]

@@ -1,4 +1,4 @@
-"""The tensors that ranks exchange: those of a network, and its optimiser's running averages of them."""
+"""Which tensors ranks exchange: weights, float buffers and optimizer state, and which of them are constants."""
 
 from collections import Counter
 
@@ -12,25 +12,25 @@ from structlearn.structure.spectral_norm import spectral_norms
 
 
 def weights_and_buffers(model: nn.Module) -> list[torch.Tensor]:
-    """Return the tensors that are sent, as real numbers: parameters and buffers (BatchNorm's running statistics)."""
+    """Return real views of the tensors that are sent: parameters and buffers (BatchNorm's running statistics)."""
     return [*named_weights(model).values(), *float_buffers(model)]
 
 
 def named_weights(model: nn.Module) -> dict[str, torch.Tensor]:
-    """Return the parameters that are sent, as real numbers, by name."""
+    """Return real views of the parameters that are sent, by name."""
     return {name: real_view(each) for name, each in model.named_parameters() if is_averaged(each)}
 
 
 def float_buffers(model: nn.Module) -> list[torch.Tensor]:
-    """Return the buffers that are sent (BatchNorm's running statistics), which each rank measures by itself."""
+    """Return the buffers that are sent (BatchNorm's running statistics), which each rank updates locally."""
     return list(named_float_buffers(model).values())
 
 
 def named_float_buffers(model: nn.Module) -> dict[str, torch.Tensor]:
-    """Return the buffers that are sent, as real numbers, by name.
+    """Return real views of the buffers that are sent, by name.
 
-    The vectors of spectral norm must not be mixed, nor a tied buffer twice. Copies stand in for them, because the
-    centres in checkpoints have a place for each.
+    Spectral norm's vectors must not be mixed, and a tied buffer must not be mixed twice. They are replaced by copies
+    instead of being left out, because the center variable in existing checkpoints has a slot for each.
     """
     unmixed = {vector for norm in spectral_norms(model) for vector in norm.vectors}
     found = {}
@@ -41,9 +41,9 @@ def named_float_buffers(model: nn.Module) -> dict[str, torch.Tensor]:
 
 
 class BufferBindings:
-    """Keeps a model's buffers in the memory of which a strategy holds views.
+    """Keeps a model's buffers in the storage that a strategy holds views of.
 
-    A module may update a statistic by assignment, ``self.mean = 0.9 * self.mean + ...``, which makes a new tensor.
+    A module may update a statistic by assignment, ``self.mean = 0.9 * self.mean + ...``, which creates a new tensor.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -54,7 +54,7 @@ class BufferBindings:
 
     @torch.no_grad()
     def restore(self) -> None:
-        """Copy each buffer that was replaced into its earlier tensor, and give that back to the module."""
+        """Copy each reassigned buffer into its original tensor, and bind that to the module again."""
         for module, name, earlier in self._bindings:
             now = getattr(module, name, None)
             if now is not earlier and now is not None and (now.shape, now.dtype) == (earlier.shape, earlier.dtype):
@@ -68,12 +68,12 @@ def message_dtype(model: nn.Module, values: list[torch.Tensor]) -> torch.dtype:
 
 
 def running_averages(optimizer: Optimizer) -> list[torch.Tensor]:
-    """Return the optimiser's state that has the shape of its parameter: momentum, averages of squares."""
+    """Return the optimizer state that has the shape of its parameter: momentum, second moments."""
     return [value for values in averages_by_parameter(optimizer).values() for value in values]
 
 
 def averages_by_parameter(optimizer: Optimizer) -> dict[int, list[torch.Tensor]]:
-    """Return the running averages by the address of their parameter in memory, which a flat view of it shares."""
+    """Return the running averages, keyed by their parameter's ``data_ptr``, which flat views of it share."""
     return {
         parameter.data_ptr(): averages_of(optimizer, parameter)
         for group in optimizer.param_groups
@@ -89,7 +89,7 @@ def averages_of(optimizer: Optimizer, parameter: torch.Tensor) -> list[torch.Ten
 
 
 def prepare(optimizer: Optimizer) -> None:
-    """Let the optimiser create its running averages, as zeros, if it has not stepped yet."""
+    """Make the optimizer allocate its state, as zeros, if it has not stepped yet."""
     if optimizer.state:
         return
     rates = [group["lr"] for group in optimizer.param_groups]
@@ -99,13 +99,13 @@ def prepare(optimizer: Optimizer) -> None:
             parameter.grad = torch.zeros_like(parameter)
     optimizer.step()
     optimizer.zero_grad(set_to_none=True)
-    forget(optimizer)  # the effect of weight decay, and the count of steps
+    forget(optimizer)  # undo the effect of weight decay, and the step count
     for group, rate in zip(optimizer.param_groups, rates, strict=True):
         group["lr"] = rate
 
 
 def forget(optimizer: Optimizer) -> None:
-    """Set all of the optimiser's state to zero, also its count of steps, by which Adam corrects its averages."""
+    """Zero all optimizer state, including the step count that Adam uses for bias correction."""
     state = [value for parts in optimizer.state.values() for value in parts.values() if isinstance(value, torch.Tensor)]
     if state:
         torch._foreach_zero_(state)

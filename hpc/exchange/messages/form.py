@@ -1,4 +1,4 @@
-"""The layout of a network's tensors in a flat tensor or in a message."""
+"""The layout of a model's tensors in a flat buffer or message, and pruning of such copies of the model."""
 
 from collections.abc import Mapping, Sequence
 from typing import Final
@@ -10,13 +10,13 @@ from torch.optim import Optimizer
 from structlearn.hpc.exchange.messages.contents import averages_of, named_float_buffers, named_weights
 
 Key = tuple[str, int]
-"""The name of a tensor of a network, and 0; or 1, 2, ... for its running averages, in the optimiser's order."""
+"""(Name of a model tensor, slot). Slot 0 is the tensor itself; 1, 2, ... are the optimizer's running averages of it."""
 
 OWN: Final = 0
 
 
 def keyed(model: nn.Module, optimizer: Optimizer | None = None) -> dict[Key, torch.Tensor]:
-    """Return weights, each followed by its running averages, and float buffers, by their keys."""
+    """Return the weights, each followed by its running averages, and then the float buffers."""
     found: dict[Key, torch.Tensor] = {}
     parameters = dict(model.named_parameters())
     for name, weight in named_weights(model).items():
@@ -27,17 +27,17 @@ def keyed(model: nn.Module, optimizer: Optimizer | None = None) -> dict[Key, tor
 
 
 class Form:
-    """The shapes and strides of tensors whose numbers lie side by side, each in the order of its memory.
+    """Shapes and strides of tensors that are stored one after the other, each in its own memory order.
 
     Args:
-        tensors: by their keys, in the order in which they lie. Each must fill memory of its own.
+        tensors: the tensors in storage order. Each must be dense and non-overlapping.
     """
 
     def __init__(self, tensors: Mapping[Key, torch.Tensor]) -> None:
         self._shapes = {key: (value.shape, value.stride()) for key, value in tensors.items()}
 
     def named(self, flat: torch.Tensor) -> dict[Key, torch.Tensor]:
-        """Return views of a flat tensor in the shapes of the tensors that it holds; it may be longer than they are."""
+        """Return views of a flat tensor in the shapes of this layout. The flat tensor may be longer than needed."""
         found, at = {}, flat.storage_offset()
         for key, (shape, stride) in self._shapes.items():
             found[key] = flat.as_strided(shape, stride, at)
@@ -51,7 +51,7 @@ class Form:
 
 
 def flat_of(tensors: Mapping[Key, torch.Tensor], form: Form, like: torch.Tensor) -> torch.Tensor:
-    """Copy tensors into a new flat tensor, in the layout of ``form``, with the type and device of ``like``."""
+    """Copy tensors into a new flat tensor with the given layout, and with the dtype and device of ``like``."""
     flat = like.new_empty(form.size)
     for key, place in form.named(flat).items():
         place.copy_(tensors[key])
@@ -59,10 +59,10 @@ def flat_of(tensors: Mapping[Key, torch.Tensor], form: Form, like: torch.Tensor)
 
 
 def in_slices(keys: Sequence[Key], ends: Sequence[int]) -> list[list[Key]]:
-    """Return the keys of each slice, in the order of ``slices_of``: tensors first, then their averages.
+    """Return the keys of each slice, in the order of ``slice_views``: tensors first, then their running averages.
 
     Args:
-        keys: as :func:`keyed` returns them.
+        keys: as returned by :func:`tensors_by_key`.
         ends: for each slice, the number of tensors (not averages) before its end.
     """
     own = [name for name, which in keys if which == OWN]

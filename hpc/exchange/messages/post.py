@@ -1,7 +1,20 @@
-"""Gossip messages: from any rank to any other, without an answer.
+"""Gossip messages: from any rank to any other, without a reply.
 
-A rank has receives under way, which take a message from any rank, and at most one send. The module
-:mod:`structlearn.hpc.exchange.messages.traffic` moves the messages, and lets the ranks agree on pauses.
+Message order for one push:
+
+1. The sender's trainer halves its push-sum weight, packs the outbox, and calls ``push``. If the previous message is
+   still in flight, it skips the push instead.
+2. The sender's progress thread sends the outbox once it is in host memory, and frees it when the send completes.
+3. The receiver's progress thread receives it into a free inbox, and appends that to ``arrived``. Messages from one
+   sender keep their order. Without a free inbox, the message waits at the sender.
+4. After its next step, the receiver's trainer mixes the message in, and calls ``release`` to free the inbox.
+
+To drain before a pause, every rank stops pushing, and keeps receiving and mixing while it
+
+5. completes its last send,
+6. learns how many messages were sent to it, by a reduce-scatter of the send counts,
+7. receives that many, and waits for a pending sum of sketches,
+8. passes a non-blocking barrier.
 """
 
 import time
@@ -18,16 +31,16 @@ from structlearn.hpc.exchange.messages.wire import Message, now_ns
 
 
 class Post(Traffic):
-    """Gossip messages of one rank.
+    """The gossip messages of one rank.
 
     Args:
         channel: the channel between the ranks.
-        outbox: the message to send from; another may take its place at any time.
+        outbox: the message to send from; it may be replaced at any time.
         inboxes: the messages to receive into.
         size: number of ranks.
         deadline_s: longest wait for another rank, in seconds.
-        decide: see :class:`~structlearn.hpc.exchange.messages.agreement.Agreement`.
-        threaded: move messages in a thread; else only :meth:`pump` does.
+        decide: see :class:`~structlearn.hpc.exchange.messages.pause_agreement.PauseAgreement`.
+        threaded: make progress in a thread; otherwise only calls of :meth:`progress` do.
     """
 
     def __init__(
@@ -56,7 +69,7 @@ class Post(Traffic):
     # --- the trainer's side ----------------------------------------------------------------------------
 
     def free(self) -> bool:
-        """Return whether the outbox can be filled. It cannot while its last message is under way."""
+        """Return whether the outbox can be packed, that is, its last message is no longer in flight."""
         return self._to is None
 
     def push(self, to: int, size: int) -> None:
@@ -66,16 +79,15 @@ class Post(Traffic):
         self._ring()
 
     def release(self, message: Message) -> None:
-        """Free a message that has been mixed: another may arrive in its place."""
+        """Free an inbox whose message has been mixed."""
         message.hand_over()
         self._read.append(message)
 
     def settle(self, mix: Callable[[], None]) -> None:
-        """Bring every message to its receiver, and mix it there. Collective; no rank may push any more.
+        """Deliver and mix every message in flight. Collective; no rank may push any more.
 
-        Gossip as in Blot 2018 answers no message with another, so counting is enough: each rank learns how many
-        messages were sent to it, and waits for the last. The counts do not grow once no rank pushes. Acknowledgements,
-        or Safra's algorithm, are not needed.
+        A gossip message never triggers another (Blot 2018), so the send counts are final once no rank pushes. Counting
+        is therefore enough to detect termination, without acknowledgements or Safra's algorithm.
         """
         self._stop_thread()
         self._until(self.free, mix, "send the last gossip message")
@@ -91,13 +103,13 @@ class Post(Traffic):
         self._received = 0
 
     def close(self) -> None:
-        """Cancel the receives that nothing will be sent for. Called after :meth:`settle`."""
+        """Cancel the unmatched receives. Called after :meth:`drain`."""
         self._stop_thread()
         for flight, _ in self._posted:
             flight.cancel()
         self._posted.clear()
 
-    # --- moving ----------------------------------------------------------------------------------------
+    # --- progress --------------------------------------------------------------------------------------
 
     def _move(self) -> float:
         return max(self._receive(), self._send())

@@ -1,12 +1,12 @@
-"""Estimates how far apart the ranks are, from a few numbers of each.
+"""Estimation of the consensus error during training, for the record's /consensus.
 
-The consensus error eps = sum_m ||w_m - mean(w)||^2 (Blot 2018, section 2.5.1) needs the mean of all weights, for which
-all ranks would have to exchange them. A sketch s = S w by a random matrix S with E[S^T S] = I keeps lengths in
-expectation, and it is linear. So the error of the sketches, sum_m ||s_m||^2 - ||sum_m s_m||^2 / M, has the mean eps,
+The consensus error eps = sum_m ||w_m - mean(w)||^2 (Blot 2018, section 2.5.1) depends on the mean of all weights, which
+would take a full all-reduce. A sketch s = S w, with a random matrix S and E[S^T S] = I, is linear and preserves norms
+in expectation. So the error of the sketches, sum_m ||s_m||^2 - ||sum_m s_m||^2 / M, is an unbiased estimate of eps,
 and costs each rank one short vector.
 
-S adds up blocks of the weights with random signs (a count sketch: Charikar, Chen, Farach-Colton 2002). This reads the
-weights once and stores one sign for every thousand of them.
+S sums blocks of the weights with random signs (a count sketch: Charikar, Chen, Farach-Colton 2002). This reads the
+weights once, and stores one sign per block of about a thousand.
 """
 
 from collections.abc import Sequence
@@ -16,17 +16,16 @@ import numpy as np
 import torch
 
 WIDTH: Final = 1024
-"""Numbers in a sketch: the estimate's relative standard deviation is about sqrt(2 / WIDTH), 4.4 %. This is
-precise enough for a curve."""
+"""Length of a sketch. The estimate's relative standard deviation is about sqrt(2 / width) = 4.4 %: enough to plot."""
 
 Sums = np.ndarray[Any, np.dtype[np.float64]]
 
 
 class Sketch:
-    """Sketches of one set of tensors. Ranks that give the same seed can compare theirs.
+    """Count sketch of a set of tensors. Sketches with the same seed are comparable across ranks.
 
     Args:
-        values: flat tensors, on one device. They are read when :meth:`take` is called.
+        values: flat tensors, on one device. They are read in each call of :meth:`compute`.
         seed: the seed of the random signs.
     """
 
@@ -40,7 +39,7 @@ class Sketch:
         self._signs = [(torch.randint(0, 2, (row,), generator=chance) * 2.0 - 1).to(device) for row in rows]
 
     def take(self) -> None:
-        """Sketch the values as they are now. On a CUDA device this only queues the work; see :meth:`ready`."""
+        """Sketch the current values. On CUDA this only queues the work; see :meth:`ready`."""
         sketch = torch.zeros(WIDTH, device=self._values[0].device)
         for value, signs in zip(self._values, self._signs, strict=True):
             whole = value.numel() // WIDTH
@@ -59,17 +58,17 @@ class Sketch:
         return self._event is None or bool(self._event.query())
 
     def to_sum(self, step: int) -> Sums:
-        """Return what ranks add up: the sketch, its squared length, and the step it was taken at; float64."""
+        """Return the float64 vector that is summed over ranks: the sketch, its squared norm, and its step."""
         exact = self._host.double().numpy()
         return np.concatenate([exact, [exact @ exact, step]])
 
 
 def nothing() -> Sums:
-    """Return what a rank without weights adds to the sum."""
+    """Return the summand of a rank that does not train."""
     return np.zeros(WIDTH + 2)
 
 
 def estimate(sums: Sums, ranks: int) -> tuple[int, float]:
-    """Return (the mean step of the ranks, their consensus error), given the sum of their :meth:`Sketch.to_sum`."""
+    """Return (the ranks' mean step, their consensus error), given the sum of their :meth:`CountSketch.summand`."""
     together, lengths, steps = sums[:-2], sums[-2], sums[-1]
     return round(steps / ranks), max(0.0, float(lengths - together @ together / ranks))

@@ -1,4 +1,4 @@
-"""Slices of a network that are sent one at a time: views of its tensors' numbers."""
+"""Splitting of a model into slices that are sent one at a time."""
 
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
@@ -13,16 +13,15 @@ def slices_of(
     slices: int | Sequence[int],
     beside: Mapping[int, Sequence[torch.Tensor]] = MappingProxyType({}),
 ) -> list[list[torch.Tensor]]:
-    """Return the numbers of many tensors in slices, each a list of flat views.
+    """Split the elements of many tensors into slices, each a list of flat views.
 
-    Writing into a view writes into its tensor. Each tensor is read in the order of its memory, so that one with
-    channels last stays whole; all ranks lay theirs out alike.
+    Each tensor is read in memory order, so a channels-last tensor needs no copy. The order is the same on all ranks.
 
     Args:
         values: the tensors.
-        slices: the number of slices, of nearly one size; or for each slice the number of tensors before its end (see
-            :func:`borders`).
-        beside: by the address of a tensor, others of its shape that are sliced as it is. They come last in each slice.
+        slices: the number of slices of nearly equal size; or, for each slice, the number of tensors before its end (see
+            :func:`tensor_aligned_ends`).
+        companions: by a tensor's ``data_ptr``, tensors of its shape to slice alike. They come last in each slice.
     """
     seen = [value for value in values if value.numel()]
     if isinstance(slices, int):
@@ -44,13 +43,11 @@ def slices_of(
 
 
 def borders(values: Sequence[torch.Tensor], slices: int) -> list[int]:
-    """Return the ends of slices that divide no tensor, as numbers of tensors. The slices are as equal as that allows.
+    """Return slice ends, as tensor counts, that split no tensor and make the slices as equal as possible.
 
-    A network that will be cut is sliced like this: whichever units are removed, each remaining number stays in its
-    slice, and the slice keeps its mass.
-
-    Units may be permuted, so other borders would not stay where they are. Rejected: slices of one size, divided anew
-    after each cut. Numbers would then get other masses, and the consensus network would change.
+    A model that will be pruned is sliced this way. Whichever units are removed or permuted, each remaining element then
+    stays in its slice, and keeps its push-sum weight. Re-splitting into equal slices after each pruning step would move
+    elements to other push-sum weights, and so change the consensus model.
     """
     ends = list(accumulate(value.numel() for value in values))
     middles = [end - value.numel() / 2 for end, value in zip(ends, values, strict=True)]

@@ -1,15 +1,4 @@
-"""Messages between workers and a master on rank 0: a worker asks, the master answers.
-
-Each direction has one kind of message, so that no tags are needed: rank 0 receives only requests, all others only
-answers. A worker has at most one request under way, and trains on while it waits for the answer. The answer is received
-into the memory that the request was sent from.
-
-The master receives a few requests at a time. The next worker's request stays in that worker's memory until one of them
-has been answered. So no rank's memory grows with the number of workers. The worker on rank 0 itself does not use MPI:
-its request is answered in place, when it is its turn.
-
-The module :mod:`structlearn.hpc.exchange.messages.traffic` moves the messages, and lets the ranks agree on pauses.
-"""
+"""Transport between workers and the parameter server."""
 
 import time
 from collections.abc import Callable, Sequence
@@ -23,7 +12,7 @@ from structlearn.hpc.exchange.messages.traffic import EXPECTING, IDLE, MOVING, P
 from structlearn.hpc.exchange.messages.wire import Envelope, Message
 
 MASTER = 0
-"""The rank of the master."""
+"""The rank of the parameter server."""
 
 
 class _Stage(Enum):
@@ -35,17 +24,17 @@ class _Stage(Enum):
 
 
 class Star(Traffic):
-    """Messages of one rank: of a worker, of the master, or of both.
+    """The messages of one rank, which is a worker, the parameter server, or both.
 
     Args:
         channel: the channel between the ranks.
         size: number of ranks.
         deadline_s: longest wait for another rank, in seconds.
-        decide: see :class:`~structlearn.hpc.exchange.messages.agreement.Agreement`.
-        threaded: move messages in a thread; else only :meth:`pump` does.
-        box: the message that this rank asks with; None if it is no worker.
-        desk: the master; None on all other ranks.
-        slots: the envelopes that the master receives requests into.
+        decide: see :class:`~structlearn.hpc.exchange.messages.pause_agreement.PauseAgreement`.
+        threaded: make progress in a thread; otherwise only calls of :meth:`progress` do.
+        buffer: the message for this rank's requests and replies; None if it is not a worker.
+        server: the parameter server; None on all other ranks.
+        slots: the buffers that the server receives requests into.
     """
 
     def __init__(
@@ -75,38 +64,34 @@ class Star(Traffic):
     # --- the worker's side -----------------------------------------------------------------------------
 
     def free(self) -> bool:
-        """Return whether the box can be packed. It cannot from a request until its answer has been taken in."""
+        """Return whether the buffer can be packed, that is, the last reply has been applied."""
         return self._stage is _Stage.FREE
 
     def ask(self) -> None:
-        """Send the packed box, as soon as it is in host memory."""
+        """Send the packed buffer, as soon as it is in host memory."""
         self._since = time.monotonic()
         self._stage = _Stage.PACKED
         self._ring()
 
     def answered(self) -> bool:
-        """Return whether the answer is in the box."""
+        """Return whether the buffer holds the reply."""
         return self._stage is _Stage.ANSWERED
 
     def release(self) -> None:
-        """Free the box, after the answer has been taken in."""
+        """Free the buffer, after the reply has been applied."""
         self._stage = _Stage.FREE
 
     def settle(self, mix: Callable[[], None]) -> None:
-        """Take in the last answer, and serve until every worker has its own. Collective; no rank may ask any more.
-
-        After its last answer a worker has nothing under way. So nothing is under way once all ranks have reached the
-        barrier.
-        """
+        """Apply the last reply, and serve until every worker has its own. Collective; no rank may send new requests."""
         self._stop_thread()
         self._until(self.free, mix, f"answer the last request (rank {MASTER}, the master)")
         self._until(self.agreement.at_rest, mix, "add up what all offered")
         flight = self._channel.barrier()
         self._until(flight.done, mix, "take the master's last answer")
-        self._until(lambda: not self._answers, mix, "take the master's last answer")  # received, but not yet noticed
+        self._until(lambda: not self._answers, mix, "take the master's last answer")  # delivered, but not yet tested
 
     def close(self) -> None:
-        """Cancel the receives that nothing will be sent for. Called after :meth:`settle`."""
+        """Cancel the unmatched receives. Called after :meth:`drain`."""
         self._stop_thread()
         for flight, envelope in self._posted:
             flight.cancel()
@@ -114,11 +99,11 @@ class Star(Traffic):
         self._posted.clear()
 
     def attend(self) -> None:
-        """Move messages, then sleep for a moment. Called on a rank that does nothing else."""
+        """Make progress, then sleep briefly. Called on a dedicated server rank."""
         self.pump()
         time.sleep(POLL_S)
 
-    # --- moving ----------------------------------------------------------------------------------------
+    # --- progress --------------------------------------------------------------------------------------
 
     def _move(self) -> float:
         serving = self._serve(self.desk) if self.desk is not None else IDLE
@@ -126,7 +111,7 @@ class Star(Traffic):
         return max(serving, asking)
 
     def _serve(self, desk: Desk) -> float:
-        """Answer the requests that have come."""
+        """Handle the requests that have arrived."""
         for answer in [answer for answer in self._answers if answer[0].done()]:
             self._answers.remove(answer)
             self._empty.append(answer[1])
@@ -143,7 +128,7 @@ class Star(Traffic):
         return max(share, EXPECTING) if self._answers else share
 
     def _ask(self, box: Message) -> float:
-        """Advance this worker's request, or its answer."""
+        """Make progress on this worker's request or reply."""
         if self._stage is _Stage.PACKED:
             if not box.ready():
                 return EXPECTING

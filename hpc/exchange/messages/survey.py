@@ -11,14 +11,14 @@ from structlearn.seeding import seed_for
 
 
 class Survey:
-    """Takes a sketch of a rank's weights when one is due, and turns the sums over ranks into consensus errors.
+    """Sketches a rank's weights periodically, and turns the sums over ranks into consensus errors.
 
-    The caller sums the sketches over the ranks. One measurement is under way at a time; any that comes due meanwhile is
-    left out.
+    The caller sums the sketches over ranks. One measurement is in flight at a time; any that falls due meanwhile is
+    skipped.
 
     Args:
-        model: this rank's network; None for a rank that does not train, which gives zeros.
-        seed: the master seed. Ranks with the same seed can compare their sketches.
+        model: this rank's model; None for a rank that does not train, which contributes zeros.
+        seed: the run's seed, which must be the same on all ranks.
         every: steps between two measurements.
         workers: number of ranks that train.
     """
@@ -32,7 +32,7 @@ class Survey:
 
     @classmethod
     def planned(cls, model: nn.Module | None, seed: int, every: int | None, workers: int) -> Self | None:
-        """Return a survey, or None if none is configured (``every`` is None) or only one rank trains."""
+        """Return a monitor, or None if ``every`` is None or only one rank trains."""
         return None if every is None or workers == 1 else cls(model, seed, every, workers)
 
     def _new_sketch(self) -> Sketch | None:
@@ -42,10 +42,10 @@ class Survey:
         return Sketch(slices_of(weights, 1)[0], seed_for(self._seed, "exchange"))
 
     def restructure(self) -> Sums | None:
-        """Replace a sketch that has not been summed yet by one of the cut network.
+        """Replace a sketch that has not been summed yet by one of the pruned model.
 
         Returns:
-            The numbers to offer in place of those that :meth:`give` returned, if their sum has not come.
+            The replacement for the result of :meth:`take_summand`, if its sum has not arrived; else None.
         """
         self._sketch = self._new_sketch()
         if self._sketch is not None and (self._taken or self._given):
@@ -57,23 +57,23 @@ class Survey:
         return nothing() if self._sketch is None else self._sketch.to_sum(self._at)
 
     def forget(self) -> None:
-        """Discard a sketch that has not been summed yet. Called on all ranks, when no message is under way."""
+        """Discard a sketch that has not been summed yet. Called on all ranks, with no message in flight."""
         self._taken = self._given = False
 
     def resume(self, made: int) -> None:
-        """Go on after ``made`` steps of the run."""
+        """Resume at a step of the run."""
         self._next = (made // self.every + 1) * self.every
 
     def rests(self, made: int) -> bool:
-        """Return whether no measurement is under way or due at this step of the run."""
+        """Return whether no measurement is in flight or due at this step of the run."""
         return made < self._next and not self._taken and not self._given
 
     def due(self, step: int, made: int) -> None:
-        """Take a sketch, if one is due.
+        """Compute a sketch, if one is due.
 
         Args:
-            step: the steps that this rank has made.
-            made: the step that the run is at.
+            step: this rank's step count.
+            global_step: the run's step count.
         """
         if not self._taken and not self._given and made >= self._next:
             if self._sketch is not None:
@@ -81,10 +81,10 @@ class Survey:
             self._at, self._taken, self._next = step, True, (made // self.every + 1) * self.every
 
     def give(self, *, wait: bool = False) -> Sums | None:
-        """Return what this rank adds to the sum, once, when its sketch is ready; else None.
+        """Return this rank's summand once, when its sketch is ready; otherwise None.
 
         Args:
-            wait: wait for a sketch that is still on its way from a CUDA device.
+            wait: wait for a sketch that is still being copied from a CUDA device.
         """
         if not self._taken or not (self._sketch is None or self._sketch.ready(wait=wait)):
             return None

@@ -1,16 +1,15 @@
-"""Moves a rank's messages while it trains: in a thread of its own, or between two steps.
+"""Base class of the transports, with the progress thread that drives MPI while the rank trains.
 
-MPI moves nothing by itself: a transfer of megabytes stands still until both sides call the library. A separate thread
-makes these calls (:meth:`Traffic.start`), and sleeps most of the time.
+MPI has no asynchronous progress: a transfer of megabytes stalls until both sides call the library. A separate thread
+makes these calls (:meth:`Transport.start`), and sleeps most of the time.
 
-The thread measures what a wake-up costs, and sleeps so long that it takes a given part of its core's time: at most
-0.4 % while nothing is under way. It never sleeps for more than 35 ms. A wake-up costs 20 us beside a small network, but
-100 to 250 us beside matrices of 10 million numbers, which leave nothing else in a core's caches. Rejected: a fixed
-sleep of 1 or 5 ms, which at 5 ms took 2 % from the large network; a thread that never sleeps, which took half of its
-speed.
+The thread measures the cost of a wake-up, and chooses its sleep to meet a duty cycle: at most 0.4 % of a core while
+idle. It never sleeps for more than 35 ms. A wake-up costs 20 us next to a small model, but 100 to 250 us next to
+matrices of 10 million elements, which evict the core's caches. A fixed sleep (1 or 5 ms) cost the large model 2 % even
+at 5 ms, and busy polling halved its speed.
 
-Without the thread a message waits for the steps of both sides. ``exchange.progress: inline`` does that, for ranks that
-have one core each.
+With ``exchange.progress: inline``, meant for ranks with one core each, there is no thread, and messages make progress
+only between the steps of both sides.
 """
 
 import threading
@@ -29,26 +28,26 @@ from structlearn.hpc.exchange.messages.agreement import Agreement, Report
 POLL_S: Final = 0.0005
 """Seconds between two polls of a rank that does nothing else."""
 _LONGEST_S: Final = 0.035
-_COST_S: Final = 20e-6  # assumed cost of a poll until some have been measured: that beside a small network
-_BUSY_CALL_S, _BUSY_S = 0.0004, 0.003  # a longer call has moved part of a message: poll often for so long
+_COST_S: Final = 20e-6  # until measured: the cost next to a small model
+_BUSY_CALL_S, _BUSY_S = 0.0004, 0.003  # a longer call was transferring: poll fast for this long
 
 
 IDLE: Final = 0.004
-"""The part of its core's time that polling may take when this rank knows of nothing under way."""
+"""Fraction of a core that polling may use while this rank knows of nothing in flight."""
 EXPECTING: Final = 0.04
-"""The same when something of this rank's is under way: the other side, which may be idle, has to move first."""
+"""The same while this rank waits for a peer, which may be idle and has to act first."""
 MOVING: Final = 0.4
-"""The same when a message comes or goes, or the rank has nothing else to do."""
+"""The same during a transfer, or when the rank has nothing else to do."""
 
 
 _Buffer = TypeVar("_Buffer")
 
 
 def arrived(posted: list[tuple[Arrival, _Buffer]]) -> tuple[list[_Buffer], float]:
-    """Return (the buffers that have arrived, taken out of ``posted``; the part of the time to spend on polling).
+    """Remove completed receives from ``posted``, and return (their buffers, the duty cycle for polling).
 
-    An incoming message needs many calls, each of which may be short. MPI finds one rank's messages in the order in
-    which they were sent, but may complete them in another. A message that overtook others waits here for them.
+    An incoming message needs many short calls. MPI matches one sender's messages in order, but may complete them out of
+    order. A message that overtook an earlier one is held back here until that one is complete.
     """
     found, share = [], IDLE
     behind = set[int]()
@@ -67,14 +66,14 @@ def arrived(posted: list[tuple[Arrival, _Buffer]]) -> tuple[list[_Buffer], float
 
 
 class Traffic(ABC):
-    """Base class that moves one rank's messages, and the sums by which all ranks agree on pauses.
+    """Drives one rank's messages, and the sums by which all ranks agree on pauses.
 
     Args:
         channel: the channel between the ranks.
         size: number of ranks.
         deadline_s: longest wait for another rank, in seconds.
-        decide: see :class:`~structlearn.hpc.exchange.messages.agreement.Agreement`.
-        threaded: move messages in a thread; else only :meth:`pump` does.
+        decide: see :class:`~structlearn.hpc.exchange.messages.pause_agreement.PauseAgreement`.
+        threaded: make progress in a thread; otherwise only calls of :meth:`progress` do.
     """
 
     def __init__(
@@ -89,7 +88,7 @@ class Traffic(ABC):
         self._channel, self._deadline_s, self._threaded = channel, deadline_s, threaded
         self.agreement = Agreement(channel, size, decide, self._watch)
         self._thread: threading.Thread | None = None
-        self._bell = threading.Lock()  # an Event does the same, but runs several times as much Python
+        self._bell = threading.Lock()  # an Event would run several times as much Python
         self._bell.acquire()
         self._halt = self._waiting = False
         self._busy_until = 0.0
@@ -103,14 +102,14 @@ class Traffic(ABC):
             raise self._error
 
     def wait(self, done: Callable[[], bool], mix: Callable[[], None]) -> None:
-        """Wait until ``done`` returns true, for news of the other ranks, mixing what arrives."""
+        """Wait for progress reports until ``done`` returns true, applying messages as they arrive."""
         self._waiting = True
         self._ring()
         self._until(done, mix, "report how far it is")
         self._waiting = False
 
     def start(self) -> None:
-        """Start to move messages, or go on after a pause."""
+        """Start making progress, or resume after a pause."""
         self.agreement.resume()
         self._halt = False
         if self._threaded and self._thread is None:
@@ -120,20 +119,20 @@ class Traffic(ABC):
 
     @abstractmethod
     def settle(self, mix: Callable[[], None]) -> None:
-        """Complete all messages, mixing what arrives. Collective; called after the ranks have agreed on a pause."""
+        """Complete all messages, applying them as they arrive. Collective; called once the ranks agree on a pause."""
 
     @abstractmethod
     def close(self) -> None:
-        """Cancel the receives that nothing will be sent for. Called after :meth:`settle`."""
+        """Cancel the unmatched receives. Called after :meth:`drain`."""
 
     def let_go(self) -> None:
-        """Stop the thread after the loss of a rank, and leave all messages under way as they are."""
+        """Stop the thread after a rank failure, without completing the messages in flight."""
         self._join()
 
-    # --- moving ----------------------------------------------------------------------------------------
+    # --- progress --------------------------------------------------------------------------------------
 
     def pump(self) -> float:
-        """Advance all messages and sums without waiting; return IDLE, EXPECTING or MOVING."""
+        """Make progress on all messages and sums without blocking, and return the duty cycle for polling."""
         start = time.perf_counter()
         share = self._move()
         end = time.perf_counter()
@@ -146,7 +145,7 @@ class Traffic(ABC):
 
     @abstractmethod
     def _move(self) -> float:
-        """Advance the messages without waiting; return IDLE, EXPECTING or MOVING."""
+        """Make progress on the messages without blocking, and return the duty cycle for polling."""
 
     def _watch(self, since: float, what: str) -> None:
         if (waited := time.monotonic() - since) > self._deadline_s:
@@ -167,21 +166,21 @@ class Traffic(ABC):
 
     def _run(self, device: int | None) -> None:
         try:
-            if device is not None:  # set for each thread; a first call on another device takes memory there
+            if device is not None:  # per thread; a call on the default device would allocate memory there
                 torch.cuda.set_device(device)
             cost, before = _COST_S, time.thread_time()
             while not self._halt:
                 share = self.pump()
                 self._bell.acquire(timeout=min(max(cost / share, POLL_S), _LONGEST_S))
                 now = time.thread_time()
-                if share != MOVING:  # while MOVING, the thread does more than poll
+                if share != MOVING:  # during a transfer, the thread does more than poll
                     cost += (now - before - cost) / 8
                 before = now
         except BaseException as error:  # noqa: BLE001 - the trainer raises it at its next step
             self._error = error
 
     def _ring(self) -> None:
-        """Wake the thread. Only the trainer calls this: no other thread releases the lock between the two lines."""
+        """Wake the thread. Only the trainer calls this, so nothing releases the lock between the two lines."""
         if self._bell.locked():
             self._bell.release()
 

@@ -1,9 +1,9 @@
-"""The format of a message: a short header and numbers, in one flat buffer.
+"""The message format: a short header and a payload, in one flat buffer.
 
-The header is ten int64: a mark of the format, the mass, the sender's step, the version of the network's structure, the
-slice, the sender, the time of sending, the number of bytes, a checksum of a sample of the payload, and one of the
-header itself. Only a sample is checked, because a checksum of forty megabytes takes as long as a training step of a
-small network. This detects messages that were overwritten while they were read, and ranks whose networks differ.
+The header is ten int64: a magic number, the push-sum weight, the sender's step, the structure version, the slice, the
+sender, the send time, the size in bytes, a checksum of a sample of the payload, and a checksum of the header. Only a
+sample is checked, because a checksum of 40 MB takes as long as a training step of a small model. This detects messages
+that were overwritten while being read, and ranks whose models differ.
 """
 
 import math
@@ -29,15 +29,15 @@ Layout = Sequence[tuple[int, bool]]
 _MARK: Final = 0x5354_5255_4354_0002  # "STRUCT", version 2
 _FIELDS: Final = 10
 _LINE: Final = 64  # bytes of a cache line
-_HEADER: Final = 128  # the numbers after it start at a cache line
+_HEADER: Final = 128  # so that the payload is aligned to a cache line
 _SAMPLED: Final = 256
 _BLOCK: Final = 256
-"""Numbers that share a scale in int8 messages."""
+"""Elements that share a scale in int8 messages."""
 
 
 @dataclass(frozen=True)
 class Letter:
-    """The header of a message: what is sent with the weights."""
+    """The metadata that is sent with the weights."""
 
     mass: int
     step: int
@@ -47,10 +47,10 @@ class Letter:
     sender: int = 0
     """The sender's rank."""
     structure: int = 0
-    """Version of the network that the weights belong to: the number of times that it had been cut."""
+    """The sender's structure version: the number of times that its model had been pruned."""
 
     def check(self, structure: int) -> None:
-        """Raise RunError if the weights belong to another version of the network than this."""
+        """Raise RunError if the message belongs to another structure version."""
         if self.structure != structure:
             raise RunError(f"a message is of structure {self.structure}, but this rank holds {structure}")
 
@@ -59,20 +59,20 @@ class Envelope:
     """The bytes of a message, in host memory.
 
     Args:
-        room: bytes of the longest payload.
-        pinned: use pinned memory, which a CUDA device reads and writes by itself.
+        capacity: bytes of the largest payload.
+        pinned: use pinned memory, for asynchronous copies to and from a CUDA device.
     """
 
     def __init__(self, room: int, *, pinned: bool = False) -> None:
         whole = _host_memory(_HEADER + room, pinned=pinned)
-        whole.zero_()  # takes the memory now, not when some later message needs it
+        whole.zero_()  # touch the pages now, not during a later message
         self.payload = whole[_HEADER:]
         self.bytes = whole.numpy()
         self._header = self.bytes[:_HEADER].view(np.int64)
 
     @property
     def size(self) -> int:
-        """Bytes of the message that has arrived, header included, as the header says."""
+        """Size in bytes of the received message, including the header, as stated in the header."""
         return int(self._header[_FIELDS - 3])
 
     def seal(self, letter: Letter, size: int) -> None:
@@ -102,10 +102,10 @@ class Envelope:
 
 
 def _host_memory(size: int, *, pinned: bool) -> torch.Tensor:
-    """Return bytes that start at a cache line.
+    """Allocate bytes that are aligned to a cache line.
 
-    Unlike torch, numpy asks Linux for huge pages. Another rank of the machine copies 40 MB out of these in 4.6 ms, and
-    out of small ones in 6.6 (MPICH 5.0).
+    Unlike torch, numpy asks Linux for huge pages. Another rank on the machine copies 40 MB out of these in 4.6 ms,
+    against 6.6 ms with small pages (MPICH 5.0).
     """
     if pinned:
         return torch.empty(size, dtype=torch.uint8, pin_memory=True)
@@ -119,15 +119,15 @@ def message_size(payload: int) -> int:
 
 
 class Message:
-    """A buffer that holds one message, at the sender or at the receiver.
+    """A buffer for one message, on the sender or on the receiver.
 
-    On a CUDA device the weights are gathered on the device and copied to pinned memory on a separate stream.
+    On CUDA the weights are packed on the device, and copied to pinned memory on a side stream.
 
     Args:
-        slices: the views of every slice (see ``slices_of``), on one device.
-        payload: the type in which the numbers are sent.
-        untrained: the views that may be constants. :meth:`mix` keeps those. In an int8 message they follow the others
-            as float32: a mask would take the scale of its neighbours, and a table would not be recognized.
+        slices: the views of every slice (see ``slice_views``), on one device.
+        payload: the dtype in which the values are sent.
+        untrained: the views that may be constants, which :meth:`mix` preserves. In an int8 message they are appended as
+            float32: a mask would distort its neighbors' scale, and a quantized table would not be recognized.
     """
 
     def __init__(
@@ -156,14 +156,14 @@ class Message:
         self.fit(slices, untrained)
 
     def fit(self, slices: Sequence[Sequence[torch.Tensor]], untrained: Container[torch.Tensor] = frozenset()) -> None:
-        """Hold messages of these slices from now on. None may be longer than the longest so far.
+        """Switch to other slices. None may be longer than the longest so far.
 
-        A message of other slices that arrived before stays there for :meth:`numbers`.
+        A message that was received before stays readable through :meth:`received_flat`.
         """
         self._slices = slices
         self.layouts = _layouts(slices, untrained)
         """The layout of each slice."""
-        if self._quantised:  # gathered and scattered as float32, in a buffer beside the message
+        if self._quantised:  # packed and unpacked as float32, in a separate buffer
             self._numbers = [_count(each, untrained=False) for each in self.layouts]
             blocks = _most_blocks(self.layouts)
             self._plain = torch.zeros(blocks * _BLOCK, device=self._device)
@@ -181,24 +181,24 @@ class Message:
 
     def size(self, part: int) -> int:
         """Return the bytes of the message that carries a slice."""
-        if self._quantised:  # scales and numbers lie apart: as many blocks for all slices
+        if self._quantised:  # scales and values are stored separately, so all slices send all blocks
             exact = 4 * _count(self.layouts[part], untrained=True)
             return message_size(self._scales.nbytes + self._small.numel() + exact)
         return message_size(self._numbers[part] * self._plain.element_size())
 
     def pack(self, letter: Letter, base: torch.Tensor | None = None) -> None:
-        """Copy a slice of the weights in. On a CUDA device this only queues the copy; see :meth:`ready`.
+        """Copy a slice of the weights into the buffer. On CUDA this only queues the copy; see :meth:`ready`.
 
         Args:
-            letter: the header; it says which slice.
-            base: flat numbers. The first of the weights are sent as differences from these, which then become equal to
-                them.
+            header: the header, which selects the slice.
+            base: a flat tensor. The leading weights are sent as differences from it, and it is then set to those
+                weights.
         """
         copy_all(self._views[letter.slice], self._slices[letter.slice])
         if base is not None:
             base.add_(self._plain[: len(base)].sub_(base))
         if self._quantised:
-            self._plain[self._numbers[letter.slice] :].zero_()  # a longer slice's rest would coarsen the last block
+            self._plain[self._numbers[letter.slice] :].zero_()  # stale values would coarsen the last block
             self._quantise()
         self._letter = letter
         if self._stream is not None and self._event is not None:
@@ -221,9 +221,9 @@ class Message:
         return self.envelope.open()
 
     def take(self, part: int) -> list[torch.Tensor]:
-        """Return the received numbers on the device of the weights, as views in the shapes of the slice's.
+        """Return the received values on the model's device, as views that match the slice's.
 
-        They are valid until the next message is packed, or arrives.
+        They are valid until the next message is packed or received.
         """
         self._bring()
         if self._quantised:
@@ -231,10 +231,10 @@ class Message:
         return self._views[part]
 
     def numbers(self, layout: Layout = ()) -> torch.Tensor:
-        """Return all received numbers, flat, whatever slices they belong to. There may be padding at the end.
+        """Return all received values as a flat tensor, whichever slice they belong to. It may end with padding.
 
         Args:
-            layout: that of the sender's slice, if it has untrained views.
+            layout: the layout of the sender's slice, if it has untrained views.
         """
         self._bring()
         length = self.envelope.size - _HEADER
@@ -246,9 +246,9 @@ class Message:
         return torch.cat(_interleave(rounded, self._after(blocks), layout)) if layout else rounded
 
     def mix(self, part: int, share: float) -> None:
-        """Move the weights towards the message's: ``w <- (1 - share) w + share w_s``."""
+        """Move the weights towards the message's: ``w <- (1 - fraction) w + fraction w_s``."""
         own, came = list(self._slices[part]), self.take(part)
-        if not own:  # torch refuses to mix nothing
+        if not own:  # torch rejects empty lists
             return
         kept = [index for index, (_, untrained) in enumerate(self.layouts[part]) if untrained]
         with torch.no_grad(), keeping_constants([own[index] for index in kept], [came[index] for index in kept]):
@@ -262,11 +262,11 @@ class Message:
                 torch._foreach_add_(own, came, alpha=share)
 
     def reusable(self) -> bool:
-        """Return whether the device has read the whole message. Then another one may arrive here."""
+        """Return whether the device has finished reading the message, so that the buffer can receive another."""
         return self._event is None or bool(self._event.query())
 
     def hand_over(self) -> None:
-        """Record an event on the device: once it has passed, the message has been read."""
+        """Record a CUDA event that marks when the device has finished reading the message."""
         if self._event is not None:
             self._event.record()
 
@@ -277,7 +277,7 @@ class Message:
         self._small.copy_((blocks / scales[:, None]).round_())
 
     def land(self) -> None:
-        """Start to copy the bytes that have come to the device of the weights, beside the kernels of the steps."""
+        """Start copying the received bytes to the model's device, on the side stream."""
         if self._stream is not None and self._event is not None:
             length = self.envelope.size - _HEADER
             with torch.cuda.stream(self._stream):
@@ -286,7 +286,7 @@ class Message:
             self._landed = True
 
     def _bring(self) -> None:
-        """Let the kernels that follow wait for the received bytes."""
+        """Make later kernels wait for the received bytes."""
         if not self._landed:
             self.land()
         if self._event is not None:
@@ -294,12 +294,12 @@ class Message:
         self._landed = False
 
     def _blocks(self, blocks: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return (scales [blocks], numbers [blocks, _BLOCK]) of a message with so many blocks."""
+        """Return (scales [blocks], int8 values [blocks, block size]) of a message with that many blocks."""
         small = self._staging[4 * blocks : (4 + _BLOCK) * blocks]
         return self._staging[: 4 * blocks].view(torch.float32), small.view(torch.int8).view(blocks, _BLOCK)
 
     def _after(self, blocks: int) -> torch.Tensor:
-        """Return the float32 numbers that follow so many blocks."""
+        """Return the float32 values that follow that many blocks."""
         return self._staging[(4 + _BLOCK) * blocks :].view(torch.float32)
 
 
@@ -316,7 +316,7 @@ def _layouts(slices: Sequence[Sequence[torch.Tensor]], untrained: Container[torc
 
 
 def _interleave(trained: torch.Tensor, untrained: torch.Tensor, layout: Layout) -> list[torch.Tensor]:
-    """Return the views of a slice, whose numbers lie in two flat tensors."""
+    """Return the views of a slice whose elements are stored in two flat tensors."""
     rest, views = {False: trained, True: untrained}, []
     for length, kind in layout:
         views.append(rest[kind][:length])

@@ -1,19 +1,19 @@
 """Exchange strategies as sequences of communication matrices (Blot 2018, section 2.3.2).
 
 A step of all workers is a local update and a mixing, ``W <- K (W - lr V)`` (Blot 2018, equations 2.9 and 2.10). W holds
-one row for each worker and, if a strategy has a master, the master as row 0. K is never stored whole here: it is the
-identity but for a few rows, or a product of such matrices, so that 4096 workers are no trouble. (Blot 2018, section
+one row for each worker and, if a strategy has a parameter server, that as row 0. K is never stored densely: it is the
+identity but for a few rows, or a product of such matrices, so that it scales to 4096 workers. (Blot 2018, section
 2.3.3.1, writes the mean as such a product: gather, then scatter.) ``Mixing.dense`` is the same matrix written out.
 
-A strategy is one of the classes below. ``ticks()`` yields its matrices without end, and the workers that make a local
-update before each. Independent trials run side by side: their states stand one below the other in W, and K is block
+A strategy is one of the classes below. ``ticks()`` yields its matrices indefinitely, and the workers that make a local
+update before each. Independent trials run side by side: their states are stacked in W, and K is block
 diagonal.
 
 Corrections to Blot 2018:
 
 - Equation 2.11 (gossip) changes the sender's row. Algorithm 4 changes the receiver's, as here:
   ``K = I + c e_r e_s' - c e_r e_r'`` with ``c = (lam_s/2) / (lam_r + lam_s/2)``.
-- Section 2.3.3.2 (EASGD) has a zero row for the master at steps without exchange, which would erase its weights. Here
+- Section 2.3.3.2 (EASGD) has a zero row for the server at steps without exchange, which would erase its weights. Here
   it keeps them.
 - Section 2.3.3.3 (Downpour) has a row (1, e_m), which sums to 2: right for updates, V, wrong for weights, W. See
   ``Downpour``.
@@ -35,7 +35,7 @@ Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
 
 UNITS: Final = 2**40
-"""The mass that each worker starts with, an integer, so that the sum of masses is conserved exactly."""
+"""Initial push-sum weight of each worker; an integer, so that the total is conserved exactly."""
 
 
 class Mixing:
@@ -62,7 +62,7 @@ class Mixing:
             state[self._row[self._starts]] = np.add.reduceat(parts, self._starts, axis=0)
 
     def dense(self) -> Floats:
-        """Return K written out, (blocks, size, size)."""
+        """Return K as a dense array, (blocks, size, size)."""
         block, row = np.divmod(self._row, self.size)
         written = np.tile(np.eye(self.size), (self.blocks, 1, 1))
         written[block, row] = 0.0
@@ -77,7 +77,7 @@ class Tick:
     awake: Ints
     """The rows of W in which V is not zero."""
     mixing: tuple[Mixing, ...]
-    """The factors of K, the one that acts first in front; none is the identity."""
+    """The factors of K, in the order in which they act; empty for the identity."""
 
     def mix_(self, state: Floats) -> None:
         """Set W <- K W in place."""
@@ -85,7 +85,7 @@ class Tick:
             factor.apply_(state)
 
     def dense(self, blocks: int, size: int) -> Floats:
-        """Return K written out, (blocks, size, size)."""
+        """Return K as a dense array, (blocks, size, size)."""
         product = np.tile(np.eye(size), (blocks, 1, 1))
         for factor in self.mixing:
             product = factor.dense() @ product
@@ -99,7 +99,7 @@ class Strategy(ABC):
         workers: the number of workers, M.
         trials: independent repetitions, side by side.
         size: rows of W for one trial: the workers, and what else the strategy needs.
-        first: row of the first worker: 1 where row 0 is the master.
+        first: row of the first worker: 1 where row 0 is the parameter server.
         ticks_per_step: ticks in which each worker makes one update: 1 if all wake together; M, on average, if each tick
             wakes one (the universal clock of Blot 2018, section 2.3.3.3).
     """
@@ -112,7 +112,7 @@ class Strategy(ABC):
 
     @abstractmethod
     def ticks(self) -> Iterator[Tick]:
-        """Yield the matrices from the first tick on, without end."""
+        """Yield the matrices from the first tick on, indefinitely."""
 
     def of_workers(self, state: Floats) -> Floats:
         """Return the workers' rows of W (trials * size, dim), as a view (trials, workers, dim)."""
@@ -123,13 +123,13 @@ class Strategy(ABC):
 
 
 class NoExchange(Strategy):
-    """K = I: M networks that never exchange anything (Blot 2018, section 2.3.2)."""
+    """K = I: M models that never exchange anything (Blot 2018, section 2.3.2)."""
 
     def __init__(self, workers: int, trials: int = 1) -> None:
         super().__init__(workers, trials, workers, 0, 1)
 
     def ticks(self) -> Iterator[Tick]:
-        """Yield the identity without end."""
+        """Yield the identity indefinitely."""
         while True:
             yield Tick(self._everyone, ())
 
@@ -168,7 +168,7 @@ def is_due(step: int, tau: float) -> bool:
 class Easgd(Strategy):
     """Synchronous elastic averaging (Blot 2018, section 2.3.3.2).
 
-    All workers set ``w_m += a (w_0 - w_m)``, and the master sets ``w_0 += a sum(w_m - w_0)``.
+    All workers set ``w_m += a (w_0 - w_m)``, and the server sets ``w_0 += a sum(w_m - w_0)``.
     Rows of K sum to one for every ``alpha``; none is negative as long as ``workers * alpha <= 1``.
 
     Args:
@@ -194,7 +194,7 @@ class Easgd(Strategy):
 
 
 class AsynchronousEasgd(Strategy):
-    """Elastic averaging, one worker at a time: each worker meets the master after every ``tau`` of its own steps.
+    """Elastic averaging, one worker at a time: each worker contacts the server after every ``tau`` of its own steps.
 
     Blot 2018 describes it in words (end of section 2.3.3.2): the matrix of :class:`Easgd` with one worker.
     """
@@ -204,7 +204,7 @@ class AsynchronousEasgd(Strategy):
         self.tau, self.alpha, self._draw = tau, alpha, draw
 
     def ticks(self) -> Iterator[Tick]:
-        """Yield matrices that wake one worker each; if an exchange is due for it, it and the master meet."""
+        """Yield matrices that wake one worker each; if an exchange is due for it, it and the server mix."""
         steps = np.zeros(self.trials * self.size, np.int64)
         while True:
             awake = self._origin + 1 + self._draw.integers(self.workers, size=self.trials)
@@ -221,9 +221,9 @@ class AsynchronousEasgd(Strategy):
 
 
 class Downpour(Strategy):
-    """Workers send accumulated updates to the master, and fetch its weights, by their own clocks.
+    """Workers send accumulated updates to the server, and fetch its weights, asynchronously.
 
-    The matrix for sending in Blot 2018, section 2.3.3.3, adds a row of V to the master's. This is wrong for weights, as
+    The matrix for sending in Blot 2018, section 2.3.3.3, adds a row of V to the server's. This is wrong for weights, as
     the row sums to 2. So each worker has a further row b_m here, its base: ``w_m - b_m`` is the update that it has
     accumulated since it last sent. W is then (w_0; w_1..w_M; b_1..b_M), and every row sums to one:
 
@@ -268,13 +268,13 @@ class Downpour(Strategy):
 
 
 class Gossip(Strategy):
-    """GoSGD: a worker pushes half its mass and its weights to one other, with probability ``rho`` after a step.
+    """GoSGD: a worker pushes its parameters and half its push-sum weight to a peer, with probability ``rho``.
 
     See Blot 2018, algorithms 3 and 4. There are two clocks:
 
     - ``rounds``: all workers make a step, then those that push do so at once, then all mix what has come. This is
       algorithm 3 with workers of equal speed: a message holds its sender's weights before the sender mixes, and is
-      mixed before its receiver's next step. K's row of a receiver is its own mass and those that came, over their sum.
+      mixed before its receiver's next step. A receiver's row of K is its own and the received weights, normalized.
     - ``universal``: each tick wakes one worker, drawn uniformly, whose message arrives at once (the model of Blot 2018,
       section 2.4): ``K = I + c e_r e_s' - c e_r e_r'``.
 
@@ -294,7 +294,7 @@ class Gossip(Strategy):
         super().__init__(workers, trials, workers, 0, 1 if clock == "rounds" else workers)
         self.rho, self._draw = rho, draw
         self.masses = np.full(trials * workers, UNITS, np.int64)
-        """Each row's mass, in units. Their sum over a trial never changes."""
+        """Each row's push-sum weight. Their sum over a trial never changes."""
 
     def ticks(self) -> Iterator[Tick]:
         """Yield the matrices of the pushes as they are drawn."""
@@ -305,12 +305,12 @@ class Gossip(Strategy):
             sender = awake[self._draw.random(awake.size) < self.rho]
             place = sender % self.size
             peer = (place + 1 + self._draw.integers(self.workers - 1, size=sender.size)) % self.workers
-            # A mass of one unit cannot be halved: its owner does not push until it has received more.
+            # A weight of 1 cannot be halved: its owner does not push until it has received more.
             able = self.masses[sender] >= 2
             yield Tick(awake, (self.push(sender[able], (sender - place + peer)[able]),))
 
     def push(self, sender: Ints, receiver: Ints) -> Mixing:
-        """Return K of simultaneous pushes, one at most from each worker; move the masses (Blot 2018, equation 2.12)."""
+        """Return K of simultaneous pushes, at most one per worker, and move the weights (Blot 2018, equation 2.12)."""
         sent = self.masses[sender] // 2
         self.masses[sender] -= sent
         own = self.masses.copy()

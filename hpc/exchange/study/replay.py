@@ -1,9 +1,9 @@
-"""Replays a recorded schedule in one process, to find what the engine must have computed.
+"""Single-process replay of a recorded gossip schedule, as a reference for what the engine must have computed.
 
-The engine's messages are under way for a while, and arrive when their sender has gone on. In the matrices of Blot 2018
-(equations 2.9 and 2.10), a message is one more row of W: sending copies the sender's row into it, receiving mixes it
-into the receiver's, ``K = I + c e_r e_message' - c e_r e_r'``. The product of these matrices, with the recorded updates
-added where they were made, gives the weights of every rank at the end.
+The engine's messages are in flight for a while, and arrive after their sender has moved on. In the matrices of
+Blot 2018 (equations 2.9 and 2.10), a message is an extra row of W: sending copies the sender's row into it, and
+receiving mixes it into the receiver's, ``K = I + c e_r e_message' - c e_r e_r'``. The product of these matrices, with
+the recorded updates added where they were made, gives every rank's final weights.
 """
 
 from collections import defaultdict, deque
@@ -34,7 +34,7 @@ EVENT: Final = np.dtype(
         ("mass_received", np.int64),
     ]
 )
-"""One row of a schedule; :func:`replay` says what the columns mean for each kind."""
+"""One row of a schedule; :func:`replay_schedule` says what the columns mean for each kind."""
 
 
 def replay(events: NDArray[np.void], updates: Sequence[Floats], start: Floats) -> Floats:
@@ -52,14 +52,14 @@ def replay(events: NDArray[np.void], updates: Sequence[Floats], start: Floats) -
       message from this peer: ``w_r <- (1 - c) w_r + c w_message`` with ``c = mass_received / (mass_own +
       mass_received)``.
     - Events of one rank stand in the order in which they happened. Between ranks no order is needed: the ranks' logs
-      may be put one below the other, since a receiver waits for its message. Messages between two ranks do not
+      may be concatenated, since a receiver waits for its message. Messages between two ranks do not
       overtake each other.
-    - Masses are whole numbers of units. A strategy without masses writes two whole numbers in the ratio with which the
+    - Masses are integer push-sum weights. A strategy without them writes two integers in the ratio with which the
       receiver mixes: 0 and 1 for Downpour's fetch, ``(1 - alpha) 2**40`` and ``alpha 2**40``, rounded, for EASGD. A
-      master is one more rank; when it adds a worker's update, that is a STEP of its own.
+      parameter server is one more rank; when it adds a worker's update, that is a STEP of its own.
 
     Args:
-        events: the schedule, of type ``EVENT``.
+        events: the schedule, of type ``EVENT_DTYPE``.
         updates: for each rank (steps, dim), what each of its steps added to its weights (- lr V).
         start: the ranks' weights at the start, (ranks, dim).
 
@@ -72,7 +72,7 @@ def replay(events: NDArray[np.void], updates: Sequence[Floats], start: Floats) -
     steps = [deque(rows) for rows in updates]
     under_way: dict[tuple[int, int], deque[tuple[int, Floats]]] = defaultdict(deque)
     moved = True
-    while moved:  # each rank goes on until it waits for a message, or its log ends; until no rank moves
+    while moved:  # run each rank until it blocks on a message or its log ends; repeat until none advances
         moved = False
         for rank, log in enumerate(logs):
             while log:

@@ -1,4 +1,4 @@
-"""Consensus experiments without MPI and without a network: gradients are noise.
+"""Consensus experiments without MPI and without a model: gradients are noise.
 
 This is the worst case of Blot 2018, section 2.5.1. Each local update is drawn from N(0, variance I). The result is how
 far the workers are from their mean, ``eps(t) = sum_m ||w_m - mean(w)||^2``, after each step of all workers, their
@@ -10,10 +10,10 @@ Some results are known without drawing:
   times a chi-square variable with (M - 1) dim degrees of freedom: :func:`persyn_moments`.
 - **Any strategy, given its schedule**, exactly. W is linear in the noise, so that its covariance C (the same for every
   coordinate) follows ``C <- K (C + variance V) K'``, with V the identity on the workers that woke, and
-  ``E eps = dim (tr C - sum(C) / M)``: :func:`expected`. It uses K written out, and needs neither noise nor weights.
+  ``E eps = dim (tr C - sum(C) / M)``: :func:`expected_consensus_error`. It uses the dense K, and draws no noise.
 - **Gossip, over all schedules**: there is no finite recursion. In ``lam w`` the matrices are independent and
   identically distributed (sum-weight gossip), but eps needs 1 / lam^2, whose mean involves every further moment. So
-  schedules are drawn, and :func:`expected` removes the randomness of the noise.
+  schedules are drawn, and :func:`expected_consensus_error` removes the randomness of the noise.
 """
 
 from itertools import islice
@@ -24,7 +24,7 @@ from structlearn.hpc.exchange.study.matrices import Floats, Strategy, is_due
 
 
 def simulate(strategy: Strategy, steps: int, dim: int, variance: float, draw: np.random.Generator) -> Floats:
-    """Return the consensus error eps after each step, (steps, trials), of workers that start equal."""
+    """Return the consensus error eps after each step, (steps, trials), for workers with equal initial weights."""
     state = np.zeros((strategy.trials * strategy.size, dim))
     errors = np.empty((steps, strategy.trials))
     ticks = strategy.ticks()

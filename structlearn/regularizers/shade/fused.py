@@ -28,7 +28,7 @@ BLOCK: Final = 64
 """Number of rows that are summed together: short sums of float32 stay exact, and the rows stay in the cache."""
 
 SHARE: Final = 1 << 15
-"""Number of values that are worth a further thread."""
+"""Number of values for which another thread pays off."""
 
 
 def sums(y: Tensor, axis: int) -> Tensor | None:
@@ -57,7 +57,7 @@ def sums(y: Tensor, axis: int) -> Tensor | None:
 def moments(y: Tensor, axis: int, mean0: Tensor, mean1: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor] | None:
     """Return the variance, summed over units and samples, and the sums of p0, p0 y and p1 y, [C] each.
 
-    It is None in the same cases as `sums`.
+    It is None in the same cases as `fused_sums`.
 
     Args:
         y: Values with the units on one axis.

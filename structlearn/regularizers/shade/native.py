@@ -1,4 +1,4 @@
-"""C files of this package, compiled by the machine's own compiler when they are first needed."""
+"""Just-in-time compilation of this package's C files with the system compiler, and threads to call them."""
 
 from __future__ import annotations
 

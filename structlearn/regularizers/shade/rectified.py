@@ -1,4 +1,4 @@
-"""The rectifiers of a network, as modules or as functions, and the inputs that they get."""
+"""Discovery of a model's rectifiers (ReLU and its relatives, as modules or functions), and of their inputs."""
 
 from __future__ import annotations
 
@@ -53,15 +53,15 @@ class Calls:
 
 
 def calls(model: nn.Module, example: Example) -> Calls:
-    """Run an example through a copy of the network, on the meta device if possible, and return calls of rectifiers.
+    """Run an example through a copy of the model, on the meta device if possible, and return calls of rectifiers.
 
     Raises:
-        ValueError: the network cannot be copied, or cannot be run with the example.
+        ValueError: the model cannot be copied, or cannot be run with the example.
     """
     arguments = arguments_of(model, example)
     where = next((each.device for each in [*model.parameters(), *model.buffers()]), torch.device("cpu"))
     for device, training in (("meta", True), (None, True)):  # training may call more, and may want larger batches
-        with contextlib.suppress(Exception):  # the last attempt, below, tells what is wrong
+        with contextlib.suppress(Exception):  # the last attempt, below, reports the error
             return _run(model, arguments, device, where, training=training)
     try:
         return _run(model, arguments, None, where, training=False)
@@ -162,7 +162,7 @@ class Functions(TorchFunctionMode):
 
 
 def _overwrites(func: Any, others: list[Any], options: dict[str, Any]) -> bool:
-    """Whether a function overwrites its input, by its name or by an option, which may be a positional argument.
+    """Return whether a function overwrites its input, by its name or by an option, which may be a positional argument.
 
     RReLU's `training` is mistaken for this option, which does no harm.
     """

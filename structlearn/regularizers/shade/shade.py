@@ -28,7 +28,7 @@ NAME: Final = "shade"
 """Name of a rectifier's running averages: `features.1` has `features.1.shade.0.mean1`."""
 
 MEMORY: Final = 0.8
-"""lambda of Blot 2018, algorithm 5: the share of a running average that is kept at each batch."""
+"""lambda of Blot 2018, algorithm 5: the fraction of a running average that is kept at each batch."""
 
 _TINY: Final = 1e-12
 
@@ -128,7 +128,7 @@ class Sites(nn.ModuleList):
         return terms
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "_terms": {}}  # their graphs are not copied with the network
+        return {**vars(self), "_terms": {}}  # their graphs are not copied with the model
 
 
 class Shade(Regularizer):
@@ -145,14 +145,14 @@ class Shade(Regularizer):
     Blot chooses strengths from {1, 5} 10^-i by validation.
 
     Args:
-        model: A network with rectifiers, as modules or functions: ReLU and related activations, and MaxMin.
-        example: A batch for the network, or a tuple or dict of its arguments. Only shapes matter. The length
+        model: A model with rectifiers, as modules or functions: ReLU and related activations, and MaxMin.
+        example: A batch for the model, or a tuple or dict of its arguments. Only shapes matter. The length
             of sequences matters, too, where a rectifier is called once per step.
         strength: The factor in the loss of a mini-batch.
         logits: Also cover the outputs of the last layer, which a softmax follows.
 
     Raises:
-        ValueError: the strength is below 0, the network cannot be run with the example, it has no rectifier, or it has
+        ValueError: the strength is below 0, the model cannot be run with the example, it has no rectifier, or it has
             SHADE already; or with `logits`, there is not one output layer. In a forward pass: a rectifier is called
             more often than with the example.
         RuntimeError: in a backward pass: a rectifier's input was changed in place after the rectifier (which itself may
@@ -220,7 +220,7 @@ class Shade(Regularizer):
         watch.sites.append(sites)
 
     def _attach(self, found: Calls) -> _Watch:
-        """Register hooks: each is a function, or a method of an object that is copied and pickled with the network."""
+        """Register hooks: each is a function, or a method of an object that is copied and pickled with the model."""
         like = next((each for each in self.model.parameters() if each.is_floating_point()), torch.zeros(()))
         watch = _Watch()
         for name, places in [*found.modules.items(), *([("", found.functions)] if found.functions else [])]:
@@ -268,7 +268,7 @@ class _Watch:
         self._inside = 0
 
     def begin(self, model: nn.Module, _: Any) -> None:
-        """Start a forward pass when the network is called."""
+        """Start a forward pass when the model is called."""
         self._inside = 0
         for sites in self.sites:
             sites.begin()

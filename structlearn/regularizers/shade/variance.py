@@ -85,7 +85,7 @@ def latent_variance(
         mean1: [C], E[Y | B=1].
         scale: The factor on the loss; the moments are without it.
         overwritten: Whether the next operation changes y in place. Then a copy of y is kept for the backward pass.
-        room: Keeps the memory of the gradient from step to step: on a CPU, new memory costs as much as all else here.
+        room: Pool for the gradient's memory: on a CPU, allocating it costs as much as everything else here.
     """
     found = _LatentVariance.apply(y, axis % y.dim(), mean0, mean1, scale, overwritten, room or Room())  # type: ignore[no-untyped-call]
     loss, p0, p0_y, p1_y = found[:4]
@@ -102,7 +102,7 @@ class _LatentVariance(torch.autograd.Function):
         moments = p0, p0_y, p1_y
         if ctx.needs_input_grad[0]:
             ctx.save_for_backward(room.take(y).copy_(y) if overwritten else y)
-            ctx.means = means  # not saved: a checkpointed network would make them again, from newer averages
+            ctx.means = means  # not saved: a checkpointed model would make them again, from newer averages
         ctx.mark_non_differentiable(*moments)
         ctx.set_materialize_grads(False)
         return loss * ctx.factor, *moments, *(() if overwritten else (y,))
@@ -135,7 +135,7 @@ class _LatentVariance(torch.autograd.Function):
 
 
 def _needs_operator(y: Tensor) -> bool:
-    """Whether the sums must be an operator: off the CPU, and for a compiler or tracer, which does not see C code."""
+    """Return whether the sums need a custom operator: off the CPU, and for a compiler or tracer (blind to C code)."""
     return (
         torch.compiler.is_compiling()
         or type(y) is not Tensor
@@ -151,7 +151,7 @@ def _variance(
     """Return the sum over units and samples, three moments, and copies of the means for the backward pass.
 
     This is one operator, so that Structure has a rule for it. The copies are needed since the means change before the
-    backward pass. They are made here because a compiled network would repeat copies from outside in the backward pass,
+    backward pass. They are made here because a compiled model would repeat copies from outside in the backward pass,
     when it is too late.
     """
     if (found := fused.moments(y, axis, mean0, mean1)) is not None:
@@ -189,7 +189,7 @@ _latent_slope = library.custom_op("structlearn::latent_slope", mutates_args=("ou
 
 
 def _sums(y: Tensor, axis: int, dtype: torch.dtype) -> Tensor:
-    """Return the sums [5, C] that `fused.sums` describes, for any tensor."""
+    """Return the sums [5, C] that `fused_sums` describes, for any tensor."""
     outer, inner = math.prod(y.shape[:axis]), math.prod(y.shape[axis + 1 :])
     flat = y.reshape(outer, y.shape[axis], inner)
     sums = _at_once(_five) if y.is_cuda else _five
