@@ -1,6 +1,7 @@
-"""Finds modules by the names that they had before all was one package, where nothing else is called so.
+"""Keeps the module paths and module-level names of released versions importable.
 
-``structlearn.pth`` imports this whenever Python starts, so it imports nothing itself that takes time.
+The tables are in ``structlearn/_old_names.py``. ``structlearn.pth`` imports this module whenever Python starts, so it
+imports nothing slow.
 """
 
 from __future__ import annotations
@@ -15,122 +16,138 @@ if TYPE_CHECKING:
     from typing import Any
 
 _PACKAGES = ("hpc", "jobs", "analysis")
-_FOLDERS = {
-    "hpc": {
-        "comm": "alone channel communicator flat mean mpi ulfm watchdog",
-        "files": "checkpoint hdf5 heartbeat lock record tensorfile tree versions",
-        "methods": "alrao cutting device evaluate losses network objective optimizer pointers pruning schedule "
-        "state watch",
-        "recovery": "failure shrink survive",
-        "reporting": "clock progress summary",
-    },
-    "hpc.exchange": {
-        "messages": "agenda agreement buckets carry contents desk form post sketch slices star survey traffic wire",
-        "study": "matrices replay simulator",
-    },
-    "jobs": {
-        "clusters": "local queues runner slurm slurmjob tokens",
-        "commands": "clean collect doctor export retry status submit",
-        "doctor": "machine partitions site trial verdict",
-        "ranks": "controller launch probe train watch",
-        "sweep": "attempts collected origin resources states",
-    },
-    "structlearn.regularizers": {"shade": "fused rectified variance"},
-}
-"""Which modules of a package have gone into a folder there."""
-_MOVED = {
-    f"{package}.{name}": f"{package}.{folder}.{name}"
-    for package, folders in _FOLDERS.items()
-    for folder, names in folders.items()
-    for name in names.split()
-} | {
-    "hpc.comm": "hpc.comm.world",
-    "hpc.merge": "hpc.recovery.consensus",
-    "hpc.methods.own": "hpc.own",
-    "hpc.penalties": "structlearn.methods.penalties",
-    "hpc.regularizers": "structlearn.regularizers.several",
-    "hpc.seeding": "structlearn.seeding",
-    "structlearn.hpc.methods.own": "structlearn.hpc.own",
-    "structlearn.hpc.seeding": "structlearn.seeding",
-    "jobs.clusters": "jobs.clusters.cluster",
-    "jobs.sweep": "jobs.sweep.expansion",
-    "jobs.sweepfolder": "jobs.sweep.folder",
-    "structlearn.native": "structlearn.regularizers.shade.native",
-    "structlearn.regularizers.memory": "structlearn.memory",
-    "structlearn.regularizers.shade.memory": "structlearn.memory",
-}
+"""The first release had these at the top level."""
 
 
-class Aliases:
-    """The last of Python's finders, and what loads the modules that it finds."""
+class MovedModuleFinder:
+    """Finder and loader of modules by an old path. It comes last, so a user's module of that name wins."""
 
     @staticmethod
     def find_spec(old: str, path: Sequence[str] | None = None, _target: object = None) -> ModuleSpec | None:
-        """Find the module that had a name. In a package of the user's, which has a path, none had."""
-        if old not in _MOVED and (old.partition(".")[0] not in _PACKAGES or path):
+        """Find the module that had this path. A package of the user's, which has a search path, contains none."""
+        if old.partition(".")[0] not in (*_PACKAGES, "structlearn") or old == "structlearn":
+            return None
+        if old == current_path(old) or (path and old.partition(".")[0] in _PACKAGES):
             return None
         from importlib import util
         from importlib.machinery import ModuleSpec
 
         try:
-            found = util.find_spec(_present(old))
+            found = util.find_spec(current_path(old))
         except ModuleNotFoundError as error:
-            if str(error.name).startswith("structlearn"):  # nor is there the package that it would be in
+            if str(error.name).startswith("structlearn"):  # its parent package does not exist either
                 return None
             raise
         if found is None:
             return None
-        loader: Any = Aliases
+        loader: Any = MovedModuleFinder
         return ModuleSpec(old, loader, origin=found.origin, is_package=found.submodule_search_locations is not None)
 
     @staticmethod
     def create_module(_spec: ModuleSpec) -> None:
-        """Leave it to Python."""
+        """Use Python's default."""
 
     @staticmethod
     def exec_module(module: ModuleType) -> None:
-        """Put the module that there is in the place of this one."""
+        """Replace the empty module with the current one."""
         from importlib import import_module
 
         old = module.__name__
         if hasattr(module, "__path__"):
-            stand_in(old)
+            forward_package(old)
         else:
-            sys.modules[old] = import_module(_present(old))
+            sys.modules[old] = import_module(current_path(old))
 
     @staticmethod
     def get_code(old: str) -> CodeType | None:
-        """Give ``python -m`` what it runs."""
+        """Return the code that ``python -m`` runs."""
         from importlib import util
 
-        new = _present(old)
+        new = current_path(old)
         loader: Any = getattr(util.find_spec(new), "loader", None)
         code: CodeType | None = loader.get_code(new)
         return code
 
 
-def stand_in(old: str) -> None:
-    """Make a package stand for the present one, without a folder: Python would load the modules there a second time."""
+def forward_package(old: str) -> None:
+    """Make a package forward to the current one. It gets no search path, or Python would load each module twice."""
     from importlib import import_module
 
-    package, new = vars(sys.modules[old]), _present(old)
+    from structlearn._old_names import MOVED_MODULES
+
+    package, new = vars(sys.modules[old]), current_path(old)
     real = import_module(new)
 
-    def offered(name: str) -> object:
-        return import_module(f"{old}.{name}") if f"{old}.{name}" in _MOVED else getattr(real, name)
+    def get_attribute(name: str) -> object:
+        if f"{old}.{name}" in MOVED_MODULES or (not hasattr(real, name) and f"{new}.{name}" in MOVED_MODULES):
+            return import_module(f"{old}.{name}")
+        return getattr(real, name)
 
     package.update({key: value for key, value in vars(real).items() if key in {"__doc__", "__all__"}})
-    package.update({"__path__": [], "__getattr__": offered})
-    # An import binds a module's name in its package: there it would hide what the package itself offers by that name.
+    package.update({"__path__": [], "__getattr__": get_attribute})
+    # An import binds a module's name in its package, where it would hide a function of the same name.
     for name, value in vars(real).items():
         module = sys.modules.get(f"{new}.{name}")
         if module is not None and module is not value:
             sys.modules[f"{old}.{name}"] = module
 
 
-def _present(old: str) -> str:
-    new = _MOVED.get(old, old)
-    return new if new.startswith("structlearn.") else f"structlearn.{new}"
+def current_path(old: str) -> str:
+    """Return today's dotted path of a module."""
+    from structlearn._old_names import MOVED_MODULES
+
+    full = old if old.startswith("structlearn.") else f"structlearn.{old}"
+    return MOVED_MODULES.get(old) or MOVED_MODULES.get(full, full)
 
 
-sys.meta_path.append(Aliases)
+def keep_old_names() -> None:
+    """Give the modules of ``structlearn`` their old attributes as they are imported. The package calls this once."""
+    from importlib.machinery import PathFinder, SourceFileLoader
+
+    from structlearn._old_names import MOVED_MODULES, RENAMED_ATTRIBUTES
+
+    affected = {
+        *RENAMED_ATTRIBUTES,
+        *(old.rpartition(".")[0] for old in MOVED_MODULES if old.startswith("structlearn.")),
+    }
+
+    class OldNameLoader(SourceFileLoader):
+        def exec_module(self, module: ModuleType) -> None:
+            super().exec_module(module)
+            _add_old_names(module)
+
+    class OldNameFinder:
+        @staticmethod
+        def find_spec(name: str, path: Sequence[str] | None = None, _target: object = None) -> ModuleSpec | None:
+            spec = PathFinder.find_spec(name, path) if name in affected else None
+            if spec is not None and isinstance(spec.loader, SourceFileLoader):
+                spec.loader = OldNameLoader(name, spec.loader.path)
+            return spec
+
+    sys.meta_path.insert(0, OldNameFinder)
+
+
+def _add_old_names(module: ModuleType) -> None:
+    from importlib import import_module
+
+    from structlearn._old_names import MOVED_MODULES, RENAMED_ATTRIBUTES
+
+    attributes, path = vars(module), module.__name__
+    for old, new in RENAMED_ATTRIBUTES.get(path, {}).items():
+        attributes.setdefault(old, attributes[new])
+    if "__path__" not in attributes:
+        return
+
+    def get_moved_module(name: str) -> ModuleType:
+        if f"{path}.{name}" not in MOVED_MODULES:
+            raise AttributeError(f"module {path!r} has no attribute {name!r}")
+        return import_module(f"{path}.{name}")
+
+    attributes.setdefault("__getattr__", get_moved_module)
+    # Importing a module by its old path would otherwise replace a function of the same name in the package.
+    for name in list(attributes):
+        if (new_path := MOVED_MODULES.get(f"{path}.{name}")) in sys.modules:
+            sys.modules[f"{path}.{name}"] = sys.modules[new_path]
+
+
+sys.meta_path.append(MovedModuleFinder)

@@ -16,7 +16,7 @@ settings, and `report` writes the page with the parts in `html_report/`. `export
 try:
     # Imported here and not on demand: otherwise the module `load` would hide the function of the same name.
     from structlearn.analysis.load import Records, load
-    from structlearn.analysis.schema import RecordError
+    from structlearn.analysis.records.record_schema import RecordError
 except ModuleNotFoundError as error:
     message = f"analysis needs {error.name}, which is not installed: pip install 'structlearn[analysis]'"
     raise ModuleNotFoundError(message, name=error.name) from error
@@ -24,6 +24,6 @@ except ModuleNotFoundError as error:
 __all__ = ["RecordError", "Records", "load"]
 
 if __name__ == "analysis":  # the folder of a clone, found by the old name
-    from _structlearn_aliases import stand_in
+    from _structlearn_aliases import forward_package
 
-    stand_in(__name__)
+    forward_package(__name__)

@@ -8,19 +8,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from structlearn.analysis.exports import ExportError
-from structlearn.analysis.options import FIGURES, PANELS, OptionError
-from structlearn.analysis.schema import RecordError
+from structlearn.analysis.html_report.report_options import FIGURE_NAMES, PANEL_NAMES, OptionError
+from structlearn.analysis.records.record_schema import RecordError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-_REPEATED = {
+_REPEATABLE_FLAGS = {
     "--only": ("KEY=VALUE", "take only such runs; also KEY=A,B, KEY!=VALUE, 'KEY<=NUMBER'"),
     "--label": ("KEY=TEXT", "the name of a key; KEY:VALUE=TEXT: of a value"),
     "--order": ("KEY", "sort and colour settings by this key; also KEY=FIRST,SECOND, or best"),
     "--baseline": ("KEY=VALUE", "compare with the best such setting"),
-    "--figure": ("NAME", f"draw only these: {', '.join(FIGURES)}"),
-    "--panel": ("NAME", f"panels of the learning curves: {', '.join(PANELS)}"),
+    "--figure": ("NAME", f"draw only these: {', '.join(FIGURE_NAMES)}"),
+    "--panel": ("NAME", f"panels of the learning curves: {', '.join(PANEL_NAMES)}"),
     "--export": ("FORMAT", "also write the runs for tensorboard or wandb, or as csv"),
 }
 
@@ -37,16 +37,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--strict", action="store_true", help="fail if any run cannot be read, instead of listing it")
     parser.add_argument("--with-failed", action="store_true", help="average runs that have failed to learn, too")
     repeated = parser.add_argument_group("options that may be repeated")
-    for flag, (metavar, text) in _REPEATED.items():
+    for flag, (metavar, text) in _REPEATABLE_FLAGS.items():
         repeated.add_argument(flag, action="append", default=[], metavar=metavar, help=text)
     parser.add_argument("--width", type=float, metavar="CM", help="the width of figures; 8.5 for a column")
     parser.add_argument("--options", type=Path, metavar="FILE", help="a YAML file with any of these options")
-    given = parser.parse_args(arguments)
+    parsed = parser.parse_args(arguments)
     # Here, so that --help need not wait for matplotlib.
     from structlearn.analysis.report import report
 
     try:
-        page = report(**vars(given))
+        page = report(**vars(parsed))
     except (RecordError, OptionError, ExportError, OSError) as error:
         sys.stderr.write("error: " + " ".join(str(error).split()) + "\n")
         return 2

@@ -15,41 +15,41 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
-def parser(doc: str | None, here: Path) -> argparse.ArgumentParser:
+def make_run_parser(doc: str | None, here: Path) -> argparse.ArgumentParser:
     """Return the argument parser of a script that trains: its FILE.yaml, and the output folder (``--results``).
 
     Args:
         doc: The script's docstring, for ``--help``.
         here: The experiment's folder; ``small.yaml`` and ``results`` in it are the defaults.
     """
-    made = _plain(doc)
-    made.add_argument("file", type=Path, nargs="?", default=here / "small.yaml")
-    made.add_argument("--results", type=Path, default=here / "results")
-    return made
+    arguments = _make_parser(doc)
+    arguments.add_argument("file", type=Path, nargs="?", default=here / "small.yaml")
+    arguments.add_argument("--results", type=Path, default=here / "results")
+    return arguments
 
 
-def folders(doc: str | None, here: Path) -> tuple[Path, Path]:
+def parse_figure_folders(doc: str | None, here: Path) -> tuple[Path, Path]:
     """Parse a figure script's command line; return its input (``--results``) and output (``--out``) folders.
 
     Args:
         doc: The script's docstring, for ``--help``.
         here: The experiment's folder; ``results`` in it is the default for both.
     """
-    made = _plain(doc)
-    made.add_argument("--results", type=Path, default=here / "results")
-    made.add_argument("--out", type=Path, default=here / "results")
-    given = made.parse_args()
-    return given.results, given.out
+    arguments = _make_parser(doc)
+    arguments.add_argument("--results", type=Path, default=here / "results")
+    arguments.add_argument("--out", type=Path, default=here / "results")
+    parsed = arguments.parse_args()
+    return parsed.results, parsed.out
 
 
-def keep(frames: Mapping[str, pd.DataFrame], results: Path) -> None:
+def save_measurements(frames: Mapping[str, pd.DataFrame], results: Path) -> None:
     """Write each frame to `NAME.csv`, with six significant digits."""
     results.mkdir(parents=True, exist_ok=True)
     for name, frame in frames.items():
         frame.to_csv(results / f"{name}.csv", index=False, float_format="%.6g", lineterminator="\n")
 
 
-def publish(tables: Mapping[str, pd.DataFrame], figures: Mapping[str, Figure], out: Path) -> None:
+def publish_results(tables: Mapping[str, pd.DataFrame], figures: Mapping[str, Figure], out: Path) -> None:
     """Write tables (csv, markdown, TeX) and figures (png, pdf) under their names; print the tables."""
     for name, table in tables.items():
         write_table(table, out, name)
@@ -60,5 +60,5 @@ def publish(tables: Mapping[str, pd.DataFrame], figures: Mapping[str, Figure], o
         save(figure, out, name)
 
 
-def _plain(doc: str | None) -> argparse.ArgumentParser:
+def _make_parser(doc: str | None) -> argparse.ArgumentParser:
     return argparse.ArgumentParser(description=doc, formatter_class=argparse.RawDescriptionHelpFormatter)

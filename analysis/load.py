@@ -16,21 +16,30 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pandas as pd
 
-from structlearn.analysis.configs import config_columns
-from structlearn.analysis.configs import flatten as flatten  # noqa: PLC0414 - offered here, too
-from structlearn.analysis.outcome import outcome
-from structlearn.analysis.places import expanded, find, is_collection, prefetched
-from structlearn.analysis.schema import ADDED, OPTIONAL, PHASES, REQUIRED, RecordError
+from structlearn.analysis.records.config_columns import config_columns
+from structlearn.analysis.records.config_columns import flatten_config as flatten_config  # noqa: PLC0414 - offered here, too
+from structlearn.analysis.records.discovery import expand_path, find_runs, is_collection, iter_prefetched
+from structlearn.analysis.records.record_schema import (
+    OPTIONAL_COLUMNS,
+    OPTIONAL_GROUPS,
+    PHASES,
+    REQUIRED_GROUPS,
+    RecordError,
+)
+from structlearn.analysis.records.run_summary import summarize_run
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from structlearn.analysis.places import Place
-    from structlearn.analysis.read import Columns, Run
+    from structlearn.analysis.records.discovery import RunLocation
+    from structlearn.analysis.records.reader import Columns, RunRecord
 
-_FRAMES: dict[str, dict[str, str]] = {
+_FRAME_DTYPES: dict[str, dict[str, str]] = {
     name: {column: "int64" if kind == "integer" else "float64" for column, kind in kinds.items()}
-    for name, kinds in {**{name: kinds | ADDED.get(name, {}) for name, kinds in REQUIRED.items()}, **OPTIONAL}.items()
+    for name, kinds in {
+        **{name: kinds | OPTIONAL_COLUMNS.get(name, {}) for name, kinds in REQUIRED_GROUPS.items()},
+        **OPTIONAL_GROUPS,
+    }.items()
 } | {
     "profile": {"epoch": "int64", **dict.fromkeys(PHASES, "float64")},
     "structure": {"epoch": "int64", "layer": "object", "width": "int64"},
@@ -105,9 +114,11 @@ class Records:
     rates: pd.DataFrame
     sources: pd.DataFrame
     problems: list[RecordError] = field(default_factory=list)
-    sparsity: pd.DataFrame = field(default_factory=lambda: _frame({}, "sparsity", _FRAMES["sparsity"]))
-    noise: pd.DataFrame = field(default_factory=lambda: _frame({}, "noise", _FRAMES["noise"]))
-    smoothness: pd.DataFrame = field(default_factory=lambda: _frame({}, "smoothness", _FRAMES["smoothness"]))
+    sparsity: pd.DataFrame = field(default_factory=lambda: _build_frame({}, "sparsity", _FRAME_DTYPES["sparsity"]))
+    noise: pd.DataFrame = field(default_factory=lambda: _build_frame({}, "noise", _FRAME_DTYPES["noise"]))
+    smoothness: pd.DataFrame = field(
+        default_factory=lambda: _build_frame({}, "smoothness", _FRAME_DTYPES["smoothness"])
+    )
 
 
 def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> Records:
@@ -123,82 +134,82 @@ def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> 
         RecordError: If there is nothing to read, or if an unreadable run is an error.
     """
     given = [source] if isinstance(source, str | Path) else list(source)
-    sources = [expanded(each) for each in given]
+    sources = [expand_path(each) for each in given]
     if len(sources) > 1:  # only absolute paths show what they have in common
         sources = [path.absolute() for path in sources]
-    root = _root(sources)
-    found: dict[str, Run] = {}
+    root = _common_root(sources)
+    found: dict[str, RunRecord] = {}
     problems: list[RecordError] = []
-    places = _places(sources)
-    seen: dict[str, Run] = {}
-    for place in prefetched(places):
-        name = _folder(place.file, root)
+    locations = _find_locations(sources)
+    seen: dict[str, RunRecord] = {}
+    for location in iter_prefetched(locations):
+        name = _relative_folder(location.file, root)
         try:
-            run = _read_once(place, seen)
+            run = _read_once(location, seen)
         except RecordError as error:
-            if strict or len(places) == 1:
+            if strict or len(locations) == 1:
                 raise
             problems.append(error)
         else:
-            found[name if name != "." else _name(root)] = run
+            found[name if name != "." else _source_name(root)] = run
     if not found:
         raise RecordError(
             root,
-            f"{len(places)} runs, none of which can be read; the first: {problems[0]}",
+            f"{len(locations)} runs, none of which can be read; the first: {problems[0]}",
             "at least one readable record",
             "see the reason",
         )
-    return _assemble(root, found, problems)
+    return _build_records(root, found, problems)
 
 
-def _places(sources: Sequence[Path]) -> list[Place]:
+def _find_locations(sources: Sequence[Path]) -> list[RunLocation]:
     """Return the locations of the runs of all sources. A symbolic link to a run counts as the same run."""
-    places = [place for path in sources for place in find(path)]
-    if len(sources) == 1 and not any(os.path.islink(place.file) for place in places):  # noqa: PTH114 - never raises
-        return places  # `find` visits each folder once
-    first: dict[Path, Place] = {}
-    for place in places:
-        first.setdefault(place.file.resolve(), place)
+    locations = [location for path in sources for location in find_runs(path)]
+    if len(sources) == 1 and not any(os.path.islink(location.file) for location in locations):  # noqa: PTH114 - never raises
+        return locations  # `find` visits each folder once
+    first: dict[Path, RunLocation] = {}
+    for location in locations:
+        first.setdefault(location.file.resolve(), location)
     return list(first.values())
 
 
-def _folder(file: Path, root: Path) -> str:
+def _relative_folder(file: Path, root: Path) -> str:
     """Return the folder of a file below the root, relative to it."""
     return "/".join(file.parts[len(root.parts) : -1]) or "."
 
 
-def _root(sources: Sequence[Path]) -> Path:
+def _common_root(sources: Sequence[Path]) -> Path:
     """Return the folder that run names are relative to: the source, or the common parent of several sources."""
     roots = [source.parent if source.is_file() and not is_collection(source) else source for source in sources]
     return roots[0] if len(roots) == 1 else Path(os.path.commonpath(roots))
 
 
-def _name(root: Path) -> str:
+def _source_name(root: Path) -> str:
     """Return the name of the source; a collected file is named like the folder it was collected from."""
     return root.stem if root.is_file() else root.resolve().name
 
 
-def _read_once(place: Place, seen: dict[str, Run]) -> Run:
+def _read_once(location: RunLocation, seen: dict[str, RunRecord]) -> RunRecord:
     """Read a run and add it to `seen` by its hash. A copy of another run is an error, since it would count twice."""
-    run = place.read()
+    run = location.read()
     if (other := seen.setdefault(run.sha256, run)) is not run:
-        raise RecordError(place.file, f"a copy of {other.file}", "each run once", "remove one of the two")
+        raise RecordError(location.file, f"a copy of {other.file}", "each run once", "remove one of the two")
     return run
 
 
-def _assemble(root: Path, found: dict[str, Run], problems: list[RecordError]) -> Records:
+def _build_records(root: Path, found: dict[str, RunRecord], problems: list[RecordError]) -> Records:
     """Build the frames of all runs."""
-    outcomes = pd.DataFrame([outcome(name, _folder(run.file, root), run) for name, run in found.items()])
+    outcomes = pd.DataFrame([summarize_run(name, _relative_folder(run.file, root), run) for name, run in found.items()])
     return Records(
-        name=_name(root),
+        name=_source_name(root),
         runs=pd.concat([outcomes, config_columns([run.config for run in found.values()])], axis=1),
-        sources=pd.DataFrame([_source(root, name, run) for name, run in found.items()]),
+        sources=pd.DataFrame([_source_row(root, name, run) for name, run in found.items()]),
         problems=problems,
-        **{group: _frame(found, group, dtypes) for group, dtypes in _FRAMES.items()},
+        **{group: _build_frame(found, group, dtypes) for group, dtypes in _FRAME_DTYPES.items()},
     )
 
 
-def _frame(found: dict[str, Run], group: str, dtypes: dict[str, str]) -> pd.DataFrame:
+def _build_frame(found: dict[str, RunRecord], group: str, dtypes: dict[str, str]) -> pd.DataFrame:
     """Concatenate one record group over all runs, with a column that names each row's run."""
     parts: dict[str, Columns] = {name: run.groups[group] for name, run in found.items() if group in run.groups}
     lengths = [len(next(iter(columns.values()))) for columns in parts.values()]
@@ -210,7 +221,7 @@ def _frame(found: dict[str, Run], group: str, dtypes: dict[str, str]) -> pd.Data
     return pd.DataFrame(columns)
 
 
-def _source(root: Path, name: str, run: Run) -> dict[str, Any]:
+def _source_row(root: Path, name: str, run: RunRecord) -> dict[str, Any]:
     """Return a run's row of `Records.sources`."""
     return {
         "run": name,

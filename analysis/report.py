@@ -10,27 +10,27 @@ from typing import TYPE_CHECKING, Any
 import jinja2
 
 from structlearn.analysis import exports, tables
+from structlearn.analysis.html_report.figure_sections import ReportData, build_sections, curves_caption
+from structlearn.analysis.html_report.page_content import best_rows_and_note, make_page_table, template_context
+from structlearn.analysis.html_report.provenance import write_provenance
+from structlearn.analysis.html_report.report_options import read_options
+from structlearn.analysis.html_report.run_selection import arrange_records, select_records
 from structlearn.analysis.load import load
-from structlearn.analysis.options import read_options
-from structlearn.analysis.page import context, marks, table
-from structlearn.analysis.places import expanded
-from structlearn.analysis.provenance import write_provenance
-from structlearn.analysis.schema import RecordError
-from structlearn.analysis.sections import Study, curves_caption, sections
-from structlearn.analysis.selection import arranged, selected
-from structlearn.analysis.sheets import csv_text
+from structlearn.analysis.records.discovery import expand_path
+from structlearn.analysis.records.record_schema import RecordError
 from structlearn.analysis.style import save
+from structlearn.analysis.table_writers import csv_text
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from structlearn.analysis.names import Names
-    from structlearn.analysis.options import Options, Words
-    from structlearn.analysis.sections import Section
+    from structlearn.analysis.html_report.figure_sections import Section
+    from structlearn.analysis.html_report.report_options import OptionValues, ReportOptions
+    from structlearn.analysis.setting_labels import SettingLabels
 
 __all__ = ["OutputError", "curves_caption", "report", "write_report"]
 
-_PIXELS = 132  # of a figure on the page
+_PIXELS_PER_INCH = 132  # of a figure on the page
 
 
 class OutputError(OSError):
@@ -50,14 +50,14 @@ def report(
     *,
     strict: bool = False,
     with_failed: bool = False,
-    only: Words = (),
-    label: Words = (),
-    order: Words = (),
-    baseline: Words = (),
-    figure: Words = (),
-    panel: Words = (),
+    only: OptionValues = (),
+    label: OptionValues = (),
+    order: OptionValues = (),
+    baseline: OptionValues = (),
+    figure: OptionValues = (),
+    panel: OptionValues = (),
     width: float | None = None,
-    export: Words = (),
+    export: OptionValues = (),
     options: Path | str | None = None,
 ) -> Path:
     """Write `index.html`, and beside it the tables, the figures and their provenance.
@@ -96,24 +96,26 @@ def report(
     return write_report(source, out, chosen)["report"][0]
 
 
-def write_report(source: Path | str | Sequence[Path | str], out: Path | str, options: Options) -> dict[str, list[Path]]:
+def write_report(
+    source: Path | str | Sequence[Path | str], out: Path | str, options: ReportOptions
+) -> dict[str, list[Path]]:
     """Write the report like `report`; return the paths under the keys `report`, `figure` and `export`."""
     for kind in options.export:
-        exports.check(kind)
+        exports.check_export_kind(kind)
     loaded = load(source, strict=options.strict)
-    loaded = replace(loaded, problems=[_within(problem, source) for problem in loaded.problems])
-    study = Study(*arranged(loaded, options), options)
-    found = sections(study)
-    out = expanded(out)
+    loaded = replace(loaded, problems=[_relative_to_source(problem, source) for problem in loaded.problems])
+    study = ReportData(*arrange_records(loaded, options), options)
+    found = build_sections(study)
+    out = expand_path(out)
     page = out / "index.html"
     try:
         out.mkdir(parents=True, exist_ok=True)
-        exported = [exports.write(selected(loaded, options.only), kind, out) for kind in options.export]
+        exported = [exports.write(select_records(loaded, options.only), kind, out) for kind in options.export]
         _write_tables(study, out)
         write_provenance(study.records, out / "provenance.json")
         shown = [_write_section(section, study.names, out, name) for name, section in found.items()]
-        text = _render(
-            **context(study.records, study.names), sections=shown, only=options.only, loaded=len(loaded.runs)
+        text = _render_page(
+            **template_context(study.records, study.names), sections=shown, only=options.only, loaded=len(loaded.runs)
         )
         page.write_text(text, encoding="utf-8", newline="\n")
     except OSError as error:
@@ -122,18 +124,18 @@ def write_report(source: Path | str | Sequence[Path | str], out: Path | str, opt
     return {"report": [page], "figure": figures, "export": exported}
 
 
-def _within(problem: RecordError, source: Path | str | Sequence[Path | str]) -> RecordError:
+def _relative_to_source(problem: RecordError, source: Path | str | Sequence[Path | str]) -> RecordError:
     """Make an error's path relative to the only source, so that it reads the same for a folder and a collected file."""
-    first, *others = map(expanded, [source] if isinstance(source, str | Path) else source)
+    first, *others = map(expand_path, [source] if isinstance(source, str | Path) else source)
     if others or not problem.path.is_relative_to(first):
         return problem
     return RecordError(problem.path.relative_to(first), problem.got, problem.allowed, problem.advice)
 
 
-def _write_tables(study: Study, out: Path) -> None:
+def _write_tables(study: ReportData, out: Path) -> None:
     """Write each table in its three formats, and the epochs of all runs as csv for the user's own figures."""
     records, runs = study.records, study.records.runs
-    bold, note = marks(runs, study.tasks)
+    bold, note = best_rows_and_note(runs, study.tasks)
     tables.write_table(tables.group_table(runs), out, "settings", names=study.names, bold=bold, note=note)
     frames = {
         "runs": tables.run_table(runs),
@@ -152,7 +154,7 @@ def _write_tables(study: Study, out: Path) -> None:
         (out / "widths.csv").write_text(text, encoding="utf-8", newline="\n")
 
 
-def _write_section(section: Section, names: Names, out: Path, name: str) -> dict[str, Any]:
+def _write_section(section: Section, names: SettingLabels, out: Path, name: str) -> dict[str, Any]:
     """Save the figure and the table of a section; return its content for the template."""
     shown: dict[str, Any] = {
         "name": name,
@@ -165,15 +167,15 @@ def _write_section(section: Section, names: Names, out: Path, name: str) -> dict
         figure = section.draw()
         png, _ = save(figure, out, name)
         shown["data"] = base64.b64encode(png.read_bytes()).decode("ascii")
-        shown["pixels"] = round(_PIXELS * figure.get_figwidth())
+        shown["pixels"] = round(_PIXELS_PER_INCH * figure.get_figwidth())
     if section.numbers is not None and section.shown is not None:
         note = f"{section.title}. {section.caption}"
         tables.write_table(section.numbers, out, name, shown=section.shown, names=names, note=note)
-        shown["table"] = table(section.shown, name, names=names)
+        shown["table"] = make_page_table(section.shown, name, names=names)
     return shown
 
 
-def _render(**content: Any) -> str:
+def _render_page(**content: Any) -> str:
     """Render the page's template."""
     template = Path(__file__).with_name("report.html").read_text(encoding="utf-8")
     # Names and configs are untrusted input: always escape them.

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from matplotlib.figure import Figure
 
-WIDTH: Final = 7.0  # inches: the text width of a two-column page
+PAGE_WIDTH: Final = 7.0  # inches: the text width of a two-column page
 
 # Okabe and Ito's colors without the yellow, which is lost on white; safe for color blindness.
 PALETTE: Final = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000", "#8C6D31")
@@ -23,7 +23,7 @@ GREY: Final = "#8A8A8A"
 _DASHES: Final = ("-", (0, (5, 1.5)), (0, (1, 1.2)), (0, (5, 1.5, 1, 1.5)))
 _MARKERS: Final = ("o", "s", "^", "D", "v", "P", "X", "*")
 
-_RC: Final[dict[Any, Any]] = {
+_RC_PARAMS: Final[dict[Any, Any]] = {
     "font.family": "DejaVu Sans",  # comes with matplotlib, so the same everywhere
     "font.size": 7.5,
     "axes.titlesize": 8,
@@ -60,7 +60,7 @@ _RC: Final[dict[Any, Any]] = {
 
 
 @dataclass(frozen=True)
-class Look:
+class LineStyle:
     """The style of one line. Dash and marker keep it distinguishable in black and white."""
 
     colour: str
@@ -68,27 +68,27 @@ class Look:
     marker: str = ""
 
 
-def look(place: int) -> Look:
+def line_style(place: int) -> LineStyle:
     """Return the line style for an index. The first eight differ in both color and marker."""
-    return Look(PALETTE[place % len(PALETTE)], _DASHES[place % len(_DASHES)], _MARKERS[place % len(_MARKERS)])
+    return LineStyle(PALETTE[place % len(PALETTE)], _DASHES[place % len(_DASHES)], _MARKERS[place % len(_MARKERS)])
 
 
-def style() -> AbstractContextManager[None]:
+def figure_style() -> AbstractContextManager[None]:
     """Return a context that applies the matplotlib settings of all figures, and restores the caller's on exit."""
     # Based on matplotlib's defaults and not on the user's own file of settings: figures are the same on all
     # machines. The backend is left alone; a figure brings its own canvas.
     defaults: dict[Any, Any] = {
         key: value for key, value in mpl.rcParamsDefault.items() if not key.startswith("backend")
     }
-    return mpl.rc_context({**defaults, **_RC})
+    return mpl.rc_context({**defaults, **_RC_PARAMS})
 
 
-def image(figure: Figure, kind: str) -> bytes:
+def render_figure(figure: Figure, kind: str) -> bytes:
     """Render the figure as `png` or `pdf`, without timestamps, so that equal figures give equal files."""
     buffer = io.BytesIO()
     FigureCanvasAgg(figure)
     metadata = {"png": {"Software": None}, "pdf": {"CreationDate": None, "Creator": None, "Producer": None}}
-    with style():
+    with figure_style():
         figure.savefig(buffer, format=kind, metadata=metadata[kind])
     return buffer.getvalue()
 
@@ -99,5 +99,5 @@ def save(figure: Figure, out_dir: Path, name: str) -> list[Path]:
     paths = []
     for kind in ("png", "pdf"):
         paths.append(out_dir / f"{name}.{kind}")
-        paths[-1].write_bytes(image(figure, kind))
+        paths[-1].write_bytes(render_figure(figure, kind))
     return paths

@@ -10,50 +10,50 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pandas as pd
 
-from structlearn.analysis import formats
-from structlearn.analysis.groups import (
-    SEED,
-    differing,
-    finished,
-    grouped,
+from structlearn.analysis import formatting
+from structlearn.analysis.grouping import (
+    SEED_COLUMN,
+    column_title,
+    differing_columns,
+    group_runs,
+    is_averaged,
     loss_identities,
-    ordered,
-    outcomes,
-    positions,
-    settings,
-    title,
+    positions_by_value,
+    run_outcomes,
+    setting_columns,
+    sorted_unique,
     value_text,
-    varied,
+    varied_columns,
 )
-from structlearn.analysis.schema import PHASES
-from structlearn.analysis.sheets import csv_text
+from structlearn.analysis.records.record_schema import PHASES
+from structlearn.analysis.table_writers import csv_text
 
 if TYPE_CHECKING:
     from collections.abc import Collection
     from pathlib import Path
 
-    from structlearn.analysis.names import Names
+    from structlearn.analysis.setting_labels import SettingLabels
 
-_SCORES = ("test_accuracy", "test_loss", "valid_accuracy", "valid_loss")
-_TOP = ("test_top5_accuracy", "valid_top5_accuracy")
-_SOME = 20
+_SCORE_COLUMNS = ("test_accuracy", "test_loss", "valid_accuracy", "valid_loss")
+_TOP5_COLUMNS = ("test_top5_accuracy", "valid_top5_accuracy")
+_MIN_CLASSES_FOR_TOP5 = 20
 """Number of classes up to which top-5 accuracy is uninformative: five guesses are often right."""
 _TASK_LOSSES = ("test_task_loss", "valid_task_loss")
-_MEASURES = ("valid_accuracy", "valid_task_loss", "valid_loss", "test_accuracy", "test_task_loss", "test_loss")
-HIGH = ("test_accuracy", "valid_accuracy")
+_SELECTION_METRICS = ("valid_accuracy", "valid_task_loss", "valid_loss", "test_accuracy", "test_task_loss", "test_loss")
+HIGHER_IS_BETTER = ("test_accuracy", "valid_accuracy")
 """Metrics for which higher is better; for losses, lower is better."""
 
 
 def run_table(runs: pd.DataFrame) -> pd.DataFrame:
     """Return one row per run: the settings that differ, how it ended, and its results."""
-    frame = grouped(runs)
-    chosen = varied(runs)
+    frame = group_runs(runs)
+    chosen = varied_columns(runs)
     first = ["run", *(name for name in chosen if name != "world_size"), "world_size", "seed"]
     late = (frame["test_epoch"] < frame["epochs"]).any()
     last = ["best_epoch", "seconds", "samples_per_second", "parameters"]
     # The validation loss stands in where there is no accuracy; both would make the table too wide to read.
     valid = "valid_loss" if frame["valid_accuracy"].isna().all() else "valid_accuracy"
-    results = ["test_accuracy", "test_loss", valid, *_tops(frame)]
+    results = ["test_accuracy", "test_loss", valid, *_top5_columns(frame)]
     ended = ["state", "ended_by", *(["failed"] if (frame["failed"] != "").any() else [])]
     columns = [*first, *ended, "epochs", *results, *(["test_epoch"] if late else []), *last]
     return frame[columns]
@@ -61,17 +61,24 @@ def run_table(runs: pd.DataFrame) -> pd.DataFrame:
 
 def group_table(runs: pd.DataFrame) -> pd.DataFrame:
     """Return one row per setting: mean and sample standard deviation over its finished runs, and the excluded runs."""
-    frame = grouped(runs)
-    chosen, means = varied(runs), (*score_columns(frame), *_tops(frame), "parameters", "epochs", "seconds")
-    whole, ended = finished(frame).to_numpy(), outcomes(frame).to_numpy()
+    frame = group_runs(runs)
+    chosen, means = (
+        varied_columns(runs),
+        (*score_columns(frame), *_top5_columns(frame), "parameters", "epochs", "seconds"),
+    )
+    averaged, ended = is_averaged(frame).to_numpy(), run_outcomes(frame).to_numpy()
     names = {name: frame[name].to_numpy() for name in chosen or ["group"]}
     numbers = {name: frame[name].to_numpy(dtype="float64") for name in means}
     seeds = frame["seed"].map(value_text).to_numpy()
     rows = []
-    for members in positions(frame["group"]).values():
-        counted, out = members[whole[members]], members[~whole[members]]
+    for members in positions_by_value(frame["group"]).values():
+        counted, out = members[averaged[members]], members[~averaged[members]]
         row = {name: column[members[0]] for name, column in names.items()}
-        row |= {"runs": len(members), "finished": len(counted), "left_out": _left_out(ended[out], len(members))}
+        row |= {
+            "runs": len(members),
+            "finished": len(counted),
+            "left_out": _describe_left_out(ended[out], len(members)),
+        }
         row["seeds"] = len(set(seeds[counted]))
         with np.errstate(invalid="ignore", over="ignore"):  # a loss may be infinite
             for name, column in numbers.items():
@@ -79,32 +86,34 @@ def group_table(runs: pd.DataFrame) -> pd.DataFrame:
                 row[f"{name}_std"] = column[counted].std(ddof=1) if len(counted) > 1 else np.nan
         rows.append(row)
     # pandas would make a missing key of a null among numbers.
-    return pd.DataFrame(rows).assign(**{name: _values([row[name] for row in rows]) for name in names})
+    return pd.DataFrame(rows).assign(**{name: _series_keeping_none([row[name] for row in rows]) for name in names})
 
 
 def score_columns(runs: pd.DataFrame) -> list[str]:
     """Return the score columns of some runs. If their losses differ, the task loss is added as a common metric."""
     common = [name for name in _TASK_LOSSES if name in runs and runs[name].notna().any()]
-    return [*_SCORES, *(common if len(set(loss_identities(runs))) > 1 else ())]
+    return [*_SCORE_COLUMNS, *(common if len(set(loss_identities(runs))) > 1 else ())]
 
 
-def _values(values: list[Any]) -> pd.Series[Any]:
+def _series_keeping_none(values: list[Any]) -> pd.Series[Any]:
     return pd.Series(values, dtype=object if None in values else None)
 
 
-def _tops(runs: pd.DataFrame) -> list[str]:
+def _top5_columns(runs: pd.DataFrame) -> list[str]:
     """Return the top-5 accuracy columns that are informative for these runs."""
-    many = runs[(runs["outputs"] > _SOME) | (runs["outputs"] == 0)]  # 0: an older record does not say it
-    return [name for name in _TOP if many[name].notna().any()]
+    many = runs[
+        (runs["outputs"] > _MIN_CLASSES_FOR_TOP5) | (runs["outputs"] == 0)
+    ]  # 0: an older record does not say it
+    return [name for name in _TOP5_COLUMNS if many[name].notna().any()]
 
 
-def _left_out(ended: np.ndarray, runs: int) -> str:
+def _describe_left_out(ended: np.ndarray, runs: int) -> str:
     """Return how many runs of a setting are not averaged, and why: "1 at chance", "all: 2 diverged, 1 failed"."""
     text = ", ".join(f"{count} {outcome}" for outcome, count in Counter(ended).items())
     return f"all: {text}" if len(ended) == runs else text
 
 
-def best(settings: pd.DataFrame) -> tuple[int, str] | None:
+def best_setting(settings: pd.DataFrame) -> tuple[int, str] | None:
     """Return the row of the best setting and the metric that decided; None if there is no score.
 
     The metric is a validation score, or a test score if there is no validation score.
@@ -112,27 +121,27 @@ def best(settings: pd.DataFrame) -> tuple[int, str] | None:
     Args:
         settings: The result of `group_table`.
     """
-    name = deciding(settings)
-    return (int(ranking(settings)[0]), name) if name else None
+    name = selection_metric(settings)
+    return (int(rank_settings(settings)[0]), name) if name else None
 
 
-def deciding(scores: pd.DataFrame) -> str | None:
+def selection_metric(scores: pd.DataFrame) -> str | None:
     """Return the metric by which runs or settings are selected; None if they have no score."""
-    return next((name for name in _MEASURES if name in scores and scores[name].notna().any()), None)
+    return next((name for name in _SELECTION_METRICS if name in scores and scores[name].notna().any()), None)
 
 
-def ranking(settings: pd.DataFrame) -> np.ndarray:
+def rank_settings(settings: pd.DataFrame) -> np.ndarray:
     """Return the rows of a `group_table` from the best to the worst, then those without a score."""
-    name = deciding(settings) or _MEASURES[0]
+    name = selection_metric(settings) or _SELECTION_METRICS[0]
     loss = name.replace("accuracy", "task_loss" if "valid_task_loss" in settings else "loss")
     scores, losses = settings[[name, loss if loss in settings else name]].to_numpy(dtype="float64").T
-    order: np.ndarray = np.lexsort((losses, -scores if name in HIGH else scores))
+    order: np.ndarray = np.lexsort((losses, -scores if name in HIGHER_IS_BETTER else scores))
     return order
 
 
 def exchange_table(exchange: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
     """Return one row for each run and rank, in the order of the runs' table."""
-    order = {run: place for place, run in enumerate(grouped(runs)["run"])}
+    order = {run: index for index, run in enumerate(group_runs(runs)["run"])}
     return exchange.sort_values(["run", "rank"], key=lambda part: part.map(order) if part.name == "run" else part)
 
 
@@ -140,34 +149,34 @@ def exchange_sums(exchange: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
     """Return one row per run: the sums over its ranks, and the longest time that any rank was blocked."""
     sums = exchange.groupby("run")[["sent", "received", "skipped", "bytes_sent", "mass"]].sum()
     sums["seconds_blocked"] = exchange.groupby("run")["seconds_blocked"].max()
-    frame = grouped(runs)[["run", "world_size"]]
+    frame = group_runs(runs)[["run", "world_size"]]
     return frame.merge(sums, left_on="run", right_index=True).reset_index(drop=True)
 
 
 def profile_table(profile: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
     """Return one row per run: seconds in each phase, over all epochs, on rank 0."""
     sums = profile.groupby("run")[list(PHASES)].sum()
-    frame = grouped(runs)[["run"]].merge(sums, left_on="run", right_index=True)
+    frame = group_runs(runs)[["run"]].merge(sums, left_on="run", right_index=True)
     return frame.assign(total=frame[list(PHASES)].sum(axis=1)).reset_index(drop=True)
 
 
 def shared_table(runs: pd.DataFrame) -> pd.DataFrame:
     """Return the settings that all runs share."""
-    apart = set(differing(runs))
-    rows = [(title(name), value_text(runs[name].iloc[0])) for name in settings(runs) if name not in apart]
+    apart = set(differing_columns(runs))
+    rows = [(column_title(name), value_text(runs[name].iloc[0])) for name in setting_columns(runs) if name not in apart]
     return pd.DataFrame(rows, columns=["key", "value"])
 
 
 def differing_table(runs: pd.DataFrame) -> pd.DataFrame:
     """Return the settings that differ, with the number of runs that have each value."""
-    names = differing(runs)
-    if SEED in runs and len(ordered(runs[SEED])) > 1:
-        names.append(SEED)
+    names = differing_columns(runs)
+    if SEED_COLUMN in runs and len(sorted_unique(runs[SEED_COLUMN])) > 1:
+        names.append(SEED_COLUMN)
     rows = []
     for name in names:
         texts = Counter(map(value_text, runs[name]))
-        values = dict.fromkeys(value_text(value) for value in ordered(runs[name]))
-        rows.append((title(name), ", ".join(f"{value} ({texts[value]})" for value in values)))
+        values = dict.fromkeys(value_text(value) for value in sorted_unique(runs[name]))
+        rows.append((column_title(name), ", ".join(f"{value} ({texts[value]})" for value in values)))
     return pd.DataFrame(rows, columns=["key", "value"])
 
 
@@ -177,7 +186,7 @@ def write_table(
     name: str,
     *,
     shown: pd.DataFrame | None = None,
-    names: Names | None = None,
+    names: SettingLabels | None = None,
     bold: Collection[int] = (),
     note: str = "",
 ) -> list[Path]:
@@ -195,13 +204,13 @@ def write_table(
         note: A line below the table; in TeX a comment, for use as the caption.
     """
     shown = frame if shown is None else shown
-    columns = [formats.column(str(column), names) for column in shown.columns]
+    columns = [formatting.column_format(str(column), names) for column in shown.columns]
     numeric = {column.heading: column.write is not None for column in columns}
-    cells = formats.formatted(shown, names)
+    cells = formatting.format_frame(shown, names)
     texts = {
         "csv": csv_text(frame),
-        "md": _markdown(cells, numeric, bold, note, markup=names is None),
-        "tex": _tex(cells, numeric, bold, note, _TEX if names is None else _TEX | _SYMBOLS),
+        "md": _to_markdown(cells, numeric, bold, note, markup=names is None),
+        "tex": _to_tex(cells, numeric, bold, note, _TEX_ESCAPES if names is None else _TEX_ESCAPES | _TEX_SYMBOLS),
     }
     out_dir.mkdir(parents=True, exist_ok=True)
     paths = []
@@ -211,7 +220,9 @@ def write_table(
     return paths
 
 
-def _markdown(shown: pd.DataFrame, numeric: dict[str, bool], bold: Collection[int], note: str, *, markup: bool) -> str:
+def _to_markdown(
+    shown: pd.DataFrame, numeric: dict[str, bool], bold: Collection[int], note: str, *, markup: bool
+) -> str:
     """Return a table as markdown. With `markup`, emphasis, code, links and formulas in its cells keep their meaning."""
 
     def line(cells: list[str]) -> str:
@@ -224,13 +235,13 @@ def _markdown(shown: pd.DataFrame, numeric: dict[str, bool], bold: Collection[in
     heads = [str(name) for name in shown.columns]
     rule = ["---:" if numeric[head] else ":---" for head in heads]
     rows = [[escape(str(value)) for value in row] for row in shown.to_numpy()]
-    for place in bold:
-        rows[place] = [f"**{cell}**" for cell in rows[place]]
+    for index in bold:
+        rows[index] = [f"**{cell}**" for cell in rows[index]]
     lines = [line(cells) for cells in [[escape(head) for head in heads], rule, *rows]]
     return "\n".join([*lines, "", escape(note)] if note else lines) + "\n"
 
 
-_TEX = {
+_TEX_ESCAPES = {
     "\\": r"\textbackslash{}",
     **{sign: f"\\{sign}" for sign in "&%$#_{}"},
     "~": r"\textasciitilde{}",
@@ -242,15 +253,17 @@ _TEX = {
     "±": r"$\pm$",
     "∞": r"$\infty$",
 }
-_GREEK = {
+_GREEK_NAMES = {
     sign: unicodedata.name(sign).split()[-1].replace("LAMDA", "LAMBDA") for sign in "αβγδεζηθικλμνξπρστυφχψωΓΔΘΛΞΠΣΦΨΩ"
 }
-_SYMBOLS = {"|": r"\textbar{}", "≤": r"$\leq$", "≥": r"$\geq$"} | {
-    sign: f"$\\{name.lower() if sign.islower() else name.title()}$" for sign, name in _GREEK.items()
+_TEX_SYMBOLS = {"|": r"\textbar{}", "≤": r"$\leq$", "≥": r"$\geq$"} | {
+    sign: f"$\\{name.lower() if sign.islower() else name.title()}$" for sign, name in _GREEK_NAMES.items()
 }
 
 
-def _tex(shown: pd.DataFrame, numeric: dict[str, bool], bold: Collection[int], note: str, signs: dict[str, str]) -> str:
+def _to_tex(
+    shown: pd.DataFrame, numeric: dict[str, bool], bold: Collection[int], note: str, signs: dict[str, str]
+) -> str:
     """Return a table as TeX, with the rules of the package booktabs."""
 
     def escape(text: str) -> str:
@@ -262,6 +275,6 @@ def _tex(shown: pd.DataFrame, numeric: dict[str, bool], bold: Collection[int], n
 
     heads = [str(name) for name in shown.columns]
     align = "".join("r" if numeric[head] else "l" for head in heads)
-    rows = [line([str(value) for value in row], place in bold) for place, row in enumerate(shown.to_numpy())]
+    rows = [line([str(value) for value in row], index in bold) for index, row in enumerate(shown.to_numpy())]
     parts = [rf"\begin{{tabular}}{{{align}}}", r"\toprule", line(heads), r"\midrule", *rows]
     return "\n".join([*parts, r"\bottomrule", r"\end{tabular}", *([f"% {escape(note)}"] if note else [])]) + "\n"

@@ -15,7 +15,7 @@ import torch
 from measure import parser, publish, ratio
 
 from structlearn import models
-from structlearn.hpc.process import keep_memory
+from structlearn.hpc.process_setup import keep_freed_memory
 
 CASES = {"mlp": ((1, 28, 28), 128), "lenet": ((1, 28, 28), 128), "resnet18": ((3, 224, 224), 4)}
 KEEP = {"BENCHMARK_KEEP": "1"}
@@ -31,7 +31,7 @@ SETTINGS = {
 def steps() -> dict[str, float]:
     """Median seconds of a step of each network, and the peak of memory."""
     if KEEP.keys() <= os.environ.keys():
-        keep_memory()
+        keep_freed_memory()
     found = {}
     for name, (shape, batch) in CASES.items():
         net, inputs, times = models.build(name, shape, 10), torch.randn(batch, *shape), list[float]()

@@ -36,7 +36,7 @@ from torch.profiler import ProfilerActivity, profile
 
 from structlearn import alrao, models
 from structlearn.alrao import Switch
-from structlearn.units import units
+from structlearn.unit_table import build_unit_table
 
 HEADS = 10
 BATCH = 32
@@ -155,7 +155,7 @@ class Published:
             [rate.expand_as(each).contiguous() for rate, each in zip(rates, trunk, strict=True)],
         )
         self.heads = [nn.Linear(features, 10) for _ in range(HEADS)]
-        grid = alrao.grid(HEADS, RATES["lr_min"], RATES["lr_max"]).tolist()
+        grid = alrao.rate_grid(HEADS, RATES["lr_min"], RATES["lr_max"]).tolist()
         self.optimizers = [
             torch.optim.SGD(h.parameters(), lr=lr, momentum=0.9) for h, lr in zip(self.heads, grid, strict=True)
         ]
@@ -197,8 +197,8 @@ def parts(name: str) -> dict[str, Callable[[], Any]]:
     for parameter in (*net.parameters(), *model.parameters()):
         parameter.grad = torch.randn_like(parameter) * 1e-3 if id(parameter) not in heads else None
     trunk = [(key, each) for key, each in model.named_parameters() if not key.startswith("head.")]
-    table = units(model)
-    rates = alrao.draw(len(table), RATES["lr_min"], RATES["lr_max"])
+    table = build_unit_table(model)
+    rates = alrao.draw_rates(len(table), RATES["lr_min"], RATES["lr_max"])
     published = Published([each for _, each in trunk], [rates[table.index[key]] for key, _ in trunk], features)
     y = torch.randint(10, (BATCH,))
 

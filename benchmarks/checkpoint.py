@@ -19,10 +19,10 @@ from typing import Any
 import torch
 from measure import interleave, parser, publish, ratio, spread
 
-from structlearn.hpc.comm.alone import Alone
-from structlearn.hpc.config.folder import sync_folder
-from structlearn.hpc.files.checkpoint import Checkpoints
-from structlearn.hpc.files.tree import flatten
+from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.files.checkpoints.manager import CheckpointManager
+from structlearn.hpc.files.checkpoints.state_tree import flatten_state
+from structlearn.hpc.run_folder import sync_folder
 from structlearn.models import build
 
 
@@ -37,7 +37,7 @@ def state() -> dict[str, Any]:
 
 def sides(folder: Path, everything: dict[str, Any]) -> tuple[dict[str, Callable[[], float]], ...]:
     """(writers, readers): each returns seconds."""
-    ours = Checkpoints(folder / "ours", Alone(), "benchmark", keep=2, tell=print)
+    ours = CheckpointManager(folder / "ours", SingleProcess(), "benchmark", keep=2, notify=print)
     theirs = folder / "theirs.pt"
     steps = iter(range(1, 1_000_000))
 
@@ -64,7 +64,7 @@ def sides(folder: Path, everything: dict[str, Any]) -> tuple[dict[str, Callable[
 
     def read_torch() -> float:
         start = time.perf_counter()
-        _, tensors = flatten(torch.load(theirs, weights_only=True))
+        _, tensors = flatten_state(torch.load(theirs, weights_only=True))
         for tensor in tensors.values():
             zlib.crc32(tensor.contiguous().view(-1).view(torch.uint8).numpy().data)
         return time.perf_counter() - start
@@ -78,7 +78,7 @@ def main() -> None:
     arguments = options.parse_args()
     torch.set_num_threads(1)
     everything = state()
-    _, tensors = flatten(everything)
+    _, tensors = flatten_state(everything)
     megabytes = sum(tensor.nbytes for tensor in tensors.values()) / 1e6
     lines = [
         f"{megabytes:.1f} MB a checkpoint. Throughput ratio: ours over torch's, above 1 is faster.",

@@ -40,10 +40,10 @@ from trainer import WIDTHS, Trainer
 
 from structlearn.hpc import exchange
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.comm.world import connect
-from structlearn.hpc.config.read import validate
-from structlearn.hpc.exchange import Agenda
-from structlearn.hpc.exchange.gossip import Gossip
+from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.exchange import PauseSchedule
+from structlearn.hpc.exchange.gossip import GossipStrategy
 
 BATCH = 64
 WARM = 3
@@ -130,9 +130,11 @@ class Ours(Side):
 
     def __init__(self, millions: int, comm: Communicator, steps: int, section: dict[str, Any]) -> None:
         super().__init__(millions, comm.rank, steps)
-        agenda = Agenda(10**9, None, comm.size)
-        self.exchange = exchange.build(validate({"exchange": section}), comm, self.model, self.optimizer, agenda)
-        self._gossip = self.exchange if isinstance(self.exchange, Gossip) else None
+        agenda = PauseSchedule(10**9, None, comm.size)
+        self.exchange = exchange.build_exchange(
+            validate_config({"exchange": section}), comm, self.model, self.optimizer, agenda
+        )
+        self._gossip = self.exchange if isinstance(self.exchange, GossipStrategy) else None
         if self._gossip is not None:
             self._draws = Evenly(round(1 / section["rho"]), comm.rank)
             self._gossip._draws = self._draws  # type: ignore[assignment] # noqa: SLF001
@@ -140,14 +142,14 @@ class Ours(Side):
     def begin(self) -> None:
         """Go on."""
         if self._gossip is not None:
-            self._gossip.pause(self.step, requested=False)  # the last round's wish to stop is over
+            self._gossip.check_pause(self.step, requested=False)  # the last round's wish to stop is over
             self._draws.first = self.step + 1
         self.exchange.resume(0, self.step)
 
     def end(self) -> None:
         """Every message arrives. Gossip comes to rest after a pause that was agreed on."""
         if self._gossip is not None:
-            while self._gossip.pause(self.step, requested=True) is None:
+            while self._gossip.check_pause(self.step, requested=True) is None:
                 time.sleep(1e-3)
         self.exchange.quiesce()
 
@@ -158,7 +160,7 @@ class Ours(Side):
     def after_step(self, place: int) -> None:
         """As in the engine."""
         self.exchange.after_step(self.step)
-        self.exchange.pause(self.step, requested=False)
+        self.exchange.check_pause(self.step, requested=False)
 
 
 class Push(Side):
@@ -265,9 +267,9 @@ def sides(millions: int, comm: Communicator, least: int, *, complete: bool, only
 def body(arguments: argparse.Namespace) -> None:
     """What each of the two ranks does, for one network; rank 0 prints all costs."""
     (millions,) = arguments.millions
-    comm = connect(120.0)
+    comm = connect_ranks(120.0)
     pin(comm.rank)
-    port = comm.gather(20000 + int.from_bytes(os.urandom(2)) % 20000, "agree on a port")[0]
+    port = comm.all_gather(20000 + int.from_bytes(os.urandom(2)) % 20000, "agree on a port")[0]
     torch.distributed.init_process_group("gloo", f"tcp://127.0.0.1:{port}", rank=comm.rank, world_size=comm.size)
     compared = sides(millions, comm, arguments.steps, complete=arguments.complete, only=arguments.only)
     found: dict[str, list[Cost]] = {name: [] for name in compared}
@@ -277,7 +279,7 @@ def body(arguments: argparse.Namespace) -> None:
             cost = compared[name].run()
             if number >= 0:
                 found[name].append(cost)
-    everyone = comm.gather(found, "collect the costs")
+    everyone = comm.all_gather(found, "collect the costs")
     for side in compared.values():
         if isinstance(side, Ours):
             side.exchange.close()

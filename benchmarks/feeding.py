@@ -33,10 +33,10 @@ from measure import interleave, parser, publish, ratio, spread
 from PIL import Image
 from torch.utils.data import DataLoader, Dataset
 
-from structlearn.hpc.config.images import OwnImages
-from structlearn.hpc.data import load, open_feed
-from structlearn.hpc.images.folder import open_folder
-from structlearn.hpc.images.pack import Change, pack
+from structlearn.hpc.config.sections.data_images import CustomImages
+from structlearn.hpc.data import build_loader, load_dataset
+from structlearn.hpc.images.image_folder import open_folder
+from structlearn.hpc.images.packing import Recoding, pack_images
 
 SIDE, BATCH = 224, 64
 CLOSE = 5
@@ -119,9 +119,9 @@ class Ours:
     """Our feed from a folder or a packed file."""
 
     def __init__(self, root: Path, threads: int) -> None:
-        config = OwnImages(root=str(root), batch_size=BATCH, validation=0.0, test=0.0)
-        self.feed = open_feed(
-            load(config, 0),
+        config = CustomImages(root=str(root), batch_size=BATCH, validation=0.0, test=0.0)
+        self.feed = build_loader(
+            load_dataset(config, 0),
             config,
             torch.device("cpu"),
             seed=0,
@@ -135,7 +135,7 @@ class Ours:
     def batches(self) -> float:
         """Images a second that the network gets."""
         self.epoch += 1
-        return _timed(self.feed.epoch(self.epoch))
+        return _timed(self.feed.epoch_batches(self.epoch))
 
 
 def read(ours: Ours) -> float:
@@ -145,7 +145,7 @@ def read(ours: Ours) -> float:
     to = feed._to  # noqa: SLF001 - what is measured
     feed._to = replace(to, device=torch.device("meta"))  # noqa: SLF001 - a device without values
     start, count = time.perf_counter(), 0
-    for batch in feed._ahead_of(feed._parts["train"], feed._order(ours.epoch, 0), ours.epoch):  # noqa: SLF001
+    for batch in feed._read_ahead(feed._parts["train"], feed._order(ours.epoch, 0), ours.epoch):  # noqa: SLF001
         count += len(batch.inputs)
     feed._to = to  # noqa: SLF001
     return count / (time.perf_counter() - start)
@@ -171,7 +171,7 @@ def compared(root: Path, cores: int, rounds: int) -> tuple[str, Ours]:
     paths = sorted(map(str, root.glob("*/*.jpg")))
     packed = root.with_suffix(".h5")
     if not packed.exists():
-        pack(open_folder(root), packed, Change(), watch=lambda *_: None, tell=print)
+        pack_images(open_folder(root), packed, Recoding(), on_progress=lambda *_: None, report=print)
     folder, file = Ours(root, cores), Ours(packed, cores)
     theirs = {workers: loader(paths, workers) for workers in range(2 * cores + 1)}
     tried = interleave(theirs, 2)

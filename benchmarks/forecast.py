@@ -24,13 +24,13 @@ from torch import nn
 from trainer import WIDTHS, Trainer
 
 from structlearn.hpc import exchange
+from structlearn.hpc.comm.allreduce import PairwiseMean
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.comm.mean import MpiMean
-from structlearn.hpc.comm.world import connect
-from structlearn.hpc.config.read import validate
-from structlearn.jobs.doctor.network import measured
-from structlearn.jobs.forecast import model
-from structlearn.jobs.forecast.choice import EXCHANGES
+from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.hpc.config.loading import validate_config
+from structlearn.jobs.doctor.network_benchmark import measure_link
+from structlearn.jobs.forecast import throughput_model
+from structlearn.jobs.forecast.recommendation import EXCHANGES
 
 PARTS = ("costs", "training", "waiting")
 SECTIONS = {"sync": {}, "persyn": {"tau": 10}, "gossip": {"rho": 0.1}}
@@ -64,33 +64,35 @@ def steps(comm: Communicator, trainer: Trainer, strategy: exchange.Exchange | No
         trainer.update()
         if strategy:
             strategy.after_step(trainer.step)
-            strategy.pause(trainer.step, requested=False)
+            strategy.check_pause(trainer.step, requested=False)
         times.append(time.perf_counter() - began)
     if isinstance(strategy, exchange.GossipStrategy):
-        while strategy.pause(trainer.step, requested=True) is None:
+        while strategy.check_pause(trainer.step, requested=True) is None:
             time.sleep(1e-3)
         strategy.quiesce()
-        strategy.pause(trainer.step, requested=False)
+        strategy.check_pause(trainer.step, requested=False)
     elif strategy:
         strategy.quiesce()
-    return statistics.mean(comm.gather(statistics.mean(times[-STEPS:]), "collect the times"))
+    return statistics.mean(comm.all_gather(statistics.mean(times[-STEPS:]), "collect the times"))
 
 
-def compare(comm: Communicator, make: Callable[[], Trainer], link: model.Link, rounds: int) -> list[str]:
+def compare(comm: Communicator, make: Callable[[], Trainer], link: throughput_model.Link, rounds: int) -> list[str]:
     """Return a row for each exchange: its step over a step alone, expected and measured."""
     times: list[float] = []
     sides, strategies = {"alone": partial(steps, comm, make(), None, times)}, []
     for name, section in SECTIONS.items():
-        trainer, config = make(), validate({"exchange": {"name": name, **section}})
-        agenda = exchange.Agenda(10**9, None, comm.size)
-        strategies.append(exchange.build(config, comm, trainer.model, trainer.optimizer, agenda))
+        trainer, config = make(), validate_config({"exchange": {"name": name, **section}})
+        agenda = exchange.PauseSchedule(10**9, None, comm.size)
+        strategies.append(exchange.build_exchange(config, comm, trainer.model, trainer.optimizer, agenda))
         sides[name] = partial(steps, comm, trainer, strategies[-1], [])
     found = {name: np.array(each[1:]) for name, each in interleave(sides, 1 + rounds).items()}  # one warms up
     for strategy in strategies:
         strategy.close()
-    alone = np.reshape(comm.gather(times[STEPS:], "collect the times"), (-1, STEPS))
+    alone = np.reshape(comm.all_gather(times[STEPS:], "collect the times"), (-1, STEPS))
     parameters = sum(each.numel() for each in trainer.model.parameters())
-    work = model.Work(parameters, np.median(found["alone"]), np.median(alone.std(1, ddof=1) / alone.mean(1)))
+    work = throughput_model.Workload(
+        parameters, np.median(found["alone"]), np.median(alone.std(1, ddof=1) / alone.mean(1))
+    )
     about = f"{1e6 * link.latency_s:.1f} us, {link.bandwidth / 1e9:.1f} GB/s | {parameters:,}"
     rows = []
     for name, step in EXCHANGES.items():
@@ -113,28 +115,28 @@ def costs(mpi: Any) -> str:
         comm = SimpleNamespace(size=ranks, rank=0)
         comm.Irecv, comm.Isend = (lambda a, _, tag: own.Irecv(a, 0, tag)), (lambda a, _, tag: own.Isend(a, 0, tag))
         values = torch.zeros(ranks)
-        return seconds(lambda: MpiMean(lambda request: request.Test(), mpi, comm, values, ranks, 0, []).wait())
+        return seconds(lambda: PairwiseMean(lambda request: request.Test(), mpi, comm, values, ranks, 0, []).wait())
 
     peer, (one, other) = (mean(256) - mean(2)) / 254, torch.ones(2, 10**7)
     return (
-        f"A mean takes {1e6 * (mean(2) - peer):.0f} us (model: {1e6 * model.MEAN_S:.0f}), and {1e6 * peer:.0f} us for "
-        f"each other rank ({1e6 * model.PEER_S:.0f}); memory is mixed at "
-        f"{one.nbytes / seconds(lambda: one.lerp_(other, 0.5)) / 1e9:.1f} GB/s ({model.MEMORY / 1e9:.0f})."
+        f"A mean takes {1e6 * (mean(2) - peer):.0f} us (model: {1e6 * throughput_model.MEAN_S:.0f}), and {1e6 * peer:.0f} us for "
+        f"each other rank ({1e6 * throughput_model.PEER_S:.0f}); memory is mixed at "
+        f"{one.nbytes / seconds(lambda: one.lerp_(other, 0.5)) / 1e9:.1f} GB/s ({throughput_model.MEMORY_BANDWIDTH / 1e9:.0f})."
     )
 
 
 def body(part: str, rounds: int, millions: int) -> None:
     """Measure one part; rank 0 prints its lines."""
-    comm = connect(120.0)
+    comm = connect_ranks(120.0)
     from mpi4py import MPI
 
     pin(comm.rank)
     if part == "costs":
         lines = [costs(MPI)]
     elif part == "waiting":  # messages are too few and too short to count
-        lines = compare(comm, partial(Sleeper, comm.rank), model.Link(1e-6, 5e9), rounds)
+        lines = compare(comm, partial(Sleeper, comm.rank), throughput_model.Link(1e-6, 5e9), rounds)
     else:
-        link = model.Link(**measured(MPI.COMM_WORLD))
+        link = throughput_model.Link(**measure_link(MPI.COMM_WORLD))
         lines = compare(comm, partial(Trainer, millions, comm.rank, 64), link, rounds)
     if comm.rank == 0:
         print(json.dumps(lines), flush=True)

@@ -29,20 +29,20 @@ from torch.utils.flop_counter import FlopCounterMode
 
 import structlearn
 from structlearn import methods, models
-from structlearn.hpc.comm.alone import Alone
-from structlearn.hpc.comm.world import connect
-from structlearn.hpc.config.folder import freeze
-from structlearn.hpc.config.images import ImageAugment, OwnImages
-from structlearn.hpc.config.read import validate
-from structlearn.hpc.data import Batches, load, open_feed
+from structlearn.hpc.accelerator import device_setup as devices
+from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.config.sections.data_images import CustomImages, ImageAugment
+from structlearn.hpc.data import BatchLoader, build_loader, load_dataset
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.methods import device as devices
-from structlearn.hpc.methods import optimizer
-from structlearn.hpc.recovery.resume import restore
-from structlearn.hpc.reporting.progress import Silent
-from structlearn.hpc.run import assemble
-from structlearn.jobs.ranks.launch import command, environment, find_mpiexec
+from structlearn.hpc.methods import build_optimizer
+from structlearn.hpc.recovery.resume import restore_checkpoint
+from structlearn.hpc.reporting.progress_display import SilentDisplay
+from structlearn.hpc.run import build_components
+from structlearn.hpc.run_folder import freeze_config
+from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command, rank_environment
 from structlearn.methods.method import Method
 
 Row = tuple[str, str]
@@ -149,7 +149,10 @@ def of_optimisers(device: torch.device) -> Iterator[Row]:
         torch.manual_seed(1)
         x, y = torch.randn(64, 1, 8, 8).to(where), torch.randint(10, (64,)).to(where)
         model = network().to(where)
-        stepper, losses = optimizer.build(validate({"optimizer": {"name": name}}).optimizer, model), []
+        stepper, losses = (
+            build_optimizer.build_optimizer(validate_config({"optimizer": {"name": name}}).optimizer, model),
+            [],
+        )
         for number in range(4):
             with no_waits(where) if number else nullcontext():
                 loss = nn.functional.cross_entropy(model(x), y)
@@ -184,14 +187,14 @@ class After:
 def trained(run_dir: Path, comm: Any = None, stop: float = float("inf"), **sections: Any) -> list[float]:
     """Train or resume a run in this process, and return the training loss of each epoch."""
     values = {**RUN, **sections, "compute": {**RUN["compute"], **sections.get("compute", {})}}
-    config, comm = validate({**values, "run_dir": str(run_dir)}), comm or Alone()
+    config, comm = validate_config({**values, "run_dir": str(run_dir)}), comm or SingleProcess()
     if comm.rank == 0:
-        freeze(config)
+        freeze_config(config)
     comm.barrier("make the folder")
-    engine = Engine(assemble(config, comm, After(stop), print))
-    if (loaded := engine.parts.checkpoints.load()) is not None:
-        restore(engine, loaded)
-    engine.run(Silent())
+    engine = Engine(build_components(config, comm, After(stop), print))
+    if (loaded := engine.components.checkpoints.load()) is not None:
+        restore_checkpoint(engine, loaded)
+    engine.run(SilentDisplay())
     losses: list[float] = engine.state.record["epochs"].columns["train_loss"]
     return losses
 
@@ -228,7 +231,7 @@ def of_moves(folder: Path) -> Iterator[Row]:
     @contextmanager
     def on_cpu() -> Iterator[None]:
         hidden = mock.patch.object(torch.cuda, "is_available", return_value=False)
-        with hidden, mock.patch.object(devices, "cuda_devices", return_value=0):
+        with hidden, mock.patch.object(devices, "count_cuda_devices", return_value=0):
             yield
 
     for name in ("sgd", "adagrad", "adam"):
@@ -261,7 +264,7 @@ EXCHANGES: dict[str, dict[str, Any]] = {
 
 def as_rank(folder: Path) -> None:
     """Be one of two ranks: try each exchange, stopped and resumed; rank 0 prints what came of them."""
-    comm, found = connect(120), []
+    comm, found = connect_ranks(120), []
     for name, exchange in EXCHANGES.items():
 
         def look(name: str = name, exchange: dict[str, Any] = exchange) -> str:
@@ -292,10 +295,12 @@ def of_losses(folder: Path) -> Iterator[Row]:
         def look(what: str = what, mark: str = mark) -> str:
             program = [sys.executable, str(MORTAL), str(config), str(folder / what), f"1{mark}Reporter.show_step:5"]
             try:
-                line = command(find_mpiexec(), 3, program, tolerant=True)
+                line = mpiexec_command(find_mpiexec(), 3, program, tolerant=True)
             except ConfigError:
                 return "not tried: it needs Open MPI, and this is another library"
-            done = subprocess.run(line, env=environment(3), capture_output=True, text=True, check=True, timeout=240)
+            done = subprocess.run(
+                line, env=rank_environment(3), capture_output=True, text=True, check=True, timeout=240
+            )
             summary = json.loads(done.stdout.splitlines()[-1])
             return f"{summary['world_size']} of 3 go on, and end at {summary['test_loss']:.4f}"
 
@@ -316,11 +321,13 @@ def pictures(folder: Path) -> Path:
     return folder
 
 
-def fed(root: Path, device: torch.device, size: int, **keys: Any) -> Batches:
+def fed(root: Path, device: torch.device, size: int, **keys: Any) -> BatchLoader:
     """Return the batches of the images."""
-    config = OwnImages(root=str(root), size=size, batch_size=32, validation=0.0, test=0.0, **keys)
+    config = CustomImages(root=str(root), size=size, batch_size=32, validation=0.0, test=0.0, **keys)
     cores = len(os.sched_getaffinity(0))
-    return open_feed(load(config, 0), config, device, seed=0, rank=0, world_size=1, channels_last=True, cores=cores)
+    return build_loader(
+        load_dataset(config, 0), config, device, seed=0, rank=0, world_size=1, channels_last=True, cores=cores
+    )
 
 
 def of_images(folder: Path, device: torch.device) -> Iterator[Row]:
@@ -331,8 +338,8 @@ def of_images(folder: Path, device: torch.device) -> Iterator[Row]:
     def alike() -> str:
         everything = ImageAugment(trivial=True, jitter=0.3, erase=0.5, mixup=0.2, cutmix=1.0)
         with no_waits(device):
-            ours = list(fed(root, device, 64, augment=everything).epoch(0))
-        theirs = fed(root, torch.device("cpu"), 64, augment=everything).epoch(0)
+            ours = list(fed(root, device, 64, augment=everything).epoch_batches(0))
+        theirs = fed(root, torch.device("cpu"), 64, augment=everything).epoch_batches(0)
         worst = max(
             float((one.cpu() - other).abs().max())
             for pair in zip(ours, theirs, strict=True)
@@ -345,7 +352,7 @@ def of_images(folder: Path, device: torch.device) -> Iterator[Row]:
         model = models.build("resnet50" if large else "resnet18", (3, size, size), 2).to(device)
         model = model.to(memory_format=torch.channels_last)
         stepper = torch.optim.SGD(model.parameters(), lr=1e-3, fused=True)
-        batches = fed(root, device, size).batches(0)
+        batches = fed(root, device, size).training_batches(0)
         one = next(batches)
 
         def step(images: torch.Tensor, classes: torch.Tensor) -> None:

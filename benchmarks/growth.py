@@ -27,8 +27,8 @@ import h5py
 import numpy as np
 from measure import parser, publish
 
-from structlearn.jobs.sweep.attempts import ATTEMPTS, Attempt
-from structlearn.jobs.sweep.folder import RUNS, Submission, SweepFolder
+from structlearn.jobs.sweep.attempts import ATTEMPTS_FILE, Attempt
+from structlearn.jobs.sweep.sweep_folder import RUNS_FILE, Submission, SweepFolder
 
 COMMANDS = ("status", "collect", "report")
 SEEDS, USUAL_EPOCHS, USUAL_RUNS = 5, 10, 100
@@ -69,7 +69,7 @@ def stretched(record: Path, epochs: int) -> bytes:
 def sweep(folder: Path, runs: int, epochs: int) -> Path:
     """Return the folder of a sweep; make it, unless it is there."""
     real, made = folder / "real", SweepFolder(folder / f"{runs}x{epochs}")
-    if (made.own / RUNS).exists():
+    if (made.metadata / RUNS_FILE).exists():
         return made.path
     if not (real / "record.h5").exists():
         cost("train", "--run_dir", real, "--epochs", 1, "--optimizer.lr", 0.02, "--json")
@@ -89,10 +89,10 @@ def sweep(folder: Path, runs: int, epochs: int) -> Path:
         (run_dir / "record.h5").write_bytes(memory.getvalue())
         (run_dir / "config.yaml").write_text(own)
         (run_dir / "status.json").write_text(json.dumps(status | {"state": state}, indent=1))
-        (run_dir / ATTEMPTS).write_text(json.dumps(asdict(Attempt(name, 0.0, time.time(), 0, state))) + "\n")
+        (run_dir / ATTEMPTS_FILE).write_text(json.dumps(asdict(Attempt(name, 0.0, time.time(), 0, state))) + "\n")
         entries[name] = {"label": f"lr={rate} seed={seed}", "resources": {"ranks": 1}}
-    made.note(Submission(time.time(), "debug", {name: [name] for name in entries}))
-    (made.own / RUNS).write_text(json.dumps({"runs": entries}))
+    made.append_submission(Submission(time.time(), "debug", {name: [name] for name in entries}))
+    (made.metadata / RUNS_FILE).write_text(json.dumps({"runs": entries}))
     return made.path
 
 

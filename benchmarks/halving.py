@@ -9,18 +9,18 @@ import tempfile
 import time
 from pathlib import Path
 
-from structlearn.jobs.sweep.folder import SweepFolder
-from structlearn.jobs.sweep.halving import MAX_TRIALS, Halving, Trial
-from structlearn.jobs.sweep.ladder import Ladder
+from structlearn.jobs.sweep.halving_rule import MAX_TRIALS, Halving, Trial
+from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.turns import Turns
+from structlearn.jobs.sweep.run_queue import RunQueue
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 
 def finished(folder: SweepFolder, count: int) -> None:
     """Write the ladder of a sweep that is over: all rungs are full, so a decision takes longest."""
     draw, names = random.Random(0), [f"{number:012x}" for number in range(count)]
-    ladder = Ladder(folder, Halving(), {name: Trial(name, name, 81) for name in names})
-    while due := ladder.standing().due:
+    ladder = HalvingState(folder, Halving(), {name: Trial(name, name, 81) for name in names})
+    while due := ladder.decide().due:
         for name, rung in due.items():
             trial = ladder.trials[name]
             trial.epoch, trial.done = rung, rung == trial.epochs
@@ -33,15 +33,15 @@ def main() -> None:
     for count in (100, 1000, 10_000, MAX_TRIALS):
         with tempfile.TemporaryDirectory() as path:
             finished(folder := SweepFolder(Path(path)), count)
-            ladder, times = Ladder.read(folder), []
+            ladder, times = HalvingState.read(folder), []
             assert ladder is not None
-            worst = folder.run_dir(ladder.standing().rungs[0].ranked[-1][0].id)
+            worst = folder.run_dir(ladder.decide().rungs[0].ranked[-1][0].id)
             del ladder
             for _ in range(7):
                 began = time.perf_counter()
-                assert not list(Turns([worst], "local", "job", Resources())())
+                assert not list(RunQueue([worst], "local", "job", Resources())())
                 times.append(1000 * (time.perf_counter() - began))
-            spread, size = f"{min(times):.0f} to {max(times):.0f}", folder.halving.stat().st_size
+            spread, size = f"{min(times):.0f} to {max(times):.0f}", folder.halving_file.stat().st_size
             print(f"{count:>6,} runs: {statistics.median(times):4.0f} ms ({spread}), {size:,} bytes")
 
 

@@ -15,7 +15,7 @@ from typing import Final
 import numpy as np
 import pandas as pd
 
-from structlearn.analysis.compare.search import Search
+from structlearn.analysis.compare.search_results import SearchResults
 
 SIZES: Final = (20, 40, 81, 200)
 SEEDS: Final = 3
@@ -63,7 +63,7 @@ def reported(case: str, keys: np.ndarray, scores: np.ndarray) -> pd.DataFrame:
     settings = pd.DataFrame(keys.T, columns=list("abc"))
     if case == CATEGORICAL:
         settings["b"] = np.array(list("xyz"))[(3 * keys[1]).astype(int)]
-    return Search(settings, scores, "valid_accuracy", None).effects.sort_values("key")
+    return SearchResults(settings, scores, "valid_accuracy", None).effects.sort_values("key")
 
 
 def forest(_case: str, keys: np.ndarray, scores: np.ndarray) -> pd.DataFrame:

@@ -24,11 +24,11 @@ import torch
 from measure import interleave, one_core, parser, publish, ratio, spread
 
 import structlearn
-from structlearn.hpc.comm.alone import Alone
-from structlearn.hpc.landscape import rounds
-from structlearn.hpc.landscape.request import Request
-from structlearn.hpc.landscape.subject import Subject
-from structlearn.hpc.signals import StopRequest
+from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.trained.landscape import work_sharing
+from structlearn.hpc.trained.landscape.point_evaluator import PointEvaluator
+from structlearn.hpc.trained.landscape.request import LandscapeRequest
 
 BATCH = 256
 
@@ -56,7 +56,9 @@ def command(run: str, points: int, samples: int) -> float:
 
 def points_of(run: str, points: int, samples: int, times: int) -> tuple[dict[str, list[float]], list[float]]:
     """Return the seconds of points and of forward passes, and those of each point outside the network."""
-    subject = Subject(Request((run,), points=points, samples=samples, part="test"), torch.device("cpu"), Alone())
+    subject = PointEvaluator(
+        LandscapeRequest((run,), points=points, samples=samples, part="test"), torch.device("cpu"), SingleProcess()
+    )
     network, result, stop = subject.slice.network, subject.result, StopRequest()
     batches = [inputs.clone() for inputs, _ in subject.batches]
     calls: list[float] = []
@@ -70,7 +72,9 @@ def points_of(run: str, points: int, samples: int, times: int) -> tuple[dict[str
         del result.scores[chosen]
         calls.clear()
         began = time.perf_counter()
-        rounds.share(result, partial(subject.score, stop=stop), partial(result.write, Path(run)), Alone(), stop, 600)
+        work_sharing.measure_in_rounds(
+            result, partial(subject.score, stop=stop), partial(result.write, Path(run)), SingleProcess(), stop, 600
+        )
         seconds = time.perf_counter() - began
         outside.append(seconds - sum(calls))
         return seconds

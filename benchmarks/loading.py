@@ -25,12 +25,12 @@ from typing import Any
 import numpy as np
 from measure import interleave, parser, publish
 
-from structlearn.hpc.config.read import run_id, to_yaml, validate
+from structlearn.hpc.config.loading import compute_run_id, config_to_yaml, validate_config
 from structlearn.hpc.files.record import COLUMNS, Record
-from structlearn.jobs.sweep.folder import RUNS, SweepFolder
+from structlearn.jobs.sweep.sweep_folder import RUNS_FILE, SweepFolder
 
 LOAD = "import sys; from structlearn.analysis import load; load(sys.argv[1], strict=True)"
-HDF5_ALONE = "from structlearn.analysis import packed; packed.MARK = b'another'; "
+HDF5_ALONE = "from structlearn.analysis.records import storage as packed; packed.PACKED_MAGIC = b'another'; "
 
 
 def drawn(rng: np.random.Generator, epochs: int) -> dict[str, Any]:
@@ -73,11 +73,11 @@ def write_run(run_dir: Path, number: int, epochs: int) -> None:
     """Write the folder of a run that is done, with its record last."""
     rng = np.random.default_rng(number)
     settings = drawn(rng, epochs)
-    config, record = validate({**settings, "run_dir": str(run_dir)}), measured(rng, settings)
+    config, record = validate_config({**settings, "run_dir": str(run_dir)}), measured(rng, settings)
     for name in ("logs", "checkpoints/step-1", "checkpoints/step-2"):
         (run_dir / name).mkdir(parents=True, exist_ok=True)
-    last, text = record["epochs"].last(), to_yaml(config)
-    about = {"run_id": run_id(config), "world_size": 1, "state": "done", "ended_by": "epochs"}
+    last, text = record["epochs"].last(), config_to_yaml(config)
+    about = {"run_id": compute_run_id(config), "world_size": 1, "state": "done", "ended_by": "epochs"}
     ms = (0.02 + last["parameters"] * 2e-7) * rng.uniform(0.9, 1.1)
     inference = {"epochs": epochs, "device": "CPU", "ms": ms, "batch": 256, "batch_ms": 30 * ms}
     (run_dir / "config.yaml").write_text(text)
@@ -95,9 +95,9 @@ def sweep(folder: Path, runs: int, epochs: int) -> dict[str, Path]:
         for number, name in enumerate(names):
             if not (made.run_dir(name) / "record.h5").exists():
                 write_run(made.run_dir(name), number, epochs)
-        made.own.mkdir(exist_ok=True)
+        made.metadata.mkdir(exist_ok=True)
         entries = {name: {"label": name, "resources": {"ranks": 1}} for name in names}
-        (made.own / RUNS).write_text(json.dumps({"runs": entries}))
+        (made.metadata / RUNS_FILE).write_text(json.dumps({"runs": entries}))
         print(f"collect of {runs:,} runs: {clock('-m', 'structlearn.jobs', 'collect', made.path):.1f} s", flush=True)
     return {"folders": made.path, "collected file": file}
 

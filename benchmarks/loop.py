@@ -19,12 +19,12 @@ import torch
 from measure import interleave, parser, publish, ratio, spread
 from torch.nn.functional import cross_entropy
 
-from structlearn.hpc.comm.alone import Alone
-from structlearn.hpc.config.folder import freeze
-from structlearn.hpc.config.read import validate
+from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.reporting.progress import show
-from structlearn.hpc.run import assemble
+from structlearn.hpc.reporting.progress_display import open_display
+from structlearn.hpc.run import build_components
+from structlearn.hpc.run_folder import freeze_config
 
 EPOCHS, STEPS = 1000, 200
 
@@ -38,7 +38,7 @@ class NoStop:
 @contextmanager
 def sides(model: dict[str, object], batch: int, folder: Path) -> Iterator[dict[str, Callable[[], float]]]:
     """One epoch of each side, as functions that return seconds a step."""
-    config = validate(
+    config = validate_config(
         {
             "run_dir": str(folder),
             "epochs": EPOCHS,
@@ -47,19 +47,19 @@ def sides(model: dict[str, object], batch: int, folder: Path) -> Iterator[dict[s
             "exchange": {"name": "none"},
         }
     )
-    freeze(config)
-    engine = Engine(assemble(config, Alone(), NoStop(), print))
+    freeze_config(config)
+    engine = Engine(build_components(config, SingleProcess(), NoStop(), print))
 
-    theirs = assemble(config, Alone(), NoStop(), print)
+    theirs = build_components(config, SingleProcess(), NoStop(), print)
     net, optimizer = theirs.model, theirs.optimizer
-    batches = list(theirs.feed.epoch(0))
+    batches = list(theirs.feed.epoch_batches(0))
     images = torch.cat([inputs for inputs, _ in batches])
     labels = torch.cat([targets for _, targets in batches])
 
     def with_engine() -> float:
         start = time.perf_counter()
         engine._train_epoch()  # noqa: SLF001 - what is measured
-        engine.state.place.epoch += 1
+        engine.state.progress.epoch += 1
         seconds = (time.perf_counter() - start) / STEPS
         engine.reporter.record_losses()
         return seconds
@@ -78,7 +78,10 @@ def sides(model: dict[str, object], batch: int, folder: Path) -> Iterator[dict[s
         return (time.perf_counter() - start) / STEPS
 
     run = {"epochs": EPOCHS, "steps": EPOCHS * STEPS, "first_step": 0, "samples_per_step": batch}
-    with Path(os.devnull).open("w") as nowhere, closing(show("bar", **run, out=nowhere)) as engine.reporter.shown:
+    with (
+        Path(os.devnull).open("w") as nowhere,
+        closing(open_display("bar", **run, out=nowhere)) as engine.reporter.display,
+    ):
         yield {"engine": with_engine, "by hand": by_hand}
 
 

@@ -15,8 +15,8 @@ from typing import Any
 
 import torch
 
-from structlearn.hpc.process import keep_memory
-from structlearn.jobs.ranks.launch import command, environment, find_mpiexec
+from structlearn.hpc.process_setup import keep_freed_memory
+from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command, rank_environment
 
 RESULTS = Path(__file__).parent / "results"
 _WAYS = runpy.run_path(str(Path(__file__).parent.parent / "tests" / "support" / "transports.py"))
@@ -36,14 +36,14 @@ def one_core() -> None:
     """Pin this process to one core, with one thread."""
     os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
     torch.set_num_threads(1)
-    keep_memory()  # as a rank does; for all sides
+    keep_freed_memory()  # as a rank does; for all sides
 
 
 def on_ranks(ranks: int, program: Sequence[str], *, limit_s: float, transport: str = "shared memory") -> Any:
     """Run a script on MPI ranks with this Python's MPI library, and return the JSON that rank 0 prints last."""
     cores = {"OMP_NUM_THREADS": "1", _CORES: json.dumps(sorted(os.sched_getaffinity(0)))}
-    line = command(find_mpiexec(), ranks, [sys.executable, *program])
-    env = environment(ranks) | TRANSPORTS[transport] | cores
+    line = mpiexec_command(find_mpiexec(), ranks, [sys.executable, *program])
+    env = rank_environment(ranks) | TRANSPORTS[transport] | cores
     done = subprocess.run(line, env=env, stdout=subprocess.PIPE, text=True, check=True, timeout=limit_s)
     return json.loads(done.stdout.splitlines()[-1])
 
@@ -58,7 +58,7 @@ def pin(rank: int | None) -> None:
     cores = json.loads(os.environ[_CORES])
     os.sched_setaffinity(0, {cores[rank % len(cores)]} if rank is not None else cores)
     torch.set_num_threads(1)
-    keep_memory()  # as a rank does; for all sides
+    keep_freed_memory()  # as a rank does; for all sides
 
 
 def stolen() -> float:

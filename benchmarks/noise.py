@@ -20,13 +20,13 @@ from typing import Any
 
 from measure import interleave, is_rank, on_ranks, one_core, parser, pin, publish, ratio, spread
 
+from structlearn.hpc.callbacks.gradient_noise import MULTI_RANK_INTERVAL, SINGLE_RANK_INTERVAL
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.comm.world import connect
-from structlearn.hpc.config.folder import freeze
-from structlearn.hpc.config.read import validate
+from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.methods.noise import ALONE, AMONG_RANKS
-from structlearn.hpc.run import assemble
+from structlearn.hpc.run import build_components
+from structlearn.hpc.run_folder import freeze_config
 
 BATCH = 32
 NETWORKS: dict[str, tuple[dict[str, Any], int]] = {
@@ -42,26 +42,26 @@ def engine_of(model: dict[str, Any], steps: int, every: int | None, comm: Commun
     """Return an engine whose epochs have the given number of steps."""
     data = {"name": "fashion-mnist", "train_size": steps * BATCH * comm.size, "validation": 0.0, "batch_size": BATCH}
     values = {"epochs": 1000, "data": data, "model": model, "record": {"noise_every": every}, "compute": {"threads": 1}}
-    config = validate({"run_dir": str(folder), **values})
-    freeze(config)
-    return Engine(assemble(config, comm, SimpleNamespace(requested=False), print))
+    config = validate_config({"run_dir": str(folder), **values})
+    freeze_config(config)
+    return Engine(build_components(config, comm, SimpleNamespace(requested=False), print))
 
 
 def epoch(engine: Engine) -> float:
     """Train an epoch, record what was measured, and return the seconds of a step."""
-    engine.parts.comm.barrier("begin a round")
+    engine.components.comm.barrier("begin a round")
     start = time.perf_counter()
     engine._train_epoch()  # noqa: SLF001 - what is measured
     engine.reporter.record_measured()
     seconds = time.perf_counter() - start
-    engine.state.place.epoch += 1
+    engine.state.progress.epoch += 1
     engine.reporter.record_losses()
-    return seconds / engine.state.steps
+    return seconds / engine.state.steps_per_epoch
 
 
 def idle(engine: Engine) -> float:
     """Return the seconds of a watch's calls in a step that it does not measure."""
-    watch, nothing = engine.parts.watch.each[-1], None
+    watch, nothing = engine.components.watch.each[-1], None
     return timeit.timeit(
         lambda: (watch.before_step(1, nothing, nothing, nothing), watch.after_backward(1), watch.after_step(1)),
         number=1000,
@@ -70,7 +70,7 @@ def idle(engine: Engine) -> float:
 
 def measured(rounds: int) -> dict[str, dict[str, list[float]]]:
     """Return the seconds of a step of each network and side, on the ranks that there are."""
-    comm, found = connect(300.0), {}
+    comm, found = connect_ranks(300.0), {}
     pin(comm.rank) if is_rank() else one_core()
     for name, (model, steps) in NETWORKS.items():
         with tempfile.TemporaryDirectory() as folder:
@@ -82,7 +82,7 @@ def measured(rounds: int) -> dict[str, dict[str, list[float]]]:
             interleave(sides, 1)  # warm up
             found[name] = interleave(sides, rounds) | {"idle": [idle(make(2, folder=Path(folder, "idle")))]}
             for engine in engines.values():
-                engine.parts.exchange.close()
+                engine.components.exchange.close()
     return found if comm.rank == 0 else {}
 
 
@@ -97,7 +97,7 @@ def main() -> None:
         "|---|---|---|---|---|",
     ]
     two = on_ranks(2, sys.argv, limit_s=1800)
-    for ranks, every, found in ((1, ALONE, measured(rounds)), (2, AMONG_RANKS, two)):
+    for ranks, every, found in ((1, SINGLE_RANK_INTERVAL, measured(rounds)), (2, MULTI_RANK_INTERVAL, two)):
         for name, sides in found.items():
             always, never, (calls,) = sides.values()
             cost = [1 + ((ours - plain) / every + calls) / plain for ours, plain in zip(always, never, strict=True)]

@@ -26,17 +26,17 @@ import torch
 from measure import interleave, is_rank, on_ranks, parser, pin, publish, ratio, spread
 
 from structlearn.hpc import data
-from structlearn.hpc.comm.alone import Alone
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.comm.world import connect
-from structlearn.hpc.config.folder import freeze
-from structlearn.hpc.config.read import validate
+from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.files.lock import alone_in
-from structlearn.hpc.files.recordfile import RecordFile
-from structlearn.hpc.reporting.progress import Silent
-from structlearn.hpc.run import assemble
-from structlearn.hpc.signals import StopRequest
+from structlearn.hpc.files.record_writer import RecordWriter
+from structlearn.hpc.files.run_lock import lock_run_dir
+from structlearn.hpc.reporting.progress_display import SilentDisplay
+from structlearn.hpc.run import build_components
+from structlearn.hpc.run_folder import freeze_config
+from structlearn.hpc.stop_signals import StopRequest
 
 # ruff: noqa: SLF001 - parts of the engine are what is measured
 
@@ -46,16 +46,18 @@ RUNS: dict[str, dict[str, Any]] = {
     "5,000 images, MLP": {"epochs": 6, "data": IMAGES},
 }
 SCORED = {**RUNS, "5,000 images, LeNet": {"data": IMAGES, "model": {"name": "lenet"}}}
-_load = cache(data.load)
+_load = cache(data.load_dataset)
 
 
 @contextmanager
 def engine_of(values: dict[str, Any], comm: Communicator) -> Iterator[Engine]:
     """Return a new run in a folder that it holds."""
-    with tempfile.TemporaryDirectory() as own, patch.object(data, "load", _load):
-        config = validate({**values, "run_dir": comm.gather(own, "hear the folder")[0], "compute": {"threads": 1}})
-        with alone_in(freeze(config), comm):
-            yield Engine(assemble(config, comm, StopRequest(), lambda _: None))
+    with tempfile.TemporaryDirectory() as own, patch.object(data, "load_dataset", _load):
+        config = validate_config(
+            {**values, "run_dir": comm.all_gather(own, "hear the folder")[0], "compute": {"threads": 1}}
+        )
+        with lock_run_dir(freeze_config(config), comm):
+            yield Engine(build_components(config, comm, StopRequest(), lambda _: None))
         comm.barrier("leave the folder")
 
 
@@ -68,7 +70,7 @@ def timed(call: Callable[[], object]) -> float:
 
 def torch_save(engine: Engine, **how: bool) -> None:
     """Write a checkpoint as a plain script does, when the engine would after an epoch."""
-    parts = engine.parts
+    parts = engine.components
     if how and parts.comm.rank == 0:
         path = Path(parts.config.run_dir, "state.tmp")
         with path.open("wb") as file:
@@ -87,10 +89,10 @@ def files(rounds: int, comm: Communicator) -> Iterator[str]:
     def run(values: dict[str, Any], side: str) -> float:
         with engine_of(values, comm) as engine:
             if side != "ours":
-                engine._save = partial(torch_save, engine) if side == "torch" else lambda **_: None
-                engine.parts.record_file = RecordFile(None, lambda *_: {}, 0.0)
-                engine.parts.heartbeat.due, engine.reporter.beat = lambda: False, lambda _: None
-            taken = timed(partial(engine.run, Silent()))
+                engine._save_checkpoint = partial(torch_save, engine) if side == "torch" else lambda **_: None
+                engine.components.record_file = RecordWriter(None, lambda *_: {}, 0.0)
+                engine.components.heartbeat.is_due, engine.reporter.write_heartbeat = lambda: False, lambda _: None
+            taken = timed(partial(engine.run, SilentDisplay()))
             waits.extend(engine.state.record["profile"].columns["checkpoint"] if side == "ours" else ())
             return taken / values["epochs"]
 
@@ -119,11 +121,13 @@ def evaluation(rounds: int) -> Iterator[str]:
     yield "|---|---|---|---|"
     for name, values in SCORED.items():
         for keys in ({}, {"batch_size": 1024}, {"samples": 1000}) if "data" in values else ({},):
-            with engine_of({**values, "evaluation": keys}, Alone()) as engine:
-                ready = [x for x, _ in engine.parts.feed.evaluation("test", batch_size=keys.get("batch_size"))]
+            with engine_of({**values, "evaluation": keys}, SingleProcess()) as engine:
+                ready = [
+                    x for x, _ in engine.components.feed.evaluation_batches("test", batch_size=keys.get("batch_size"))
+                ]
                 sides = {
                     "ours": partial(timed, partial(engine._evaluate, "test")),
-                    "alone": partial(timed, partial(forward, engine.parts.model.eval(), ready)),
+                    "alone": partial(timed, partial(forward, engine.components.model.eval(), ready)),
                 }
                 found = interleave(sides, rounds * (3 if sides["ours"]() < 200 else 1))
             yield f"| {name} | {keys or 'default'} | {spread(found['ours'])} | {ratio(*found.values())} |"
@@ -135,21 +139,21 @@ def growth(rounds: int) -> Iterator[str]:
     yield "|---|---|---|---|"
 
     def save(engine: Engine, *, wait: bool) -> float:
-        engine.state.place.step += 1
-        taken = timed(partial(engine._save, wait=False))
-        rest = timed(engine.parts.checkpoints.finish)
+        engine.state.progress.step += 1
+        taken = timed(partial(engine._save_checkpoint, wait=False))
+        rest = timed(engine.components.checkpoints.wait_for_save)
         return taken + rest if wait else taken
 
     for epochs in (10, 100, 1000, 10_000):
-        with engine_of({"epochs": 1, "record": {"every_steps": 10}}, Alone()) as engine:
-            engine.run(Silent())
+        with engine_of({"epochs": 1, "record": {"every_steps": 10}}, SingleProcess()) as engine:
+            engine.run(SilentDisplay())
             record = engine.state.record
             for table in (record["epochs"], record["profile"], record["steps"]):
                 table.columns = {name: values * epochs for name, values in table.columns.items()}
             sides = {
                 "wait": partial(save, engine, wait=False),
                 "checkpoint": partial(save, engine, wait=True),
-                "record": partial(timed, partial(engine.parts.record_file.write, record, "running", "")),
+                "record": partial(timed, partial(engine.components.record_file.write, record, "running", "")),
             }
             yield f"| {epochs:,} | {' | '.join(map(spread, interleave(sides, 3 * rounds).values()))} |"
 
@@ -161,7 +165,7 @@ def main() -> None:
     arguments = options.parse_args()
     rounds, ranks = arguments.rounds, arguments.ranks
     if is_rank():
-        comm = connect(600.0)
+        comm = connect_ranks(600.0)
         pin(comm.rank)
         lines = list(files(rounds, comm))
         if comm.rank == 0:
@@ -169,7 +173,7 @@ def main() -> None:
         return
     several = partial(on_ranks, ranks, [__file__, "--rounds", str(rounds)], limit_s=120.0 * rounds)
     tables = {
-        "files": several if ranks > 1 else partial(files, rounds, Alone()),
+        "files": several if ranks > 1 else partial(files, rounds, SingleProcess()),
         "evaluation": partial(evaluation, rounds),
         "growth": partial(growth, rounds),
     }

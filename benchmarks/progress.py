@@ -36,10 +36,10 @@ from trainer import Trainer
 
 from structlearn.hpc import exchange
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.comm.world import connect
-from structlearn.hpc.config.read import validate
-from structlearn.hpc.exchange import Agenda
-from structlearn.hpc.exchange.gossip import Gossip
+from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.exchange import PauseSchedule
+from structlearn.hpc.exchange.gossip import GossipStrategy
 
 MILLIONS = 10
 STRETCH_S, SHORT_S, SLOWER = 1.0, 0.02, 10
@@ -74,9 +74,11 @@ class Rank:
 
     def __init__(self, comm: Communicator, mode: str, work: Work) -> None:
         trainer = Trainer(MILLIONS, comm.rank, 1)
-        config = validate({"exchange": {"name": "gossip", "rho": 1.0, "progress": mode}})
-        built = exchange.build(config, comm, trainer.model, trainer.optimizer, Agenda(10**9, None, comm.size))
-        assert isinstance(built, Gossip)
+        config = validate_config({"exchange": {"name": "gossip", "rho": 1.0, "progress": mode}})
+        built = exchange.build_exchange(
+            config, comm, trainer.model, trainer.optimizer, PauseSchedule(10**9, None, comm.size)
+        )
+        assert isinstance(built, GossipStrategy)
         self.gossip, self._comm, self._work, self._step = built, comm, work, 0
         self.message = 4 * sum(parameter.numel() for parameter in trainer.model.parameters())
         self.memory: list[tuple[float, int]] = []
@@ -85,7 +87,7 @@ class Rank:
         """Compute and push until some rank has done the given number of stretches and the given time has passed."""
         gossip, process = self.gossip, psutil.Process()
         gossip.deliveries = []
-        gossip.pause(self._step, requested=False)  # the last turn's wish to stop is over
+        gossip.check_pause(self._step, requested=False)  # the last turn's wish to stop is over
         gossip.resume(0, self._step)
         self._comm.barrier("start together")
         skipped, sent, products, first = gossip.counters.skipped, gossip.counters.sent, [], self._step
@@ -99,7 +101,7 @@ class Rank:
             passed = time.perf_counter() - start
             self.memory.append((passed, process.memory_info().rss))
             over = self._step - first >= least and passed >= seconds
-            if gossip.pause(self._step, requested=over) is not None:
+            if gossip.check_pause(self._step, requested=over) is not None:
                 break
         deliveries = gossip.deliveries  # before the ranks wait for each other, and do nothing but receive
         gossip.deliveries = None
@@ -126,7 +128,7 @@ def growth(memory: list[tuple[float, int]]) -> dict[str, float]:
 
 def body(arguments: argparse.Namespace) -> None:
     """What each rank does; rank 0 prints what all of them found."""
-    comm = connect(120.0)
+    comm = connect_ranks(120.0)
     pin(comm.rank)
     work, found = Work(), {}
     modes = {mode: Rank(comm, mode, work) for mode in MODES}
@@ -139,10 +141,10 @@ def body(arguments: argparse.Namespace) -> None:
             done = rank.turn(STRETCH_S, least=least, seconds=0.0, wait=wait)
             turns[mode] += [done] if number >= 0 else []
     sent = sum(rank.gossip.counters.bytes_sent for rank in modes.values())
-    totals = comm.gather([sent, loopback() - bytes_before], "add up what was sent")
+    totals = comm.all_gather([sent, loopback() - bytes_before], "add up what was sent")
     found["over loopback"] = totals[0][1] / sum(total[0] for total in totals)
     found["message"], found["vendor"] = modes["thread"].message, comm.vendor
-    found["turns"] = comm.gather(turns, "collect the times")
+    found["turns"] = comm.all_gather(turns, "collect the times")
     for rank in modes.values():
         rank.gossip.close()
 
@@ -151,7 +153,7 @@ def body(arguments: argparse.Namespace) -> None:
     done = rank.turn(SHORT_S * SLOWER if slow else SHORT_S, least=0, seconds=arguments.memory, wait=0.0)
     rank.gossip.close()
     mine = growth(rank.memory) | {key: done[key] for key in ("sent", "skipped")} | {"received": len(done["deliveries"])}
-    found["memory"] = comm.gather(mine, "collect the memory")
+    found["memory"] = comm.all_gather(mine, "collect the memory")
     if comm.rank == 0:
         print(json.dumps(found))
 

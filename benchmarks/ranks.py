@@ -25,10 +25,10 @@ from measure import interleave, is_rank, on_ranks, parser, pin, publish
 from torch import nn
 
 from structlearn.hpc import exchange
-from structlearn.hpc.comm.mean import MpiMean
-from structlearn.hpc.comm.mpi import Mpi
-from structlearn.hpc.comm.relay import RelayedMean, relayed
-from structlearn.hpc.config.read import validate
+from structlearn.hpc.comm.allreduce import PairwiseMean
+from structlearn.hpc.comm.allreduce_bruck import BruckMean, should_use_bruck
+from structlearn.hpc.comm.mpi_communicator import MpiCommunicator
+from structlearn.hpc.config.loading import validate_config
 
 EXCHANGES: dict[str, dict[str, Any]] = {
     "none": {"name": "none"},
@@ -69,13 +69,13 @@ class Counting:
         return Counting(copy, self._counts), request
 
 
-def epoch(comm: Mpi, counts: Counter[str], section: dict[str, Any], steps: int) -> list[float]:
+def epoch(comm: MpiCommunicator, counts: Counter[str], section: dict[str, Any], steps: int) -> list[float]:
     """Train for an epoch, and return this rank's counts for a step."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
-    agenda = exchange.Agenda(steps, None, comm.size)
-    strategy = exchange.build(validate({"exchange": section}), comm, model, optimizer, agenda)
+    agenda = exchange.PauseSchedule(steps, None, comm.size)
+    strategy = exchange.build_exchange(validate_config({"exchange": section}), comm, model, optimizer, agenda)
     strategy.resume(0, 0)
     counts.clear()
     step, pause = 0, None
@@ -87,10 +87,10 @@ def epoch(comm: Mpi, counts: Counter[str], section: dict[str, Any], steps: int) 
         optimizer.zero_grad()
         step += 1
         strategy.after_step(step)
-        pause = strategy.pause(step, requested=False)
+        pause = strategy.check_pause(step, requested=False)
     strategy.quiesce()
     strategy.close()
-    return [counts[name] / strategy.made(step) for name in COUNTED]
+    return [counts[name] / strategy.global_step(step) for name in COUNTED]
 
 
 def body(arguments: argparse.Namespace) -> None:
@@ -98,15 +98,15 @@ def body(arguments: argparse.Namespace) -> None:
     from mpi4py import MPI
 
     pin(None)
-    world = Mpi(MPI, MPI.COMM_WORLD, 300.0)
+    world = MpiCommunicator(MPI, MPI.COMM_WORLD, 300.0)
     rows: dict[str, list[str]] = {name: [] for name in EXCHANGES}
     for size in arguments.ranks:
         part = MPI.COMM_WORLD.Split(world.rank < size)
         if world.rank < size:
             counts = Counter[str]()
-            comm = Mpi(MPI, Counting(part, counts), 300.0)
+            comm = MpiCommunicator(MPI, Counting(part, counts), 300.0)
             for name, section in EXCHANGES.items():
-                everyone = comm.gather(epoch(comm, counts, section, arguments.steps), "collect the counts")
+                everyone = comm.all_gather(epoch(comm, counts, section, arguments.steps), "collect the counts")
                 cells = [f"{statistics.mean(each):.3g} ({max(each):.3g})" for each in zip(*everyone, strict=True)]
                 rows[name].append(f"| {name} | {size} | {' | '.join(cells)} |")
         world.barrier("go on with more ranks")
@@ -115,7 +115,7 @@ def body(arguments: argparse.Namespace) -> None:
 
 
 def simulate(
-    kind: type[MpiMean], values: torch.Tensor, ranks: int, sent: list[int], spare: list[torch.Tensor]
+    kind: type[PairwiseMean], values: torch.Tensor, ranks: int, sent: list[int], spare: list[torch.Tensor]
 ) -> float:
     """Return the CPU seconds of one rank in a mean. ``sent`` gets the bytes of each of its messages."""
     sent.clear()
@@ -129,7 +129,7 @@ def simulate(
 def simulated(numbers: int, ranks: int, rounds: int) -> str:
     """Return a row of the second table."""
     values = torch.zeros(numbers)
-    kinds = {"made": RelayedMean if relayed(values.nbytes, ranks) else MpiMean, "direct": MpiMean}
+    kinds = {"made": BruckMean if should_use_bruck(values.nbytes, ranks) else PairwiseMean, "direct": PairwiseMean}
     sent: dict[str, list[int]] = {name: [] for name in kinds}
     times = interleave({name: partial(simulate, kinds[name], values, ranks, sent[name], []) for name in kinds}, rounds)
     cells = [

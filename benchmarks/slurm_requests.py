@@ -25,9 +25,9 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-from structlearn.hpc.config import yamls
-from structlearn.jobs.sweep.attempts import history
-from structlearn.jobs.sweep.folder import SweepFolder
+from structlearn.hpc.config import yaml_io
+from structlearn.jobs.sweep.attempts import read_attempts
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 ROOT = Path(__file__).resolve().parent.parent
 SLURM = runpy.run_path(str(ROOT / "tests" / "slurm" / "cluster.py"))
@@ -78,7 +78,7 @@ def measure(clone: Path, runs: int, at_once: int) -> dict[str, int]:
 
         def submit(run_dir: str, **more: Any) -> None:
             values = {"run_dir": run_dir, "sweep": {"seeds": runs}, "resources": {"parallel": runs, **more}}
-            (folder / "sweep.yaml").write_text(yamls.dump(values))
+            (folder / "sweep.yaml").write_text(yaml_io.dump_yaml(values))
             structlearn("submit", "sweep.yaml", "--cluster", "slurm")
 
         before = requests(slurm)
@@ -91,7 +91,7 @@ def measure(clone: Path, runs: int, at_once: int) -> dict[str, int]:
         structlearn("cancel", "held")
         cancelled = requests(slurm) - before
         sweep = SweepFolder(folder / "made")
-        pasts = [[each.how for each in history(sweep.run_dir(run))] for run in sweep.runs()]
+        pasts = [[each.how for each in read_attempts(sweep.run_dir(run))] for run in sweep.runs()]
         return {
             "runs done in one start": pasts.count(["done"]),
             "most jobs at once": most_at_once(times),

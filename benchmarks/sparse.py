@@ -22,9 +22,9 @@ from torch.nn.functional import cross_entropy
 
 import structlearn
 from structlearn import methods, models
-from structlearn.processes import Processes
-from structlearn.sparse import scores
-from structlearn.sparse.layers import layers_of
+from structlearn.process_group import Collectives
+from structlearn.sparse import weight_scores
+from structlearn.sparse.prunable_layers import prunable_layers
 
 CASES: dict[str, tuple[str, dict[str, Any], tuple[int, ...], int, int]] = {
     "LeNet-300-100, batch 60": ("mlp", {"widths": [300, 100]}, (1, 28, 28), 60, 50),
@@ -89,7 +89,7 @@ def removal(rounds: int) -> Iterator[str]:
         for share in (0.99, 0.999) if times == 1 else (0.97, 0.99):
             run = structlearn.prepare(net, methods.snip(share=share), batches=[batch])
             dense = run.plain().train()
-            for layer in layers_of(dense).values():
+            for layer in prunable_layers(dense).values():
                 layer.module.reset_parameters()
             sides = {"cut": stepping(run, batch, times), "dense": stepping(structlearn.prepare(dense), batch, times)}
             found = interleave(sides | {"plain": plain}, rounds // 2 if times == 1 else 2 * rounds)
@@ -101,10 +101,12 @@ def scoring(rounds: int) -> Iterator[str]:
     yield "| network | step, ms | scores over a step | all of prepare (99 %) over a step |"
     yield "|---|---|---|---|"
     net, batch = case("resnet50", {}, (3, 224, 224), 16, 1000)
-    alone = Processes(torch.device("cpu"))
+    alone = Collectives(torch.device("cpu"))
     sides = {
         "step": stepping(structlearn.prepare(net), batch, 1),
-        "scores": partial(timed, partial(scores.snip, net, layers_of(net), [batch], cross_entropy, alone)),
+        "scores": partial(
+            timed, partial(weight_scores.snip_scores, net, prunable_layers(net), [batch], cross_entropy, alone)
+        ),
         "all": partial(timed, partial(structlearn.prepare, net, methods.snip(share=0.99), batches=[batch])),
     }
     found = interleave(sides, max(3, rounds // 3))

@@ -37,9 +37,9 @@ from trainer import Trainer
 
 from structlearn.hpc import exchange
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.comm.world import connect
-from structlearn.hpc.config.read import validate
-from structlearn.hpc.exchange import Agenda
+from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.exchange import PauseSchedule
 
 RANKS, MILLIONS, BATCH = 4, 1, 16
 ALONE_S, TOGETHER_S = 1.5, 4.0
@@ -83,8 +83,10 @@ class Strategy(Worker):
 
     def __init__(self, comm: Communicator, device_s: float, steps: int, section: dict[str, Any]) -> None:
         super().__init__(comm.rank, device_s)
-        agenda = Agenda(steps, None, comm.size)
-        self.exchange = exchange.build(validate({"exchange": section}), comm, self.model, self.optimizer, agenda)
+        agenda = PauseSchedule(steps, None, comm.size)
+        self.exchange = exchange.build_exchange(
+            validate_config({"exchange": section}), comm, self.model, self.optimizer, agenda
+        )
         self._epoch = 0
 
     def run(self) -> Clock:
@@ -100,7 +102,7 @@ class Strategy(Worker):
             self.update()
             self.exchange.after_step(self.step)
             ends.append(time.perf_counter())
-            pause = self.exchange.pause(self.step, requested=False)
+            pause = self.exchange.check_pause(self.step, requested=False)
         self.exchange.quiesce()
         moved = {"sent": counters.sent - sent, "skipped": counters.skipped - skipped}
         return {"start": start, "ends": ends, "rest": time.perf_counter(), **moved}
@@ -143,7 +145,7 @@ def whole(clocks: list[Clock]) -> float:
 
 def body(arguments: argparse.Namespace) -> None:
     """What each rank does; rank 0 prints what all of them found."""
-    comm = connect(120.0)
+    comm = connect_ranks(120.0)
     pin(None)
     device_s = arguments.device_ms / 1e3
     worker = Worker(comm.rank, device_s)
@@ -162,7 +164,7 @@ def body(arguments: argparse.Namespace) -> None:
     for number in range(arguments.rounds):
         for name in list(sides) if number % 2 == 0 else list(reversed(sides)):
             comm.barrier("start together")
-            found[name].append(comm.gather(sides[name](), "collect the times"))
+            found[name].append(comm.all_gather(sides[name](), "collect the times"))
     for strategy in built.values():
         strategy.exchange.close()
     if comm.rank == 0:

@@ -20,9 +20,9 @@ from pathlib import Path
 
 from measure import interleave, parser, publish, ratio, spread
 
-from structlearn.hpc.config import yamls
-from structlearn.jobs.sweep.attempts import Attempt, note
-from structlearn.jobs.sweep.folder import OWN, RUNS, Submission, SweepFolder
+from structlearn.hpc.config import yaml_io
+from structlearn.jobs.sweep.attempts import Attempt, append_attempt
+from structlearn.jobs.sweep.sweep_folder import METADATA_DIR, RUNS_FILE, Submission, SweepFolder
 
 SLURM = runpy.run_path(str(Path(__file__).parent.parent / "tests" / "slurm" / "cluster.py"))
 BY_HAND = """
@@ -57,7 +57,7 @@ def submitting(folder: Path, runs: int, env: dict[str, str]) -> tuple[Callable[[
         file = folder / f"sweep-{runs}-{number}.yaml"
         needs = {"ranks": 2, "nodes": 2, "sbatch": {"hold": True}}
         values = {"run_dir": str(folder / f"{runs}-{number}"), "sweep": {"seeds": runs}, "resources": needs}
-        file.write_text(yamls.dump(values))
+        file.write_text(yaml_io.dump_yaml(values))
         took = seconds([sys.executable, "-m", "structlearn.jobs", "submit", str(file), "--cluster", "slurm"], env)
         subprocess.run(["scancel", "--me"], env=env, check=True)
         return took
@@ -77,10 +77,10 @@ def large(folder: Path, runs: int) -> None:
     names = [f"{number:012x}" for number in range(runs)]
     needs = {"ranks": 2}
     entries = {name: {"label": f"lr=0.1 seed={number}", "resources": needs} for number, name in enumerate(names)}
-    (folder / OWN / RUNS).write_text(json.dumps({"runs": entries}))
+    (folder / METADATA_DIR / RUNS_FILE).write_text(json.dumps({"runs": entries}))
     for start in range(0, runs, 1000):
         jobs = {f"{start + 1}_{index}": [name] for index, name in enumerate(names[start : start + 1000])}
-        sweep.note(Submission(time.time(), "slurm", jobs))
+        sweep.append_submission(Submission(time.time(), "slurm", jobs))
     for number, name in enumerate(names):
         run_dir = sweep.run_dir(name)
         run_dir.mkdir()
@@ -88,7 +88,7 @@ def large(folder: Path, runs: int) -> None:
         status = {"state": state, "heartbeat": time.time(), "epoch": 3, "epochs": 9, "test_accuracy": 0.9}
         (run_dir / "status.json").write_text(json.dumps(status))
         if state != "running":
-            note(run_dir, Attempt("1_0", 0.0, 1.0, 0, state))
+            append_attempt(run_dir, Attempt("1_0", 0.0, 1.0, 0, state))
 
 
 def main() -> None:

@@ -28,12 +28,12 @@ from torch.nn.parallel import DistributedDataParallel
 
 from structlearn import models
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.comm.flat import FlatBuffer
-from structlearn.hpc.comm.world import connect
-from structlearn.hpc.config.launcher import promise
-from structlearn.hpc.config.training import Sync as SyncConfig
-from structlearn.hpc.exchange.messages.agenda import Agenda
-from structlearn.hpc.exchange.sync import Sync
+from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.hpc.comm.flat_buffer import FlatBuffer
+from structlearn.hpc.config.sections.optimizer import Sync as SyncConfig
+from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
+from structlearn.hpc.exchange.sync_ddp import SyncStrategy
+from structlearn.hpc.machine.launcher import detect_launch
 
 # (name, model, options, shape of an image, batch, steps in a round)
 NETWORKS: list[tuple[str, str, dict[str, Any], tuple[int, ...], int, int]] = [
@@ -61,7 +61,7 @@ class Blocking:
         """Average the gradients."""
         gradients = [parameter.grad for parameter in self._parameters]
         flat = self._buffer.pack(gradients)
-        self._comm.sum_(flat, "average gradients")
+        self._comm.all_reduce_(flat, "average gradients")
         flat.div_(self._comm.size)
         self._buffer.unpack(gradients)
 
@@ -84,7 +84,7 @@ def side(
         case "blocking":
             after = Blocking(comm, model).after_backward
         case _ if name in CONFIGS:
-            after = Sync(comm, model, Agenda(10**9, None, comm.size), CONFIGS[name]).after_backward
+            after = SyncStrategy(comm, model, PauseSchedule(10**9, None, comm.size), CONFIGS[name]).after_backward
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-3, momentum=0.9, fused=True)
 
     def train() -> float:
@@ -108,14 +108,14 @@ def main() -> None:
     asked.add_argument("--only", help="one of the networks; nothing is written to results/")
     arguments = asked.parse_args()
     rounds, chosen = arguments.rounds, [row for row in NETWORKS if arguments.only in (None, row[0])]
-    if promise() is None:
+    if detect_launch() is None:
         mpiexec = Path(sys.prefix) / "bin" / "mpiexec"
         root = ["--allow-run-as-root", "--bind-to", "none"] if (mpiexec.parent / "ompi_info").exists() else []
         raise SystemExit(subprocess.run([mpiexec, *root, "-n", "2", sys.executable, *sys.argv], check=False).returncode)
     torch.set_num_threads(1)
-    comm = connect(300.0)
+    comm = connect_ranks(300.0)
     os.sched_setaffinity(0, {sorted(os.sched_getaffinity(0))[comm.local_rank]})  # gloo's threads will follow
-    port = comm.gather(20000 + int.from_bytes(os.urandom(2)) % 20000, "agree on a port")[0]
+    port = comm.all_gather(20000 + int.from_bytes(os.urandom(2)) % 20000, "agree on a port")[0]
     dist.init_process_group("gloo", f"tcp://127.0.0.1:{port}", rank=comm.rank, world_size=comm.size)
     names, against = (SWEPT, ("2 MiB", "none")) if arguments.sweep else (SIDES, ("DDP", "blocking"))
     lines = [

@@ -23,7 +23,7 @@ import pandas as pd
 from measure import interleave, one_core, parser, publish, ratio, spread
 
 from structlearn.hpc import data
-from structlearn.hpc.config.data import Tabular
+from structlearn.hpc.config.sections.data import Tabular
 
 TABLES = (
     (100_000, 20, "decimals"),
@@ -53,7 +53,7 @@ def write(path: Path, rows: int, columns: int, kind: str) -> None:
 
 
 def ours(path: Path) -> None:
-    data.load(Tabular(root=str(path)), 0)
+    data.load_dataset(Tabular(root=str(path)), 0)
 
 
 def megabytes(key: str) -> float:

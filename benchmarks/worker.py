@@ -14,15 +14,15 @@ from pathlib import Path
 import h5py
 from measure import publish
 
-from structlearn.hpc.config import yamls
-from structlearn.hpc.config.folder import RECORD, read_status
-from structlearn.jobs.clusters.tokens import cores
-from structlearn.jobs.sweep.attempts import history
-from structlearn.jobs.sweep.folder import SweepFolder
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.run_folder import RECORD_FILE, read_status
+from structlearn.jobs.clusters.local_slots import usable_cores
+from structlearn.jobs.sweep.attempts import read_attempts
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 
 def _in_steps(run_dir: Path) -> float:
-    with h5py.File(run_dir / RECORD) as record:
+    with h5py.File(run_dir / RECORD_FILE) as record:
         parts = ("data", "forward", "backward", "optimizer", "exchange")
         return float(sum(record["profile"][part][...].sum() for part in parts))
 
@@ -36,23 +36,23 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         folder, file = SweepFolder(Path(name, "runs")), Path(name, "sweep.yaml")
         values = {"run_dir": str(folder.path), "epochs": given.epochs, "sweep": {"seeds": list(range(given.runs))}}
-        file.write_text(yamls.dump(values))
+        file.write_text(yaml_io.dump_yaml(values))
         began = time.time()
         subprocess.run([sys.executable, "-m", "structlearn.jobs", "submit", file, "--cluster", "local"], check=True)
         run_dirs = [folder.run_dir(run) for run in folder.runs()]
         for run_dir in run_dirs:
             until = time.monotonic() + 600
-            while not history(run_dir) and time.monotonic() < until:
+            while not read_attempts(run_dir) and time.monotonic() < until:
                 time.sleep(1)
             if read_status(run_dir).get("state") != "done":
-                sys.exit(f"{run_dir} is not done: {history(run_dir)}")
-        whole = max(history(run_dir)[-1].ended for run_dir in run_dirs) - began
+                sys.exit(f"{run_dir} is not done: {read_attempts(run_dir)}")
+        whole = max(read_attempts(run_dir)[-1].ended for run_dir in run_dirs) - began
         training = sum(map(_in_steps, run_dirs))
         time.sleep(2)  # the runner writes its last words
     lines = [
         "| runs | training of a run, s | the sweep, s | over training alone |",
         "|---|---|---|---|",
-        f"| {given.runs} | {training / given.runs:.2f} | {whole:.0f} | {whole * len(cores()) / training:.3f} |",
+        f"| {given.runs} | {training / given.runs:.2f} | {whole:.0f} | {whole * len(usable_cores()) / training:.3f} |",
     ]
     publish("worker", "A sweep of short runs on one machine", lines)
 

@@ -13,15 +13,15 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
-from structlearn.hpc.config.changes import MAY_CHANGE
-from structlearn.hpc.config.files import PUBLISHED
-from structlearn.hpc.config.layout import MAX_BYTES, MAX_DEPTH, MAX_VALUES
-from structlearn.hpc.config.read import NOT_IDENTITY, schema
-from structlearn.hpc.config.root import Config
-from structlearn.hpc.config.suited import CAREFUL, SCALED, SIGMOID
+from structlearn.hpc.config.data_files.locate import PUBLISHED_DATASETS
+from structlearn.hpc.config.derived_defaults import REDUCED_LR, SCALED_LAYER_LRS, SIGMOID_LR
+from structlearn.hpc.config.loading import NON_IDENTITY_KEYS, config_json_schema
+from structlearn.hpc.config.resume_rules import CHANGEABLE_KEYS
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.yaml_limits import MAX_BYTES, MAX_DEPTH, MAX_VALUES
 from structlearn.jobs.sweep.expansion import MAX_RUNS, Sweep
 from structlearn.jobs.sweep.resources import Resources
-from structlearn.methods.options import describe
+from structlearn.methods.options import add_field_descriptions
 
 Row = tuple[str, str, str, str]
 """Key, type, default, meaning."""
@@ -110,19 +110,19 @@ package puts it; the first place that holds all files counts. Nothing is ever do
 
 def page() -> str:
     """The whole page as Markdown."""
-    root = schema()
+    root = config_json_schema()
     free, changing = (
         textwrap.fill(", ".join(f"`{key}`" for key in keys), 110, initial_indent="  ", subsequent_indent="  ")
-        for keys in (sorted(NOT_IDENTITY), MAY_CHANGE)
+        for keys in (sorted(NON_IDENTITY_KEYS), CHANGEABLE_KEYS)
     )
     rates = "; ".join(
         f"with `{name}`, " + " and ".join(f"`{key}` is {value:g}" for key, value in values.items())
-        for name, values in SCALED.items()
+        for name, values in SCALED_LAYER_LRS.items()
         if values
     )
     scaled = textwrap.fill(rates, 110, initial_indent="  ", subsequent_indent="  ")
     limits = {"megabytes": MAX_BYTES // 10**6, "levels": MAX_DEPTH, "values": MAX_VALUES, "runs": MAX_RUNS}
-    head = _HEAD.format(free=free, changing=changing, scaled=scaled, sigmoid=SIGMOID, **CAREFUL, **limits)
+    head = _HEAD.format(free=free, changing=changing, scaled=scaled, sigmoid=SIGMOID_LR, **REDUCED_LR, **limits)
     return "\n".join([head, *_sections(root), *_sweeps(), _FILES_HEAD, *_files()]) + "\n"
 
 
@@ -130,7 +130,7 @@ def _sweeps() -> Iterator[str]:
     """The sections for ``structlearn submit``."""
     for key, section in (("sweep", Sweep), ("resources", Resources)):
         part = TypeAdapter(section).json_schema()
-        describe(part)
+        add_field_descriptions(part)
         part["properties"] = {field.name: part["properties"][field.name] for field in fields(section)}
         yield f"## `{key}`\n"
         yield _paragraph(f"For `structlearn submit`. {_prose(part['description'])}")
@@ -278,7 +278,7 @@ def _paragraph(text: str) -> str:
 
 
 def _files() -> Iterator[str]:
-    for name, published in PUBLISHED.items():
+    for name, published in PUBLISHED_DATASETS.items():
         folders = ", ".join(f"`{folder}`" for folder in published.folders)
         yield f"| `{name}` | {folders} | {_prose(published.advice)} |"
 

@@ -39,7 +39,7 @@ from q_learning_parts import GAMES, SCALES, Learner, Memory, World
 
 from structlearn.checks import check_choice, check_count, check_interval, check_share
 from structlearn.models.activations import ACTIVATIONS
-from structlearn.seeding import generator, seed_for
+from structlearn.seeding import make_generator, seed_for
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -169,11 +169,11 @@ class Run:
         self.worlds = [World(settings.environment, settings.torques) for _ in range(settings.validation_episodes)]
         self.learner = Learner(settings, self.world.inputs, self.world.actions)
         self.memory = Memory(settings.memory, self.world.inputs)
-        self.draw = generator(settings.seed, "order", 0)
+        self.draw = make_generator(settings.seed, "order", 0)
 
     def seeds(self, purpose: Any, count: int) -> list[int]:
         """Where so many episodes start: the same for every method."""
-        return [int(seed) for seed in generator(self.settings.seed, purpose).integers(2**31, size=count)]
+        return [int(seed) for seed in make_generator(self.settings.seed, purpose).integers(2**31, size=count)]
 
     def explore(self) -> float:
         """The chance of a random action."""

@@ -27,11 +27,11 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from structlearn import models, scala, shrinknets
-from structlearn.analysis.rows import Rows
+from structlearn.analysis.resumable_csv import ResumableCsv
 from structlearn.hpc import data
-from structlearn.hpc.config import yamls
-from structlearn.hpc.config.data import DataConfig
-from structlearn.hpc.data import DataSet, Feed
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.sections.data import DataConfig
+from structlearn.hpc.data import DataSet, InMemoryLoader
 from structlearn.pruning import BnLasso, Norm, Pruner, ScaLP
 from structlearn.seeding import seed_for
 from structlearn.structure import Structure
@@ -93,10 +93,10 @@ def build(method: dict[str, Any], run: Run, dataset: DataSet) -> nn.Module:
 class Training:
     """One network while it is pruned and fine-tuned."""
 
-    def __init__(self, plan: dict[str, Any], run: Run, dataset: DataSet, feed: Feed) -> None:
+    def __init__(self, plan: dict[str, Any], run: Run, dataset: DataSet, feed: InMemoryLoader) -> None:
         method = plan["methods"][run.method]
         self.network, self.feed, self.rate = build(method, run, dataset), feed, float(run.rate)
-        self.structure = Structure(self.network, feed.some()[:2])
+        self.structure = Structure(self.network, feed.example_inputs()[:2])
         self.pruner = PRUNERS[method["pruner"]](
             self.structure, strength=float(run.strength), patience=plan["patience"], **method.get("options", {})
         )  # type: ignore[call-arg]
@@ -114,7 +114,7 @@ class Training:
             group["lr"] = self.rate * factor
         self.network.train()
         total = torch.zeros(())
-        for x, y in self.feed.epoch(self.epochs):
+        for x, y in self.feed.epoch_batches(self.epochs):
             loss = cross_entropy(self.network(x), y)
             self.optimizer.zero_grad()
             loss.backward()
@@ -138,7 +138,7 @@ class Training:
         """On the validation or the test set."""
         self.network.eval()
         right, count = 0, 0
-        for x, y in self.feed.evaluation(part):
+        for x, y in self.feed.evaluation_batches(part):
             right += int((self.network(x).argmax(1) == y).sum())
             count += len(y)
         return right / count
@@ -164,7 +164,7 @@ class Training:
         return True
 
 
-def train(plan: dict[str, Any], run: Run, dataset: DataSet, feed: Feed) -> dict[str, Any]:
+def train(plan: dict[str, Any], run: Run, dataset: DataSet, feed: InMemoryLoader) -> dict[str, Any]:
     """One run."""
     start = time.perf_counter()
     training = Training(plan, run, dataset, feed)
@@ -196,13 +196,13 @@ def main() -> None:
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # weights that hardly move make numbers that take ten times as long
-    plan = yamls.load(arguments.file)
+    plan = yaml_io.load_yaml(arguments.file)
     results = arguments.results or arguments.file.parent / "results"
-    rows = Rows(results / "runs.csv", COLUMNS, key=Run._fields)
+    rows = ResumableCsv(results / "runs.csv", COLUMNS, key=Run._fields)
     config: Any = TypeAdapter(DataConfig).validate_python(plan["data"])
     for seed in range(arguments.seeds or plan["seeds"]):
-        dataset = data.load(config, seed)
-        feed = Feed(dataset, config, torch.device("cpu"), seed=seed, rank=0, world_size=1)
+        dataset = data.load_dataset(config, seed)
+        feed = InMemoryLoader(dataset, config, torch.device("cpu"), seed=seed, rank=0, world_size=1)
         for run in runs(plan, seed):
             if rows.has(*run) or (arguments.methods and run.method not in arguments.methods):
                 continue

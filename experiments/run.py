@@ -18,8 +18,8 @@ from typing import Any
 
 import h5py
 
-from structlearn.hpc.config import yamls
-from structlearn.hpc.config.read import flatten
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.loading import flatten_keys
 
 
 def expand(values: dict[str, Any], name: str) -> list[tuple[str, int, dict[str, Any]]]:
@@ -33,7 +33,7 @@ def expand(values: dict[str, Any], name: str) -> list[tuple[str, int, dict[str, 
         for index in range(len(next(iter(columns.values())))):
             chosen = {key: column[index] for key, column in columns.items() if column[index] is not None}
             ranks = int(chosen.pop("resources.ranks", values.get("resources", {}).get("ranks", 1)))
-            label = "-".join(str(value) for key, value in flatten(chosen).items() if key.endswith(".name"))
+            label = "-".join(str(value) for key, value in flatten_keys(chosen).items() if key.endswith(".name"))
             runs.append((f"{name}-{index}-{label}-x{ranks}-seed{seed}", ranks, {**chosen, "seed": seed}))
     return runs
 
@@ -51,14 +51,14 @@ def main() -> None:
     parser.add_argument("file", type=Path)
     parser.add_argument("--work", type=Path, default=Path("runs"), help="where the run folders go")
     arguments = parser.parse_args()
-    values = yamls.load(arguments.file)
+    values = yaml_io.load_yaml(arguments.file)
     base = {key: value for key, value in values.items() if key not in {"sweep", "resources"}}
     experiment = arguments.file.parent
     results = experiment / "results"
     work = arguments.work / experiment.name
     work.mkdir(parents=True, exist_ok=True)
     config = work / "base.yaml"
-    config.write_text(yamls.dump(base), encoding="utf-8")
+    config.write_text(yaml_io.dump_yaml(base), encoding="utf-8")
     for name, ranks, overrides in expand(values, arguments.file.stem):
         if done(results / name / "record.h5"):
             continue

@@ -15,10 +15,10 @@ import time
 from pathlib import Path
 
 from structlearn.analysis import load
-from structlearn.analysis.experiment import keep
-from structlearn.analysis.levels import levels
-from structlearn.jobs.clusters.cluster import states_of
-from structlearn.jobs.sweep.folder import SweepFolder
+from structlearn.analysis.experiment import save_measurements
+from structlearn.analysis.plots.sparsity_levels import levels
+from structlearn.jobs.clusters.backends import query_run_states
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 
 def command(*words: str | Path) -> None:
@@ -31,7 +31,7 @@ def make(file: Path, folder: Path, hours: float, *overrides: str) -> None:
     command("submit", file, "--cluster", "local", "--run_dir", folder, *overrides)
     until = time.monotonic() + 3600 * hours
     try:
-        while any(state.kind in {"pending", "running"} for state in states_of(SweepFolder(folder))):
+        while any(state.kind in {"pending", "running"} for state in query_run_states(SweepFolder(folder))):
             if time.monotonic() > until:
                 sys.exit(f"{folder}: not done after {hours:g} hours; start this again to go on")
             time.sleep(2)
@@ -64,7 +64,9 @@ def main() -> None:
             frames[f"{file.stem}-exchange"] = records.exchange
         if len(records.sparsity):
             frames |= {f"{file.stem}-levels": levels(records), f"{file.stem}-layers": records.sparsity}
-        keep(frames | ({f"{file.stem}-epochs": records.epochs} if given.epochs else {}), file.parent / "results")
+        save_measurements(
+            frames | ({f"{file.stem}-epochs": records.epochs} if given.epochs else {}), file.parent / "results"
+        )
 
 
 if __name__ == "__main__":

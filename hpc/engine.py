@@ -9,311 +9,338 @@ from typing import Any
 
 import torch
 
-from structlearn.hpc.comm.alone import Alone
-from structlearn.hpc.config.rung import RUNG
-from structlearn.hpc.data.batches import Batch
+from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.components import Components
+from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG
+from structlearn.hpc.data.loading.batch_loader import Batch
 from structlearn.hpc.errors import RankTimeoutError, RunError
 from structlearn.hpc.exchange import Pause
-from structlearn.hpc.methods.accumulation import Accumulation
-from structlearn.hpc.methods.average import for_statistics, result
-from structlearn.hpc.methods.evaluate import UNKNOWN, Score, evaluate
-from structlearn.hpc.methods.objective import Model
-from structlearn.hpc.methods.state import checksum
-from structlearn.hpc.parts import Parts
-from structlearn.hpc.reporting.clock import Clock
-from structlearn.hpc.reporting.progress import Shown
+from structlearn.hpc.methods.torch_state import state_checksum
+from structlearn.hpc.methods.weight_averaging import batch_norm_inputs, use_evaluation_weights
+from structlearn.hpc.reporting.phase_timer import PhaseTimer
+from structlearn.hpc.reporting.progress_display import ProgressDisplay
 from structlearn.hpc.reporting.reporter import Reporter
-from structlearn.hpc.runstate import RunState
-from structlearn.structure.modes import eval_modules, set_train_mode
+from structlearn.hpc.run_state import RunState
+from structlearn.hpc.task.evaluation import UNKNOWN_SCORE, Score, evaluate_model
+from structlearn.hpc.task.gradient_accumulation import GradientAccumulator
+from structlearn.hpc.task.objective import ForwardFn
+from structlearn.torch_utils.train_eval_modes import eval_modules, set_train_mode
 
 
 class Engine:
     """The training loop of one rank. :meth:`run` trains; ``recovery.resume.restore_checkpoint`` resumes."""
 
-    def __init__(self, parts: Parts) -> None:
-        self.parts = parts
-        self.state = RunState.new(parts)
-        self.reporter = Reporter(parts, self.state)
-        self._clock = Clock(parts.device)
-        self._base_lrs = [group["lr"] for group in parts.optimizer.param_groups]
-        self._keep_eval = eval_modules(parts.model)
-        set_train_mode(parts.model, self._keep_eval)
-        self._forward: Model = self._compiled()
+    def __init__(self, components: Components) -> None:
+        self.components = components
+        self.state = RunState.new(components)
+        self.reporter = Reporter(components, self.state)
+        self._timer = PhaseTimer(components.device)
+        self._base_lrs = [group["lr"] for group in components.optimizer.param_groups]
+        self._keep_eval = eval_modules(components.model)
+        set_train_mode(components.model, self._keep_eval)
+        self._forward: ForwardFn = self._compile_model()
 
-    def _compiled(self) -> Model:
-        if not self.parts.config.compute.compile:
-            return self.parts.model
+    def _compile_model(self) -> ForwardFn:
+        if not self.components.config.compute.compile:
+            return self.components.model
         torch.compiler.reset()  # code compiled before pruning is invalid after it
-        return torch.compile(self.parts.model)
+        return torch.compile(self.components.model)
 
-    def adopt(self, parts: Parts) -> None:
+    def replace_components(self, components: Components) -> None:
         """Continue with new components that hold the same model, built for fewer ranks."""
-        self.parts = self.reporter.parts = parts
-        self._forward = self._compiled()  # the model may have been pruned, now or when the loss was noticed
-        self._clock.enter("")
-        self.state.place.seconds = self.reporter.seconds()
+        self.components = self.reporter.components = components
+        self._forward = self._compile_model()  # the model may have been pruned, now or when the loss was noticed
+        self._timer.enter("")
+        self.state.progress.seconds = self.reporter.seconds()
 
-    def run(self, shown: Shown) -> str:
+    def run(self, display: ProgressDisplay) -> str:
         """Train until the end, a rung, or an agreed stop. Collective.
 
         Returns:
             ``done`` or ``stopped``. In both cases a checkpoint of the current state is on disk.
         """
-        self.reporter.start(shown)
-        patience_s = self.parts.config.compute.deadline_s / 2  # report this rank's error before the others time out
+        self.reporter.start(display)
+        patience_s = (
+            self.components.config.compute.deadline_s / 2
+        )  # report this rank's error before the others time out
         try:
-            return self._run()
+            return self._run_epochs()
         except Exception as error:
-            if isinstance(error, RankTimeoutError) or self.parts.comm.lost(error):
+            if isinstance(error, RankTimeoutError) or self.components.comm.is_rank_failure(error):
                 patience_s = 1.0  # the files of that rank may never come
             raise
         finally:  # also after an error, or the loss of a rank: nothing is written once the loop is left
-            self.parts.checkpoints.leave(patience_s)
-            self.parts.record_file.leave()
+            self.components.checkpoints.close(patience_s)
+            self.components.record_file.flush_quietly()
 
-    def _run(self) -> str:
+    def _run_epochs(self) -> str:
         state = self.state
-        if not state.place.ended_by:  # a run that is done stays done
-            self.reporter.beat("starting")
-        set_train_mode(self.parts.model, self._keep_eval)
-        while not state.place.ended_by:
-            at_rung = self.parts.at_rung(state.place.epoch)
+        if not state.progress.ended_by:  # a run that is done stays done
+            self.reporter.write_heartbeat("starting")
+        set_train_mode(self.components.model, self._keep_eval)
+        while not state.progress.ended_by:
+            at_rung = self.components.at_rung(state.progress.epoch)
             if at_rung or self._train_epoch() is Pause.STOP:
-                self._save()
-                self.parts.exchange.close()
-                return self._finish("stopped", RUNG if at_rung else "signal")
+                self._save_checkpoint()
+                self.components.exchange.close()
+                return self._write_final_record("stopped", ENDED_BY_RUNG if at_rung else "signal")
             self._end_epoch()
-        if not state.done_by_others:
-            self._save()  # needed if the run has ended because `epochs` was lowered
-        self.parts.exchange.close()
-        return self._finish("done", state.place.ended_by)
+        if not state.done_at_other_world_size:
+            self._save_checkpoint()  # needed if the run has ended because `epochs` was lowered
+        self.components.exchange.close()
+        return self._write_final_record("done", state.progress.ended_by)
 
     # --- one epoch -------------------------------------------------------------------------------------
 
     def _train_epoch(self) -> Pause:
         """Train the rest of the epoch. Return EPOCH, or STOP if the ranks agreed to stop before its end."""
-        exchange, place = self.parts.exchange, self.state.place
+        exchange, progress = self.components.exchange, self.state.progress
         while True:
-            if self.between():
+            if self.prepare_to_train():
                 self.reporter.show_level()
-            exchange.resume(place.epoch, self.state.taken)
-            pause = self._train()
-            self.reporter.beat("bringing messages to rest")
+            exchange.resume(progress.epoch, self.state.local_steps)
+            pause = self._train_until_pause()
+            self.reporter.write_heartbeat("bringing messages to rest")
             exchange.quiesce()
-            place.step = exchange.made(self.state.taken)
+            progress.step = exchange.global_step(self.state.local_steps)
             if pause is not Pause.SAVE:
                 return pause
-            self._save(wait=False)
-            self.reporter.beat("training")
+            self._save_checkpoint(wait=False)
+            self.reporter.write_heartbeat("training")
 
-    def between(self) -> bool:
+    def prepare_to_train(self) -> bool:
         """Let the methods act before training continues. Return whether a sparsity level begins. Collective."""
-        parts, place = self.parts, self.state.place
-        if begins := parts.pruning.between(place.epoch, place.step, parts.exchange, parts.optimizer):
-            self.state.start_again(parts)
-            self._forward = self._compiled()
-        self.state.expect_mean(parts)
+        components, progress = self.components, self.state.progress
+        if begins := components.pruning.prepare_to_train(
+            progress.epoch, progress.step, components.exchange, components.optimizer
+        ):
+            self.state.start_level(components)
+            self._forward = self._compile_model()
+        self.state.schedule_swa(components)
         return begins
 
-    def _train(self) -> Pause:
+    def _train_until_pause(self) -> Pause:
         """Train until the ranks pause, and return the reason."""
-        parts, state, clock = self.parts, self.state, self._clock
-        place = state.place
-        optimizer, exchange = parts.optimizer, parts.exchange
-        if not exchange.trains:
-            return self._attend()
-        self._set_rates()
-        clock.enter("data")
-        first = state.first_epoch(parts) * state.steps  # an asynchronous rank may not have taken that many
-        batches = parts.feed.batches(state.taken % (parts.config.epochs * state.steps) if first else state.taken)
+        components, state, timer = self.components, self.state, self._timer
+        progress = state.progress
+        optimizer, exchange = components.optimizer, components.exchange
+        if not exchange.is_worker:
+            return self._serve_until_pause()
+        self._set_learning_rates()
+        timer.enter("data")
+        first = (
+            state.first_epoch(components) * state.steps_per_epoch
+        )  # an asynchronous rank may not have taken that many
+        batches = components.feed.training_batches(
+            state.local_steps % (components.config.epochs * state.steps_per_epoch) if first else state.local_steps
+        )
         while True:
-            if state.schedule.changes_within_epoch(place.step - first):
-                self._set_rates()
-            loss = self._differentiate(batches)
-            clock.enter("exchange")
+            if state.schedule.changes_within_epoch(progress.step - first):
+                self._set_learning_rates()
+            loss = self._forward_backward(batches)
+            timer.enter("exchange")
             exchange.after_backward()
-            clock.enter("optimizer")
-            parts.watch.after_backward(state.taken + 1)
+            timer.enter("optimizer")
+            components.watch.after_backward(state.local_steps + 1)
             optimizer.step()  # the methods act right before and after it: see structlearn.training
             optimizer.zero_grad(set_to_none=True)
             state.losses.add(loss)
-            clock.enter("exchange")
-            state.taken += 1
-            parts.watch.after_step(state.taken)
-            exchange.after_step(state.taken)
-            pause = exchange.pause(state.taken, requested=parts.stopping)
-            clock.enter("")
-            place.step = exchange.made(state.taken)
+            timer.enter("exchange")
+            state.local_steps += 1
+            components.watch.after_step(state.local_steps)
+            exchange.after_step(state.local_steps)
+            pause = exchange.check_pause(state.local_steps, requested=components.wants_to_stop)
+            timer.enter("")
+            progress.step = exchange.global_step(state.local_steps)
             self.reporter.show_step()
             if pause is not None:
                 return pause
-            clock.enter("data")
+            timer.enter("data")
 
-    def _differentiate(self, batches: Iterator[Batch]) -> torch.Tensor:
+    def _forward_backward(self, batches: Iterator[Batch]) -> torch.Tensor:
         """Run the forward and backward passes of one step, over all accumulated batches, and return its loss."""
-        parts, clock, count = self.parts, self._clock, self.parts.config.accumulate
-        step = Accumulation(parts.objective, parts.model, count, parts.comm if parts.exchange.replicated else Alone())
-        if self.state.taken % parts.feed.steps_per_epoch == 0:
-            self.state.carried.reset()
-        forward = self.state.carried.calling(self._forward)
+        components, timer, count = self.components, self._timer, self.components.config.accumulate
+        step = GradientAccumulator(
+            components.objective,
+            components.model,
+            count,
+            components.comm if components.exchange.replicated else SingleProcess(),
+        )
+        if self.state.local_steps % components.feed.steps_per_epoch == 0:
+            self.state.recurrent_state.reset()
+        forward = self.state.recurrent_state.wrap(self._forward)
         for number in range(1, count + 1):
-            clock.enter("data")
+            timer.enter("data")
             inputs, targets = next(batches)
-            clock.enter("forward")
+            timer.enter("forward")
             if number == 1:
-                trial = self.state.carried.calling(self._forward, keep=False)
-                parts.watch.before_step(self.state.taken + 1, trial, inputs, targets)
-            minimised = step.add(forward, inputs, targets)
-            clock.enter("backward")
-            parts.exchange.before_backward(last=number == count)
-            minimised.backward()
+                trial = self.state.recurrent_state.wrap(self._forward, keep=False)
+                components.watch.before_step(self.state.local_steps + 1, trial, inputs, targets)
+            scaled_loss = step.add(forward, inputs, targets)
+            timer.enter("backward")
+            components.exchange.before_backward(last=number == count)
+            scaled_loss.backward()
         return step.loss()
 
-    def _attend(self) -> Pause:
+    def _serve_until_pause(self) -> Pause:
         """Act as the parameter server until all ranks pause, and return the reason."""
-        exchange, state = self.parts.exchange, self.state
-        self._clock.enter("exchange")
-        while (pause := exchange.pause(state.taken, requested=self.parts.stopping)) is None:
-            exchange.attend()
-            state.place.step = exchange.made(state.taken)
+        exchange, state = self.components.exchange, self.state
+        self._timer.enter("exchange")
+        while (pause := exchange.check_pause(state.local_steps, requested=self.components.wants_to_stop)) is None:
+            exchange.serve()
+            state.progress.step = exchange.global_step(state.local_steps)
             self.reporter.show_step()
-        self._clock.enter("")
+        self._timer.enter("")
         return pause
 
     def _end_epoch(self) -> None:
         """Prune, evaluate, decide whether to continue, record the epoch, and write a checkpoint if one is due."""
-        parts, state, config = self.parts, self.state, self.parts.config
-        place = state.place
+        components, state, config = self.components, self.state, self.components.config
+        progress = state.progress
         if config.compute.fault_tolerance == "shrink":
-            parts.watch.record(state.record)  # so that it is restored with the rest
-            state.kept = (*state.pack(parts), list(parts.exchange.consensus_errors))
-        self.reporter.beat("evaluating")
-        self._clock.enter("evaluate")
+            components.watch.record(state.record)  # so that it is restored with the rest
+            state.rollback = (*state.checkpoint_state(components), list(components.exchange.consensus_errors))
+        self.reporter.write_heartbeat("evaluating")
+        self._timer.enter("evaluate")
         train_loss = self.reporter.record_losses()
-        lr = parts.lr
-        parts.model.eval()
-        if parts.pruning.cut(place.epoch + 1, parts.exchange, parts.optimizer):
-            self._forward = self._compiled()
-            state.carried.reset()  # it has pruned cells; an asynchronous rank may be in mid-text
-        inputs = for_statistics(config, parts.feed, parts.exchange)
-        with result(parts.training, parts.exchange, inputs), parts.watch.consensus(parts.comm):
-            made = place.epoch + 1 - state.first_epoch(parts)
-            last = made >= config.epochs or not math.isfinite(train_loss)
-            if last or made % config.evaluation.every_epochs == 0:
+        lr = components.lr
+        components.model.eval()
+        if components.pruning.cut(progress.epoch + 1, components.exchange, components.optimizer):
+            self._forward = self._compile_model()
+            state.recurrent_state.reset()  # it has pruned cells; an asynchronous rank may be in mid-text
+        inputs = batch_norm_inputs(config, components.feed, components.exchange)
+        with (
+            use_evaluation_weights(components.training, components.exchange, inputs),
+            components.watch.consensus(components.comm),
+        ):
+            epochs_in_level = progress.epoch + 1 - state.first_epoch(components)
+            last = epochs_in_level >= config.epochs or not math.isfinite(train_loss)
+            if last or epochs_in_level % config.evaluation.every_epochs == 0:
                 valid, test = self._evaluate("valid"), self._evaluate("test")
             else:
-                valid = test = UNKNOWN
-            place.epoch += 1
-            parts.watch.after_epoch(place.epoch, state.taken if parts.exchange.trains else place.step)
-            best = parts.pruning.after_epoch(valid, state.best)
+                valid = test = UNKNOWN_SCORE
+            progress.epoch += 1
+            components.watch.after_epoch(
+                progress.epoch, state.local_steps if components.exchange.is_worker else progress.step
+            )
+            best = components.pruning.after_epoch(valid, state.best)
             state.schedule.after_epoch(valid.loss)
-            place.ended_by = self._ending(train_loss, valid)
-            state.choose(parts, valid, best=best)
-        if place.ended_by and not parts.exchange.replicated and parts.comm.size > 1:
+            progress.ended_by = self._reason_to_end(train_loss, valid)
+            state.select_model(components, valid, best=best)
+        if progress.ended_by and not components.exchange.replicated and components.comm.size > 1:
             self._evaluate_each_rank()
-        set_train_mode(parts.model, self._keep_eval)
-        self._clock.enter("")
-        place.seconds = self.reporter.seconds()
+        set_train_mode(components.model, self._keep_eval)
+        self._timer.enter("")
+        progress.seconds = self.reporter.seconds()
         state.record["epochs"].append(
-            epoch=place.epoch,
-            step=place.step,
-            seconds=place.seconds,
+            epoch=progress.epoch,
+            step=progress.step,
+            seconds=progress.seconds,
             train_loss=train_loss,
             valid_loss=valid.loss,
             valid_accuracy=valid.accuracy,
             test_loss=test.loss,
             test_accuracy=test.accuracy,
-            parameters=sum(parameter.numel() for parameter in parts.model.parameters()),
+            parameters=sum(parameter.numel() for parameter in components.model.parameters()),
             lr=lr,
             valid_top5_accuracy=valid.top5_accuracy,
             test_top5_accuracy=test.top5_accuracy,
             valid_task_loss=valid.task_loss,
             test_task_loss=test.task_loss,
         )
-        parts.pruning.record(state.record)
-        if decision := parts.watch.decided():
-            parts.pruning.follow(decision, parts.exchange, parts.optimizer)
-            self._forward = self._compiled()
+        components.pruning.record(state.record)
+        if decision := components.watch.decision():
+            components.pruning.apply_decision(decision, components.exchange, components.optimizer)
+            self._forward = self._compile_model()
         self.reporter.record_exchange()
         self.reporter.record_measured()
-        state.record["profile"].append(**self._clock.take())
-        if place.ended_by or place.epoch % config.checkpoint.every_epochs == 0:
-            self._save(wait=bool(place.ended_by))
-            state.record["profile"].columns["checkpoint"][-1] += self._clock.take()["checkpoint"]
-        if not place.ended_by:
-            parts.record_file.offer(state.record)
+        state.record["profile"].append(**self._timer.take())
+        if progress.ended_by or progress.epoch % config.checkpoint.every_epochs == 0:
+            self._save_checkpoint(wait=bool(progress.ended_by))
+            state.record["profile"].columns["checkpoint"][-1] += self._timer.take()["checkpoint"]
+        if not progress.ended_by:
+            components.record_file.write_if_due(state.record)
         self.reporter.show_epoch(train_loss, valid, test)
-        state.ended = place.epoch
+        state.completed_epochs = progress.epoch
 
     def _evaluate(self, part: Any, *, alone: bool = False) -> Score:
-        parts = self.parts
-        whole = alone or parts.objective.is_joint
-        batches = parts.feed.evaluation(part, whole=whole, batch_size=parts.config.evaluation.batch_size)
-        return evaluate(self._forward, batches, parts.objective, Alone() if alone else parts.comm, part)
+        components = self.components
+        whole = alone or components.objective.is_joint
+        batches = components.feed.evaluation_batches(
+            part, whole=whole, batch_size=components.config.evaluation.batch_size
+        )
+        return evaluate_model(
+            self._forward, batches, components.objective, SingleProcess() if alone else components.comm, part
+        )
 
     def _evaluate_each_rank(self) -> None:
         """Evaluate each rank's own final model, in addition to the consensus model."""
-        parts = self.parts
-        with result(parts.training, parts.exchange, for_statistics(parts.config, parts.feed, parts.exchange), own=True):
-            scores = [self._evaluate(part, alone=True) for part in ("valid", "test") if parts.exchange.trains]
+        components = self.components
+        with use_evaluation_weights(
+            components.training,
+            components.exchange,
+            batch_norm_inputs(components.config, components.feed, components.exchange),
+            local=True,
+        ):
+            scores = [self._evaluate(part, alone=True) for part in ("valid", "test") if components.exchange.is_worker]
         numbers = [number for score in scores for number in score[:2]] or [math.nan] * 4  # a server has no model
-        everyone = parts.comm.gather(numbers, "evaluate each rank")
+        everyone = components.comm.all_gather(numbers, "evaluate each rank")
         columns = ("valid_loss", "valid_accuracy", "test_loss", "test_accuracy")
         for rank, numbers in enumerate(everyone):
             self.state.record["ranks"].append(rank=rank, **dict(zip(columns, numbers, strict=True)))
 
-    def _ending(self, train_loss: float, valid: Score) -> str:
+    def _reason_to_end(self, train_loss: float, valid: Score) -> str:
         """Return why the run ends after this epoch, or "" if it continues. All ranks see the same numbers."""
         state = self.state
         if not math.isfinite(train_loss):
             return "diverged"
-        if self.parts.pruning.done:
+        if self.components.pruning.done:
             return "pruned"
-        watching = self.parts.pruning.phase != "pruning"  # penalty and cuts disturb the loss
+        watching = self.components.pruning.phase != "pruning"  # penalty and cuts disturb the loss
         if state.patience is not None and watching and state.patience.exhausted(valid.loss):
             return "early_stopping"
-        return "epochs" if state.place.epoch >= self.parts.config.all_epochs else ""
+        return "epochs" if state.progress.epoch >= self.components.config.total_epochs else ""
 
-    def _set_rates(self) -> None:
-        state, first = self.state, self.state.first_epoch(self.parts)
-        epoch, step = state.place.epoch - first, state.place.step - first * state.steps
+    def _set_learning_rates(self) -> None:
+        state, first = self.state, self.state.first_epoch(self.components)
+        epoch, step = state.progress.epoch - first, state.progress.step - first * state.steps_per_epoch
         factor = state.schedule.factor(epoch, step)  # pruning has a factor of its own
-        for group, lr in zip(self.parts.optimizer.param_groups, self._base_lrs, strict=True):
+        for group, lr in zip(self.components.optimizer.param_groups, self._base_lrs, strict=True):
             group["lr"] = lr * factor
 
     # --- the end, and checkpoints -----------------------------------------------------------------------
 
-    def _finish(self, how: str, ended_by: str) -> str:
-        if not self.state.done_by_others:
+    def _write_final_record(self, final_state: str, ended_by: str) -> str:
+        if not self.state.done_at_other_world_size:
             self.reporter.record_exchange()
-        self.parts.record_file.write(self.state.record, how, ended_by)
-        return how
+        self.components.record_file.write(self.state.record, final_state, ended_by)
+        return final_state
 
-    def _save(self, *, wait: bool = True) -> None:
+    def _save_checkpoint(self, *, wait: bool = True) -> None:
         """Write a checkpoint of the current state: blocking if ``wait``, else in the background. Collective."""
-        state, checkpoints = self.state, self.parts.checkpoints
-        here = (state.place.step, state.place.epoch)
-        if state.saved == here:
-            checkpoints.finish()
+        state, checkpoints = self.state, self.components.checkpoints
+        position = (state.progress.step, state.progress.epoch)
+        if state.last_saved == position:
+            checkpoints.wait_for_save()
             return
-        self.reporter.beat("writing a checkpoint")
+        self.reporter.write_heartbeat("writing a checkpoint")
         self.reporter.record_measured()
-        self._clock.enter("checkpoint")
-        state.place.seconds = self.reporter.seconds()
-        shared, own = state.pack(self.parts)
-        if self.parts.exchange.replicated:
-            self._compare(shared["network"]["parameters"])
-        again = len(state.record["resized"]) + len(state.record.changes)
-        (checkpoints.save if wait else checkpoints.begin)(*here, shared, own, resized=again)
-        state.saved = here
-        self._clock.enter("")
+        self._timer.enter("checkpoint")
+        state.progress.seconds = self.reporter.seconds()
+        shared, per_rank = state.checkpoint_state(self.components)
+        if self.components.exchange.replicated:
+            self._check_replicas_equal(shared["network"]["parameters"])
+        revision = len(state.record["resized"]) + len(state.record.changes)
+        (checkpoints.save if wait else checkpoints.async_save)(*position, shared, per_rank, resized=revision)
+        state.last_saved = position
+        self._timer.enter("")
 
-    def _compare(self, parameters: dict[str, torch.Tensor]) -> None:
+    def _check_replicas_equal(self, parameters: dict[str, torch.Tensor]) -> None:
         """Check that all ranks hold the same parameters. A difference would silently corrupt all later steps."""
-        digest = checksum(parameters.values()) if self.parts.comm.size > 1 else 0
-        digests = self.parts.comm.gather(digest, "compare the networks of all ranks")
+        digest = state_checksum(parameters.values()) if self.components.comm.size > 1 else 0
+        digests = self.components.comm.all_gather(digest, "compare the networks of all ranks")
         if len(set(digests)) > 1:
             raise RunError(
-                f"after step {self.state.place.step} the ranks hold different networks (checksums {digests}), though "
-                f"{self.parts.config.exchange.name} keeps them equal; a device or the network between them is faulty"
+                f"after step {self.state.progress.step} the ranks hold different networks (checksums {digests}), though "
+                f"{self.components.config.exchange.name} keeps them equal; a device or the network between them is faulty"
             )

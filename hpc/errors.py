@@ -4,13 +4,13 @@ import errno
 from collections.abc import Sequence
 from typing import Final
 
-STOPPED: Final = 75
+EXIT_STOPPED: Final = 75
 """Exit code of a run that stopped early and can be resumed (EX_TEMPFAIL)."""
-LOST: Final = "another rank, or the network to it, is gone"
+RANK_LOST_MESSAGE: Final = "another rank, or the network to it, is gone"
 """Start of the message when MPI reports a lost rank; MPI does not say which one."""
-DISK_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+DISK_FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 """Error numbers of a full disk, an exceeded quota, and a limit on the size of files."""
-IF_OUT_OF_MEMORY: Final = (
+OUT_OF_MEMORY_ADVICE: Final = (
     "If it ran out of memory (dmesg or sacct shows that), lower data.batch_size, evaluation.batch_size, the model's "
     "size or the ranks per machine, or give it more memory (in a sweep: resources.mem_gb)"
 )
@@ -36,4 +36,4 @@ class ConfigError(RunError):
 class RankTimeoutError(RunError):
     """Another rank did not respond in time. The exit code is 75 if a checkpoint makes the run resumable."""
 
-    exit_code = STOPPED
+    exit_code = EXIT_STOPPED

@@ -15,27 +15,27 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from structlearn.hpc.comm.alone import Alone
-from structlearn.hpc.comm.mpi import Mpi
-from structlearn.hpc.comm.ulfm import Ulfm
-from structlearn.hpc.comm.world import connect
-from structlearn.hpc.config.folder import frozen, read_status
-from structlearn.hpc.config.launcher import OUR_LAUNCHER
-from structlearn.hpc.config.root import Config
-from structlearn.hpc.config.rung import paused_at
+from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.hpc.comm.mpi_communicator import MpiCommunicator
+from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.comm.ulfm import UlfmCommunicator
+from structlearn.hpc.config.halving_rung import paused_epoch
+from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.errors import ConfigError, RunError
-from structlearn.hpc.files.lock import alone_in
-from structlearn.hpc.files.seal import inputs_of, seal
-from structlearn.hpc.process import set_up
-from structlearn.hpc.recovery.failure import end_all, end_alone
+from structlearn.hpc.files.done_marker import fingerprint_inputs, write_done_marker
+from structlearn.hpc.files.run_lock import lock_run_dir
+from structlearn.hpc.machine.launcher import RANKS_VARIABLE
+from structlearn.hpc.process_setup import set_up_process
+from structlearn.hpc.recovery.abort import abort_all_ranks, exit_on_device_failure
 from structlearn.hpc.recovery.stack_sampler import sampling_stack
-from structlearn.hpc.signals import StopRequest, end_with_parent
+from structlearn.hpc.run_folder import load_frozen_config, read_status
+from structlearn.hpc.stop_signals import StopRequest, end_with_parent
 
 if TYPE_CHECKING:
     from structlearn.hpc.comm.communicator import Communicator
 
 
-def take_part(config: Config, stop: StopRequest, *, progress: str = "auto", as_json: bool = False) -> int:
+def run_rank(config: Config, stop: StopRequest, *, progress: str = "auto", as_json: bool = False) -> int:
     """Train one run as one of its ranks. Collective.
 
     Args:
@@ -47,36 +47,36 @@ def take_part(config: Config, stop: StopRequest, *, progress: str = "auto", as_j
     Returns:
         The exit code: 0 done or paused, 75 stopped and resumable. Errors end all ranks with 1 (or 2, or 75) at once.
     """
-    comm: Communicator = Alone()
+    comm: Communicator = SingleProcess()
     holding, began = False, time.time()
     try:
-        comm = connect(config.compute.deadline_s, kind=_kind(config))
+        comm = connect_ranks(config.compute.deadline_s, kind=_communicator_class(config))
         run_dir = Path(config.run_dir)
-        with alone_in(run_dir, comm), sampling_stack(run_dir, comm, config.compute.deadline_s):
+        with lock_run_dir(run_dir, comm), sampling_stack(run_dir, comm, config.compute.deadline_s):
             holding = True
-            set_up()
-            from structlearn.hpc.run import DONE, run
+            set_up_process()
+            from structlearn.hpc.run import EXIT_DONE, train_run
 
-            inputs = inputs_of(config) if comm.rank == 0 else ""
-            code = run(config, comm, stop, progress=progress, as_json=as_json)
-            if code == DONE and inputs and not paused_at(read_status(run_dir)):
-                seal(run_dir, inputs)
-        comm.leave()
+            inputs = fingerprint_inputs(config) if comm.rank == 0 else ""
+            code = train_run(config, comm, stop, progress=progress, as_json=as_json)
+            if code == EXIT_DONE and inputs and not paused_epoch(read_status(run_dir)):
+                write_done_marker(run_dir, inputs)
+        comm.set_exit_deadline()
         return code
     except BaseException as error:  # noqa: BLE001 - any error that ends one rank must end all ranks
-        end_alone(error, config, comm)
-        return end_all(error, config, comm, holding=holding, began=began)
+        exit_on_device_failure(error, config, comm)
+        return abort_all_ranks(error, config, comm, holding=holding, began=began)
 
 
-def refuse(error: Exception) -> int:
+def abort_before_joining(error: Exception) -> int:
     """Abort all ranks of a launcher because this rank failed before it joined them.
 
     The others may be waiting for this rank in MPI's initialization, so join them first, then abort with this message.
     """
-    comm: Communicator = Alone()
+    comm: Communicator = SingleProcess()
     with contextlib.suppress(RunError):  # MPI does not load, or finds no others
-        comm = connect(Config().compute.deadline_s, f"structlearn: {error}\n")
-    return end_all(error, Config(), comm, holding=False)
+        comm = connect_ranks(Config().compute.deadline_s, f"structlearn: {error}\n")
+    return abort_all_ranks(error, Config(), comm, holding=False)
 
 
 def main() -> int:
@@ -86,24 +86,24 @@ def main() -> int:
     parser.add_argument("--progress", default="auto")
     parser.add_argument("--json", action="store_true")
     arguments = parser.parse_args()
-    if OUR_LAUNCHER in os.environ:  # these ranks must not outlive the command that started them
+    if RANKS_VARIABLE in os.environ:  # these ranks must not outlive the command that started them
         end_with_parent()
     with StopRequest(last=True) as stop:
         try:
-            config = _frozen_in(arguments.run_dir)
+            config = _read_run_config(arguments.run_dir)
         except Exception as error:  # noqa: BLE001 - whatever it is, the other ranks must not wait for this one
-            return refuse(error)
-        return take_part(config, stop, progress=arguments.progress, as_json=arguments.json)
+            return abort_before_joining(error)
+        return run_rank(config, stop, progress=arguments.progress, as_json=arguments.json)
 
 
-def _kind(config: Config) -> type[Mpi]:
-    """Return the communicator's class: :class:`Ulfm` if the run is to survive lost ranks, else :class:`Mpi`."""
-    return Ulfm if config.compute.fault_tolerance == "shrink" else Mpi
+def _communicator_class(config: Config) -> type[MpiCommunicator]:
+    """Return the communicator's class: :class:`UlfmCommunicator` if the run is to survive lost ranks, else :class:`MpiCommunicator`."""
+    return UlfmCommunicator if config.compute.fault_tolerance == "shrink" else MpiCommunicator
 
 
-def _frozen_in(run_dir: Path) -> Config:
+def _read_run_config(run_dir: Path) -> Config:
     """Read the folder's configuration; the folder may have been moved since it was made."""
-    config = frozen(run_dir)
+    config = load_frozen_config(run_dir)
     if config is None:
         raise ConfigError(f"{run_dir}: holds no config.yaml; start with structlearn train CONFIG.yaml")
     return config if config.run_dir == str(run_dir) else replace(config, run_dir=str(run_dir))  # which takes 0.1 s

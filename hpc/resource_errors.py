@@ -6,11 +6,11 @@ import traceback
 from dataclasses import fields
 from typing import Final
 
-from structlearn.hpc.activity import Activity, activity_of, user_line
-from structlearn.hpc.config.model import Custom
-from structlearn.hpc.config.root import Config
-from structlearn.hpc.errors import DISK_FULL, RunError
-from structlearn.hpc.output import in_bytes
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.model import CustomModel
+from structlearn.hpc.console import format_bytes
+from structlearn.hpc.errors import DISK_FULL_ERRNOS, RunError
+from structlearn.hpc.stack_activity import Activity, classify_stack, find_user_line
 
 _NO_MEMORY: Final = re.compile(
     r"can't allocate memory|not enough memory|out of memory|bad_alloc|ALLOC_FAILED|size calculation overflowed"
@@ -21,7 +21,7 @@ _AMOUNT: Final = re.compile(r"allocate ([\d.]+ \w+)")
 _SIZE_KEYS: Final = ("widths", "channels", "hidden", "embedding", "layers", "width")
 
 
-def explain_memory(error: BaseException, config: Config | None = None) -> RunError | None:
+def explain_memory_error(error: BaseException, config: Config | None = None) -> RunError | None:
     """Return the error to show if an allocation has failed, also inside another error; else None.
 
     Args:
@@ -32,26 +32,26 @@ def explain_memory(error: BaseException, config: Config | None = None) -> RunErr
     while isinstance(error, RunError) and error.__cause__ is not None:  # "the sample cannot be read", for example
         error = error.__cause__
         stack += traceback.walk_tb(error.__traceback__)
-    if not _is_allocation(error):
+    if not _is_allocation_error(error):
         return None
-    text, activity = str(error), activity_of(stack)
+    text, activity = str(error), classify_stack(stack)
     gpu = re.search(r"CUDA|HIP|CUBLAS|CUDNN", text) is not None
     found = "out of GPU memory" if gpu else "out of memory"
     if config is not None and activity is not Activity.OTHER:
         found += f" while {activity}"
-    found += user_line([stack])
+    found += find_user_line([stack])
     if size := _BYTES.search(text):
-        found += f": {in_bytes(int(size[1]))} could not be allocated"
+        found += f": {format_bytes(int(size[1]))} could not be allocated"
     elif size := _AMOUNT.search(text):
         found += f": {size[1]} could not be allocated"
     more = "see with nvidia-smi whether other processes use the GPU" if gpu else "give it more memory"
     if config is None:
         return RunError(f"{found}; the model or the data are too large: use smaller ones, or {more}")
     more += "" if gpu else ", in a sweep with resources.mem_gb"
-    return RunError(f"{found}; {_remedy(activity, config)}; or {more}")
+    return RunError(f"{found}; {_memory_advice(activity, config)}; or {more}")
 
 
-def _is_allocation(error: BaseException) -> bool:
+def _is_allocation_error(error: BaseException) -> bool:
     if isinstance(error, OSError):
         return error.errno == errno.ENOMEM
     if isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError":
@@ -59,9 +59,9 @@ def _is_allocation(error: BaseException) -> bool:
     return isinstance(error, RuntimeError | ValueError) and _NO_MEMORY.search(str(error)) is not None
 
 
-def _remedy(activity: Activity, config: Config) -> str:
+def _memory_advice(activity: Activity, config: Config) -> str:
     """Return advice on the keys that reduce the memory use of an activity."""
-    model = f"use a smaller model ({_model_size(config)})"
+    model = f"use a smaller model ({_describe_model_size(config)})"
     sample = next((key for key in ("size", "length") if hasattr(config.data, key)), "")
     batch = f"lower data.batch_size (now {config.data.batch_size}; accumulate can keep the global batch)"
     batch += f" or data.{sample} (now {getattr(config.data, sample)})" if sample else ""
@@ -84,10 +84,10 @@ def _remedy(activity: Activity, config: Config) -> str:
             return f"{batch}, or {model}"
 
 
-def _model_size(config: Config) -> str:
+def _describe_model_size(config: Config) -> str:
     """Return the keys that set the model's size, with their values."""
     model = config.model
-    if isinstance(model, Custom):
+    if isinstance(model, CustomModel):
         sizes = {"name": model.name, **model.options}
     else:
         sizes = {each.name: getattr(model, each.name) for each in fields(model) if each.name in _SIZE_KEYS}
@@ -95,7 +95,7 @@ def _model_size(config: Config) -> str:
     return "now " + ", ".join(f"model.{key}: {value}" for key, value in listed.items() if value is not None)
 
 
-def explain_disk(error: BaseException, folder: str) -> RunError | None:
+def explain_disk_error(error: BaseException, folder: str) -> RunError | None:
     """Return the error to show if a disk is full or read-only; else None.
 
     Args:
@@ -106,7 +106,7 @@ def explain_disk(error: BaseException, folder: str) -> RunError | None:
         return RunError("no temporary file can be written; make room in /tmp, or set TMPDIR to another folder")
     if not isinstance(error, OSError):
         return None
-    if error.errno in DISK_FULL:
+    if error.errno in DISK_FULL_ERRNOS:
         remedy = "make room there (check your quota, too), or choose another folder"
     elif error.errno == errno.EROFS:
         remedy = "choose another folder"

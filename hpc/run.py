@@ -14,67 +14,72 @@ from torch.optim import Optimizer
 
 from structlearn.alrao import Alrao
 from structlearn.hpc import data, exchange
+from structlearn.hpc.accelerator import cuda_aware_mpi, device_setup
+from structlearn.hpc.callbacks import alrao_posterior
+from structlearn.hpc.callbacks.callback import CallbackList
+from structlearn.hpc.callbacks.gradient_noise import GradientNoiseCallback
+from structlearn.hpc.callbacks.loss_smoothness import SmoothnessCallback
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.config.cautions import cautions
-from structlearn.hpc.config.changes import Change, told
-from structlearn.hpc.config.data import DataConfig
-from structlearn.hpc.config.folder import (
-    CHECKPOINTS,
-    RECORD,
-    SAMPLES,
-    check_goes_on,
-    check_same,
-    freeze,
-    resumable,
-    trained,
-)
-from structlearn.hpc.config.images import ImageFolders
-from structlearn.hpc.config.read import flatten, run_id, to_values, to_yaml
-from structlearn.hpc.config.root import Config
-from structlearn.hpc.config.rung import RUNG, asked_rung
-from structlearn.hpc.config.sources import sources
-from structlearn.hpc.config.training import Gossip, workers
-from structlearn.hpc.data import Batches, DataSet
-from structlearn.hpc.data.labelled import labelled_fraction
-from structlearn.hpc.data.typical import Chosen, for_scores
+from structlearn.hpc.components import Components, StopFlag
+from structlearn.hpc.config.checks.weak_choices import weak_choice_warnings
+from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG, requested_rung
+from structlearn.hpc.config.loading import compute_run_id, config_to_dict, config_to_yaml, flatten_keys
+from structlearn.hpc.config.resume_rules import ConfigChange, describe_changes
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.data import DataConfig
+from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.config.sections.optimizer import Gossip, count_workers
+from structlearn.hpc.config.source_checksums import custom_source_checksums
+from structlearn.hpc.console import message_stream, print_line
+from structlearn.hpc.data import BatchLoader, DataSet
+from structlearn.hpc.data.calibration_batch import FixedBatches, saliency_batch_indices
+from structlearn.hpc.data.ignored_targets import labelled_fraction
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.errors import STOPPED, ConfigError
-from structlearn.hpc.exchange import Agenda
-from structlearn.hpc.exchange.peers import digest
-from structlearn.hpc.exchange.sync import Sync
-from structlearn.hpc.files.checkpoint import Checkpoints, Loaded
-from structlearn.hpc.files.heartbeat import Heartbeat, forget_from
+from structlearn.hpc.errors import EXIT_STOPPED, ConfigError
+from structlearn.hpc.exchange import PauseSchedule
+from structlearn.hpc.exchange.gossip_peers import matrix_checksum
+from structlearn.hpc.exchange.sync_ddp import SyncStrategy
+from structlearn.hpc.files.checkpoints.manager import CheckpointManager, LoadedCheckpoint
+from structlearn.hpc.files.heartbeat import Heartbeat, remove_heartbeats_from
 from structlearn.hpc.files.record import Record
-from structlearn.hpc.files.recordfile import RecordFile
-from structlearn.hpc.files.versions import versions
-from structlearn.hpc.methods import alrao, assembly, cutting, device, inheritance, optimizer, pointers, weights
-from structlearn.hpc.methods.criterion import criterion
-from structlearn.hpc.methods.modes import describe_modes
-from structlearn.hpc.methods.noise import NoiseWatch
-from structlearn.hpc.methods.objective import Objective
-from structlearn.hpc.methods.objective_setup import adapted, constant_scores, loss_notes
-from structlearn.hpc.methods.probe import probe
-from structlearn.hpc.methods.smoothness import SmoothnessWatch
-from structlearn.hpc.methods.sparsity import Levels
-from structlearn.hpc.methods.start import start
-from structlearn.hpc.methods.trial import check_network, example_output
-from structlearn.hpc.methods.watch import Watches
-from structlearn.hpc.output import say, stream
-from structlearn.hpc.parts import Parts, Stop
-from structlearn.hpc.recovery.resume import restore, unfit
-from structlearn.hpc.recovery.survive import Survival
-from structlearn.hpc.reporting.closing import conclude
-from structlearn.hpc.reporting.outcome import failure
-from structlearn.hpc.reporting.progress import Shown, Silent, show
-from structlearn.hpc.signals import StopRequest
+from structlearn.hpc.files.record_writer import RecordWriter
+from structlearn.hpc.files.software_versions import software_versions
+from structlearn.hpc.methods import build_optimizer, build_training, structured_pruning
+from structlearn.hpc.methods.code_change_probe import probe_model
+from structlearn.hpc.methods.model_check import check_model, example_output
+from structlearn.hpc.methods.module_modes import describe_modes
+from structlearn.hpc.methods.pretrained import data_inheritance, load_weights
+from structlearn.hpc.methods.sparsity_levels import SparsityLevels
+from structlearn.hpc.methods.weight_init import init_weights
+from structlearn.hpc.recovery.fault_tolerance import FaultTolerantRun
+from structlearn.hpc.recovery.resume import reason_not_resumable, restore_checkpoint
+from structlearn.hpc.reporting.final_table import print_final_report
+from structlearn.hpc.reporting.learning_failure import detect_learning_failure
+from structlearn.hpc.reporting.progress_display import ProgressDisplay, SilentDisplay, open_display
+from structlearn.hpc.run_folder import (
+    CHECKPOINTS_DIR,
+    RECORD_FILE,
+    SAMPLES_FILE,
+    check_can_resume,
+    check_same_experiment,
+    freeze_config,
+    has_results,
+    is_resumable,
+)
+from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.task.custom_loss import build_custom_loss
+from structlearn.hpc.task.objective import Objective
+from structlearn.hpc.task.objective_setup import adapt_objective, constant_scores, loss_notes
 from structlearn.methods.sparsity import ticket
-from structlearn.regularizers.smoothing import IGNORED
+from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.seeding import seed_for
 
-DONE: Final = 0
+EXIT_DONE: Final = 0
 
 
-def run(config: Config, comm: Communicator, stop: StopRequest, *, progress: str = "auto", as_json: bool = False) -> int:
+def train_run(
+    config: Config, comm: Communicator, stop: StopRequest, *, progress: str = "auto", as_json: bool = False
+) -> int:
     """Train one run on connected ranks. Collective. The caller has locked the run's folder.
 
     Args:
@@ -87,72 +92,74 @@ def run(config: Config, comm: Communicator, stop: StopRequest, *, progress: str 
     Returns:
         The exit code: 0 done or paused at a rung, 75 stopped and resumable.
     """
-    engine, shown = _start(config, comm, stop, progress, as_json)
-    survival = Survival(engine, _among)
+    engine, display = _start_engine(config, comm, stop, progress, as_json)
+    fault_tolerance = FaultTolerantRun(engine, _rebuild_for_survivors)
     try:
-        while (summary := survival.attempt(shown)) is None:
-            shown.close()
-            survival.shrink()
-            shown = _shown(engine, progress, as_json)
+        while (summary := fault_tolerance.attempt(display)) is None:
+            display.close()
+            fault_tolerance.shrink()
+            display = _open_display(engine, progress, as_json)
     finally:
-        shown.close()
-        survival.close()
-    comm = engine.parts.comm
+        display.close()
+        fault_tolerance.close()
+    comm = engine.components.comm
     if comm.rank == 0:
-        conclude(summary, config, progress=progress, as_json=as_json)
-    return DONE if summary["state"] == "done" or summary["ended_by"] == RUNG else STOPPED
+        print_final_report(summary, config, progress=progress, as_json=as_json)
+    return EXIT_DONE if summary["state"] == "done" or summary["ended_by"] == ENDED_BY_RUNG else EXIT_STOPPED
 
 
-def _start(config: Config, comm: Communicator, stop: StopRequest, progress: str, as_json: bool) -> tuple[Engine, Shown]:
+def _start_engine(
+    config: Config, comm: Communicator, stop: StopRequest, progress: str, as_json: bool
+) -> tuple[Engine, ProgressDisplay]:
     """Build the engine and the display, ready for the first step."""
-    _compare_configs(config, comm)
+    _check_configs_equal(config, comm)
     if comm.rank == 0:
-        if trained(Path(config.run_dir)):  # checked again under the lock: another process may have come first
-            check_same(config)
-            check_goes_on(config)
-        freeze(config)
+        if has_results(Path(config.run_dir)):  # checked again under the lock: another process may have come first
+            check_same_experiment(config)
+            check_can_resume(config)
+        freeze_config(config)
     comm.barrier("make the run folder")
 
-    def tell(text: str) -> None:
+    def notify(text: str) -> None:
         if comm.rank == 0:  # at once, for a copy of the data may take long; and even if progress is "none"
-            say(f"structlearn: {text}", sys.stderr)
+            print_line(f"structlearn: {text}", sys.stderr)
 
-    parts = assemble(config, comm, stop, tell)
-    engine = Engine(parts)
-    loaded, changed = parts.checkpoints.load(partial(unfit, config)), list[Change]()
+    components = build_components(config, comm, stop, notify)
+    engine = Engine(components)
+    loaded, changed = components.checkpoints.load(partial(reason_not_resumable, config)), list[ConfigChange]()
     if loaded is not None:
-        changed = restore(engine, loaded)
-        for text in loaded.passed_over:
-            tell(text)
+        changed = restore_checkpoint(engine, loaded)
+        for text in loaded.skipped:
+            notify(text)
     else:
-        engine.between()  # before a rank can be lost, and before the model's size is shown
-    shown = _shown(engine, progress, as_json)
+        engine.prepare_to_train()  # before a rank can be lost, and before the model's size is shown
+    display = _open_display(engine, progress, as_json)
     if comm.rank == 0:
-        shown.tell(_opening(config, comm, parts, engine, loaded))
+        display.message(_opening_line(config, comm, components, engine, loaded))
         if changed:
-            place = engine.state.place
-            since = "the run ends here" if place.ended_by else f"from epoch {place.epoch + 1} on"
-            shown.tell(f"{since}: {told(changed)}")
-        steps = config.epochs * parts.feed.steps_per_epoch
-        warnings = (*cautions(config, comm.size, steps), *parts.pruning.outlook(config.epochs))
-        for text in () if engine.state.place.ended_by else warnings:
-            shown.tell(text)
-    return engine, shown
+            position = engine.state.progress
+            since = "the run ends here" if position.ended_by else f"from epoch {position.epoch + 1} on"
+            display.message(f"{since}: {describe_changes(changed)}")
+        steps = config.epochs * components.feed.steps_per_epoch
+        warnings = (*weak_choice_warnings(config, comm.size, steps), *components.pruning.start_messages(config.epochs))
+        for text in () if engine.state.progress.ended_by else warnings:
+            display.message(text)
+    return engine, display
 
 
-def _shown(engine: Engine, progress: str, as_json: bool) -> Shown:
+def _open_display(engine: Engine, progress: str, as_json: bool) -> ProgressDisplay:
     """Return the display for the rest of the run; ranks other than 0 show nothing."""
-    parts = engine.parts
-    if parts.comm.rank > 0:
-        return Silent()
-    epochs = parts.config.all_epochs
-    return show(
-        progress, epochs=epochs, steps=epochs * parts.feed.steps_per_epoch, first_step=engine.state.place.step,
-        samples_per_step=parts.samples_per_step, out=stream(as_json),
+    components = engine.components
+    if components.comm.rank > 0:
+        return SilentDisplay()
+    epochs = components.config.total_epochs
+    return open_display(
+        progress, epochs=epochs, steps=epochs * components.feed.steps_per_epoch, first_step=engine.state.progress.step,
+        samples_per_step=components.samples_per_step, out=message_stream(as_json),
     )  # fmt: skip
 
 
-def assemble(config: Config, comm: Communicator, stop: Stop, tell: Callable[[str], None]) -> Parts:
+def build_components(config: Config, comm: Communicator, stop: StopFlag, notify: Callable[[str], None]) -> Components:
     """Build the components of a run, ready for an engine. Collective.
 
     Args:
@@ -161,55 +168,59 @@ def assemble(config: Config, comm: Communicator, stop: Stop, tell: Callable[[str
         stop: set when the run has been asked to stop.
         notify: called with messages for the user; it is enough to show those of rank 0.
     """
-    device.prepare(config.compute, comm)
-    here = device.choose(config.compute, comm)
-    pointers.choose(config, comm, here)
-    dataset, pretrained = _data_and_weights(config, comm, tell)
+    device_setup.configure_torch(config.compute, comm)
+    here = device_setup.select_device(config.compute, comm)
+    cuda_aware_mpi.configure_device_pointers(config, comm, here)
+    dataset, pretrained = _load_data_and_weights(config, comm, notify)
     fingerprint = dataset.fingerprint()
-    dataset = data.scored(dataset, config.data, config.evaluation.samples, config.seed)
+    dataset = data.limit_evaluation_samples(dataset, config.data, config.evaluation.samples, config.seed)
     for note in dataset.notes:
-        tell(note)
-    _compare_data(fingerprint, comm)
+        notify(note)
+    _check_data_equal(fingerprint, comm)
     channels_last = config.compute.channels_last
-    training = workers(config.exchange, comm.size)
-    place = comm.rank - (comm.size - training)  # below 0: a dedicated parameter server, which is rank 0
-    feed = data.open_feed(
+    training = count_workers(config.exchange, comm.size)
+    worker_rank = comm.rank - (comm.size - training)  # below 0: a dedicated parameter server, which is rank 0
+    feed = data.build_loader(
         dataset,
         config.data,
         here,
         seed=config.seed,
-        rank=place if place >= 0 else None,
+        rank=worker_rank if worker_rank >= 0 else None,
         world_size=training,
         channels_last=channels_last,
-        sharing=device.sharing(here, comm),
-        cores=device.cores(comm),
-        keep=not config.trains_own_code,
-    ).accumulated(config.accumulate)
+        sharing=device_setup.ranks_per_device(here, comm),
+        cores=device_setup.cores_per_rank(comm),
+        keep=not config.uses_custom_code,
+    ).with_accumulation(config.accumulate)
     example = torch.zeros(2, *dataset.input_shape, dtype=getattr(torch, dataset.input_type))
-    methods = assembly.chosen(config)
+    methods = build_training.configured_methods(config)
     probes: list[torch.Tensor | None] = []
     outputs: list[torch.Tensor | None] = []
 
     def begin(network: nn.Module) -> None:
-        check_network(config, network, example, dataset.task, dataset.outputs)
+        check_model(config, network, example, dataset.task, dataset.outputs)
         for line in describe_modes(network):
-            tell(line)
-        probes.append(probe(config.model, network, example) if comm.rank == 0 else None)
+            notify(line)
+        probes.append(probe_model(config.model, network, example) if comm.rank == 0 else None)
         outputs.append(None if config.loss is None else example_output(network, example))
         load(network)
-        start(config, network, dataset, feed, comm)
+        init_weights(config, network, dataset, feed, comm)
 
-    with assembly.telling(methods):
-        load = weights.starting(config, comm, pretrained, dataset, tell)
+    with build_training.as_config_errors(methods):
+        load = load_weights.make_weight_loader(config, comm, pretrained, dataset, notify)
         deviation = None if dataset.scaler is None else dataset.scaler.std
-        answers = max(1, round(dataset.answers * labelled_fraction(dataset.train)))
-        prepared = assembly.prepared(config, methods, dataset, example, dataset.task, answers, begin, deviation)
+        num_targets = max(1, round(dataset.target_count * labelled_fraction(dataset.train)))
+        prepared = build_training.build_training(
+            config, methods, dataset, example, dataset.task, num_targets, begin, deviation
+        )
         model = prepared.model.to(here)
-        device.check_deterministic(config.compute, model, here)
+        device_setup.check_deterministic(config.compute, model, here)
         if channels_last:
             model = model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
         torch.manual_seed(seed_for(config.seed, "forward", comm.rank))  # dropout differs from rank to rank
-        stepper = prepared.begin(optimizer.build(config.optimizer, model, config.seed, comm.rank), feed.some)
+        stepper = prepared.begin(
+            build_optimizer.build_optimizer(config.optimizer, model, config.seed, comm.rank), feed.example_inputs
+        )
     mixture = model if isinstance(model, Alrao) else None
     objective = Objective(
         dataset.task,
@@ -219,105 +230,127 @@ def assemble(config: Config, comm: Communicator, stop: Stop, tell: Callable[[str
         mixture,
         prepared.regularizers,
         None if deviation is None else deviation.to(here),
-        criterion(config.loss, here, dataset.task),
+        build_custom_loss(config.loss, here, dataset.task),
     )
-    objective = adapted(objective, config, dataset, feed, outputs[0], comm)
+    objective = adapt_objective(objective, config, dataset, feed, outputs[0], comm)
     for note in loss_notes(objective, config, dataset, comm.size):
-        tell(note)
-    about = dataset.about()
+        notify(note)
+    about = dataset.metadata()
     about["constant"] = constant_scores(objective, config, dataset, about["constant"])
-    pruning = cutting.build(prepared, feed.some)
+    pruning = structured_pruning.build_pruning(prepared, feed.example_inputs)
     if config.sparsity is not None:
-        samples = Chosen(feed, for_scores(dataset, config.data.batch_size, config.seed))
-        pruning = Levels(config, prepared, samples, objective.loss)
-    parts = Parts(
+        samples = FixedBatches(feed, saliency_batch_indices(dataset, config.data.batch_size, config.seed))
+        pruning = SparsityLevels(config, prepared, samples, objective.loss)
+    components = Components(
         config=config,
         device=here,
         training=prepared,
         model=model,
         optimizer=stepper,
         objective=objective,
-        watch=alrao.watch(config.optimizer, model, stepper),
+        watch=alrao_posterior.build_alrao_callback(config.optimizer, model, stepper),
         pruning=pruning,
         fingerprint=fingerprint,
         data=about,
         probe=probes[0],
-        sources=comm.gather(sources([config]), "hear which code rank 0 has")[0],
+        sources=comm.all_gather(custom_source_checksums([config]), "hear which code rank 0 has")[0],
         stop=stop,
-        rung=asked_rung(),
-        **_parts_of(config, comm, feed, model, stepper, about, tell),
+        rung=requested_rung(),
+        **_build_rank_components(config, comm, feed, model, stepper, about, notify),
     )
-    return _watched(parts, tell)
+    return _add_recording_callbacks(components, notify)
 
 
-def _watched(parts: Parts, tell: Callable[[str], None]) -> Parts:
+def _add_recording_callbacks(components: Components, notify: Callable[[str], None]) -> Components:
     """Return the components with the callbacks that the section ``record`` asks for, after that of the methods."""
-    watches, wanted = [parts.watch], parts.config.record
-    if wanted.noise_every is not None and isinstance(parts.exchange, Sync):
-        watches.append(NoiseWatch(parts.config, parts.model, parts.objective, parts.exchange, tell))
+    callbacks, wanted = [components.watch], components.config.record
+    if wanted.noise_every is not None and isinstance(components.exchange, SyncStrategy):
+        callbacks.append(
+            GradientNoiseCallback(
+                components.config, components.model, components.objective, components.exchange, notify
+            )
+        )
     if (every := wanted.smoothness_every) is not None:
-        watches.append(SmoothnessWatch(every, parts.model, parts.objective, parts.exchange, lambda: parts.lr))
-    return replace(parts, watch=Watches(watches))
+        callbacks.append(
+            SmoothnessCallback(
+                every, components.model, components.objective, components.exchange, lambda: components.lr
+            )
+        )
+    return replace(components, watch=CallbackList(callbacks))
 
 
-def _data_and_weights(
-    config: Config, comm: Communicator, tell: Callable[[str], None]
-) -> tuple[DataSet, weights.Pretrained | None]:
+def _load_data_and_weights(
+    config: Config, comm: Communicator, notify: Callable[[str], None]
+) -> tuple[DataSet, load_weights.PretrainedWeights | None]:
     """Return the run's data, and the trained weights that it starts from unless it resumes. Collective."""
-    run_dir, staged = Path(config.run_dir), _staged(config.data, comm, tell)
-    resumes = comm.gather(resumable(run_dir), "look for a checkpoint")[0]
-    pretrained = None if resumes else weights.pretrained_of(config, tell)
-    inherited = inheritance.load(run_dir) if resumes else inheritance.inherit(pretrained, staged)
-    earlier_version = resumes and not (run_dir / SAMPLES).exists()  # those took a target of -100 for a class
-    dataset = data.load(
-        staged, config.seed, look=comm.rank == 0, begun=trained(run_dir), comm=comm, report=tell, inherited=inherited,
-        known=[str(IGNORED)] if earlier_version else (),
+    run_dir, staged = Path(config.run_dir), _stage_data(config.data, comm, notify)
+    resumes = comm.all_gather(is_resumable(run_dir), "look for a checkpoint")[0]
+    pretrained = None if resumes else load_weights.read_configured_weights(config, notify)
+    inherited = (
+        data_inheritance.load_inheritance(run_dir)
+        if resumes
+        else data_inheritance.inherit_data_settings(pretrained, staged)
+    )
+    earlier_version = resumes and not (run_dir / SAMPLES_FILE).exists()  # those took a target of -100 for a class
+    dataset = data.load_dataset(
+        staged, config.seed, look=comm.rank == 0, begun=has_results(run_dir), comm=comm, report=notify, inherited=inherited,
+        known=[str(IGNORE_INDEX)] if earlier_version else (),
     )  # fmt: skip
     if comm.rank == 0 and not resumes:
-        inheritance.save(run_dir, dataset, inherited)
+        data_inheritance.save_inheritance(run_dir, dataset, inherited)
     return dataset, pretrained
 
 
-def _staged(config: DataConfig, comm: Communicator, tell: Callable[[str], None]) -> DataConfig:
+def _stage_data(config: DataConfig, comm: Communicator, notify: Callable[[str], None]) -> DataConfig:
     """Return the section ``data``, pointing to a node-local copy of the data if one is configured. Collective."""
     if not isinstance(config, ImageFolders) or config.stage is None:
         return config
-    from structlearn.hpc.images.stage import stage
+    from structlearn.hpc.images.node_staging import stage_on_nodes
 
     root = Path(config.root).expanduser()
     copies = comm.local_rank == 0
-    return replace(config, root=str(stage(root, config.stage, copies=copies, gather=comm.gather, tell=tell)))
+    return replace(
+        config, root=str(stage_on_nodes(root, config.stage, copies=copies, gather=comm.all_gather, log=notify))
+    )
 
 
-def _among(parts: Parts, comm: Communicator) -> Parts:
+def _rebuild_for_survivors(components: Components, comm: Communicator) -> Components:
     """Rebuild the components for the surviving ranks, with the same model and samples. Collective over them."""
     if comm.rank == 0:
-        forget_from(Path(parts.config.run_dir), comm.size)
-    feed = parts.feed.among(comm.rank, comm.size)
-    rebuilt = _parts_of(parts.config, comm, feed, parts.model, parts.optimizer, parts.data, lambda _: None)
-    among = replace(parts, **rebuilt)
-    among.exchange.structure = parts.pruning.version
+        remove_heartbeats_from(Path(components.config.run_dir), comm.size)
+    feed = components.feed.for_rank(comm.rank, comm.size)
+    rebuilt = _build_rank_components(
+        components.config, comm, feed, components.model, components.optimizer, components.data, lambda _: None
+    )
+    among = replace(components, **rebuilt)
+    among.exchange.structure_version = components.pruning.version
     return among
 
 
-def _parts_of(
+def _build_rank_components(
     config: Config,
     comm: Communicator,
-    feed: Batches,
+    feed: BatchLoader,
     model: nn.Module,
     stepper: Optimizer,
     about: dict[str, Any],
-    tell: Callable[[str], None],
+    notify: Callable[[str], None],
 ) -> dict[str, Any]:
     """Build the components that depend on the set of ranks. Collective."""
-    run_dir, identity = Path(config.run_dir), run_id(config)
+    run_dir, identity = Path(config.run_dir), compute_run_id(config)
     rewind = config.sparsity.rewind if isinstance(config.sparsity, ticket) else 0
-    agenda = Agenda(feed.steps_per_epoch, config.checkpoint.every_steps, workers(config.exchange, comm.size), rewind)
+    agenda = PauseSchedule(
+        feed.steps_per_epoch, config.checkpoint.every_steps, count_workers(config.exchange, comm.size), rewind
+    )
     deadline_s = config.compute.deadline_s
 
     @cache
     def constant() -> dict[str, Any]:
-        return {"run_id": identity, "config": to_yaml(config), "versions": json.dumps(versions(comm.vendor))}
+        return {
+            "run_id": identity,
+            "config": config_to_yaml(config),
+            "versions": json.dumps(software_versions(comm.vendor)),
+        }
 
     def attributes(record: Record, state: str, ended_by: str) -> dict[str, Any]:
         own_loss = config.loss is not None
@@ -326,26 +359,32 @@ def _parts_of(
             "world_size": len(record["exchange"]),
             "state": state,
             "ended_by": ended_by,
-            "failed": failure(about, record.answer(), ended_by, own_loss=own_loss) if state == "done" else "",
+            "failed": detect_learning_failure(about, record.selected_row(), ended_by, custom_loss=own_loss)
+            if state == "done"
+            else "",
             "outputs": about["outputs"],
         }
 
     return {
         "comm": comm,
         "feed": feed,
-        "exchange": exchange.build(config, comm, model, stepper, agenda),
-        "checkpoints": Checkpoints(run_dir / CHECKPOINTS, comm, identity, config.checkpoint.keep, tell, deadline_s),
-        "heartbeat": Heartbeat(run_dir, comm.rank, comm.size, {"run_id": identity, "epochs": config.all_epochs}),
-        "record_file": RecordFile(run_dir / RECORD if comm.rank == 0 else None, attributes, deadline_s),
+        "exchange": exchange.build_exchange(config, comm, model, stepper, agenda),
+        "checkpoints": CheckpointManager(
+            run_dir / CHECKPOINTS_DIR, comm, identity, config.checkpoint.keep, notify, deadline_s
+        ),
+        "heartbeat": Heartbeat(run_dir, comm.rank, comm.size, {"run_id": identity, "epochs": config.total_epochs}),
+        "record_file": RecordWriter(run_dir / RECORD_FILE if comm.rank == 0 else None, attributes, deadline_s),
     }
 
 
-def _compare_configs(config: Config, comm: Communicator) -> None:
+def _check_configs_equal(config: Config, comm: Communicator) -> None:
     """Check that all ranks have the same configuration. Otherwise they would corrupt each other's work, or hang."""
-    mine = {key: value for key, value in flatten(to_values(config)).items() if key not in {"run_dir", "data.root"}}
+    mine = {
+        key: value for key, value in flatten_keys(config_to_dict(config)).items() if key not in {"run_dir", "data.root"}
+    }
     if isinstance(config.exchange, Gossip) and comm.size > 1:
-        mine["checksum of exchange.matrix"] = digest(config.exchange, comm.size)
-    everyone = comm.gather(mine, "compare configurations")
+        mine["checksum of exchange.matrix"] = matrix_checksum(config.exchange, comm.size)
+    everyone = comm.all_gather(mine, "compare configurations")
     for rank, theirs in enumerate(everyone):
         first, missing = everyone[0], "(not set)"
         if keys := sorted(key for key in first.keys() | theirs.keys() if first.get(key) != theirs.get(key)):
@@ -353,9 +392,9 @@ def _compare_configs(config: Config, comm: Communicator) -> None:
             raise ConfigError(f"rank {rank} has another configuration than rank 0 ({listed}); give all the same one")
 
 
-def _compare_data(fingerprint: str, comm: Communicator) -> None:
+def _check_data_equal(fingerprint: str, comm: Communicator) -> None:
     """Check that all ranks read the same samples: one path may name different files on two nodes."""
-    everyone = comm.gather(fingerprint, "compare the data")
+    everyone = comm.all_gather(fingerprint, "compare the data")
     for rank, theirs in enumerate(everyone):
         if theirs != everyone[0]:
             raise ConfigError(
@@ -364,18 +403,20 @@ def _compare_data(fingerprint: str, comm: Communicator) -> None:
             )
 
 
-def _opening(config: Config, comm: Communicator, parts: Parts, engine: Engine, loaded: Loaded | None) -> str:
-    parameters = sum(parameter.numel() for parameter in parts.model.parameters())
+def _opening_line(
+    config: Config, comm: Communicator, components: Components, engine: Engine, loaded: LoadedCheckpoint | None
+) -> str:
+    parameters = sum(parameter.numel() for parameter in components.model.parameters())
     pointed = " (device pointers)" if comm.device_pointers else ""
     method = "".join(f", {each.name}" for each in (config.pruning, config.sparsity) if each and each.name != "none")
-    place = ""
+    position = ""
     if loaded is not None:
-        before = f"was done ({engine.state.place.ended_by})" if engine.state.place.ended_by else "resumed"
-        place = f"; {before} at epoch {engine.state.place.epoch}, step {engine.state.place.step}"
+        before = f"was done ({engine.state.progress.ended_by})" if engine.state.progress.ended_by else "resumed"
+        position = f"; {before} at epoch {engine.state.progress.epoch}, step {engine.state.progress.step}"
         if loaded.world_size != comm.size:
-            place += f", from a checkpoint of {loaded.world_size} rank(s)"
+            position += f", from a checkpoint of {loaded.world_size} rank(s)"
     return (
         f"{config.run_dir}: {config.model.name} ({parameters:,} parameters) on {config.data.name}, "
-        f"{comm.size} rank(s) on {parts.device.type}{pointed}, {config.exchange.name}, {config.optimizer.name}{method}"
-        f"{place}"
+        f"{comm.size} rank(s) on {components.device.type}{pointed}, {config.exchange.name}, {config.optimizer.name}{method}"
+        f"{position}"
     )

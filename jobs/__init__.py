@@ -1,6 +1,6 @@
 """The command line, sweeps and job submission. Importing it loads neither torch nor mpi4py: it runs on login nodes."""
 
 if __name__ == "jobs":  # the folder of a clone, found by the old name
-    from _structlearn_aliases import stand_in
+    from _structlearn_aliases import forward_package
 
-    stand_in(__name__)
+    forward_package(__name__)

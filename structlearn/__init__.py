@@ -7,13 +7,16 @@ import the module that contains it. :func:`train` trains a whole run from a conf
 
 from typing import TYPE_CHECKING, Any, Final
 
+from _structlearn_aliases import keep_old_names
+from structlearn._old_names import MOVED_MODULES
+
 if TYPE_CHECKING:
     from structlearn import methods as methods
     from structlearn.hpc.errors import ConfigError as ConfigError
     from structlearn.hpc.errors import RunError as RunError
-    from structlearn.hpc.predictions import predict as predict
-    from structlearn.hpc.scores import evaluate as evaluate
-    from structlearn.jobs.ranks.script import train as train
+    from structlearn.hpc.trained.predictions import predict as predict
+    from structlearn.hpc.trained.score_samples import evaluate as evaluate
+    from structlearn.jobs.ranks.python_api import train as train
     from structlearn.training import Training as Training
     from structlearn.training import prepare as prepare
 
@@ -22,14 +25,14 @@ __version__ = "0.1.0"
 
 __all__ = ["ConfigError", "RunError", "Training", "evaluate", "methods", "predict", "prepare", "train"]
 
-_PLACES: Final = {
+_LAZY_IMPORTS: Final = {
     "ConfigError": "hpc.errors",
     "RunError": "hpc.errors",
     "Training": "training",
-    "evaluate": "hpc.scores",
-    "predict": "hpc.predictions",
+    "evaluate": "hpc.trained.score_samples",
+    "predict": "hpc.trained.predictions",
     "prepare": "training",
-    "train": "jobs.ranks.script",
+    "train": "jobs.ranks.python_api",
 }
 """The module that defines each lazily imported name."""
 
@@ -38,12 +41,15 @@ def __getattr__(name: str) -> Any:
     """Import a public name on first use, so that reading the version does not import torch."""
     from importlib import import_module
 
-    if name == "methods":
-        return import_module("structlearn.methods")
-    if name in _PLACES:
-        return getattr(import_module(f"structlearn.{_PLACES[name]}"), name)
+    if name == "methods" or f"structlearn.{name}" in MOVED_MODULES:
+        return import_module(f"structlearn.{name}")
+    if name in _LAZY_IMPORTS:
+        return getattr(import_module(f"structlearn.{_LAZY_IMPORTS[name]}"), name)
     raise AttributeError(f"module 'structlearn' has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
+
+
+keep_old_names()

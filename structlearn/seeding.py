@@ -46,12 +46,14 @@ def seed_for(seed: int, purpose: Purpose, *keys: int) -> int:
     return int(sequence.generate_state(1, np.uint64)[0] >> np.uint64(1))
 
 
-def generator(seed: int, purpose: Purpose, *keys: int) -> np.random.Generator:
+def make_generator(seed: int, purpose: Purpose, *keys: int) -> np.random.Generator:
     """Return a numpy generator for one purpose and keys; it gives the same numbers on every platform and device."""
     return np.random.Generator(np.random.PCG64(seed_for(seed, purpose, *keys)))
 
 
-def uniforms(seed: int, purpose: Purpose, epoch: int, samples: npt.NDArray[np.int64], count: int) -> Uniforms:
+def per_sample_uniforms(
+    seed: int, purpose: Purpose, epoch: int, samples: npt.NDArray[np.int64], count: int
+) -> Uniforms:
     """Return uniform numbers in [0, 1) for each sample, with the shape (len(samples), count).
 
     Each row is a pure function of seed, purpose, epoch and the sample's index, independent of the other samples. The
@@ -65,8 +67,8 @@ def uniforms(seed: int, purpose: Purpose, epoch: int, samples: npt.NDArray[np.in
         count: Number of values for each sample, at most 256.
     """
     assert 0 < count <= 256, f"{count} numbers for each sample"
-    places = (samples.astype(np.uint64)[:, None] << np.uint64(8)) + np.arange(1, count + 1, dtype=np.uint64)
-    state: npt.NDArray[Any] = np.uint64(seed_for(seed, purpose, epoch)) + places * np.uint64(0x9E3779B97F4A7C15)
+    counters = (samples.astype(np.uint64)[:, None] << np.uint64(8)) + np.arange(1, count + 1, dtype=np.uint64)
+    state: npt.NDArray[Any] = np.uint64(seed_for(seed, purpose, epoch)) + counters * np.uint64(0x9E3779B97F4A7C15)
     state = (state ^ (state >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     state = (state ^ (state >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
     numbers: Uniforms = ((state ^ (state >> np.uint64(31))) >> np.uint64(11)) * 2.0**-53

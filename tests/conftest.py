@@ -19,7 +19,7 @@ import psutil
 import pytest
 import pytest_timeout
 
-from structlearn.hpc.signals import SIGNALS
+from structlearn.hpc.stop_signals import STOP_SIGNALS
 
 ROOT = Path(__file__).parent.parent
 TRANSPORTS: dict[str, dict[str, str]] = runpy.run_path(str(ROOT / "tests" / "support" / "transports.py"))["TRANSPORTS"]
@@ -32,7 +32,7 @@ hypothesis.settings.load_profile("seeded")
 BEGUN = time.monotonic()
 OWN = pytest.StashKey[str]()
 BEFORE = pytest.StashKey[list[int]]()
-HANDLERS = {number: signal.getsignal(number) for number in SIGNALS}
+HANDLERS = {number: signal.getsignal(number) for number in STOP_SIGNALS}
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -158,9 +158,9 @@ def ranks(environment: dict[str, str]) -> Callable[..., Started]:
         path: Path | None = None,
         tolerant: bool = False,
     ) -> Started:
-        from structlearn.jobs.ranks.launch import command, find_mpiexec
+        from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command
 
-        line = command(find_mpiexec(), number, [sys.executable, *program], tolerant=tolerant)
+        line = mpiexec_command(find_mpiexec(), number, [sys.executable, *program], tolerant=tolerant)
         found = {"PYTHONPATH": f"{environment['PYTHONPATH']}{os.pathsep}{path}"} if path else {}
         return subprocess.run(line, env=environment | found | (env or {}), capture_output=True, text=True, check=False)
 

@@ -13,7 +13,7 @@ import numpy as np
 
 MIN_SEGMENT: Final = 2
 """Fewest settings on either side of a breakpoint."""
-_MIN_FREEDOM: Final = 6
+_MIN_DEGREES_OF_FREEDOM: Final = 6
 
 
 def best_breakpoint(ranks: np.ndarray, span: np.ndarray, residuals: np.ndarray) -> tuple[float, np.ndarray]:
@@ -35,15 +35,15 @@ def best_breakpoint(ranks: np.ndarray, span: np.ndarray, residuals: np.ndarray) 
     above = np.arange(1, len(order))
     allowed = (np.diff(ranks[order]) < 0) & (np.minimum(above, len(order) - above) >= MIN_SEGMENT)
     freedom = len(ranks) - span.shape[1] - 2
-    if freedom < _MIN_FREEDOM or not allowed.any():
+    if freedom < _MIN_DEGREES_OF_FREEDOM or not allowed.any():
         return math.inf, np.empty((len(ranks), 0))
     # Products of each candidate's level (1 above the cut) and slope (position - 1 there) with all that is needed.
     offset = position[order, None] - 1
     columns = np.column_stack([span[order], residuals[order], np.ones(len(order)), offset])
     level, slope = (np.cumsum(each, axis=0)[:-1][allowed] for each in (columns, offset * columns))
-    level_norm = _nonzero(level[:, -2] - (level[:, :-3] ** 2).sum(axis=1))
+    level_norm = _zero_to_infinity(level[:, -2] - (level[:, :-3] ** 2).sum(axis=1))
     overlap = level[:, -1] - (level[:, :-3] * slope[:, :-3]).sum(axis=1)
-    slope_norm = _nonzero(slope[:, -1] - (slope[:, :-3] ** 2).sum(axis=1) - overlap**2 / level_norm)
+    slope_norm = _zero_to_infinity(slope[:, -1] - (slope[:, :-3] ** 2).sum(axis=1) - overlap**2 / level_norm)
     gains = level[:, -3] ** 2 / level_norm + (slope[:, -3] - level[:, -3] * overlap / level_norm) ** 2 / slope_norm
     best = gains.argmax()
     remaining = max(1 - gains[best] / (residuals @ residuals), 1e-15)
@@ -51,6 +51,6 @@ def best_breakpoint(ranks: np.ndarray, span: np.ndarray, residuals: np.ndarray) 
     return freedom / 2 * math.log(remaining) + math.log(len(gains)), np.column_stack([step, step * position])
 
 
-def _nonzero(norms: np.ndarray) -> np.ndarray:
+def _zero_to_infinity(norms: np.ndarray) -> np.ndarray:
     """Return squared norms, infinite for columns that the fit has already, so that these gain nothing."""
     return np.where(norms > 1e-9, norms, np.inf)

@@ -10,7 +10,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from structlearn.analysis.exports import csv_files, tensorboard_files, wandb_files
-from structlearn.analysis.places import expanded
+from structlearn.analysis.records.discovery import expand_path
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from structlearn.analysis.load import Records
 
 
-class _Kind(NamedTuple):
+class _Exporter(NamedTuple):
     """An export format: a generator of its files, the module it needs, and a glob for the files of earlier exports."""
 
     files: Callable[[Records], Iterator[tuple[str, bytes]]]
@@ -27,24 +27,26 @@ class _Kind(NamedTuple):
     earlier: str = ""
 
 
-_KINDS: Final = {
-    "tensorboard": _Kind(tensorboard_files.files, "tensorboard.compat.proto.event_pb2", tensorboard_files.PATTERN),
-    "wandb": _Kind(wandb_files.files, "wandb.proto.wandb_internal_pb2", wandb_files.PATTERN),
-    "csv": _Kind(csv_files.files, "pandas"),
+_EXPORTERS: Final = {
+    "tensorboard": _Exporter(
+        tensorboard_files.export_files, "tensorboard.compat.proto.event_pb2", tensorboard_files.FILE_PATTERN
+    ),
+    "wandb": _Exporter(wandb_files.export_files, "wandb.proto.wandb_internal_pb2", wandb_files.FILE_PATTERN),
+    "csv": _Exporter(csv_files.export_files, "pandas"),
 }
-KINDS: Final = tuple(_KINDS)
+KINDS: Final = tuple(_EXPORTERS)
 
 
 class ExportError(ValueError):
     """An export cannot be made. The message says what to do."""
 
 
-def check(kind: str) -> None:
+def check_export_kind(kind: str) -> None:
     """Raise ExportError if a kind of export is unknown, or its library is not installed."""
     if kind not in KINDS:
         raise ExportError(f"export: got {kind!r}; allowed: {', '.join(KINDS)}")
     try:
-        import_module(_KINDS[kind].library)
+        import_module(_EXPORTERS[kind].library)
     except ImportError as error:
         raise ExportError(f"export: {kind} cannot be imported ({error}); pip install 'structlearn[{kind}]'") from None
 
@@ -55,8 +57,8 @@ def write(records: Records, kind: str, out: Path | str) -> Path:
     Raises:
         ExportError: If the kind is not one of KINDS, its library is not installed, or the folder cannot be written.
     """
-    check(kind)
-    folder, (files, _, earlier) = expanded(out) / kind, _KINDS[kind]
+    check_export_kind(kind)
+    folder, (files, _, earlier) = expand_path(out) / kind, _EXPORTERS[kind]
     try:
         stale = set(folder.glob(earlier) if earlier else ())
         for name, content in files(records):

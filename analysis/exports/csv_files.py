@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pandas as pd
 
-from structlearn.analysis.sheets import csv_text
+from structlearn.analysis.table_writers import csv_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from structlearn.analysis.load import Records
 
 
-def files(records: Records) -> Iterator[tuple[str, bytes]]:
+def export_files(records: Records) -> Iterator[tuple[str, bytes]]:
     """Yield the name and content of a file for each frame, also an empty one. Numbers keep all their digits."""
     for name, frame in vars(records).items():
         if isinstance(frame, pd.DataFrame):

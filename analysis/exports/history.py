@@ -18,19 +18,19 @@ if TYPE_CHECKING:
 
     from structlearn.analysis.load import Records
 
-_CURVES: Final = {
+_CURVE_FRAMES: Final = {
     "epoch": {"epochs": "epochs", "profile": "profile", "structure": "width"},
     "step": {"steps": "steps", "consensus": "consensus", "alrao": "posterior", "heads_and_units": "alrao"}
     | {"noise": "noise", "smoothness": "smoothness"},
 }
 """Frames that hold curves over each axis, with the section in which their curves are shown."""
-_LONG: Final = {"structure": ("layer", "width"), "alrao": ("head", "probability")}
+_LONG_FORMAT_FRAMES: Final = {"structure": ("layer", "width"), "alrao": ("head", "probability")}
 """Frames in long format, with one row per curve and point: the columns of the curve's name and of its value."""
-_FOLDERS: Final = re.compile(r'(?:^|(?<="))(?:~\w*|\.\.)?/(?:[^"]*/)?(?=[^/"])')
+_FOLDER_PREFIX: Final = re.compile(r'(?:^|(?<="))(?:~\w*|\.\.)?/(?:[^"]*/)?(?=[^/"])')
 """Matches the folders of a path outside the working directory, alone or within a list."""
 
 
-class Point(NamedTuple):
+class HistoryPoint(NamedTuple):
     """The values of all curves at one epoch or step (`axis` says which), after `seconds` of training."""
 
     seconds: float
@@ -39,7 +39,7 @@ class Point(NamedTuple):
     values: dict[str, float]
 
 
-class History(NamedTuple):
+class RunHistory(NamedTuple):
     """One run. `results` are the numbers in its row of `Records.runs`; `points` are sorted by time."""
 
     name: str
@@ -47,7 +47,7 @@ class History(NamedTuple):
     state: str
     settings: dict[str, bool | int | float | str | None]
     results: dict[str, float]
-    points: list[Point]
+    points: list[HistoryPoint]
 
     @property
     def seconds(self) -> float:
@@ -55,73 +55,77 @@ class History(NamedTuple):
         return self.points[-1].seconds if self.points else 0.0
 
 
-def histories(records: Records) -> Iterator[History]:
+def iter_histories(records: Records) -> Iterator[RunHistory]:
     """Yield the history of each run."""
-    frames = {name: _by_run(getattr(records, name)) for names in _CURVES.values() for name in names}
+    frames = {name: _split_by_run(getattr(records, name)) for names in _CURVE_FRAMES.values() for name in names}
     numbers = records.runs.select_dtypes("number").columns
     keys = [key for key in records.runs.columns if key.startswith("config.") and key != "config.run_dir"]
     seen: dict[str, dict[str, dict[str, int]]] = {key: {} for key in keys}
     for run in records.runs.to_dict("records"):
-        settings = {key.removeprefix("config."): _setting(run[key], seen[key]) for key in keys if not _absent(run[key])}
-        own = {name: frame[run["run"]] for name, frame in frames.items() if run["run"] in frame}
-        yield History(
+        settings = {
+            key.removeprefix("config."): _anonymize_setting(run[key], seen[key])
+            for key in keys
+            if not _is_nan(run[key])
+        }
+        run_frames = {name: frame[run["run"]] for name, frame in frames.items() if run["run"] in frame}
+        yield RunHistory(
             name=run["run"].encode(errors="backslashreplace").decode(),
             run_id=run["run_id"],
             state=run["state"],
             settings=settings | {"world_size": run["world_size"]},
-            results={f"result/{key}": run[key] for key in numbers if not _absent(run[key])},
-            points=sorted(_points(own), key=lambda point: point.seconds),
+            results={f"result/{key}": run[key] for key in numbers if not _is_nan(run[key])},
+            points=sorted(_iter_points(run_frames), key=lambda point: point.seconds),
         )
 
 
-def _by_run(frame: pd.DataFrame) -> dict[Any, dict[str, np.ndarray]]:
+def _split_by_run(frame: pd.DataFrame) -> dict[Any, dict[str, np.ndarray]]:
     columns = {name: frame[name].to_numpy() for name in frame.columns.drop("run")}
-    places = frame.groupby("run").indices
-    return {run: {name: column[rows] for name, column in columns.items()} for run, rows in places.items()}
+    indices = frame.groupby("run").indices
+    return {run: {name: column[rows] for name, column in columns.items()} for run, rows in indices.items()}
 
 
-def _points(frames: dict[str, dict[str, np.ndarray]]) -> Iterator[Point]:
+def _iter_points(frames: dict[str, dict[str, np.ndarray]]) -> Iterator[HistoryPoint]:
     """Yield the points of a run's curves. The time of a step is interpolated between the ends of epochs."""
     epochs = frames.get("epochs", {})
-    for axis, sections in _CURVES.items():
+    for axis, sections in _CURVE_FRAMES.items():
         values: dict[int, dict[str, float]] = {}
         for frame in filter(frames.__contains__, sections):
-            for name, places, curve in _curves(frame, frames[frame], axis):
-                for at, value in zip(_rising(places), curve.tolist(), strict=True):
-                    if not _absent(value):
+            for name, positions, curve in _iter_curves(frame, frames[frame], axis):
+                for at, value in zip(_monotonic_steps(positions), curve.tolist(), strict=True):
+                    if not _is_nan(value):
                         values.setdefault(at, {})[f"{sections[frame]}/{name}"] = value
-        ends = _rising(epochs[axis]) if epochs else []
+        ends = _monotonic_steps(epochs[axis]) if epochs else []
         times = np.interp(sorted(values), [0, *ends], [0, *epochs.get("seconds", [])])
         times = np.maximum.accumulate(np.nan_to_num(times, posinf=0, neginf=0))
         for at, seconds in zip(sorted(values), times.tolist(), strict=True):
-            yield Point(seconds, axis, at, values[at])
+            yield HistoryPoint(seconds, axis, at, values[at])
 
 
-def _curves(frame: str, columns: dict[str, np.ndarray], axis: str) -> Iterator[tuple[str, np.ndarray, np.ndarray]]:
+def _iter_curves(frame: str, columns: dict[str, np.ndarray], axis: str) -> Iterator[tuple[str, np.ndarray, np.ndarray]]:
     """Yield the name, the positions on the axis, and the values of each curve in a frame."""
-    if frame in _LONG:
-        names, values = (columns[each] for each in _LONG[frame])
+    if frame in _LONG_FORMAT_FRAMES:
+        names, values = (columns[each] for each in _LONG_FORMAT_FRAMES[frame])
         for name in dict.fromkeys(names.tolist()):
             yield str(name), columns[axis][names == name], values[names == name]
     else:
         yield from ((name, columns[axis], column) for name, column in columns.items() if name != axis)
 
 
-def _rising(steps: np.ndarray) -> list[int]:
+def _monotonic_steps(steps: np.ndarray) -> list[int]:
     """Make steps monotonic where the count fell, as after resuming with more ranks: trackers would drop points."""
     gaps = np.diff(steps, prepend=0)
     return [int(step) for step in np.where(gaps < 0, 1, gaps).cumsum()]
 
 
-def _absent(value: object) -> bool:
+def _is_nan(value: object) -> bool:
     return isinstance(value, float) and math.isnan(value)
 
 
-def _setting(value: object, seen: dict[str, dict[str, int]]) -> bool | int | float | str | None:
+def _anonymize_setting(value: object, seen: dict[str, dict[str, int]]) -> bool | int | float | str | None:
     """Strip the folders from a config value. Values of a key that then collide are numbered, using `seen`."""
     if value is None or isinstance(value, int | float):
         return value
-    short = _FOLDERS.sub("", str(value))
+    short = _FOLDER_PREFIX.sub("", str(value))
     alike = seen.setdefault(short, {})
     number = alike.setdefault(str(value), len(alike) + 1)
     return short if number == 1 else f"{short} ({number})"

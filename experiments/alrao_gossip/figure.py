@@ -10,8 +10,8 @@ import pandas as pd
 from matplotlib.figure import Figure
 
 from structlearn import analysis
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import GREY, PALETTE, WIDTH, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
 
 HERE = Path(__file__).parent
 LOOKS = {  # side: colour, dash
@@ -77,8 +77,8 @@ def table(frame: pd.DataFrame, records: analysis.Records) -> pd.DataFrame:
 def figure(frame: pd.DataFrame, records: analysis.Records) -> Figure:
     """Test accuracy against a rank's steps; the posterior over the heads of one rank and of gossip, first seed."""
     epochs = records.epochs.merge(frame[["side", "seed"]], left_on="run", right_index=True)
-    with style():
-        made = Figure(figsize=(WIDTH, 2.9), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 2.9), layout="constrained")
         curves, *panels = made.subplots(1, 3, width_ratios=[1.5, 1, 1])
         for side, (colour, dash) in LOOKS.items():
             mine = epochs[epochs.side == side].groupby("epoch").agg(
@@ -103,10 +103,10 @@ def figure(frame: pd.DataFrame, records: analysis.Records) -> Figure:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     records = analysis.load(results, strict=True)
     frame = sides(records.runs)
-    publish({"table": table(frame, records)}, {"figure": figure(frame, records)}, out)
+    publish_results({"table": table(frame, records)}, {"figure": figure(frame, records)}, out)
 
 
 if __name__ == "__main__":

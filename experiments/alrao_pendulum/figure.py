@@ -10,8 +10,8 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import PALETTE, WIDTH, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import PAGE_WIDTH, PALETTE, figure_style
 
 HERE = Path(__file__).parent
 GOOD = {"pendulum": -372.0, "lunar_lander": 188.0}  # what Wolinski's best SGD returns (table 2.1)
@@ -119,8 +119,8 @@ def tests(axes: Axes, runs: pd.DataFrame) -> None:
 def figure(runs: pd.DataFrame, validation: pd.DataFrame) -> Figure:
     """A row for each environment: learning curves, and test returns by rate."""
     found = list(runs.environment.unique())
-    with style():
-        made = Figure(figsize=(WIDTH, 0.5 + 2.7 * len(found)), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 0.5 + 2.7 * len(found)), layout="constrained")
         for row, environment in zip(made.subplots(len(found), 2, squeeze=False), found, strict=True):
             chosen = runs[runs.environment == environment]
             curves(row[0], chosen, validation[validation.environment == environment], sides(runs))
@@ -133,7 +133,7 @@ def figure(runs: pd.DataFrame, validation: pd.DataFrame) -> Figure:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     places = [place for place in (results, results / "lander") if place.is_dir()]
     runs, validation = (
         pd.concat([pd.read_csv(place / f"{name}.csv") for place in places], ignore_index=True)
@@ -143,7 +143,7 @@ def main() -> None:
     for environment, mine in runs.groupby("environment", sort=False):
         label = f"table-{environment}" if tables else "table"
         tables[label] = table(mine, validation[validation.environment == environment])
-    publish(tables, {"figure": figure(runs, validation)}, out)
+    publish_results(tables, {"figure": figure(runs, validation)}, out)
 
 
 if __name__ == "__main__":

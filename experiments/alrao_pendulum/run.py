@@ -14,9 +14,9 @@ from typing import Any
 
 import numpy as np
 
-from structlearn.analysis.experiment import parser
-from structlearn.analysis.rows import Rows
-from structlearn.hpc.config import yamls
+from structlearn.analysis.experiment import make_run_parser
+from structlearn.analysis.resumable_csv import ResumableCsv
+from structlearn.hpc.config import yaml_io
 
 HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE.parent.parent / "examples"))
@@ -63,11 +63,11 @@ def check_common(common: dict[str, Any], path: Path) -> None:
 
 
 def main() -> None:
-    arguments = parser(__doc__, HERE).parse_args()
-    plan = yamls.load(arguments.file)
+    arguments = make_run_parser(__doc__, HERE).parse_args()
+    plan = yaml_io.load_yaml(arguments.file)
     check_common(plan["common"], arguments.results / "common.json")
-    runs = Rows(arguments.results / "runs.csv", RUNS, KEY)
-    validation = Rows(arguments.results / "validation.csv", VALIDATION, [*KEY, "episode"])
+    runs = ResumableCsv(arguments.results / "runs.csv", RUNS, KEY)
+    validation = ResumableCsv(arguments.results / "validation.csv", VALIDATION, [*KEY, "episode"])
     places = [(name, seed, side) for name in plan["environments"] for seed in plan["seeds"] for side in plan["sides"]]
     for name, seed, side in places:
         key = dict(zip(KEY, (name, label(side), seed), strict=True))

@@ -16,8 +16,8 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 from matplotlib.ticker import LogLocator, NullLocator
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import PALETTE, WIDTH, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import PAGE_WIDTH, PALETTE, figure_style
 
 HERE = Path(__file__).parent
 NAMES = {"zero": "zero", "noise": "Gaussian noise", "initial": "initial values"}
@@ -110,8 +110,8 @@ def bars(axes: Axes, rows: pd.DataFrame, colours: ScalarMappable) -> None:
 def figure(lost: pd.DataFrame) -> Figure:
     """For each filling a panel: layers over learning rates."""
     lost = lost[lost.seed == lost.seed.min()]
-    with style():
-        made = Figure(figsize=(WIDTH, 3.35), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 3.35), layout="constrained")
         panels = made.subplots(1, len(NAMES), sharey=True, sharex=True)
         colours = ScalarMappable(BoundaryNorm(CLASSES, len(COLOURS), extend="max"), ListedColormap(COLOURS))
         for axes, (filling, name) in zip(panels, NAMES.items(), strict=True):
@@ -133,9 +133,9 @@ def figure(lost: pd.DataFrame) -> Figure:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     lost = drops(pd.read_csv(results / "pruning.csv"))
-    publish({"table-shares": shares(lost), "table-summary": summary(lost)}, {"figure": figure(lost)}, out)
+    publish_results({"table-shares": shares(lost), "table-summary": summary(lost)}, {"figure": figure(lost)}, out)
 
 
 if __name__ == "__main__":

@@ -22,10 +22,10 @@ from torch import Tensor, nn
 from torch.nn.functional import pad
 
 from structlearn import alrao, models
-from structlearn.analysis.experiment import keep, parser
-from structlearn.hpc.config import yamls
-from structlearn.hpc.config.data import ImageFiles
-from structlearn.hpc.data import DataSet, Feed, Part, load
+from structlearn.analysis.experiment import make_run_parser, save_measurements
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.sections.data import ImageFiles
+from structlearn.hpc.data import DataSet, InMemoryLoader, TensorSamples, load_dataset
 from structlearn.seeding import seed_for
 
 HERE = Path(__file__).parent
@@ -36,7 +36,7 @@ BATCH = 250  # images that are evaluated at once
 def padded(data: DataSet, width: int) -> DataSet:
     """The same images with a border of zeros: VGG takes no smaller ones than 32 x 32."""
     parts = {
-        name: Part(pad(part.inputs, (width,) * 4), part.targets)
+        name: TensorSamples(pad(part.inputs, (width,) * 4), part.targets)
         for name, part in (("train", data.train), ("valid", data.valid), ("test", data.test))
     }
     return replace(data, **parts, input_shape=tuple(parts["train"].inputs.shape[1:]))
@@ -54,7 +54,7 @@ class Trained:
     """One row for each epoch; those after the best one, too."""
 
 
-def train(plan: dict[str, Any], data: DataSet, feed: Feed, seed: int) -> Trained:
+def train(plan: dict[str, Any], data: DataSet, feed: InMemoryLoader, seed: int) -> Trained:
     """Train for a fixed number of epochs; keep the best."""
     torch.manual_seed(seed_for(seed, "init"))
     model = models.build(**plan["model"], input_shape=data.input_shape, outputs=len(data.labels)).to(DEVICE)
@@ -67,7 +67,7 @@ def train(plan: dict[str, Any], data: DataSet, feed: Feed, seed: int) -> Trained
     for epoch in range(plan["epochs"]):
         net.train()
         losses, start = [], time.perf_counter()
-        for x, y in feed.epoch(epoch):
+        for x, y in feed.epoch_batches(epoch):
             loss = net.loss(net(x), y)
             loss.backward()
             optimizer.step()
@@ -75,7 +75,7 @@ def train(plan: dict[str, Any], data: DataSet, feed: Feed, seed: int) -> Trained
             losses.append(loss.detach())
         seconds = time.perf_counter() - start
         row = {"seed": seed, "epoch": epoch + 1, "loss": float(torch.stack(losses).mean()), "seconds": seconds}
-        row["validation"] = accuracy(net.eval(), feed.evaluation("valid"))
+        row["validation"] = accuracy(net.eval(), feed.evaluation_batches("valid"))
         if best is None or row["validation"] > max(before["validation"] for before in rows):
             rates = {name: each.clone() for name, each in optimizer.rates.items()}
             best = Trained(copy.deepcopy(net), rates, int(optimizer.lost), initial, rows)
@@ -129,23 +129,23 @@ def prune(
 
 
 def main() -> None:
-    arguments = parser(__doc__, HERE).parse_args()
+    arguments = make_run_parser(__doc__, HERE).parse_args()
     arguments.results.mkdir(parents=True, exist_ok=True)  # a folder that cannot be made is told now, not in an hour
-    plan = yamls.load(arguments.file)
+    plan = yaml_io.load_yaml(arguments.file)
     frames: dict[str, list[dict[str, Any]]] = {"training": [], "networks": [], "rates": [], "pruning": []}
     for seed in plan["seeds"]:
         config = ImageFiles(**plan["data"])
-        data = padded(load(config, seed), plan["pad"])
-        feed = Feed(data, config, DEVICE, seed=seed, rank=0, world_size=1)
+        data = padded(load_dataset(config, seed), plan["pad"])
+        feed = InMemoryLoader(data, config, DEVICE, seed=seed, rank=0, world_size=1)
         trained = train(plan, data, feed, seed)
         frames["training"] += trained.epochs
         plain = trained.net.best().eval()
-        x, y = (torch.cat(parts)[: plan["images"]] for parts in zip(*feed.evaluation("valid"), strict=True))
+        x, y = (torch.cat(parts)[: plan["images"]] for parts in zip(*feed.evaluation_batches("valid"), strict=True))
         facts = {"seed": seed, "images": len(x), "lost": trained.lost}
-        for name, batches in (("pruned_on", [(x, y)]), ("validation", feed.evaluation("valid"))):
+        for name, batches in (("pruned_on", [(x, y)]), ("validation", feed.evaluation_batches("valid"))):
             facts[name] = accuracy(plain, iter(batches))
-        facts["test"] = accuracy(plain, feed.evaluation("test"))
-        facts["test_mixture"] = accuracy(trained.net, feed.evaluation("test"))
+        facts["test"] = accuracy(plain, feed.evaluation_batches("test"))
+        facts["test_mixture"] = accuracy(trained.net, feed.evaluation_batches("test"))
         frames["networks"].append(facts)
         print(facts, flush=True)
         for name, rates in trained.rates.items():
@@ -153,7 +153,7 @@ def main() -> None:
             values = enumerate(rates.tolist())
             frames["rates"] += [{"seed": seed, "layer": layer, "unit": unit, "rate": rate} for unit, rate in values]
         frames["pruning"] += prune(plan, plain, trained, x, y, seed)
-    keep({name: pd.DataFrame(rows) for name, rows in frames.items()}, arguments.results)
+    save_measurements({name: pd.DataFrame(rows) for name, rows in frames.items()}, arguments.results)
 
 
 if __name__ == "__main__":

@@ -15,10 +15,10 @@ import torch
 from pydantic import TypeAdapter
 
 from structlearn import alrao, models
-from structlearn.analysis.experiment import keep
+from structlearn.analysis.experiment import save_measurements
 from structlearn.hpc import data
-from structlearn.hpc.config.data import DataConfig
-from structlearn.hpc.data import Feed
+from structlearn.hpc.config.sections.data import DataConfig
+from structlearn.hpc.data import InMemoryLoader
 from structlearn.seeding import seed_for
 
 HERE = Path(__file__).parent
@@ -34,7 +34,7 @@ def main() -> None:
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     config: Any = TypeAdapter(DataConfig).validate_python({"name": "fashion-mnist", "train_size": 10000})
-    found = data.load(config, 0)
+    found = data.load_dataset(config, 0)
     rows = []
     for name, (count, options) in NETWORKS.items():
         for seed in range(FIRST_SEED, FIRST_SEED + count):
@@ -42,9 +42,9 @@ def main() -> None:
             rest = {key: value for key, value in options.items() if key != "name"}
             model = models.build(options["name"], found.input_shape, found.outputs, **rest)
             net, optimizer = alrao.adopt(model, seed=seed)
-            feed = Feed(found, config, torch.device("cpu"), seed=seed, rank=0, world_size=1)
+            feed = InMemoryLoader(found, config, torch.device("cpu"), seed=seed, rank=0, world_size=1)
             losses = []
-            for x, y in islice(feed.epoch(0), STEPS):
+            for x, y in islice(feed.epoch_batches(0), STEPS):
                 loss = net.loss(net(x), y)
                 loss.backward()
                 optimizer.step()
@@ -52,7 +52,7 @@ def main() -> None:
                 losses.append(loss.item())
             facts = {"highest": f"{max(losses):.6g}", "last": f"{sum(losses[-20:]) / 20:.6g}"}
             rows.append({"network": name, "seed": seed, **facts, "lost": int(optimizer.lost)})
-    keep({"explosion": pd.DataFrame(rows)}, HERE / "results")
+    save_measurements({"explosion": pd.DataFrame(rows)}, HERE / "results")
 
 
 if __name__ == "__main__":

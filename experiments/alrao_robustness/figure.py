@@ -10,8 +10,8 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import GREY, PALETTE, WIDTH, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
 
 HERE = Path(__file__).parent
 BLUE, ORANGE = PALETTE[0], PALETTE[1]
@@ -166,8 +166,8 @@ def panel(axes: Axes, mine: pd.DataFrame) -> None:
 def figure(runs: pd.DataFrame) -> Figure:
     """One panel a setting: means over seeds, bars and bands of one standard deviation."""
     settings = list(dict.fromkeys(runs.setting))
-    with style():
-        made = Figure(figsize=(WIDTH, 4.2), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 4.2), layout="constrained")
         columns = (len(settings) + 1) // 2
         places = made.subplots(2, columns, squeeze=False).flatten()
         for place, (axes, setting) in enumerate(zip(places, settings, strict=False)):
@@ -206,7 +206,7 @@ def adam_table(runs: pd.DataFrame) -> pd.DataFrame:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     runs = read(results / "runs.csv")
     pairs = rows(runs)
     tables = {"table": table(runs, pairs), "table-losses": loss_table(pairs), "table-rates": rate_table(runs)}
@@ -214,7 +214,7 @@ def main() -> None:
         tables["table-explosion"] = explosion_table(pd.read_csv(path))
     if (path := results / "adam" / "runs.csv").exists():
         tables["table-adam"] = adam_table(read(path))
-    publish(tables, {"figure": figure(runs)}, out)
+    publish_results(tables, {"figure": figure(runs)}, out)
 
 
 if __name__ == "__main__":

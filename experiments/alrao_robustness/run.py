@@ -21,12 +21,12 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, pad
 
 from structlearn import alrao, models
-from structlearn.analysis.experiment import parser
-from structlearn.analysis.rows import Rows
+from structlearn.analysis.experiment import make_run_parser
+from structlearn.analysis.resumable_csv import ResumableCsv
 from structlearn.hpc import data
-from structlearn.hpc.config import yamls
-from structlearn.hpc.config.data import DataConfig
-from structlearn.hpc.data import DataSet, Feed
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.sections.data import DataConfig
+from structlearn.hpc.data import DataSet, InMemoryLoader
 from structlearn.seeding import seed_for
 
 HERE = Path(__file__).parent
@@ -144,7 +144,7 @@ def load(plan: dict[str, Any], setting: dict[str, Any], seed: int, work: Path) -
     if section["name"] == "text" and "root" not in section:
         section["root"] = str(make_text(plan, work / "text"))
     config: Any = TypeAdapter(DataConfig).validate_python(section)
-    found = data.load(config, seed)
+    found = data.load_dataset(config, seed)
     if width := setting.get("frame", 0):
         parts = {
             name: dataclasses.replace(part, inputs=pad(part.inputs, [width] * 4))
@@ -167,18 +167,20 @@ def train(
     parameters = sum(each.numel() for each in network.parameters())
     learner = Learner(plan, side, network, seed)
     torch.manual_seed(seed_for(seed, "forward"))  # dropout: the same for all sides
-    feed = Feed(found, config, torch.device("cpu"), seed=seed, rank=0, world_size=1)
+    feed = InMemoryLoader(found, config, torch.device("cpu"), seed=seed, rank=0, world_size=1)
     best, kept, curve = Score(math.inf, math.nan), None, list[Score]()
     state, steps, best_epoch, mean = "done", 0, 0, math.nan
     for epoch in range(setting["epochs"]):
         losses = []
-        for x, y in feed.epoch(epoch):
+        for x, y in feed.epoch_batches(epoch):
             losses.append(learner.step(x, y))
             if not math.isfinite(losses[-1]):
                 break
         steps += len(losses)
         mean = sum(losses) / len(losses)
-        curve.append(learner.score(feed.evaluation("valid")) if math.isfinite(mean) else Score(math.nan, math.nan))
+        curve.append(
+            learner.score(feed.evaluation_batches("valid")) if math.isfinite(mean) else Score(math.nan, math.nan)
+        )
         if not math.isfinite(curve[-1].loss):
             state = "not finite"
             break
@@ -191,7 +193,7 @@ def train(
     facts = learner.facts()
     if kept is not None:
         learner.network.load_state_dict(kept)
-        test = learner.score(feed.evaluation("test"))
+        test = learner.score(feed.evaluation_batches("test"))
     return {
         "state": state,
         "epochs": len(curve),
@@ -209,15 +211,15 @@ def train(
 
 
 def main() -> None:
-    options = parser(__doc__, HERE)
+    options = make_run_parser(__doc__, HERE)
     options.add_argument("--work", type=Path, default=Path("runs/alrao_robustness"), help="where the text goes")
     options.add_argument("--sides", nargs="+", default=["alrao", "adam", "sgd"], help="some of them only")
     options.add_argument("--seeds", type=int, help="fewer than the file says")
     arguments = options.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # cells that are saturated else take ten times as long
-    plan = yamls.load(arguments.file)
-    rows = Rows(arguments.results / "runs.csv", COLUMNS, key=COLUMNS[:4])
+    plan = yaml_io.load_yaml(arguments.file)
+    rows = ResumableCsv(arguments.results / "runs.csv", COLUMNS, key=COLUMNS[:4])
     sides = [Side("alrao"), Side("adam"), *(Side("sgd", rate) for rate in plan["rates"])]
     sides = [side for side in sides if side.name in arguments.sides]
     for seed in range(arguments.seeds or plan["seeds"]):

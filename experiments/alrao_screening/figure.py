@@ -10,8 +10,8 @@ import pandas as pd
 from matplotlib.figure import Figure
 from scipy.stats import rankdata
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import GREY, PALETTE, WIDTH, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
 
 HERE = Path(__file__).parent
 ARCHITECTURE = [f"config.model.{key}" for key in ("widths", "width", "activation", "batch_norm")]
@@ -92,8 +92,8 @@ def architectures(found: dict[str, pd.DataFrame], reference: pd.Series) -> pd.Da
 
 def figure(found: dict[str, pd.DataFrame], reference: pd.Series) -> Figure:
     """Draw each screen's rank correlation beside its cost."""
-    with style():
-        made = Figure(figsize=(WIDTH / 2, 2.5), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH / 2, 2.5), layout="constrained")
         left, right = made.subplots(1, 2, sharey=True, width_ratios=[2, 1])
         for place, (name, screen) in enumerate(found.items()):
             colour, marker = (PALETTE[0], "D") if name == ALRAO else (GREY, "o")
@@ -112,11 +112,11 @@ def figure(found: dict[str, pd.DataFrame], reference: pd.Series) -> Figure:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     found = screens(pd.read_csv(results / "small.csv"))
     reference = 100 * best(pd.read_csv(results / "reference.csv")).test_accuracy
     tables = {"table": table(found, reference), "architectures": architectures(found, reference)}
-    publish(tables, {"figure": figure(found, reference)}, out)
+    publish_results(tables, {"figure": figure(found, reference)}, out)
 
 
 if __name__ == "__main__":

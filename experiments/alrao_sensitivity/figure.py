@@ -13,8 +13,8 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch, Rectangle
 from matplotlib.ticker import FixedLocator, NullLocator
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import GREY, WIDTH, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import GREY, PAGE_WIDTH, figure_style
 
 HERE = Path(__file__).parent
 KNOWS_NOTHING = np.log(10)  # the loss of ten classes all alike
@@ -77,8 +77,8 @@ def figure(means: pd.DataFrame) -> Figure:
     colours = colormaps["viridis_r"].copy()
     colours.set_bad(GREY)
     norm = LogNorm(finite.min(), KNOWS_NOTHING * 1.2, clip=True)
-    with style():
-        made = Figure(figsize=(WIDTH, 3.2), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 3.2), layout="constrained")
         panels = made.subplots(1, len(widths), squeeze=False)[0]
         for axes, width in zip(panels, widths, strict=True):
             found = grid(means, width)
@@ -111,7 +111,7 @@ def figure(means: pd.DataFrame) -> Figure:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     means = read(results / "runs.csv")
     tables = {"table": table(means)}
     for width in sorted(means.width.unique()):
@@ -119,7 +119,7 @@ def main() -> None:
         shown = shown[::-1].rename(columns="{:g}".format)
         shown.insert(0, "lr_max \\ lr_min", [f"{rate:g}" for rate in shown.index])
         tables[f"table-width-{width:g}"] = shown
-    publish(tables, {"figure": figure(means)}, out)
+    publish_results(tables, {"figure": figure(means)}, out)
 
 
 if __name__ == "__main__":

@@ -17,12 +17,12 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from structlearn import alrao, models
-from structlearn.analysis.experiment import parser
-from structlearn.analysis.rows import Rows
+from structlearn.analysis.experiment import make_run_parser
+from structlearn.analysis.resumable_csv import ResumableCsv
 from structlearn.hpc import data
-from structlearn.hpc.config import yamls
-from structlearn.hpc.config.data import DataConfig
-from structlearn.hpc.data import Feed
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.sections.data import DataConfig
+from structlearn.hpc.data import InMemoryLoader
 from structlearn.seeding import seed_for
 
 HERE = Path(__file__).parent
@@ -43,11 +43,11 @@ COLUMNS = [
 
 
 @torch.no_grad()
-def score(network: nn.Module, feed: Feed) -> tuple[float, float]:
+def score(network: nn.Module, feed: InMemoryLoader) -> tuple[float, float]:
     """Test loss and accuracy."""
     network.eval()
     loss, right, count = 0.0, 0, 0
-    for x, y in feed.evaluation("test"):
+    for x, y in feed.evaluation_batches("test"):
         outputs = network(x)
         loss += cross_entropy(outputs, y, reduction="sum").item()
         right += int((outputs.argmax(-1) == y).sum())
@@ -57,7 +57,7 @@ def score(network: nn.Module, feed: Feed) -> tuple[float, float]:
 
 def train(
     plan: dict[str, Any],
-    feed: Feed,
+    feed: InMemoryLoader,
     shape: tuple[int, ...],
     classes: int,
     low: float,
@@ -76,7 +76,7 @@ def train(
     first, mean = math.nan, math.nan
     for epoch in range(plan["epochs"]):
         losses = []
-        for x, y in feed.epoch(epoch):
+        for x, y in feed.epoch_batches(epoch):
             loss = net.loss(net(x), y) if net else cross_entropy(network(x), y)
             losses.append(loss.item())
             if not math.isfinite(losses[-1]):
@@ -100,16 +100,16 @@ def train(
 
 
 def main() -> None:
-    arguments = parser(__doc__, HERE).parse_args()
+    arguments = make_run_parser(__doc__, HERE).parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # weights that hardly move make numbers that take ten times as long
-    plan = yamls.load(arguments.file)
-    rows = Rows(arguments.results / "runs.csv", COLUMNS, key=COLUMNS[:4])
+    plan = yaml_io.load_yaml(arguments.file)
+    rows = ResumableCsv(arguments.results / "runs.csv", COLUMNS, key=COLUMNS[:4])
     config: Any = TypeAdapter(DataConfig).validate_python(plan["data"])
     ends = [(low, high) for low in plan["rates"] for high in plan["rates"] if low <= high]
     for seed in range(plan["seeds"]):
-        found = data.load(config, seed)
-        feed = Feed(found, config, torch.device("cpu"), seed=seed, rank=0, world_size=1)
+        found = data.load_dataset(config, seed)
+        feed = InMemoryLoader(found, config, torch.device("cpu"), seed=seed, rank=0, world_size=1)
         for width in plan["widths"]:
             start = time.perf_counter()
             for low, high in ends:

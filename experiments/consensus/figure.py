@@ -14,8 +14,8 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import PALETTE, WIDTH, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import PAGE_WIDTH, PALETTE, figure_style
 
 HERE = Path(__file__).parent
 BLUE, ORANGE, GREEN = PALETTE[0], PALETTE[1], PALETTE[2]  # gossip and PerSyn have the colours of the source
@@ -181,8 +181,8 @@ def draw(axes: Axes, steps: pd.DataFrame, ranks: pd.DataFrame) -> None:
 def figure(steps: pd.DataFrame, ranks: pd.DataFrame, variances: list[int]) -> Figure:
     """A row for each variance, a column for each rho; the first steps of each."""
     rates = sorted(steps.rho.unique())
-    with style():
-        made = Figure(figsize=(WIDTH, 0.6 + 1.9 * len(variances)), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 0.6 + 1.9 * len(variances)), layout="constrained")
         grid = made.subplots(len(variances), len(rates), squeeze=False, sharex="col")
         for row, variance in zip(grid, variances, strict=True):
             for axes, rho in zip(row, rates, strict=True):
@@ -201,8 +201,8 @@ def figure(steps: pd.DataFrame, ranks: pd.DataFrame, variances: list[int]) -> Fi
 def scale_figure(scale: pd.DataFrame) -> Figure:
     """A worker's consensus error by the number of workers."""
     rho = scale.rho.iloc[0]
-    with style():
-        made = Figure(figsize=(WIDTH / 2, 2.2), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH / 2, 2.2), layout="constrained")
         axes = made.subplots()
         axes.errorbar(scale.workers, scale["mean"], 3 * scale.error, color=BLUE, marker="o", label="GoSGD, mean ± 3 se")
         axes.axhline(1 / rho - 1, color=GREEN, label="PerSyn, highest")
@@ -217,7 +217,7 @@ def scale_figure(scale: pd.DataFrame) -> Figure:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     steps, averages, levels, scale = (
         pd.read_csv(results / f"{name}.csv") for name in ("steps", "averages", "levels", "scale")
     )
@@ -237,7 +237,7 @@ def main() -> None:
         "appendix": figure(steps, ranks, sorted(steps.variance.unique())),
         "scale": scale_figure(scale),
     }
-    publish(tables, figures, out)
+    publish_results(tables, figures, out)
 
 
 if __name__ == "__main__":

@@ -24,19 +24,19 @@ import pandas as pd
 import torch
 from torch import nn
 
-from structlearn.analysis.experiment import keep, parser
+from structlearn.analysis.experiment import make_run_parser, save_measurements
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.comm.world import connect
-from structlearn.hpc.config import yamls
-from structlearn.hpc.config.training import Gossip as GossipSection
-from structlearn.hpc.config.training import PerSyn as PerSynSection
-from structlearn.hpc.exchange import Agenda, Exchange
-from structlearn.hpc.exchange.gossip import Gossip
-from structlearn.hpc.exchange.peers import Draws
-from structlearn.hpc.exchange.persyn import PerSyn
-from structlearn.hpc.exchange.study.matrices import Floats, is_due
-from structlearn.hpc.exchange.study.replay import Kind
-from structlearn.seeding import generator, seed_for
+from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.sections.optimizer import Gossip as GossipSection
+from structlearn.hpc.config.sections.optimizer import PerSyn as PerSynSection
+from structlearn.hpc.exchange import Exchange, PauseSchedule
+from structlearn.hpc.exchange.gossip import GossipStrategy
+from structlearn.hpc.exchange.gossip_peers import GossipDraws
+from structlearn.hpc.exchange.local_sgd import LocalSgdStrategy
+from structlearn.hpc.exchange.study.mixing_matrices import Floats, is_due
+from structlearn.hpc.exchange.study.replay import EventKind
+from structlearn.seeding import make_generator, seed_for
 
 HERE = Path(__file__).parent
 DEADLINE_S = 120.0
@@ -45,7 +45,7 @@ PROCESSES = {("gossip", False): 300, ("persyn", False): 400, ("gossip", True): 5
 """Where the random streams of each begin: the place of rho and the run follow."""
 
 
-class WhenPushed(Agenda):
+class WhenPushed(PauseSchedule):
     """The ranks pause after the given steps, and after the last."""
 
     def __init__(self, steps: int, size: int, stops: set[int]) -> None:
@@ -55,12 +55,12 @@ class WhenPushed(Agenda):
     def resume(self, epoch: int, total: int) -> None:
         """The next of them."""
         super().resume(epoch, total)
-        self._saves = next((stop for stop in self._stops if stop > total), None)
+        self._next_save = next((stop for stop in self._stops if stop > total), None)
 
 
 def pushes(seed: int, rho: float, steps: int, ranks: int) -> set[int]:
     """Return the steps after which some rank pushes; every rank can reproduce the draws of all."""
-    everyone = [Draws(seed, rank) for rank in range(ranks)]
+    everyone = [GossipDraws(seed, rank) for rank in range(ranks)]
     return {step for draws in everyone for step in range(1, steps + 1) if draws.at(step)[0] < rho}
 
 
@@ -82,7 +82,7 @@ class World:
         self.comm, self.rho, self.steps = comm, plan["rho"][place], plan["steps"][place]
         self.variances: list[float] = plan["variance"]
         stream = (PROCESSES[strategy, running] + place, run)
-        self._noise = generator(plan["seed"], "test", *stream, comm.rank)
+        self._noise = make_generator(plan["seed"], "test", *stream, comm.rank)
         self.model = nn.Linear(plan["dim"], len(self.variances), bias=False)
         nn.init.zeros_(self.model.weight)
         optimizer = torch.optim.SGD(self.model.parameters())
@@ -94,14 +94,16 @@ class World:
             if not running:
                 self.stops |= pushes(seed, self.rho, self.steps, comm.size)
             agenda = WhenPushed(self.steps, comm.size, self.stops)
-            self.exchange = Gossip(comm, self.model, optimizer, section, agenda, seed=seed, deadline_s=DEADLINE_S)
+            self.exchange = GossipStrategy(
+                comm, self.model, optimizer, section, agenda, seed=seed, deadline_s=DEADLINE_S
+            )
             self.exchange.events = []
         else:  # where tau is no whole number, the strategy is called at the steps at which a mean is due
             tau = round(1 / self.rho)
             self._whole = abs(tau * self.rho - 1) < 1e-9
-            agenda = Agenda(self.steps, None, comm.size)
+            agenda = PauseSchedule(self.steps, None, comm.size)
             averages = PerSynSection(tau=tau if self._whole else 1, consensus_every=None)
-            self.exchange = PerSyn(comm, self.model, optimizer, averages, agenda, seed=plan["seed"])
+            self.exchange = LocalSgdStrategy(comm, self.model, optimizer, averages, agenda, seed=plan["seed"])
 
     def step(self, step: int) -> None:
         """One step of this rank: noise, and the strategy's part."""
@@ -109,14 +111,14 @@ class World:
         with torch.no_grad():
             self.model.weight.add_(torch.from_numpy(drawn))
         self.exchange.after_backward()
-        if isinstance(self.exchange, Gossip) or self._whole or is_due(step, 1 / self.rho):
+        if isinstance(self.exchange, GossipStrategy) or self._whole or is_due(step, 1 / self.rho):
             self.exchange.after_step(step)
 
     def errors(self) -> Floats:
         """Eps / dim of each block of the weights, exactly. Collective."""
         own = self.model.weight.detach().double()
         total = torch.stack([own, own * own])
-        self.comm.sum_(total, "measure")
+        self.comm.all_reduce_(total, "measure")
         apart = total[1] - total[0] ** 2 / self.comm.size
         return apart.mean(dim=1).clamp_(min=0.0).numpy()
 
@@ -127,7 +129,9 @@ class World:
             begun = time.monotonic()
             self.step(step)
             if step in self.stops:
-                while self.exchange.pause(step, requested=False) is None:  # in training a rank would go on meanwhile
+                while (
+                    self.exchange.check_pause(step, requested=False) is None
+                ):  # in training a rank would go on meanwhile
                     time.sleep(WAIT_S)
                 self.exchange.quiesce()
             if step % every == 0 and not (pace_s and step in self.stops):  # running ranks have just been stopped
@@ -141,18 +145,18 @@ class World:
 
     def delays(self) -> Counter[int]:
         """How many steps later each message was mixed than it was sent, of all ranks. Collective."""
-        assert isinstance(self.exchange, Gossip)
+        assert isinstance(self.exchange, GossipStrategy)
         sent: dict[tuple[int, int], list[int]] = {}
         mixed: dict[tuple[int, int], list[int]] = {}
         step = 0
         for kind, rank, peer, _, _ in self.exchange.events or []:
-            if kind == Kind.STEP:
+            if kind == EventKind.STEP:
                 step += 1
-            elif kind == Kind.SEND:
+            elif kind == EventKind.SEND:
                 sent.setdefault((rank, peer), []).append(step)
             else:
                 mixed.setdefault((peer, rank), []).append(step)
-        logs = self.comm.gather(
+        logs = self.comm.all_gather(
             [[[*pair, steps] for pair, steps in log.items()] for log in (sent, mixed)], "gather the delays"
         )
         sends = {(s, r): steps for theirs, _ in logs for s, r, steps in theirs}
@@ -186,19 +190,19 @@ def measure(comm: Communicator, plan: dict[str, Any], out: Path) -> None:
                 rows[running].append({**facts, "variance": variance, "step": step, "error": error})
         if running:
             counts = world.delays()
-            counts[-1] = sum(comm.gather(world.exchange.counters.skipped, "count"))
+            counts[-1] = sum(comm.all_gather(world.exchange.counters.skipped, "count"))
             delays += [{**facts, "delay": delay, "messages": number} for delay, number in sorted(counts.items())]
         if comm.rank == 0:
             kind, seconds = "running" if running else "paused", time.monotonic() - begun
             print(f"run {run}, {strategy}, {kind}, rho {world.rho}: {world.steps} steps, {seconds:.1f} s", flush=True)
             found = {"ranks": rows[False], "running": rows[True], "delays": delays}
-            keep({name: pd.DataFrame(each) for name, each in found.items()}, out)
+            save_measurements({name: pd.DataFrame(each) for name, each in found.items()}, out)
 
 
 def main() -> None:
-    arguments = parser(__doc__, HERE).parse_args()
-    plan = yamls.load(arguments.file)
-    comm = connect(DEADLINE_S)
+    arguments = make_run_parser(__doc__, HERE).parse_args()
+    plan = yaml_io.load_yaml(arguments.file)
+    comm = connect_ranks(DEADLINE_S)
     assert comm.size == plan["workers"], f"start {plan['workers']} ranks with mpiexec, not {comm.size}"
     measure(comm, plan, arguments.results)
 

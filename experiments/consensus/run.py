@@ -17,16 +17,25 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from structlearn.analysis.experiment import keep, parser
-from structlearn.hpc.config import yamls
-from structlearn.hpc.exchange.study.matrices import UNITS, Floats, Gossip, Ints, Mixing, PerSyn, Strategy, Tick
-from structlearn.hpc.exchange.study.simulator import expected, persyn_moments, simulate
-from structlearn.seeding import generator
+from structlearn.analysis.experiment import make_run_parser, save_measurements
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.exchange.study.mixing_matrices import (
+    INITIAL_WEIGHT,
+    Floats,
+    Gossip,
+    Ints,
+    MatrixStrategy,
+    MixingMatrix,
+    PerSyn,
+    Tick,
+)
+from structlearn.hpc.exchange.study.simulator import expected_consensus_error, persyn_moments, simulate_consensus_error
+from structlearn.seeding import make_generator
 
 HERE = Path(__file__).parent
 
 
-class LateGossip(Strategy):
+class LateGossip(MatrixStrategy):
     """Gossip as the engine does it in training, if every message is there within a step.
 
     A rank makes its local update, mixes what came since its last step, and pushes what it then has. So a message that
@@ -43,8 +52,8 @@ class LateGossip(Strategy):
 
     def ticks(self) -> Iterator[Tick]:
         """Mix what was sent a step ago; then copy the rows of the ranks that push."""
-        masses = np.full(self.trials * self.size, UNITS, np.int64)
-        everyone = self._everyone
+        masses = np.full(self.trials * self.size, INITIAL_WEIGHT, np.int64)
+        everyone = self._all_workers
         sender = receiver = np.empty(0, np.int64)
         sent = np.empty(0, np.int64)
         while True:
@@ -58,7 +67,7 @@ class LateGossip(Strategy):
             push = self._mixing(sender + self.workers, sender, np.ones(sender.size))
             yield Tick(everyone, (mix, push))
 
-    def _mix(self, masses: Ints, sender: Ints, receiver: Ints, sent: Ints) -> Mixing:
+    def _mix(self, masses: Ints, sender: Ints, receiver: Ints, sent: Ints) -> MixingMatrix:
         own = masses.copy()
         np.add.at(masses, receiver, sent)
         reached = np.unique(receiver)
@@ -88,11 +97,11 @@ def curves(plan: dict[str, Any]) -> tuple[pd.DataFrame, pd.DataFrame]:
     cases = [(rho, number, variance) for rho, number in pairs for variance in plan["variance"]]
     steps, averages = [], []
     for place, (rho, number, variance) in enumerate(cases):
-        schedule, noise, other = (generator(plan["seed"], "exchange", place, stream) for stream in range(3))
+        schedule, noise, other = (make_generator(plan["seed"], "exchange", place, stream) for stream in range(3))
         closed, deviation = (moment / dim for moment in persyn_moments(number, workers, 1 / rho, dim, variance))
-        dense = expected(Gossip(workers, rho, other, plan["schedules"]), number, variance)
-        gossip = simulate(Gossip(workers, rho, schedule, trials), number, dim, variance, noise) / dim
-        persyn = simulate(PerSyn(workers, 1 / rho, trials), number, dim, variance, noise) / dim
+        dense = expected_consensus_error(Gossip(workers, rho, other, plan["schedules"]), number, variance)
+        gossip = simulate_consensus_error(Gossip(workers, rho, schedule, trials), number, dim, variance, noise) / dim
+        persyn = simulate_consensus_error(PerSyn(workers, 1 / rho, trials), number, dim, variance, noise) / dim
         for name, drawn, right in (("gossip", gossip, dense), ("persyn", persyn, closed[:, None])):
             found, error = mean(drawn)
             reference, reference_error = mean(right)
@@ -119,10 +128,10 @@ def levels(plan: dict[str, Any]) -> pd.DataFrame:
         row["persyn_before"] = (plan["workers"] - 1) * np.ceil(1 / rho)
         kinds = {"rounds": (rho, "rounds"), "universal": (rho, "universal"), "doubled": (2 * rho, "rounds")}
         for stream, (kind, (rate, clock)) in enumerate(kinds.items()):
-            draw = generator(plan["seed"], "exchange", 100 + place, stream)
-            dense = expected(Gossip(plan["workers"], rate, draw, plan["schedules"], clock), number, 1.0)
+            draw = make_generator(plan["seed"], "exchange", 100 + place, stream)
+            dense = expected_consensus_error(Gossip(plan["workers"], rate, draw, plan["schedules"], clock), number, 1.0)
             row[kind], row[f"{kind}_error"] = mean(dense[number // 2 :].mean(axis=0))
-        draw = generator(plan["seed"], "exchange", 100 + place, 3)
+        draw = make_generator(plan["seed"], "exchange", 100 + place, 3)
         row["share"], row["share_error"] = mean(shares(plan, rho, number, draw))
         rows.append(row)
     return pd.DataFrame(rows)
@@ -144,8 +153,10 @@ def late(plan: dict[str, Any]) -> pd.DataFrame:
     """Eps by step for variance 1, of gossip whose messages are mixed a step later: the mean over schedules."""
     rows = []
     for place, (rho, number) in enumerate(zip(plan["rho"], plan["steps"], strict=True)):
-        draw = generator(plan["seed"], "exchange", 600 + place)
-        found, error = mean(expected(LateGossip(plan["workers"], rho, draw, plan["schedules"]), number, 1.0))
+        draw = make_generator(plan["seed"], "exchange", 600 + place)
+        found, error = mean(
+            expected_consensus_error(LateGossip(plan["workers"], rho, draw, plan["schedules"]), number, 1.0)
+        )
         facts = {"strategy": "gossip", "rho": rho, "step": np.arange(1, number + 1)}
         rows.append(pd.DataFrame({**facts, "reference": found, "reference_error": error}))
     return pd.concat(rows)
@@ -156,8 +167,10 @@ def scale(plan: dict[str, Any]) -> pd.DataFrame:
     rows, asked = [], plan["scale"]
     for place, workers in enumerate(asked["workers"]):
         trials = asked["rows"] // workers
-        schedule, noise = (generator(plan["seed"], "exchange", 200 + place, stream) for stream in range(2))
-        drawn = simulate(Gossip(workers, asked["rho"], schedule, trials), asked["steps"], asked["dim"], 1.0, noise)
+        schedule, noise = (make_generator(plan["seed"], "exchange", 200 + place, stream) for stream in range(2))
+        drawn = simulate_consensus_error(
+            Gossip(workers, asked["rho"], schedule, trials), asked["steps"], asked["dim"], 1.0, noise
+        )
         late = drawn[asked["steps"] // 2 :].mean(axis=0) / asked["dim"] / (workers - 1)
         found, error = mean(late)
         rows.append({"rho": asked["rho"], "workers": workers, "trials": trials, "mean": found, "error": error})
@@ -166,11 +179,11 @@ def scale(plan: dict[str, Any]) -> pd.DataFrame:
 
 
 def main() -> None:
-    arguments = parser(__doc__, HERE).parse_args()
-    plan = yamls.load(arguments.file)
+    arguments = make_run_parser(__doc__, HERE).parse_args()
+    plan = yaml_io.load_yaml(arguments.file)
     steps, averages = curves(plan)
     frames = {"steps": steps, "averages": averages, "levels": levels(plan), "late": late(plan), "scale": scale(plan)}
-    keep(frames, arguments.results)
+    save_measurements(frames, arguments.results)
 
 
 if __name__ == "__main__":

@@ -10,8 +10,8 @@ from cases import PARTS, PLAIN
 from matplotlib.figure import Figure
 from shortfall import JUDGED, LONGER, NEAR, distances, read
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import GREY, PALETTE, WIDTH, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
 
 HERE = Path(__file__).parent
 TITLES = {"digits": "digits", "fashion": "Fashion-MNIST"}
@@ -103,8 +103,8 @@ def shortfalls(results: Path) -> pd.DataFrame:
 
 def figure(runs: pd.DataFrame) -> Figure:
     """Return Alrao's runs as points: their distance from SGD at its best rate."""
-    with style():
-        drawn = Figure(figsize=(WIDTH, 3.6), layout="constrained")
+    with figure_style():
+        drawn = Figure(figsize=(PAGE_WIDTH, 3.6), layout="constrained")
         axes = drawn.subplots()
         networks, ways = sorted(runs.network.unique()), list(runs.how.unique())
         for number, (way, colour) in enumerate(zip(ways, PALETTE, strict=False)):
@@ -121,13 +121,13 @@ def figure(runs: pd.DataFrame) -> Figure:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     runs = rates(results)
     far = runs[runs.minus < -NEAR]
     print(f"{len(far)} of {len(runs)} runs with Alrao lose over {NEAR:g} points; the lowest: {runs.minus.min():.1f}")
     tables = {"alone": alone(results), "alrao": beside_sgd(runs), "pairs": pairs(results)}
     tables |= {"combinations": together(results), "shortfalls": shortfalls(results)}
-    publish(tables, {"figure": figure(runs)}, out)
+    publish_results(tables, {"figure": figure(runs)}, out)
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ from typing import Any
 from cases import PARTS
 from shortfall import longer
 
-from structlearn.analysis.rows import Rows
+from structlearn.analysis.resumable_csv import ResumableCsv
 
 HERE = Path(__file__).parent
 KEY = ["part", "name", "seed"]
@@ -26,45 +26,45 @@ RESULTS = ["ranks", "failed", "answer_epoch", "valid_accuracy", "test_accuracy",
 CORES = 2
 
 
-def rows(path: Path) -> Rows:
-    return Rows(path, [*KEY, *RESULTS], KEY)
+def rows(path: Path) -> ResumableCsv:
+    return ResumableCsv(path, [*KEY, *RESULTS], KEY)
 
 
 def train(values: dict[str, Any], comm: Any, run_dir: Path) -> dict[str, Any]:
     """Train one run on the ranks that there are, and return its results, or the reason why it is refused."""
-    from structlearn.hpc.config.check import check
-    from structlearn.hpc.config.folder import read_status
-    from structlearn.hpc.config.read import understood
+    from structlearn.hpc.config.checks.all_checks import check_config
+    from structlearn.hpc.config.loading import resolve_config
     from structlearn.hpc.errors import ConfigError
-    from structlearn.hpc.run import run
-    from structlearn.hpc.signals import StopRequest
+    from structlearn.hpc.run import train_run
+    from structlearn.hpc.run_folder import read_status
+    from structlearn.hpc.stop_signals import StopRequest
 
     began = time.perf_counter()
     try:
-        config = understood({**values, "run_dir": str(run_dir), "checkpoint": {"every_epochs": 1000}})
-        check(config, comm.size, comm.size)
+        config = resolve_config({**values, "run_dir": str(run_dir), "checkpoint": {"every_epochs": 1000}})
+        check_config(config, comm.size, comm.size)
     except ConfigError as error:
         return {"refused": str(error).replace("\n", " ")}
-    run(config, comm, StopRequest(), progress="none")
+    train_run(config, comm, StopRequest(), progress="none")
     status = read_status(run_dir) if comm.rank == 0 else {}
     return {key: status.get(key) for key in RESULTS[1:5]} | {"seconds": f"{time.perf_counter() - began:.1f}"}
 
 
 def take_part(cases: Path, results: Path) -> None:
     """Train, on the ranks of a launcher, the runs that a file lists."""
-    from structlearn.hpc.comm.world import connect
+    from structlearn.hpc.comm.connect import connect_ranks
 
-    comm = connect(600)
+    comm = connect_ranks(600)
     with tempfile.TemporaryDirectory() as folder:
         for number, line in enumerate(cases.read_text(encoding="utf-8").splitlines()):
             part, name, seed, values, ranks = json.loads(line)
-            told = comm.gather(folder, "choose a folder")[0]
+            told = comm.all_gather(folder, "choose a folder")[0]
             found = train({**values, "seed": seed}, comm, Path(told) / str(number))
             if comm.rank == 0:
                 rows(results).append({"part": part, "name": name, "seed": seed, "ranks": ranks, **found})
                 print(f"{part}: {name}, seed {seed}: {found}", flush=True)
         comm.barrier("end together")
-    comm.leave()
+    comm.set_exit_deadline()
 
 
 def main() -> None:

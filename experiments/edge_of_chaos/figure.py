@@ -11,8 +11,8 @@ from matplotlib.colors import LogNorm
 from matplotlib.figure import Figure
 from matplotlib.ticker import NullLocator
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import GREY, WIDTH, look, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import GREY, PAGE_WIDTH, figure_style, line_style
 
 STARTS = {"edge": "edge", "ordered": "10 % below", "chaotic": "10 % above", "he": "he"}
 SHOWN = 1e-3
@@ -43,12 +43,12 @@ def growth_table(growth: pd.DataFrame) -> pd.DataFrame:
 def growth_figure(growth: pd.DataFrame) -> Figure:
     """Draw each seed's growth, a row for each activation."""
     names = list(growth.activation.unique())
-    with style():
-        made = Figure(figsize=(WIDTH * 0.7, 2.7), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH * 0.7, 2.7), layout="constrained")
         axes = made.subplots()
         axes.axvline(1, color=GREY, linewidth=0.6)
         for place, start in enumerate(("edge", "he")):
-            mine, line = growth[growth.start == start], look(place)
+            mine, line = growth[growth.start == start], line_style(place)
             heights = mine.activation.map(names.index) + 0.15 - 0.3 * place
             axes.plot(mine.growth.clip(lower=SHOWN), heights, line.marker, c=line.colour, alpha=0.7, label=start)
             for name, far in mine[mine.growth < SHOWN].groupby("activation"):
@@ -63,8 +63,8 @@ def growth_figure(growth: pd.DataFrame) -> Figure:
 
 def edge_figure(plane: pd.DataFrame, edges: pd.DataFrame, correlations: pd.DataFrame) -> Figure:
     """Draw chi with the edge in the upper row, and 1 - c against depth in the lower one."""
-    with style():
-        made = Figure(figsize=(WIDTH, 4.6), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 4.6), layout="constrained")
         upper, lower = made.subfigures(2)
         panels = upper.subplots(1, plane.activation.nunique(), sharey=True, squeeze=False)[0]
         for axes, (name, mine) in zip(panels, plane.groupby("activation", sort=False), strict=True):
@@ -82,9 +82,9 @@ def edge_figure(plane: pd.DataFrame, edges: pd.DataFrame, correlations: pd.DataF
         panels = lower.subplots(1, correlations.activation.nunique(), sharey=True, squeeze=False)[0]
         for axes, (name, mine) in zip(panels, correlations.groupby("activation", sort=False), strict=True):
             law = "9π² / 2l²" if name == "relu" else f"{mine.closed.iloc[0]:.2f} / l"
-            axes.plot(mine.layer, mine.infinite, c=look(0).colour, label="infinite width")
-            axes.plot(mine.layer, mine.closed, c="k", ls=look(1).dash, linewidth=0.8, label=law)
-            axes.plot(mine.layer, mine.drawn, "o", c=look(1).colour, ms=2.2, label="drawn networks")
+            axes.plot(mine.layer, mine.infinite, c=line_style(0).colour, label="infinite width")
+            axes.plot(mine.layer, mine.closed, c="k", ls=line_style(1).dash, linewidth=0.8, label=law)
+            axes.plot(mine.layer, mine.drawn, "o", c=line_style(1).colour, ms=2.2, label="drawn networks")
             axes.set(title=f"{name} on the edge", xscale="log", yscale="log", xlabel="layer l", ylim=(5e-6, 2))
             axes.legend(loc="lower left")
         panels[0].set_ylabel("1 − correlation of two inputs")
@@ -114,11 +114,11 @@ def accuracy_table(runs: pd.DataFrame, *, rates: bool) -> pd.DataFrame:
 def depth_figure(runs: pd.DataFrame) -> Figure:
     """Draw the test accuracy against depth, with bars from the lowest seed to the highest."""
     groups = chosen(runs).groupby("activation")
-    with style():
-        made = Figure(figsize=(WIDTH / 2 * len(groups), 2.6), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH / 2 * len(groups), 2.6), layout="constrained")
         for axes, (name, both) in zip(made.subplots(1, len(groups), squeeze=False)[0], groups, strict=True):
             for place, (start, label) in enumerate(STARTS.items()):
-                test, line = (100 * both.test[both.start == start]).groupby(both.layers), look(place)
+                test, line = (100 * both.test[both.start == start]).groupby(both.layers), line_style(place)
                 mean, at = test.mean(), test.mean().index * 1.02 ** (place - 1.5)
                 axes.plot(at, mean, c=line.colour, ls=line.dash, marker=line.marker, label=label)
                 axes.vlines(at, test.min(), test.max(), color=line.colour, linewidth=0.8)
@@ -131,11 +131,11 @@ def depth_figure(runs: pd.DataFrame) -> Figure:
 
 def residual_figure(residual: pd.DataFrame) -> Figure:
     """Draw the first layer's gradient against the number of blocks, without and with BatchNorm."""
-    with style():
-        made = Figure(figsize=(WIDTH, 2.5), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 2.5), layout="constrained")
         for axes, (normalised, both) in zip(made.subplots(1, 2), residual.groupby("normalised"), strict=True):
             for place, (scale, mine) in enumerate(both.groupby("scale", sort=False)):
-                mean, line = mine.groupby("blocks").gradient.agg(geometric), look(place)
+                mean, line = mine.groupby("blocks").gradient.agg(geometric), line_style(place)
                 axes.plot(mean.index, mean, c=line.colour, ls=line.dash, marker=line.marker, label=scale)
             title = "y + a W relu(BatchNorm(y))" if normalised else "y + a W relu(y)"
             axes.set(title=title, xscale="log", yscale="log", xlabel="blocks", ylabel="norm of the first gradient")
@@ -153,7 +153,7 @@ def residual_table(residual: pd.DataFrame) -> pd.DataFrame:
 
 
 def main() -> None:
-    results, out = folders(__doc__, Path(__file__).parent)
+    results, out = parse_figure_folders(__doc__, Path(__file__).parent)
     growth, plane, edges, correlations, residual, depths, defaults = (
         pd.read_csv(results / f"{name}.csv")
         for name in ("growth", "plane", "edges", "correlations", "residual", "depths", "defaults")
@@ -170,7 +170,7 @@ def main() -> None:
         "depths": depth_figure(depths),
         "residual": residual_figure(residual),
     }
-    publish(tables, figures, out)
+    publish_results(tables, figures, out)
 
 
 if __name__ == "__main__":

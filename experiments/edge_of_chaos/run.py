@@ -21,16 +21,16 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from structlearn import models
-from structlearn.analysis.experiment import keep, parser
-from structlearn.analysis.rows import Rows
+from structlearn.analysis.experiment import make_run_parser, save_measurements
+from structlearn.analysis.resumable_csv import ResumableCsv
 from structlearn.hpc import data
-from structlearn.hpc.config import yamls
-from structlearn.hpc.config.read import understood
-from structlearn.hpc.data import Feed
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.loading import resolve_config
+from structlearn.hpc.data import InMemoryLoader
 from structlearn.initialisation import STARTS, MeanField, NoEdgeError, edge_of_chaos, initialise, report
-from structlearn.initialisation.correlation import gap_constant, gaps
-from structlearn.initialisation.residual import scale_residuals
-from structlearn.models.activations import activation_layer, gain
+from structlearn.initialisation.depth_correlation import correlation_gaps, gap_constant
+from structlearn.initialisation.residual_scaling import scale_residuals
+from structlearn.models.activations import activation_gain, activation_layer
 from structlearn.models.base import Residual
 from structlearn.seeding import seed_for
 
@@ -46,13 +46,13 @@ class Images:
     """The data set, split alike for all seeds."""
 
     def __init__(self, section: Plan) -> None:
-        self.config = understood({"data": section}).data
-        self.dataset = data.load(self.config, 0)
-        self.some: Tensor = next(self.feed(0).chosen([np.arange(128)]))[0].cpu()
+        self.config = resolve_config({"data": section}).data
+        self.dataset = data.load_dataset(self.config, 0)
+        self.some: Tensor = next(self.feed(0).indexed_batches([np.arange(128)]))[0].cpu()
 
-    def feed(self, seed: int) -> Feed:
+    def feed(self, seed: int) -> InMemoryLoader:
         """Return the batches in the order of a seed."""
-        return Feed(self.dataset, self.config, DEVICE, seed=seed, rank=0, world_size=1)
+        return InMemoryLoader(self.dataset, self.config, DEVICE, seed=seed, rank=0, world_size=1)
 
     def perceptron(self, activation: str, layers: int, width: int, start: str, seed: int) -> nn.Module:
         """Return an MLP of the given depth, as a run builds it."""
@@ -73,7 +73,7 @@ class Images:
 def growth(plan: Plan, images: Images) -> Found:
     """Return the growth of the squared gradient over the layers: measured and predicted for infinite width at q = 1."""
     for name, start in product(plan["activations"], plan["starts"]):
-        chi = 1.0 if start == "edge" else MeanField(activation_layer(name)).chi(1.0, gain(name))
+        chi = 1.0 if start == "edge" else MeanField(activation_layer(name)).chi(1.0, activation_gain(name))
         for seed in range(plan["seeds"]):
             found = report(images.perceptron(name, plan["layers"] + 1, plan["width"], start, seed), images.some)
             yield {
@@ -112,7 +112,7 @@ def correlations(plan: Plan, _: Images) -> Found:
     for name in plan["activations"]:
         activation = activation_layer(name)
         edge = edge_of_chaos(activation)
-        exact, constant = gaps(activation, edge, plan["layers"]), gap_constant(activation, edge)
+        exact, constant = correlation_gaps(activation, edge, plan["layers"]), gap_constant(activation, edge)
         drawn = []
         for seed in range(plan["seeds"]):
             torch.manual_seed(seed_for(seed, "init"))
@@ -161,7 +161,7 @@ def train(plan: Plan, side: Side, images: Images) -> dict[str, float]:
     network = images.perceptron(side.activation, side.layers, plan["width"], side.start, side.seed).to(DEVICE)
     optimizer = torch.optim.SGD(network.parameters(), lr=side.rate, momentum=0.9, fused=True)
     feed, steps = images.feed(side.seed), plan["steps"]
-    for step, (x, y) in zip(range(steps), feed.batches(0), strict=False):
+    for step, (x, y) in zip(range(steps), feed.training_batches(0), strict=False):
         optimizer.param_groups[0]["lr"] = side.rate * (1 - step / steps if plan["falling"] else 1)
         loss = cross_entropy(network(x), y)
         if not loss.isfinite():
@@ -170,13 +170,15 @@ def train(plan: Plan, side: Side, images: Images) -> dict[str, float]:
         optimizer.step()
         optimizer.zero_grad()
     with torch.no_grad():
-        right = {part: [network(x).argmax(1) == y for x, y in feed.evaluation(part)] for part in ("valid", "test")}
+        right = {
+            part: [network(x).argmax(1) == y for x, y in feed.evaluation_batches(part)] for part in ("valid", "test")
+        }
     return {part: round(float(torch.cat(each).float().mean()), 4) for part, each in right.items()}
 
 
 def trained(plan: Plan, images: Images, file: Path) -> None:
     """Train each start at all rates with seed 0, and with the other seeds at the rate that validates best."""
-    rows = Rows(file, [*Side._fields, "valid", "test"], key=Side._fields)
+    rows = ResumableCsv(file, [*Side._fields, "valid", "test"], key=Side._fields)
 
     @cache
     def accuracy(side: Side) -> float:
@@ -190,7 +192,7 @@ def trained(plan: Plan, images: Images, file: Path) -> None:
         if "rates_times_layers" in plan:
             rates = [float(f"{each / layers:.3g}") for each in plan["rates_times_layers"]]
         else:
-            rates = [understood({"model": {"activation": name}}).optimizer.lr]
+            rates = [resolve_config({"model": {"activation": name}}).optimizer.lr]
         best = max((Side(name, layers, start, rate, 0) for rate in rates), key=accuracy)
         accuracy(best._replace(seed=seed))
 
@@ -200,16 +202,16 @@ TRAINED = ("depths", "defaults")
 
 
 def main() -> None:
-    options = parser(__doc__, HERE)
+    options = make_run_parser(__doc__, HERE)
     options.add_argument("--only", nargs="+", choices=[*MEASURED, *TRAINED], default=[*MEASURED, *TRAINED])
     given = options.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # gradients that vanish make numbers that take ten times as long
-    plan = yamls.load(given.file)
+    plan = yaml_io.load_yaml(given.file)
     images = Images(plan["data"])
     for part in given.only:
         if part in MEASURED:
-            keep({part: pd.DataFrame(MEASURED[part](plan[part], images))}, given.results)
+            save_measurements({part: pd.DataFrame(MEASURED[part](plan[part], images))}, given.results)
         else:
             trained(plan[part], images, given.results / f"{part}.csv")
 

@@ -9,11 +9,13 @@ import pandas as pd
 from matplotlib.figure import Figure
 from matplotlib.ticker import NullLocator
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import GREY, WIDTH, Look, look, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import GREY, PAGE_WIDTH, LineStyle, figure_style, line_style
 
 ESTIMATORS = ("analytical", "invariant", "autoencoder")
-LOOKS = {"sample": Look(GREY), "oracle": Look("black", ":")} | {name: look(at) for at, name in enumerate(ESTIMATORS)}
+LOOKS = {"sample": LineStyle(GREY), "oracle": LineStyle("black", ":")} | {
+    name: line_style(at) for at, name in enumerate(ESTIMATORS)
+}
 ERRORS = {"matrix": "of the covariance", "population": "against the population's eigenvalues"}
 LEAST = 1e-4
 """Least error that is drawn."""
@@ -70,8 +72,8 @@ def extremes_table(extremes: pd.DataFrame) -> pd.DataFrame:
 
 def errors_figure(errors: pd.DataFrame, error: str) -> Figure:
     """Draw one kind of error against n / p, a panel for each population."""
-    with style():
-        made = Figure(figsize=(WIDTH, 5.0), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 5.0), layout="constrained")
         panels = list(made.subplots(3, 4).flat)
         for axes, (case, mine) in zip(panels, errors.groupby("case", sort=False), strict=False):
             for name, line in LOOKS.items():
@@ -94,11 +96,11 @@ def errors_figure(errors: pd.DataFrame, error: str) -> Figure:
 def extremes_figure(extremes: pd.DataFrame) -> Figure:
     """Draw the share of draws whose extreme eigenvalues are further out than the population's."""
     titles = {"above": "the largest is above the population's", "below": "the smallest is below the population's"}
-    with style():
-        made = Figure(figsize=(WIDTH, 2.0), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 2.0), layout="constrained")
         for axes, (key, title) in zip(made.subplots(1, 2, sharey=True), titles.items(), strict=True):
             for place, (case, mine) in enumerate(extremes.groupby("case", sort=False)):
-                line = look(place)
+                line = line_style(place)
                 axes.plot(mine.p, 100 * mine[key], c=line.colour, ls=line.dash, marker=line.marker, label=case)
             axes.set(xscale="log", xlabel=f"p, with n = {extremes.ratio.iloc[0]} p", ylim=(0, 104))
             axes.set_title(title, loc="left")
@@ -108,7 +110,7 @@ def extremes_figure(extremes: pd.DataFrame) -> Figure:
 
 
 def main() -> None:
-    results, out = folders(__doc__, Path(__file__).parent)
+    results, out = parse_figure_folders(__doc__, Path(__file__).parent)
     simulated, network, extremes = (
         pd.read_csv(results / f"{name}.csv") for name in ("simulated", "network", "extremes")
     )
@@ -118,7 +120,7 @@ def main() -> None:
         "table-claim": claim_table(errors),
         "table-unseen": unseen_table(network), "table-extremes": extremes_table(extremes),
     }  # fmt: skip
-    publish(
+    publish_results(
         tables, {error: errors_figure(errors, error) for error in ERRORS} | {"extremes": extremes_figure(extremes)}, out
     )
 

@@ -15,16 +15,16 @@ import pandas as pd
 import torch
 
 import structlearn
-from structlearn.analysis.experiment import keep, parser
-from structlearn.hpc.config import yamls
-from structlearn.hpc.spectra import Spectra
-from structlearn.seeding import generator
+from structlearn.analysis.experiment import make_run_parser, save_measurements
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.trained.covariance_spectra import RunSpectra
+from structlearn.seeding import make_generator
 from structlearn.spectrum import ESTIMATORS
-from structlearn.spectrum.estimates import cleaned
-from structlearn.spectrum.populations import population, sampled
-from structlearn.spectrum.sample import decompose
-from structlearn.spectrum.scoring import Truth
-from structlearn.spectrum.values import FEWEST, Values
+from structlearn.spectrum.eigenvalue_checks import MIN_DEGREES_OF_FREEDOM, Values
+from structlearn.spectrum.estimates import clean_eigenvalues
+from structlearn.spectrum.estimation_errors import PopulationCovariance
+from structlearn.spectrum.sample_covariance import decompose_covariance
+from structlearn.spectrum.simulated_spectra import draw_population_spectrum, draw_sample_spectrum
 
 HERE = Path(__file__).parent
 Plan = dict[str, Any]
@@ -46,7 +46,7 @@ def factors(p: int, chance: Chance) -> Values:
 
 
 POPULATIONS: dict[str, Callable[[int, Chance], Values]] = {
-    "as in training": lambda p, chance: np.diag(population(p, chance)),
+    "as in training": lambda p, chance: np.diag(draw_population_spectrum(p, chance)),
     "identity": lambda p, _: np.eye(p),
     "1, 3, 10": lambda p, _: np.diag(levels(p)),
     "power law": lambda p, _: np.diag(1 / np.arange(1, p + 1)),
@@ -65,10 +65,10 @@ def samples(name: str, covariance: Values, count: int, chance: Chance) -> Values
     return rows / rows.std(0, ddof=1) if name == "market" else rows
 
 
-def scored(rows: Values, truth: Truth, seed: int) -> Found:
+def scored(rows: Values, truth: PopulationCovariance, seed: int) -> Found:
     """Yield the errors of each estimator and of the oracle on one set of samples."""
-    sample = decompose(rows, vectors=True)
-    found = {name: cleaned(sample, name, seed) for name in ESTIMATORS} | {"oracle": truth.oracle(sample)}
+    sample = decompose_covariance(rows, vectors=True)
+    found = {name: clean_eigenvalues(sample, name, seed) for name in ESTIMATORS} | {"oracle": truth.oracle(sample)}
     for name, values in found.items():
         more = {
             "unseen": values[sample.eigenvalues == 0].sum() / truth.eigenvalues.sum(),  # outside the samples' span
@@ -88,7 +88,7 @@ def averaged(rows: list[dict[str, Any]], **keys: Any) -> Found:
 
 
 def degrees(ratio: float, p: int) -> int:
-    return max(FEWEST, round(ratio * p))
+    return max(MIN_DEGREES_OF_FREEDOM, round(ratio * p))
 
 
 def simulated(plan: Plan, _: Path) -> Found:
@@ -97,8 +97,8 @@ def simulated(plan: Plan, _: Path) -> Found:
     for ratio, (place, (name, made)) in product(plan["ratios"], enumerate(POPULATIONS.items())):
         n, rows = degrees(ratio, p), []
         for draw in range(plan["draws"]):
-            chance = generator(draw, "test", place, n)
-            truth = Truth(made(p, chance))
+            chance = make_generator(draw, "test", place, n)
+            truth = PopulationCovariance(made(p, chance))
             rows += scored(samples(name, truth.covariance, n + 1, chance), truth, draw % plan["seeds"])
         yield from averaged(rows, case=name, ratio=ratio, p=p, n=n)
 
@@ -106,8 +106,10 @@ def simulated(plan: Plan, _: Path) -> Found:
 def extremes(plan: Plan, _: Path) -> Found:
     """The sample's largest and smallest eigenvalue over the population's, and how often they are further out."""
     for name, p in product(("identity", "1, 3, 10", "power law"), plan["features"]):
-        truth, chance = np.diag(POPULATIONS[name](p, generator(0, "test"))), generator(0, "test", p)
-        drawn = np.array([sampled(truth, plan["ratio"] * p, chance) for _draw in range(plan["draws"])]) / truth
+        truth, chance = np.diag(POPULATIONS[name](p, make_generator(0, "test"))), make_generator(0, "test", p)
+        drawn = (
+            np.array([draw_sample_spectrum(truth, plan["ratio"] * p, chance) for _draw in range(plan["draws"])]) / truth
+        )
         largest, smallest = drawn[:, 0], drawn[:, -1]
         yield {
             "case": name, "p": p, "ratio": plan["ratio"], "above": (largest > 1).mean(), "below": (smallest < 1).mean(),
@@ -118,17 +120,17 @@ def extremes(plan: Plan, _: Path) -> Found:
 def network(plan: Plan, runs: Path) -> Found:
     """The population is that of all training and validation images; samples are drawn from it without replacement."""
     structlearn.train(plan["run"] | {"run_dir": str(runs)}, progress="none")
-    parts = [Spectra(runs, part, Spectra(runs, part).available) for part in ("train", "valid")]
+    parts = [RunSpectra(runs, part, RunSpectra(runs, part).available) for part in ("train", "valid")]
     for kind in ("activations", "gradients"):
         blocks = [block for part in parts for block in part.rows(plan[kind], gradients=kind == "gradients")]
         everything = torch.cat(blocks).numpy()
-        truth, p = Truth(np.cov(everything.T)), everything.shape[1]
+        truth, p = PopulationCovariance(np.cov(everything.T)), everything.shape[1]
         print(kind, everything.shape, flush=True)
         for ratio in plan["ratios"]:
             n, rows = degrees(ratio, p), []
             for draw in range(plan["draws"]):
                 rows += scored(
-                    everything[generator(draw, "test", n).choice(len(everything), n + 1, replace=False)], truth, 0
+                    everything[make_generator(draw, "test", n).choice(len(everything), n + 1, replace=False)], truth, 0
                 )
             yield from averaged(rows, case=kind, ratio=ratio, p=p, n=n)
 
@@ -137,14 +139,14 @@ PARTS = {each.__name__: each for each in (simulated, extremes, network)}
 
 
 def main() -> None:
-    options = parser(__doc__, HERE)
+    options = make_run_parser(__doc__, HERE)
     options.add_argument("--only", nargs="+", choices=PARTS, default=PARTS)
     options.add_argument("--runs", type=Path, default=Path("runs/eigenvalues"), help="the folder of the trained run")
     given = options.parse_args()
     torch.set_num_threads(1)
-    plan = yamls.load(given.file)
+    plan = yaml_io.load_yaml(given.file)
     for part in given.only:
-        keep({part: pd.DataFrame(PARTS[part](plan[part], given.runs))}, given.results)
+        save_measurements({part: pd.DataFrame(PARTS[part](plan[part], given.runs))}, given.results)
 
 
 if __name__ == "__main__":

@@ -12,8 +12,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from structlearn import analysis
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import GREY, PALETTE, WIDTH, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
 
 HERE = Path(__file__).parent
 COLOURS = {"none": GREY, "sync": "#000000", "gossip": PALETTE[0], "persyn": PALETTE[2]}
@@ -146,8 +146,8 @@ def figure(records: analysis.Records, frame: pd.DataFrame, rate: float) -> Figur
     tested = records.epochs.drop(columns="lr").merge(own, on="run")
     tested["samples"] = tested.epoch * tested.epoch_samples
     tested["accuracy"] = 100 * tested.test_accuracy
-    with style():
-        made = Figure(figsize=(WIDTH, 5.2), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 5.2), layout="constrained")
         grid = made.subplots(2, 3, width_ratios=[1, 1, 0.9])
         for column, rho in enumerate((0.02, 0.1)):
             for axes, source, value in (
@@ -204,14 +204,14 @@ def bytes_panel(axes: Axes, facts: pd.DataFrame) -> None:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     records = analysis.load(results, strict=True)
     frame = sides(records)
     for sweep, mine in frame.groupby("sweep", sort=False):
         suffix = "" if sweep == "small" else f"-{sweep}"
         both = pd.concat([mine, equal_steps(records, mine)])
         drawn = figure(records, mine, mine.rate.iloc[0])
-        publish({f"table{suffix}": table(both)}, {f"figure{suffix}": drawn}, out)
+        publish_results({f"table{suffix}": table(both)}, {f"figure{suffix}": drawn}, out)
 
 
 if __name__ == "__main__":

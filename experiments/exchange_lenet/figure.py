@@ -10,8 +10,8 @@ import pandas as pd
 from matplotlib.figure import Figure
 
 from structlearn import analysis
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import figure_style
 
 HERE = Path(__file__).parent
 FIRST = 50
@@ -40,7 +40,7 @@ def table(records: analysis.Records) -> pd.DataFrame:
 
 def figure(records: analysis.Records) -> Figure:
     """Training loss by step (mean of 50 steps) and test accuracy by epoch."""
-    with style():
+    with figure_style():
         made = Figure(figsize=(7.0, 2.8), layout="constrained")
         left, right = made.subplots(1, 2)
         for (run, facts), marker in zip(records.runs.set_index("run").iterrows(), "osD", strict=True):
@@ -57,9 +57,9 @@ def figure(records: analysis.Records) -> Figure:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     records = analysis.load(results, strict=True)
-    publish({"table": table(records)}, {"figure": figure(records)}, out)
+    publish_results({"table": table(records)}, {"figure": figure(records)}, out)
 
 
 if __name__ == "__main__":

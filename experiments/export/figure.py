@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pandas as pd
 
-from structlearn.analysis.experiment import folders, publish
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
 
 HERE = Path(__file__).parent
 FORMATS = {"pt2": "pt2", "onnx": "ONNX", "safetensors": "safetensors"}
@@ -43,8 +43,8 @@ def table(runs: pd.DataFrame) -> pd.DataFrame:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
-    publish({"table": table(pd.read_csv(results / "runs.csv"))}, {}, out)
+    results, out = parse_figure_folders(__doc__, HERE)
+    publish_results({"table": table(pd.read_csv(results / "runs.csv"))}, {}, out)
 
 
 if __name__ == "__main__":

@@ -15,14 +15,15 @@ from typing import Any
 import numpy as np
 import torch
 
-from structlearn.analysis.rows import Rows
-from structlearn.hpc import data, export
-from structlearn.hpc.comm.alone import Alone
-from structlearn.hpc.config import yamls
-from structlearn.hpc.config.folder import CHECKPOINTS, frozen
-from structlearn.hpc.config.read import run_id
-from structlearn.hpc.data import Feed
-from structlearn.hpc.files.checkpoint import Checkpoints
+from structlearn.analysis.resumable_csv import ResumableCsv
+from structlearn.hpc import data
+from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.loading import compute_run_id
+from structlearn.hpc.data import InMemoryLoader
+from structlearn.hpc.files.checkpoints.manager import CheckpointManager
+from structlearn.hpc.run_folder import CHECKPOINTS_DIR, load_frozen_config
+from structlearn.hpc.trained import export_model
 
 HERE = Path(__file__).parent
 KINDS = ("pt2", "onnx", "safetensors")
@@ -45,23 +46,23 @@ def trained(case: dict[str, Any], folder: Path) -> None:
     """Train a run to its end."""
     folder.mkdir(parents=True, exist_ok=True)
     config = folder / "config.yaml"
-    config.write_text(yamls.dump(case), encoding="utf-8")
+    config.write_text(yaml_io.dump_yaml(case), encoding="utf-8")
     command = [sys.executable, "-m", "structlearn.jobs", "train", str(config), "--run_dir", str(folder / "run")]
     subprocess.run(command, check=True)
 
 
 def answers(run: Path) -> tuple[torch.Tensor, torch.Tensor, float]:
     """Return images, the trained model's outputs for them, and its test accuracy in percent."""
-    config = frozen(run)
+    config = load_frozen_config(run)
     assert config is not None
-    found = Checkpoints(run / CHECKPOINTS, Alone(), run_id(config), 1, print).read_shared()
+    found = CheckpointManager(run / CHECKPOINTS_DIR, SingleProcess(), compute_run_id(config), 1, print).read_shared()
     assert found is not None
-    model = export.built(config, found[0]).eval()
-    dataset = data.load(config.data, config.seed)
-    feed = Feed(dataset, config.data, torch.device("cpu"), seed=0, rank=0, world_size=1)
+    model = export_model.built(config, found[0]).eval()
+    dataset = data.load_dataset(config.data, config.seed)
+    feed = InMemoryLoader(dataset, config.data, torch.device("cpu"), seed=0, rank=0, world_size=1)
     first, right, count = None, 0, 0
     with torch.no_grad():
-        for x, y in feed.evaluation("test"):
+        for x, y in feed.evaluation_batches("test"):
             first = x[:IMAGES] if first is None else first
             right += int((model(x).argmax(1) == y).sum())
             count += len(y)
@@ -92,8 +93,8 @@ def main() -> None:
     for kind in KINDS:
         parser.add_argument(f"--{kind}", default=sys.executable, metavar="PYTHON")
     arguments = parser.parse_args()
-    plan = yamls.load(HERE / "small.yaml")
-    rows = Rows(arguments.results / "runs.csv", COLUMNS, key=("case", "part", "format"))
+    plan = yaml_io.load_yaml(HERE / "small.yaml")
+    rows = ResumableCsv(arguments.results / "runs.csv", COLUMNS, key=("case", "part", "format"))
     for number, (case, sections) in enumerate(plan["cases"].items()):
         pruned = plan["base"] | sections
         for part, config in (("whole", pruned | WHOLE), ("pruned", pruned)):
@@ -106,8 +107,8 @@ def main() -> None:
                 if rows.has(case, part, kind):
                     continue
                 out = folder / f"network.{kind}"
-                wrote = export.export(folder / "run", kind, out)
-                loaded = export.load(folder / "run")
+                wrote = export_model.export_run(folder / "run", kind, out)
+                loaded = export_model.load_exportable(folder / "run")
                 expected = y.numpy()
                 if kind == "safetensors" and config["model"]["name"] != "mlp":
                     tensors = loaded.model.state_dict()
@@ -116,7 +117,7 @@ def main() -> None:
                 row = {
                     "case": case, "part": part, "parameters": wrote.parameters, "format": kind, "bytes": wrote.bytes,
                     "largest_difference": f"{difference:.2g}", "test_accuracy": f"{accuracy:.2f}",
-                    "widths": " ".join(map(str, loaded.about["widths"].values())), "installed": installed,
+                    "widths": " ".join(map(str, loaded.metadata["widths"].values())), "installed": installed,
                 }  # fmt: skip
                 rows.append(row)
                 print(row, flush=True)

@@ -10,9 +10,9 @@ import numpy as np
 import pandas as pd
 from matplotlib.figure import Figure
 
-from structlearn.analysis.experiment import publish
-from structlearn.analysis.style import GREY, PALETTE, WIDTH, style
-from structlearn.hpc.config import yamls
+from structlearn.analysis.experiment import publish_results
+from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
+from structlearn.hpc.config import yaml_io
 
 HERE = Path(__file__).parent
 RESULTS = HERE / "results"
@@ -85,8 +85,8 @@ def runs(rows: pd.DataFrame) -> pd.DataFrame:
 def figure(rows: pd.DataFrame, deadline_s: float) -> Figure:
     """The share of trials in which a fault was noted, and the command had ended, after at most so long."""
     made = faults(rows)
-    with style():
-        drawn = Figure(figsize=(WIDTH, 2.4), layout="constrained")
+    with figure_style():
+        drawn = Figure(figsize=(PAGE_WIDTH, 2.4), layout="constrained")
         axes = drawn.subplots(1, 2, sharey=True)
         for place, kind in enumerate(KINDS):
             for part, column in zip(axes, ("detected", "seconds"), strict=True):
@@ -104,8 +104,8 @@ def figure(rows: pd.DataFrame, deadline_s: float) -> Figure:
 def main() -> None:
     rows = read()
     tables = {"kinds": by_kind(rows), "cells": by_cell(rows), "runs": runs(rows)}
-    config = yamls.load(HERE / "small.yaml")
-    publish(tables, {"figure": figure(rows, config["compute"]["deadline_s"])}, RESULTS)
+    config = yaml_io.load_yaml(HERE / "small.yaml")
+    publish_results(tables, {"figure": figure(rows, config["compute"]["deadline_s"])}, RESULTS)
 
 
 if __name__ == "__main__":

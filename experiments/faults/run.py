@@ -29,12 +29,12 @@ import h5py
 import numpy as np
 from sklearn.datasets import load_digits
 
-from structlearn.analysis.rows import Rows
-from structlearn.hpc.comm.alone import Alone
-from structlearn.hpc.config.folder import frozen, read_status
-from structlearn.hpc.config.read import run_id
-from structlearn.hpc.exchange import mass
-from structlearn.hpc.files.checkpoint import Checkpoints
+from structlearn.analysis.resumable_csv import ResumableCsv
+from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.loading import compute_run_id
+from structlearn.hpc.exchange import push_sum
+from structlearn.hpc.files.checkpoints.manager import CheckpointManager
+from structlearn.hpc.run_folder import load_frozen_config, read_status
 
 HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE.parent))
@@ -83,22 +83,25 @@ def good_checkpoints(run_dir: Path) -> tuple[list[int], str]:
     Each is read by the reader that a resumed run uses, as if it were the only one: every checksum is compared. No mass
     and no message may be missing.
     """
-    config = frozen(run_dir)
+    config = load_frozen_config(run_dir)
     steps, wrong = [], ""
     for manifest in sorted(run_dir.glob("checkpoints/step-*/manifest.json")):
         with tempfile.TemporaryDirectory() as copy:
             shutil.copytree(manifest.parent, Path(copy, manifest.parent.name))
             assert config is not None
             try:
-                loaded = Checkpoints(Path(copy), Alone(), run_id(config), 2, print).load()
+                loaded = CheckpointManager(Path(copy), SingleProcess(), compute_run_id(config), 2, print).load()
                 assert loaded is not None
-                states = [loaded.read(rank) for rank in range(loaded.world_size)]
+                states = [loaded.read_rank_state(rank) for rank in range(loaded.world_size)]
             except Exception as error:  # noqa: BLE001 - whatever is wrong with a checkpoint is what is asked here
                 wrong = f"{manifest.parent.name}: {error}"
                 continue
         parts = [own["exchange"] for own in states]
         sent, received = (sum(part["counters"][key] for part in parts) for key in ("sent", "received"))
-        if sum(units for part in parts for units in part["masses"]) != mass.UNITS * len(states) or sent != received:
+        if (
+            sum(units for part in parts for units in part["masses"]) != push_sum.INITIAL_WEIGHT * len(states)
+            or sent != received
+        ):
             wrong = (
                 f"{manifest.parent.name}: masses {[part['masses'] for part in parts]}, {sent} sent, {received} received"
             )
@@ -108,7 +111,7 @@ def good_checkpoints(run_dir: Path) -> tuple[list[int], str]:
 
 def whole(run_dir: Path) -> bool:
     """Return whether a run that claims to be done is complete: every epoch recorded once, and trained."""
-    status, config = read_status(run_dir), frozen(run_dir)
+    status, config = read_status(run_dir), load_frozen_config(run_dir)
     assert config is not None
     with h5py.File(run_dir / "record.h5", "r") as file:
         epochs, accuracy = file["epochs/epoch"][()].tolist(), file["epochs/test_accuracy"][()].tolist()
@@ -193,7 +196,7 @@ def main() -> None:
     parser.add_argument("--work", type=Path, default=ROOT / "runs" / "faults")
     arguments = parser.parse_args()
     until = time.monotonic() + 60 * arguments.minutes
-    rows = Rows(RESULTS, COLUMNS, key=["run", "trial"])
+    rows = ResumableCsv(RESULTS, COLUMNS, key=["run", "trial"])
     before = list(rows)
     draw = random.Random(len(before))
     wanted = deck(draw, arguments.trials, Counter((row["kind"], row["phase"]) for row in before))

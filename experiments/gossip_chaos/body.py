@@ -27,15 +27,15 @@ from torch import nn
 
 from structlearn.hpc import exchange
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.comm.mpi import Mpi
-from structlearn.hpc.config import yamls
-from structlearn.hpc.config.root import Config
-from structlearn.hpc.config.training import Compute, Gossip
-from structlearn.hpc.exchange import mass
-from structlearn.hpc.exchange.messages.contents import weights_and_buffers
-from structlearn.hpc.exchange.messages.slices import slices_of
-from structlearn.hpc.exchange.study.replay import Kind
-from structlearn.seeding import generator
+from structlearn.hpc.comm.mpi_communicator import MpiCommunicator
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.optimizer import Compute, Gossip
+from structlearn.hpc.exchange import push_sum
+from structlearn.hpc.exchange.messages.exchanged_tensors import weights_and_buffers
+from structlearn.hpc.exchange.messages.slices import slice_views
+from structlearn.hpc.exchange.study.replay import EventKind
+from structlearn.seeding import make_generator
 
 EXACT = 1e-6
 """Largest move of the weighted mean, relative to its largest value, where weights travel as they are."""
@@ -55,7 +55,7 @@ def between(draw: np.random.Generator, limits: list[float]) -> float:
 
 def drawn(plan: dict[str, Any], seed: int) -> dict[str, Any]:
     """The world of a seed."""
-    draw = generator(seed, "test", 0)
+    draw = make_generator(seed, "test", 0)
 
     def one(key: str) -> Any:
         return plan[key][draw.integers(len(plan[key]))]
@@ -83,7 +83,7 @@ def drawn(plan: dict[str, Any], seed: int) -> dict[str, Any]:
 def matrix(world: dict[str, Any], folder: str) -> str:
     """A file with chances that connect all ranks: a ring, and what else is drawn."""
     size = world["ranks"]
-    draw = generator(world["seed"], "test", 1)
+    draw = make_generator(world["seed"], "test", 1)
     chances = draw.random((size, size)) * (draw.random((size, size)) < 0.4)
     order = draw.permutation(size)
     chances[order, np.roll(order, 1)] += 0.1
@@ -93,13 +93,13 @@ def matrix(world: dict[str, Any], folder: str) -> str:
     return str(path)
 
 
-def by_pair(logs: list[list[tuple[int, int, int, int, int]]], asked: Kind) -> dict[tuple[int, int], list[int]]:
+def by_pair(logs: list[list[tuple[int, int, int, int, int]]], asked: EventKind) -> dict[tuple[int, int], list[int]]:
     """The masses of all messages from one rank to another, in the order of one kind of events."""
     found: dict[tuple[int, int], list[int]] = defaultdict(list)
     for log in logs:
         for kind, rank, peer, _, moved in log:
             if kind == asked:
-                found[(rank, peer) if kind == Kind.SEND else (peer, rank)].append(moved)
+                found[(rank, peer) if kind == EventKind.SEND else (peer, rank)].append(moved)
     return dict(found)
 
 
@@ -121,7 +121,7 @@ class Life:
 
     def __init__(self, world: dict[str, Any], comm: Communicator, folder: str, deadline_s: float) -> None:
         self.world, self.comm = world, comm
-        self.draw = generator(world["seed"], "test", 2, comm.rank)
+        self.draw = make_generator(world["seed"], "test", 2, comm.rank)
         chance = torch.Generator().manual_seed(world["seed"] * 100 + comm.rank)
         self.model = Net(world["numbers"], chance)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.0, momentum=MOMENTUM)
@@ -133,7 +133,7 @@ class Life:
             section["matrix"] = matrix(world, folder)
         gossip, compute = Gossip(**section), Compute(deadline_s=deadline_s)
         self.config = Config(seed=world["seed"], exchange=gossip, compute=compute)
-        self.shared = generator(world["seed"], "test", 3)  # of what all ranks decide alike
+        self.shared = make_generator(world["seed"], "test", 3)  # of what all ranks decide alike
         self.taken = self.epoch = 0
         self.longest = 0.0  # step since the last pause
         self.events: list[tuple[int, int, int, int, int]] = []
@@ -141,7 +141,7 @@ class Life:
         self.worst = {"drain_s": 0.0, "step_s": 0.0, "drain_over_step_s": -np.inf, "error": 0.0, "consensus_error": 0.0}
         self.measured = 0
         self.exchange = self.start(None)
-        self.largest = max(comm.gather(self.magnitude(), "find the largest weight"))
+        self.largest = max(comm.all_gather(self.magnitude(), "find the largest weight"))
         self.before = self.weighted()
 
     # --- training ------------------------------------------------------------------------------------------
@@ -149,8 +149,8 @@ class Life:
     def start(self, state: Any) -> Any:
         """Create the exchange of a run that starts, or resumes from the saved state."""
         world = self.world
-        agenda = exchange.Agenda(world["steps"], world["every"], world["ranks"])
-        made: Any = exchange.build(self.config, self.comm, self.model, self.optimizer, agenda)
+        agenda = exchange.PauseSchedule(world["steps"], world["every"], world["ranks"])
+        made: Any = exchange.build_exchange(self.config, self.comm, self.model, self.optimizer, agenda)
         made.events = self.events
         if state is not None:
             made.load_state_dict(json.loads(json.dumps(state)))
@@ -207,10 +207,10 @@ class Life:
 
     def look(self, drain_s: float, *, ended: bool) -> None:
         """Count masses and messages; compare the weighted mean with the one of the start."""
-        counters, masses = self.exchange.counters, self.exchange.masses
+        counters, masses = self.exchange.counters, self.exchange.push_sum_weights
         own = [masses, counters.sent, counters.received, self.longest, drain_s]
-        everyone = self.comm.gather(own, "count masses and messages")
-        whole = mass.UNITS * self.comm.size
+        everyone = self.comm.all_gather(own, "count masses and messages")
+        whole = push_sum.INITIAL_WEIGHT * self.comm.size
         for part in range(self.world["slices"]):
             found = [theirs[0][part] for theirs in everyone]
             assert sum(found) == whole, f"masses {found} of slice {part} add up to {sum(found)}, not {whole}"
@@ -240,13 +240,16 @@ class Life:
     def parts(self) -> Iterator[tuple[torch.Tensor, float]]:
         """Copies of the weights in float64, slice by slice, alike on all ranks, and each slice's share of mass."""
         values = [value.double() for value in weights_and_buffers(self.model)]
-        for part, units in zip(slices_of(values, self.world["slices"]), self.exchange.masses, strict=True):
-            yield torch.cat([torch.zeros(0, dtype=torch.float64), *part]), units / (mass.UNITS * self.comm.size)
+        for part, units in zip(slice_views(values, self.world["slices"]), self.exchange.push_sum_weights, strict=True):
+            yield (
+                torch.cat([torch.zeros(0, dtype=torch.float64), *part]),
+                units / (push_sum.INITIAL_WEIGHT * self.comm.size),
+            )
 
     def weighted(self) -> torch.Tensor:
         """The mean of all ranks' weights by their masses, in float64. Collective."""
         flat = torch.cat([part.mul_(share) for part, share in self.parts()])
-        self.comm.sum_(flat, "add up the weights")
+        self.comm.all_reduce_(flat, "add up the weights")
         return flat
 
     def compare(self) -> None:
@@ -258,9 +261,11 @@ class Life:
 
     def allowed(self) -> float:
         """Return the move that rounding allows the mean: each message adds its own, by its mass. Collective."""
-        moved = sum(given for kind, _, _, _, given in self.events if kind == Kind.SEND)
-        everyone = self.comm.gather(moved, "add up the mass that was moved")
-        rounded = sum(everyone) / (mass.UNITS * self.comm.size) * ROUNDING[self.world["payload"]] * self.largest
+        moved = sum(given for kind, _, _, _, given in self.events if kind == EventKind.SEND)
+        everyone = self.comm.all_gather(moved, "add up the mass that was moved")
+        rounded = (
+            sum(everyone) / (push_sum.INITIAL_WEIGHT * self.comm.size) * ROUNDING[self.world["payload"]] * self.largest
+        )
         return EXACT + 1.01 * rounded / float(self.before.abs().max())
 
     def evaluate(self) -> None:
@@ -277,13 +282,13 @@ class Life:
 
     def row(self, seconds: float) -> dict[str, Any]:
         """Compare the log of exchanges with itself, and return the measurements. Collective."""
-        logs = self.comm.gather(self.events, "compare what was sent and received")
-        pushed, mixed = by_pair(logs, Kind.SEND), by_pair(logs, Kind.RECEIVE)
+        logs = self.comm.all_gather(self.events, "compare what was sent and received")
+        pushed, mixed = by_pair(logs, EventKind.SEND), by_pair(logs, EventKind.RECEIVE)
         assert {pair: sorted(moved) for pair, moved in pushed.items()} == {
             pair: sorted(moved) for pair, moved in mixed.items()
         }, "the log of what was sent is not the log of what was received"
         counters = [vars(self.exchange.counters), self.taken]
-        everyone = self.comm.gather(counters, "gather the counters")
+        everyone = self.comm.all_gather(counters, "gather the counters")
         totals = {
             key: sum(theirs[key] for theirs, _ in everyone) for key in ("sent", "received", "skipped", "bytes_sent")
         }
@@ -337,7 +342,7 @@ def live(worlds: list[dict[str, Any]], plan: dict[str, Any], folder: str) -> dic
     part = everyone.Split(MPI.UNDEFINED if place is None else place, everyone.rank)
     row = None
     if place is not None:
-        comm = Mpi(MPI, part, plan["deadline_s"])
+        comm = MpiCommunicator(MPI, part, plan["deadline_s"])
         try:
             found = Life(worlds[place], comm, folder, plan["deadline_s"]).live()
         except BaseException as error:  # noqa: BLE001 - one rank must end all
@@ -358,7 +363,7 @@ def main() -> None:
     """The worlds FIRST, FIRST + 1, ... of a plan."""
     file, first, count = sys.argv[1:]
     torch.set_num_threads(1)
-    plan = yamls.load(Path(file))
+    plan = yaml_io.load_yaml(Path(file))
     everyone = MPI.COMM_WORLD
     with tempfile.TemporaryDirectory() as folder:
         for worlds in grouped(plan, range(int(first), int(first) + int(count)), everyone.size):

@@ -9,8 +9,8 @@ import numpy as np
 import pandas as pd
 from matplotlib.figure import Figure
 
-from structlearn.analysis.experiment import publish
-from structlearn.analysis.style import GREY, PALETTE, WIDTH, style
+from structlearn.analysis.experiment import publish_results
+from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
 
 RESULTS = Path(__file__).parent / "results"
 LIBRARIES = {"mpich": "MPICH 5.0.2", "openmpi": "Open MPI 5.0.11"}
@@ -68,8 +68,8 @@ def payloads(rows: pd.DataFrame) -> pd.DataFrame:
 
 def figure(rows: pd.DataFrame) -> Figure:
     """The share of worlds whose mean moved at most so much, or whose drains took at most so much more than a step."""
-    with style():
-        made = Figure(figsize=(WIDTH, 2.4), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 2.4), layout="constrained")
         left, right = made.subplots(1, 2)
         for place, (kind, worlds) in enumerate(rows.groupby("kind", sort=False)):
             share = (np.arange(len(worlds)) + 1) / len(worlds)
@@ -96,7 +96,7 @@ def figure(rows: pd.DataFrame) -> Figure:
 
 def main() -> None:
     rows = read()
-    publish({"summary": summary(rows), "payloads": payloads(rows)}, {"figure": figure(rows)}, RESULTS)
+    publish_results({"summary": summary(rows), "payloads": payloads(rows)}, {"figure": figure(rows)}, RESULTS)
 
 
 if __name__ == "__main__":

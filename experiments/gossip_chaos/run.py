@@ -20,10 +20,10 @@ import time
 from pathlib import Path
 from typing import Any
 
-from structlearn.analysis.experiment import parser
-from structlearn.analysis.rows import Rows
-from structlearn.hpc.config import yamls
-from structlearn.jobs.ranks.launch import command, find_mpiexec
+from structlearn.analysis.experiment import make_run_parser
+from structlearn.analysis.resumable_csv import ResumableCsv
+from structlearn.hpc.config import yaml_io
+from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command
 
 HERE = Path(__file__).parent
 ROOT = HERE.parent.parent
@@ -50,7 +50,7 @@ def environment(transport: str) -> dict[str, str]:
 
 def probe(transport: str) -> tuple[str, float]:
     """(the library; how many bytes went over the loopback device for each byte that rank 0 sent to rank 1)."""
-    line = command(find_mpiexec(), 2, [sys.executable, str(TALK)])
+    line = mpiexec_command(find_mpiexec(), 2, [sys.executable, str(TALK)])
     done = subprocess.run(line, env=environment(transport), capture_output=True, text=True, check=True, timeout=120)
     library, ratio = done.stdout.split()
     return library, float(ratio)
@@ -60,7 +60,7 @@ def worlds(file: Path, ranks: int, first: int, count: int, transport: str) -> tu
     """The rows of one start; why it ended before its time, or nothing."""
     body = [sys.executable, str(HERE / "body.py"), str(file), str(first), str(count)]
     child = subprocess.Popen(
-        command(find_mpiexec(), ranks, body), env=environment(transport),
+        mpiexec_command(find_mpiexec(), ranks, body), env=environment(transport),
         stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=ROOT,
     )  # fmt: skip
     said: list[str] = []
@@ -87,16 +87,16 @@ def worlds(file: Path, ranks: int, first: int, count: int, transport: str) -> tu
 
 
 def main() -> None:
-    options = parser(__doc__, HERE)
+    options = make_run_parser(__doc__, HERE)
     options.add_argument("--transport", choices=tuple(TRANSPORTS), default="shm")
     options.add_argument("--first", type=int, default=0, help="the first world's seed")
     options.add_argument("--runs", type=int, help="how many worlds; else what the file says")
     arguments = options.parse_args()
-    plan = yamls.load(arguments.file)
+    plan = yaml_io.load_yaml(arguments.file)
     library, ratio = probe(arguments.transport)
     print(f"{library} over {arguments.transport}: {ratio:.2f} bytes over loopback for each byte sent", flush=True)
     assert arguments.transport != "tcp" or ratio > 0.9, "the messages do not go over TCP"
-    kept = Rows(arguments.results / f"{library}-{arguments.transport}.csv", COLUMNS, key=["seed"])
+    kept = ResumableCsv(arguments.results / f"{library}-{arguments.transport}.csv", COLUMNS, key=["seed"])
     late = 0
     at, end = arguments.first, arguments.first + (arguments.runs or plan["runs"])
     while at < end:

@@ -10,9 +10,9 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from structlearn.analysis.compare.student import critical
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import WIDTH, look, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.seed_statistics import t_critical_value
+from structlearn.analysis.style import PAGE_WIDTH, figure_style, line_style
 
 HERE = Path(__file__).parent
 GOSSIP = "GoSGD"
@@ -55,7 +55,7 @@ def interval(values: pd.Series) -> np.ndarray:
     """Return the mean and, of several values, the ends of Student's 95 % interval."""
     if len(values) == 1:
         return values.to_numpy()
-    return values.mean() + np.array([0, -1, 1]) * critical(len(values) - 1) * values.sem()
+    return values.mean() + np.array([0, -1, 1]) * t_critical_value(len(values) - 1) * values.sem()
 
 
 def written(numbers: np.ndarray, form: str) -> str:
@@ -103,14 +103,14 @@ def rho_table(runs: pd.DataFrame) -> pd.DataFrame:
 def draw(axes: Axes, epochs: pd.DataFrame, x: str, y: str) -> None:
     """Draw each method's mean over seeds."""
     for place, (method, own) in enumerate(epochs.dropna(subset="valid_loss").groupby("method", observed=True)):
-        mean, its = own.groupby("epoch")[[x, y]].mean(), look(place)
+        mean, its = own.groupby("epoch")[[x, y]].mean(), line_style(place)
         axes.plot(mean[x], mean[y], color=its.colour, linestyle=its.dash, marker=its.marker, ms=2.5, lw=1, label=method)
 
 
 def figure(epochs: pd.DataFrame, x: str, label: str, measures: dict[str, str]) -> Figure:
     """Draw a column of curves for each setting, and a row for each measure."""
-    with style():
-        made = Figure(figsize=(WIDTH / 2, 3.3), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH / 2, 3.3), layout="constrained")
         panels = made.subplots(len(measures), epochs.setting.nunique(), sharex=True, sharey="row")
         for column, (setting, own) in zip(panels.T, epochs.groupby("setting", observed=True), strict=True):
             for axes, (measure, name) in zip(column, measures.items(), strict=True):
@@ -125,14 +125,14 @@ def figure(epochs: pd.DataFrame, x: str, label: str, measures: dict[str, str]) -
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     (runs, epochs), (rho_runs, rho_epochs) = read(results, "small"), read(results, "rho")
     scores = {"train_loss": "training loss", "valid_accuracy": "validation accuracy, %"}
     figures = {
         "figure": figure(epochs, "seconds", "seconds", LOSSES),
         "accuracy": figure(rho_epochs, "step", "steps of a rank", scores),
     }
-    publish({"table": clock_table(runs, epochs), "accuracy": rho_table(rho_runs)}, figures, out)
+    publish_results({"table": clock_table(runs, epochs), "accuracy": rho_table(rho_runs)}, figures, out)
 
 
 if __name__ == "__main__":

@@ -8,8 +8,8 @@ from pathlib import Path
 import pandas as pd
 from matplotlib.figure import Figure
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import WIDTH, look, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import PAGE_WIDTH, figure_style, line_style
 
 NAMES = {"halving": "with halving", "random": "plain random search"}
 
@@ -47,13 +47,13 @@ def table(runs: pd.DataFrame, best: pd.DataFrame) -> pd.DataFrame:
 def figure(runs: pd.DataFrame, best: pd.DataFrame) -> Figure:
     """Draw the best accuracy so far against the steps of all runs, a panel for each seed."""
     seeds, totals = best.groupby("seed"), runs.groupby(["seed", "search"]).steps.sum()
-    with style():
-        made = Figure(figsize=(WIDTH / 2, 0.6 + 1.15 * len(seeds)), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH / 2, 0.6 + 1.15 * len(seeds)), layout="constrained")
         panels = made.subplots(len(seeds), sharex=True, squeeze=False)[:, 0]
         for axes, (seed, both) in zip(panels, seeds, strict=True):
             target, steps = reached(both)
             for place, (search, mine) in enumerate(both.groupby("search")):
-                line, scores = look(place), list(100 * mine.valid_accuracy)
+                line, scores = line_style(place), list(100 * mine.valid_accuracy)
                 spent = [*mine.spent, totals[seed, search]]
                 axes.step(spent, scores + scores[-1:], where="post", c=line.colour, ls=line.dash, label=NAMES[search])
                 axes.plot(steps[search], scores[spent.index(steps[search])], line.marker, c=line.colour, ms=5)
@@ -68,9 +68,9 @@ def figure(runs: pd.DataFrame, best: pd.DataFrame) -> Figure:
 
 
 def main() -> None:
-    results, out = folders(__doc__, Path(__file__).parent)
+    results, out = parse_figure_folders(__doc__, Path(__file__).parent)
     runs, best = (pd.read_csv(results / f"{name}.csv", dtype={"run": str}) for name in ("runs", "best"))
-    publish({"table": table(runs, best)}, {"figure": figure(runs, best)}, out)
+    publish_results({"table": table(runs, best)}, {"figure": figure(runs, best)}, out)
 
 
 if __name__ == "__main__":

@@ -12,8 +12,8 @@ from pathlib import Path
 import pandas as pd
 
 from structlearn.analysis import load
-from structlearn.analysis.experiment import keep, parser
-from structlearn.jobs.sweep.attempts import history
+from structlearn.analysis.experiment import make_run_parser, save_measurements
+from structlearn.jobs.sweep.attempts import read_attempts
 
 HERE = Path(__file__).parent
 SEARCHES = {"halving": (), "random": ("--sweep.halving", "null")}
@@ -24,7 +24,7 @@ differences = runpy.run_path(str(HERE.parents[1] / "tests" / "support" / "identi
 def measured(folder: Path) -> tuple[pd.DataFrame, pd.DataFrame]:
     """Return a row for each run, and one for each epoch that was better than all that the sweep had trained before."""
     epochs = load(folder).epochs.astype({"run": str})
-    starts = {run: [each for each in history(folder / run) if each.place] for run in epochs.run.unique()}
+    starts = {run: [each for each in read_attempts(folder / run) if each.place] for run in epochs.run.unique()}
     epochs["steps"] = epochs.step // epochs.epoch
     epochs["began"] = [
         next(each.began for each in starts[run] if int(each.place.rpartition("-")[2]) >= epoch)
@@ -42,7 +42,7 @@ def measured(folder: Path) -> tuple[pd.DataFrame, pd.DataFrame]:
 
 
 def main() -> None:
-    options = parser(__doc__, HERE)
+    options = make_run_parser(__doc__, HERE)
     options.add_argument("--work", type=Path, default=Path("runs/halving"), help="where the sweeps' folders go")
     options.add_argument("--seeds", nargs="+", default=["0", "1", "2"])
     given = options.parse_args()
@@ -60,7 +60,7 @@ def main() -> None:
             )
             all_runs.append(runs.assign(seed=seed, search=search))
             all_best.append(best.assign(seed=seed, search=search))
-    keep({"runs": pd.concat(all_runs), "best": pd.concat(all_best)}, given.results)
+    save_measurements({"runs": pd.concat(all_runs), "best": pd.concat(all_best)}, given.results)
 
 
 if __name__ == "__main__":

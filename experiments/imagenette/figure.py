@@ -9,8 +9,8 @@ import pandas as pd
 from matplotlib.figure import Figure
 
 from structlearn import analysis
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import GREY, PALETTE, WIDTH, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
 
 HERE = Path(__file__).parent
 PLAIN = "plain PyTorch"
@@ -44,8 +44,8 @@ def table(epochs: pd.DataFrame) -> pd.DataFrame:
 
 def figure(epochs: pd.DataFrame) -> Figure:
     """Accuracy on the validation images against time."""
-    with style():
-        made = Figure(figsize=(WIDTH * 0.6, 2.9), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH * 0.6, 2.9), layout="constrained")
         axes = made.subplots()
         colours = iter(PALETTE)
         for side, mine in epochs.groupby("side", sort=False):
@@ -57,13 +57,15 @@ def figure(epochs: pd.DataFrame) -> Figure:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     epochs = sides(analysis.load(results)).dropna()
     plain = pd.read_csv(results / "plain.csv").assign(side=PLAIN)
     plain["accuracy"] *= 100
     whole = epochs[~epochs.side.str.startswith("half")]
     everything = pd.concat([whole, plain[list(epochs)], epochs[epochs.side.str.startswith("half")]])
-    publish({"table": table(everything)}, {"figure": figure(everything[~everything.side.str.startswith("half")])}, out)
+    publish_results(
+        {"table": table(everything)}, {"figure": figure(everything[~everything.side.str.startswith("half")])}, out
+    )
 
 
 if __name__ == "__main__":

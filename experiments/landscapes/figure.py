@@ -8,8 +8,8 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.landscapes import Landscape, draw, read
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.plots.landscapes import Landscape, draw, read
 
 PUBLISHED = {
     (True, 20): 7.37,
@@ -41,7 +41,7 @@ def minima(result: Landscape) -> int:
 
 
 def main() -> None:
-    results, out = folders(__doc__, Path(__file__).parent)
+    results, out = parse_figure_folders(__doc__, Path(__file__).parent)
     tables, figures = {}, {}
 
     rows, panels = [], {}
@@ -76,7 +76,7 @@ def main() -> None:
         "highest test error, %": [f"{each:.1f}" for each in (errors[[0, -1]].max(), *errors.max(0))],
     })  # fmt: skip
     figures["path"] = draw(path)
-    publish(tables, figures, out)
+    publish_results(tables, figures, out)
 
 
 if __name__ == "__main__":

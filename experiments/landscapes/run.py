@@ -15,7 +15,7 @@ from typing import Any
 import pandas as pd
 import yaml
 
-from structlearn.analysis.experiment import keep, parser
+from structlearn.analysis.experiment import make_run_parser, save_measurements
 
 HERE = Path(__file__).resolve().parent
 Values = Mapping[str, Any]
@@ -88,7 +88,7 @@ PARTS = {"depths": depths, "batches": batches, "seeds": seeds}
 
 
 def main() -> None:
-    asked = parser(__doc__, HERE)
+    asked = make_run_parser(__doc__, HERE)
     asked.add_argument("--work", type=Path, default=Path("runs/landscapes"), help="where the runs' folders go")
     asked.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS))
     asked.add_argument("--ranks", type=int, default=1, help="ranks that share the points of a landscape")
@@ -96,7 +96,7 @@ def main() -> None:
     setting = yaml.safe_load(given.file.read_text())
     work = Work(given.work, given.results, setting["common"], given.ranks)
     for name in given.only:
-        keep({name: pd.DataFrame(PARTS[name](work, setting[name]))}, given.results)
+        save_measurements({name: pd.DataFrame(PARTS[name](work, setting[name]))}, given.results)
 
 
 if __name__ == "__main__":

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pandas as pd
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.levels import level_figure, over_seeds
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.plots.sparsity_levels import level_figure, over_seeds
 
 HERE = Path(__file__).parent
 LINES = {"none": "ticket", "reinitialise": "its mask, new initial weights", "shuffle": "random mask, equal shares"}
@@ -21,7 +21,7 @@ def cell(row: pd.Series) -> str:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     rows = pd.read_csv(results / "levels.csv")
     rows["line"] = rows.control.map(LINES)
     means = over_seeds(rows, ["line", "level"], "test_accuracy")
@@ -31,7 +31,7 @@ def main() -> None:
     table.insert(0, "weights kept, %", (100 * tickets.kept).map("{:.1f}".format))
     table.insert(1, "size", tickets.parameters.map("{:,.0f}".format))
     figure = level_figure(means, "test_accuracy", "LeNet-300-100 on 10,000 images of Fashion-MNIST, five seeds")
-    publish({"table": table.reset_index().astype(str)}, {"figure": figure}, out)
+    publish_results({"table": table.reset_index().astype(str)}, {"figure": figure}, out)
 
 
 if __name__ == "__main__":

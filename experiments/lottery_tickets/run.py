@@ -10,8 +10,8 @@ import pandas as pd
 import yaml
 
 from structlearn.analysis import load
-from structlearn.analysis.experiment import keep, parser
-from structlearn.analysis.levels import levels
+from structlearn.analysis.experiment import make_run_parser, save_measurements
+from structlearn.analysis.plots.sparsity_levels import levels
 
 HERE = Path(__file__).parent
 EVERY = 3
@@ -29,7 +29,7 @@ def rows(folder: Path) -> pd.DataFrame:
 
 
 def main() -> None:
-    asked = parser(__doc__, HERE)
+    asked = make_run_parser(__doc__, HERE)
     asked.add_argument("--work", type=Path, default=Path("runs/lottery_tickets"), help="where the sweeps' folders go")
     given = asked.parse_args()
     make(given.file, given.work / "tickets", 24.0)
@@ -48,7 +48,7 @@ def main() -> None:
     )
     make(controls, given.work / "controls", 24.0)
     both = pd.concat([tickets.assign(control="none"), rows(given.work / "controls")])
-    keep({"levels": both.drop(columns="run").sort_values(["control", "seed", "level"])}, given.results)
+    save_measurements({"levels": both.drop(columns="run").sort_values(["control", "seed", "level"])}, given.results)
 
 
 if __name__ == "__main__":

@@ -10,8 +10,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import FixedLocator, FuncFormatter, NullLocator
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import GREY, PALETTE, WIDTH, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
 
 HERE = Path(__file__).parent
 NAMES = {"relu": "ReLU", "maxmin": "MaxMin", "maxmin-wide": "MaxMin, as many filters"}
@@ -122,8 +122,8 @@ def with_bars(axes: Axes, x: pd.Series, found: pd.DataFrame, **look: object) -> 
 
 def figure(runs: pd.DataFrame) -> Figure:
     """Accuracy against parameters on the left; MaxMin minus ReLU, here and in Blot 2018, on the right."""
-    with style():
-        made = Figure(figsize=(WIDTH, 2.9), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 2.9), layout="constrained")
         left, right = made.subplots(1, 2)
         for place, name in enumerate(("relu", "maxmin", "maxmin-wide")):
             mine = runs[runs.network == name]
@@ -148,7 +148,7 @@ def figure(runs: pd.DataFrame) -> Figure:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     runs, search = read(results / "runs.csv")
     tables = {
         "table": table(runs),
@@ -156,7 +156,7 @@ def main() -> None:
         "table-opposite": opposite_table(pd.read_csv(results / "opposite.csv")),
         "table-source": source_table(),
     }
-    publish(tables, {"figure": figure(runs)}, out)
+    publish_results(tables, {"figure": figure(runs)}, out)
 
 
 if __name__ == "__main__":

@@ -14,8 +14,8 @@ import torch
 from run import COLUMNS, HERE, Side, build, chosen, fit, read, source
 from torch import Tensor, nn
 
-from structlearn.analysis.experiment import parser
-from structlearn.analysis.rows import Rows
+from structlearn.analysis.experiment import make_run_parser
+from structlearn.analysis.resumable_csv import ResumableCsv
 
 
 def lowest(layer: nn.Conv2d) -> Tensor:
@@ -50,11 +50,11 @@ def rows_of(plan: dict[str, Any], side: Side) -> Iterator[dict[str, Any]]:
 
 
 def main() -> None:
-    arguments = parser(__doc__, HERE).parse_args()
+    arguments = make_run_parser(__doc__, HERE).parse_args()
     plan = read(arguments.file)
-    rate = chosen(Rows(arguments.results / "runs.csv", COLUMNS, key=Side._fields), plan)
+    rate = chosen(ResumableCsv(arguments.results / "runs.csv", COLUMNS, key=Side._fields), plan)
     columns = ["seed", "size", "layer", "when", "filters", "mean", "least", "below_half"]
-    rows = Rows(arguments.results / "opposite.csv", columns, key=columns[:4])
+    rows = ResumableCsv(arguments.results / "opposite.csv", columns, key=columns[:4])
     torch.set_num_threads(1)
     for seed in range(plan["seeds"]):
         side = Side(str(seed), "relu", str(plan["middle"]), rate)

@@ -24,12 +24,12 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from structlearn import models
-from structlearn.analysis.experiment import parser
-from structlearn.analysis.rows import Rows
+from structlearn.analysis.experiment import make_run_parser
+from structlearn.analysis.resumable_csv import ResumableCsv
 from structlearn.hpc import data
-from structlearn.hpc.config import yamls
-from structlearn.hpc.config.data import DataConfig
-from structlearn.hpc.data import DataSet, Feed
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.sections.data import DataConfig
+from structlearn.hpc.data import DataSet, InMemoryLoader
 from structlearn.maxmin import convert
 from structlearn.seeding import seed_for
 
@@ -72,28 +72,28 @@ def build(plan: dict[str, Any], side: Side, dataset: DataSet) -> nn.Module:
 def source(config: str, seed: int) -> tuple[DataSet, Any]:
     """A seed's images, once a process; and their configuration."""
     settings: Any = TypeAdapter(DataConfig).validate_json(config)
-    return data.load(settings, seed), settings
+    return data.load_dataset(settings, seed), settings
 
 
 @torch.no_grad()
-def accuracy(network: nn.Module, feed: Feed, part: str) -> float:
+def accuracy(network: nn.Module, feed: InMemoryLoader, part: str) -> float:
     """In evaluation."""
     network.eval()
     right, count = 0, 0
-    for x, y in feed.evaluation(part):
+    for x, y in feed.evaluation_batches(part):
         right += int((network(x).argmax(1) == y).sum())
         count += len(y)
     network.train()
     return right / count
 
 
-def fit(plan: dict[str, Any], side: Side) -> tuple[nn.Module, Feed, float]:
+def fit(plan: dict[str, Any], side: Side) -> tuple[nn.Module, InMemoryLoader, float]:
     """A trained network, its images, and the training loss of the last epoch."""
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     device = torch.device(plan["device"])
     dataset, settings = source(plan["config"], int(side.seed))
-    feed = Feed(dataset, settings, device, seed=int(side.seed), rank=0, world_size=1)
+    feed = InMemoryLoader(dataset, settings, device, seed=int(side.seed), rank=0, world_size=1)
     network = build(plan, side, dataset).to(device, memory_format=torch.channels_last)
     optimizer = torch.optim.SGD(
         network.parameters(), lr=float(side.rate), momentum=plan["momentum"], weight_decay=plan["weight_decay"]
@@ -104,7 +104,7 @@ def fit(plan: dict[str, Any], side: Side) -> tuple[nn.Module, Feed, float]:
             for group in optimizer.param_groups:
                 group["lr"] /= 10
         losses = []
-        for x, y in feed.epoch(epoch):
+        for x, y in feed.epoch_batches(epoch):
             loss = cross_entropy(network(x), y)
             losses.append(loss.item())
             loss.backward()
@@ -130,7 +130,7 @@ def train(plan: dict[str, Any], side: Side) -> dict[str, Any]:
     }
 
 
-def work(rows: Rows, plan: dict[str, Any], sides: Iterable[Side], pool: ProcessPoolExecutor) -> None:
+def work(rows: ResumableCsv, plan: dict[str, Any], sides: Iterable[Side], pool: ProcessPoolExecutor) -> None:
     """Make the runs that the file does not have."""
     start = time.perf_counter()
     running = {pool.submit(train, plan, side): side for side in sides if not rows.has(*side)}
@@ -140,7 +140,7 @@ def work(rows: Rows, plan: dict[str, Any], sides: Iterable[Side], pool: ProcessP
         print(f"{time.perf_counter() - start:6.0f} s: {' '.join(side)}: {measured}", flush=True)
 
 
-def chosen(rows: Rows, plan: dict[str, Any]) -> str:
+def chosen(rows: ResumableCsv, plan: dict[str, Any]) -> str:
     """The rate with the best validation accuracy at the middle size, in the mean over activations and seeds."""
     sums: dict[str, float] = {}
     for row in rows:
@@ -151,16 +151,16 @@ def chosen(rows: Rows, plan: dict[str, Any]) -> str:
 
 def read(path: Path) -> dict[str, Any]:
     """Return the plan in a file; the data's section as text, too, which can be a key."""
-    plan: dict[str, Any] = yamls.load(path)
+    plan: dict[str, Any] = yaml_io.load_yaml(path)
     config: Any = TypeAdapter(DataConfig)
     plan["config"] = config.dump_json(config.validate_python(plan["data"])).decode()
     return plan
 
 
 def main() -> None:
-    arguments = parser(__doc__, HERE).parse_args()
+    arguments = make_run_parser(__doc__, HERE).parse_args()
     plan = read(arguments.file)
-    rows = Rows(arguments.results / "runs.csv", COLUMNS, key=Side._fields)
+    rows = ResumableCsv(arguments.results / "runs.csv", COLUMNS, key=Side._fields)
     seeds, middle, networks = range(plan["seeds"]), str(plan["middle"]), ("relu", "maxmin")
     with ProcessPoolExecutor(plan["processes"], multiprocessing.get_context("spawn")) as pool:
         rates = [f"{rate:g}" for rate in plan["rates"]]

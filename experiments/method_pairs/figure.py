@@ -12,9 +12,9 @@ from matplotlib.colors import LinearSegmentedColormap
 from matplotlib.figure import Figure
 from run import ALONE, DEFAULTS, NEAR, NONE, PAIRS, REASON, RESULTS, choose
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.rows import Rows
-from structlearn.analysis.style import GREY, PALETTE, WIDTH, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.resumable_csv import ResumableCsv
+from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
 
 HERE = Path(__file__).parent
 LIMIT = 5.0
@@ -24,7 +24,7 @@ LIMIT = 5.0
 def read(results: Path) -> tuple[pd.DataFrame, pd.DataFrame]:
     """Return the methods alone, with their chosen options, and the pairs: means over seeds, accuracies in percent."""
     rows = []
-    for name, runs in choose(Rows(results / "alone.csv", [*ALONE, *RESULTS], ALONE)).items():
+    for name, runs in choose(ResumableCsv(results / "alone.csv", [*ALONE, *RESULTS], ALONE)).items():
         accuracy = [100 * float(run["test_accuracy"]) for run in runs]
         parameters = np.mean([int(run["parameters"]) for run in runs])
         rows.append((name, runs[0]["options"], np.mean(accuracy), np.std(accuracy, ddof=1), parameters))
@@ -102,8 +102,8 @@ def matrix(alone: pd.DataFrame, pairs: pd.DataFrame) -> Figure:
     names = [name for name in alone.index if name != NONE]
     place = {name: number for number, name in enumerate(names)}
     colours = LinearSegmentedColormap.from_list("pairs", [PALETTE[1], "white", PALETTE[0]])
-    with style():
-        made = Figure(figsize=(WIDTH, 0.92 * WIDTH), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 0.92 * PAGE_WIDTH), layout="constrained")
         axes = made.subplots()
         values = np.full((len(names), len(names)), np.nan)
         for (one, other), pair in pairs.iterrows():
@@ -131,10 +131,10 @@ def matrix(alone: pd.DataFrame, pairs: pd.DataFrame) -> Figure:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     alone, pairs = read(results)
     tables = {"table": singles(alone), "table-pairs": poor(pairs), "table-refused": refused(pairs)}
-    publish(tables | {"table-defaults": by_name(results)}, {"figure": matrix(alone, pairs)}, out)
+    publish_results(tables | {"table-defaults": by_name(results)}, {"figure": matrix(alone, pairs)}, out)
     no, bad = len(tables["table-refused"]), len(tables["table-pairs"])
     print(f"{len(pairs)} pairs: {len(pairs) - no - bad} near the better alone, {no} refused, {bad} neither")
 

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 import structlearn
 from structlearn import methods
-from structlearn.analysis.rows import Rows
+from structlearn.analysis.resumable_csv import ResumableCsv
 from structlearn.methods.method import Method
 
 HERE = Path(__file__).parent
@@ -148,7 +148,7 @@ def mean(rows: Sequence[dict[str, str]], column: str) -> float:
     return sum(float(row[column]) for row in rows) / len(rows)
 
 
-def choose(alone: Rows) -> dict[str, list[dict[str, str]]]:
+def choose(alone: ResumableCsv) -> dict[str, list[dict[str, str]]]:
     """Return for each method the runs with its best options, see `OPTIONS`."""
     found = {}
     for name, tried in OPTIONS.items():
@@ -158,7 +158,7 @@ def choose(alone: Rows) -> dict[str, list[dict[str, str]]]:
     return found
 
 
-def run_alone(alone: Rows, data: Digits) -> None:
+def run_alone(alone: ResumableCsv, data: Digits) -> None:
     """Train with each method, with its defaults, all of its options, and all seeds."""
     for name, defaults in DEFAULTS.items():
         for options in (defaults, *OPTIONS.get(name, ())):
@@ -170,7 +170,7 @@ def run_alone(alone: Rows, data: Digits) -> None:
                     print(*key, row["test_accuracy"], flush=True)
 
 
-def run_pairs(pairs: Rows, alone: Rows, data: Digits) -> None:
+def run_pairs(pairs: ResumableCsv, alone: ResumableCsv, data: Digits) -> None:
     """Train with each pair of methods: with one seed, and with all where that comes near the limit or below it."""
     best = {name: (json.loads(rows[0]["options"]), mean(rows, "test_accuracy")) for name, rows in choose(alone).items()}
     for one, other in combinations([name for name in best if name != NONE], 2):
@@ -191,9 +191,9 @@ def main() -> None:
     results = parser.parse_args().results
     torch.set_num_threads(1)
     data = digits()
-    alone = Rows(results / "alone.csv", [*ALONE, *RESULTS], ALONE)
+    alone = ResumableCsv(results / "alone.csv", [*ALONE, *RESULTS], ALONE)
     run_alone(alone, data)
-    run_pairs(Rows(results / "pairs.csv", [*PAIRS, *RESULTS, REASON], PAIRS), alone, data)
+    run_pairs(ResumableCsv(results / "pairs.csv", [*PAIRS, *RESULTS, REASON], PAIRS), alone, data)
 
 
 if __name__ == "__main__":

@@ -10,9 +10,9 @@ import pandas as pd
 from matplotlib.figure import Figure
 from matplotlib.ticker import NullFormatter, StrMethodFormatter
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.panels import grid, sheet
-from structlearn.analysis.style import WIDTH, look, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
+from structlearn.analysis.style import PAGE_WIDTH, figure_style, line_style
 
 HERE = Path(__file__).parent
 OF_A_RANK = 8
@@ -56,17 +56,21 @@ def table(best: pd.DataFrame, predicted: pd.DataFrame) -> pd.DataFrame:
 def figure(best: pd.DataFrame, predicted: pd.DataFrame) -> Figure:
     """Draw steps against ranks, with the fitted curve and the predictions of the runs at their best rates."""
     predicted = predicted[predicted.groupby([*CASE, "batch"]).lr.transform("max") == predicted.lr]
-    with style():
+    with figure_style():
         note = "points: steps at the best rate; line: the fit; ring: its knee; crosses: knees that single runs predict"
-        made = sheet(WIDTH, 0, "A perceptron on Fashion-MNIST, 8 images a rank", note)
-        (cells,) = grid(made, 2, 2, 2.6)
+        made = make_figure(PAGE_WIDTH, 0, "A perceptron on Fashion-MNIST, 8 images a rank", note)
+        (cells,) = add_panel_grid(made, 2, 2, 2.6)
         for axes, (momentum, own) in zip(cells, best.groupby("momentum"), strict=True):
             for place, (target, rows) in enumerate(own.groupby("target")):
-                (steps, scale), colour = fitted(rows), look(place).colour
+                (steps, scale), colour = fitted(rows), line_style(place).colour
                 batches = np.geomspace(rows.batch.min(), 2 * rows.batch.max())
                 told = predicted[(predicted.momentum == momentum) & (predicted.target == target)].noise_scale
                 axes.plot(
-                    rows.batch / OF_A_RANK, rows.steps, look(place).marker, color=colour, label=f"to the loss {target}"
+                    rows.batch / OF_A_RANK,
+                    rows.steps,
+                    line_style(place).marker,
+                    color=colour,
+                    label=f"to the loss {target}",
                 )
                 axes.plot(batches / OF_A_RANK, steps * (1 + scale / batches), color=colour, linewidth=0.8)
                 axes.plot(scale / OF_A_RANK, 2 * steps, "o", color=colour, fillstyle="none", markersize=9)
@@ -80,10 +84,10 @@ def figure(best: pd.DataFrame, predicted: pd.DataFrame) -> Figure:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     search, predicted = (pd.read_csv(results / f"{name}.csv") for name in ("search", "predicted"))
     best = fewest(search)
-    publish({"table": table(best, predicted)}, {"figure": figure(best, predicted)}, out)
+    publish_results({"table": table(best, predicted)}, {"figure": figure(best, predicted)}, out)
 
 
 if __name__ == "__main__":

@@ -15,8 +15,8 @@ import pandas as pd
 import yaml
 
 from structlearn.analysis import load
-from structlearn.analysis.experiment import keep, parser
-from structlearn.analysis.noise import noise_scale
+from structlearn.analysis.compare.noise_scale import noise_scale
+from structlearn.analysis.experiment import make_run_parser, save_measurements
 
 HERE = Path(__file__).parent
 make = runpy.run_path(str(HERE.parent / "sweep.py"))["make"]
@@ -60,7 +60,7 @@ def train(base: dict[str, Any], settings: list[dict[str, Any]], folder: Path, *o
 
 
 def main() -> None:
-    asked = parser(__doc__, HERE)
+    asked = make_run_parser(__doc__, HERE)
     asked.add_argument("--work", type=Path, default=Path("runs/noise_scale"), help="where the sweeps' folders go")
     given = asked.parse_args()
     base = yaml.safe_load(given.file.read_text())
@@ -71,7 +71,7 @@ def main() -> None:
         for power in range(-2, 2)
     ]
     search = train(base, grid, given.work / "search", "--record.noise_every", "null")
-    keep({"search": search.drop(columns=["noise_scale", "low", "high"])}, given.results)
+    save_measurements({"search": search.drop(columns=["noise_scale", "low", "high"])}, given.results)
     last = search[search["target"] == TARGETS[-1]].fillna({"steps": math.inf})
     means = last.groupby(["momentum", "batch", "lr"])["steps"].mean()
     best = [
@@ -81,7 +81,7 @@ def main() -> None:
         for factor in (0.25, 1.0)
     ]
     more = ("--resources.ranks", "2", "--record.noise_every", "5")
-    keep({"predicted": train(base, best, given.work / "predicting", *more)}, given.results)
+    save_measurements({"predicted": train(base, best, given.work / "predicting", *more)}, given.results)
 
 
 if __name__ == "__main__":

@@ -10,8 +10,8 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import GREY, PALETTE, WIDTH, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
 
 HERE = Path(__file__).parent
 PENALTIES = {
@@ -149,8 +149,8 @@ def figure(found: pd.DataFrame, runs: pd.DataFrame) -> Figure:
     """Wolinski's figure 4.1: accuracy over lambda, and what is left below it."""
     bare = runs[runs.factors == "none"]
     theory = found[(found.factors == "bayesian") & (found.exponent == 0)].strength.iloc[0]
-    with style():
-        made = Figure(figsize=(WIDTH, 3.6), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 3.6), layout="constrained")
         places = made.subplots(2, len(PENALTIES), sharex=True, sharey="row")
         for (accuracy, size), (penalty, title) in zip(places.T, PENALTIES.items(), strict=True):
             for axes, column, level in ((accuracy, "accuracy", bare.accuracy), (size, "parameters", bare.parameters)):
@@ -181,7 +181,7 @@ LOW = 70.0
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     runs = read(results / "runs.csv")
     found = points(runs)
     tables = {
@@ -189,7 +189,7 @@ def main() -> None:
         "table-grid": grid(found),
         "table-tuning": tuning(read(results / "tuning" / "runs.csv")),
     }
-    publish(tables, {"figure": figure(found, runs)}, out)
+    publish_results(tables, {"figure": figure(found, runs)}, out)
     bare = runs[runs.factors == "none"].accuracy
     print(f"no penalty: {bare.mean():.2f} ± {bare.std():.2f} %; figure from {LOW:g} % on")
 

@@ -29,12 +29,12 @@ from pydantic import TypeAdapter
 from torch.nn.functional import cross_entropy
 
 from structlearn import models
-from structlearn.analysis.experiment import parser
-from structlearn.analysis.rows import Rows
+from structlearn.analysis.experiment import make_run_parser
+from structlearn.analysis.resumable_csv import ResumableCsv
 from structlearn.hpc import data
-from structlearn.hpc.config import yamls
-from structlearn.hpc.config.data import DataConfig
-from structlearn.hpc.data import DataSet, Feed
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.sections.data import DataConfig
+from structlearn.hpc.data import DataSet, InMemoryLoader
 from structlearn.pruning import Norm
 from structlearn.seeding import seed_for
 from structlearn.structure import Structure
@@ -91,7 +91,7 @@ def best_runs(plan: dict[str, Any], rows: Iterable[dict[str, str]]) -> Iterator[
 class Training:
     """One network while it is pruned and fine-tuned."""
 
-    def __init__(self, plan: dict[str, Any], run: Run, dataset: DataSet, feed: Feed) -> None:
+    def __init__(self, plan: dict[str, Any], run: Run, dataset: DataSet, feed: InMemoryLoader) -> None:
         torch.manual_seed(seed_for(int(run.seed), "init"))
         network = models.build("cvnn", dataset.input_shape, dataset.outputs, width=plan["width"])
         self.network = network.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
@@ -118,7 +118,7 @@ class Training:
             group["lr"] = self.rate * factor
         self.network.train()
         total = torch.zeros(())
-        for x, y in self.feed.epoch(self.epochs):
+        for x, y in self.feed.epoch_batches(self.epochs):
             loss = cross_entropy(self.network(x), y)
             self.optimizer.zero_grad()
             loss.backward()
@@ -141,7 +141,7 @@ class Training:
         """On the validation or the test set."""
         self.network.eval()
         right, count = 0, 0
-        for x, y in self.feed.evaluation(part):
+        for x, y in self.feed.evaluation_batches(part):
             right += int((self.network(x).argmax(1) == y).sum())
             count += len(y)
         return right / count
@@ -168,16 +168,18 @@ class Training:
 
 
 @cache
-def samples(config: str, seed: int) -> tuple[DataSet, Feed]:
+def samples(config: str, seed: int) -> tuple[DataSet, InMemoryLoader]:
     """The images of a seed, and who feeds them: read once in a process."""
-    made: Any = TypeAdapter(DataConfig).validate_python(yamls.parse(config, "data"))
-    dataset = data.load(made, seed)
-    return dataset, Feed(dataset, made, torch.device("cpu"), seed=seed, rank=0, world_size=1, channels_last=True)
+    made: Any = TypeAdapter(DataConfig).validate_python(yaml_io.parse_yaml(config, "data"))
+    dataset = data.load_dataset(made, seed)
+    return dataset, InMemoryLoader(
+        dataset, made, torch.device("cpu"), seed=seed, rank=0, world_size=1, channels_last=True
+    )
 
 
 def train(plan: dict[str, Any], run: Run) -> dict[str, Any]:
     """One run's row."""
-    dataset, feed = samples(yamls.dump(plan["data"]), int(run.seed))
+    dataset, feed = samples(yaml_io.dump_yaml(plan["data"]), int(run.seed))
     start = time.perf_counter()
     training = Training(plan, run, dataset, feed)
     finite = training.prune(plan["pruning_epochs"])
@@ -204,11 +206,11 @@ def prepare() -> None:
 
 
 def main() -> None:
-    options = parser(__doc__, HERE)
+    options = make_run_parser(__doc__, HERE)
     options.add_argument("--workers", type=int, default=2, help="processes at a time")
     arguments = options.parse_args()
-    plan = yamls.load(arguments.file)
-    rows = Rows(arguments.results / "runs.csv", COLUMNS, key=Run._fields)
+    plan = yaml_io.load_yaml(arguments.file)
+    rows = ResumableCsv(arguments.results / "runs.csv", COLUMNS, key=Run._fields)
     context = get_context("spawn")  # torch's threads do not survive a fork
     with ProcessPoolExecutor(arguments.workers, mp_context=context, initializer=prepare) as pool:
 

@@ -5,10 +5,10 @@ from pathlib import Path
 import pandas as pd
 from matplotlib.figure import Figure
 
-from structlearn.analysis.draw import short
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.pareto import cost_axis, front
-from structlearn.analysis.style import Look, look, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.plots.drawing import abbreviate_number
+from structlearn.analysis.plots.pareto import format_cost_axis, front
+from structlearn.analysis.style import LineStyle, figure_style, line_style
 
 METHODS = {  # by name, penalty and scaling: the title, and the row of Wolinski 2020, table 3.1
     "none": ("not pruned", "93.28, 20M"),
@@ -20,7 +20,7 @@ METHODS = {  # by name, penalty and scaling: the title, and the row of Wolinski 
     "norm l1": ("Lasso", "93.29, 2.39M"),
     "norm group_lasso": ("group Lasso", "92.83, 3.22M"),
 }
-LOOKS = (Look("black", "-", "*"), Look("black", "none", "x"), *map(look, range(6)))
+LOOKS = (LineStyle("black", "-", "*"), LineStyle("black", "none", "x"), *map(line_style, range(6)))
 COSTS = {"parameters": "parameters", "inference_batch_ms": "inference time of 256 images, ms"}
 
 
@@ -42,7 +42,7 @@ def table(runs: pd.DataFrame) -> pd.DataFrame:
             "λ": runs["config.pruning.strength"].map("{:g}".format, na_action="ignore").fillna("–"),
             "validation, %": (100 * runs.valid_accuracy).map("{:.1f}".format),
             "test, %": (100 * runs.test_accuracy).map("{:.1f}".format),
-            "parameters": runs.parameters.map(short),
+            "parameters": runs.parameters.map(abbreviate_number),
             "256 images, ms": runs.inference_batch_ms.map("{:.0f}".format),
             "on the front by size": runs.front,
         }
@@ -57,14 +57,14 @@ def best_table(runs: pd.DataFrame) -> pd.DataFrame:
 
 
 def figure(runs: pd.DataFrame) -> Figure:
-    with style():
+    with figure_style():
         made = Figure(figsize=(3.5, 5.2), layout="constrained")
         for axes, (cost, label) in zip(made.subplots(2, sharey=True), COSTS.items(), strict=True):
             for (method, (title, _)), own in zip(METHODS.items(), LOOKS, strict=True):
                 mine = runs[runs.method == method]
                 line = {"color": own.colour, "marker": own.marker, "linestyle": own.dash if len(mine) > 1 else "none"}
                 axes.plot(mine[cost], 100 * mine.test_accuracy, label=title, markersize=4.5, linewidth=1, **line)
-            cost_axis(axes, label)
+            format_cost_axis(axes, label)
             axes.set_ylabel("test accuracy, %")
         made.axes[0].set_title("Pruned or narrow from the start?\nVGG11 on CIFAR-10, 3,120 steps, one seed")
         made.legend(handles=made.axes[0].lines, loc="outside lower center", ncols=2, fontsize=6, columnspacing=0.6)
@@ -72,9 +72,9 @@ def figure(runs: pd.DataFrame) -> Figure:
 
 
 def main() -> None:
-    results, out = folders(__doc__, Path(__file__).parent)
+    results, out = parse_figure_folders(__doc__, Path(__file__).parent)
     runs = read(results)
-    publish({"table": table(runs), "table-best": best_table(runs)}, {"figure": figure(runs)}, out)
+    publish_results({"table": table(runs), "table-best": best_table(runs)}, {"figure": figure(runs)}, out)
 
 
 if __name__ == "__main__":

@@ -12,8 +12,8 @@ from matplotlib.container import ErrorbarContainer
 from matplotlib.figure import Figure
 from matplotlib.ticker import FixedLocator, FuncFormatter, NullLocator
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import GREY, PALETTE, WIDTH, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
 
 HERE = Path(__file__).parent
 INPUTS, CLASSES = 784, 10
@@ -206,8 +206,8 @@ def figure(found: pd.DataFrame) -> Figure:
     compared = found[found.method.isin(METHODS) & (found.method != BASELINE)]
     best = compared[front(compared)].sort_values("parameters")
     base = found[found.method == BASELINE]
-    with style():
-        made = Figure(figsize=(WIDTH, 4.2), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 4.2), layout="constrained")
         places = made.subplots(1, 2, sharex=True, sharey=True)
         for axes, methods in zip(places, (SCALED, OTHERS), strict=True):
             axes.plot(best.parameters, best.accuracy, color=GREY, linewidth=4, alpha=0.3, label="front of all methods",
@@ -242,7 +242,7 @@ def figure(found: pd.DataFrame) -> Figure:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     runs = read(results / "runs.csv")
     found = {units: points(runs[runs.units == units]) for units in (SMALLER, UNITS)}
     tables = {
@@ -253,7 +253,7 @@ def main() -> None:
         "table-steps": steps_table(found[UNITS]),
         "table-tuning": tuning_table(results / "tuning" / "runs.csv"),
     }
-    publish(tables, {"figure": figure(found[UNITS]), "figure-300": figure(found[SMALLER])}, out)
+    publish_results(tables, {"figure": figure(found[UNITS]), "figure-300": figure(found[SMALLER])}, out)
 
 
 if __name__ == "__main__":

@@ -13,8 +13,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import FixedLocator, NullLocator
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import PALETTE, WIDTH, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import PAGE_WIDTH, PALETTE, figure_style
 
 HERE = Path(__file__).parent
 CHANCE = 10.0  # percent: ten classes
@@ -134,8 +134,8 @@ def by_errors(axes: Axes) -> None:
 
 def figure(runs: pd.DataFrame) -> Figure:
     """Wolinski's figure 3.3: linear above, ReLU below; accuracy on the left, epochs on the right."""
-    with style():
-        made = Figure(figsize=(WIDTH, 5.0), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 5.0), layout="constrained")
         places = made.subplots(len(ACTIVATIONS), 2, squeeze=False)
         for (left, right), (activation, title) in zip(places, ACTIVATIONS.items(), strict=True):
             mine = compared(runs, activation)
@@ -152,10 +152,10 @@ def figure(runs: pd.DataFrame) -> Figure:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     runs = read(results / "runs.csv")
     tables = {"table": table(runs), "table-speed": speed_table(runs), "table-search": search_table(runs)}
-    publish(tables, {"figure": figure(runs)}, out)
+    publish_results(tables, {"figure": figure(runs)}, out)
 
 
 if __name__ == "__main__":

@@ -17,12 +17,12 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from structlearn import models
-from structlearn.analysis.experiment import parser
-from structlearn.analysis.rows import Rows
+from structlearn.analysis.experiment import make_run_parser
+from structlearn.analysis.resumable_csv import ResumableCsv
 from structlearn.hpc import data
-from structlearn.hpc.config import yamls
-from structlearn.hpc.config.data import DataConfig
-from structlearn.hpc.data import DataSet, Feed
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.sections.data import DataConfig
+from structlearn.hpc.data import DataSet, InMemoryLoader
 from structlearn.scala import adopt, unscaled
 from structlearn.seeding import seed_for
 
@@ -66,16 +66,16 @@ def build(side: Side, dataset: DataSet) -> nn.Module:
 
 
 @torch.no_grad()
-def accuracy(network: nn.Module, feed: Feed) -> float:
+def accuracy(network: nn.Module, feed: InMemoryLoader) -> float:
     """On the validation set."""
     right, count = 0, 0
-    for x, y in feed.evaluation("valid"):
+    for x, y in feed.evaluation_batches("valid"):
         right += int((network(x).argmax(1) == y).sum())
         count += len(y)
     return right / count
 
 
-def train(plan: dict[str, Any], side: Side, dataset: DataSet, feed: Feed) -> dict[str, Any]:
+def train(plan: dict[str, Any], side: Side, dataset: DataSet, feed: InMemoryLoader) -> dict[str, Any]:
     """One run: its best validation accuracy, and the epoch that it was reached in."""
     network = build(side, dataset)
     optimizer = torch.optim.SGD(network.parameters(), lr=float(side.rate))
@@ -83,7 +83,7 @@ def train(plan: dict[str, Any], side: Side, dataset: DataSet, feed: Feed) -> dic
     mean = math.nan
     for epoch in range(plan["epochs"]):
         losses = []
-        for x, y in feed.epoch(epoch):
+        for x, y in feed.epoch_batches(epoch):
             loss = cross_entropy(network(x), y)
             losses.append(loss.item())
             if not math.isfinite(losses[-1]):
@@ -109,17 +109,17 @@ def train(plan: dict[str, Any], side: Side, dataset: DataSet, feed: Feed) -> dic
 
 
 def main() -> None:
-    options = parser(__doc__, HERE)
+    options = make_run_parser(__doc__, HERE)
     options.add_argument("--seeds", type=int, help="fewer than the file says")
     arguments = options.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # weights that hardly move make numbers that take ten times as long
-    plan = yamls.load(arguments.file)
-    rows = Rows(arguments.results / "runs.csv", COLUMNS, key=Side._fields)
+    plan = yaml_io.load_yaml(arguments.file)
+    rows = ResumableCsv(arguments.results / "runs.csv", COLUMNS, key=Side._fields)
     config: Any = TypeAdapter(DataConfig).validate_python(plan["data"])
     for seed in range(arguments.seeds or plan["seeds"]):
-        dataset = data.load(config, seed)
-        feed = Feed(dataset, config, torch.device("cpu"), seed=seed, rank=0, world_size=1)
+        dataset = data.load_dataset(config, seed)
+        feed = InMemoryLoader(dataset, config, torch.device("cpu"), seed=seed, rank=0, world_size=1)
         for side in sides(plan, seed):
             if rows.has(*side):
                 continue

@@ -14,8 +14,8 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import MultipleLocator
 
 from structlearn import analysis
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import GREY, PALETTE, WIDTH, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
 
 HERE = Path(__file__).parent
 UNCUT = hashlib.sha256(b"{}").hexdigest()[:16]
@@ -146,8 +146,8 @@ def agreement(frame: pd.DataFrame, records: analysis.Records, results: Path) -> 
 def figure(frame: pd.DataFrame, records: analysis.Records, results: Path) -> Figure:
     """Draw parameters left, test accuracy and the first layer's norm over epochs, and the runs' results."""
     epochs = records.epochs.merge(frame[["side", "seed"]], left_on="run", right_index=True)
-    with style():
-        made = Figure(figsize=(WIDTH, 4.6), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 4.6), layout="constrained")
         (sizes, curves), (norms, ends) = made.subplots(2, 2)
         for side, (colour, marker) in LOOKS.items():
             for run in frame.index[frame.side == side]:
@@ -170,14 +170,14 @@ def figure(frame: pd.DataFrame, records: analysis.Records, results: Path) -> Fig
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     records = analysis.load(results, strict=True)
     frame = sides(records)
     tables = {
         "table": table(frame, records, results),
         "agreement": agreement(frame, records, results),
     }
-    publish(tables, {"figure": figure(frame, records, results)}, out)
+    publish_results(tables, {"figure": figure(frame, records, results)}, out)
 
 
 if __name__ == "__main__":

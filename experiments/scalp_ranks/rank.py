@@ -17,16 +17,16 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from structlearn.hpc.comm.world import connect
-from structlearn.hpc.config import yamls
-from structlearn.hpc.config.folder import freeze
-from structlearn.hpc.config.read import validate
+from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.exchange import Exchange
-from structlearn.hpc.reporting.progress import Silent
-from structlearn.hpc.run import assemble
-from structlearn.hpc.signals import StopRequest
-from structlearn.pruning.decision import Decision
+from structlearn.hpc.reporting.progress_display import SilentDisplay
+from structlearn.hpc.run import build_components
+from structlearn.hpc.run_folder import freeze_config
+from structlearn.hpc.stop_signals import StopRequest
+from structlearn.pruning.cut_decision import Decision
 from structlearn.structure import Plan
 
 COLUMNS = ("epoch", "rank", "digest", "widths", "mass", "norms")
@@ -51,8 +51,8 @@ def norms(model: nn.Module) -> str:
 
 def watch(engine: Engine) -> list[tuple[Any, ...]]:
     """A list that gets a row of this rank after every epoch."""
-    parts = engine.parts
-    pruning, cut, follow = parts.pruning, parts.pruning.cut, parts.pruning.follow
+    parts = engine.components
+    pruning, cut, follow = parts.pruning, parts.pruning.cut, parts.pruning.apply_decision
     rows: list[tuple[Any, ...]] = []
     made = [Plan()]
 
@@ -66,26 +66,26 @@ def watch(engine: Engine) -> list[tuple[Any, ...]]:
         rows.append((epoch, parts.comm.rank, made[-1].digest, widths(parts.model), mass, norms(parts.model)))
         return changed
 
-    pruning.follow, pruning.cut = followed, noted  # type: ignore[method-assign]
+    pruning.apply_decision, pruning.cut = followed, noted  # type: ignore[method-assign]
     return rows
 
 
 def main() -> None:
-    config = validate(yamls.load(Path(sys.argv[1])))
-    comm = connect(config.compute.deadline_s)
+    config = validate_config(yaml_io.load_yaml(Path(sys.argv[1])))
+    comm = connect_ranks(config.compute.deadline_s)
     if comm.rank == 0:
-        freeze(config)
+        freeze_config(config)
     comm.barrier("make the run folder")
-    engine = Engine(assemble(config, comm, StopRequest(), print))
+    engine = Engine(build_components(config, comm, StopRequest(), print))
     rows = watch(engine)
-    state = engine.run(Silent())
-    everyone = comm.gather(rows, "tell what each rank held")
+    state = engine.run(SilentDisplay())
+    everyone = comm.all_gather(rows, "tell what each rank held")
     if comm.rank == 0:
         with Path(sys.argv[2]).open("w", newline="", encoding="utf-8") as file:
             writer = csv.writer(file, lineterminator="\n")
             writer.writerow(COLUMNS)
             writer.writerows(sorted(row for rank in everyone for row in rank))
-    comm.leave()
+    comm.set_exit_deadline()
     assert state == "done", state
 
 

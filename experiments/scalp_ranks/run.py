@@ -19,10 +19,10 @@ from typing import Any
 
 import pandas as pd
 
-from structlearn.analysis.experiment import keep
-from structlearn.hpc.config import yamls
-from structlearn.hpc.files import tensorfile
-from structlearn.jobs.ranks.launch import command, environment, find_mpiexec
+from structlearn.analysis.experiment import save_measurements
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.files.checkpoints import tensorfile
+from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command, rank_environment
 from structlearn.structure import Plan
 
 HERE = Path(__file__).parent
@@ -45,11 +45,11 @@ def in_checkpoint(run_dir: Path, ranks: int) -> list[dict[str, Any]]:
     """Return, from the last checkpoint, each rank's widths and mass, and the digest of all cuts."""
     folder = max((run_dir / "checkpoints").iterdir())
     files = json.loads((folder / "manifest.json").read_text(encoding="utf-8"))["manifest"]["files"]
-    shared = tensorfile.read(folder / "shared.h5", files["shared.h5"])
+    shared = tensorfile.read_state(folder / "shared.h5", files["shared.h5"])
     rows = []
     for rank in range(ranks):
         name = f"rank-{rank:04d}.h5"
-        own = tensorfile.read(folder / name, files[name])
+        own = tensorfile.read_state(folder / name, files[name])
         parameters: dict[str, Any] = (own if "network" in own else shared)["network"]["parameters"]
         shapes = [tuple(value.shape) for value in parameters.values() if value.dim() == 2]
         rows.append(
@@ -69,7 +69,7 @@ def main() -> None:
     parser.add_argument("file", type=Path, nargs="?", default=HERE / "small.yaml")
     parser.add_argument("--work", type=Path, default=Path("runs"), help="where the run folders go")
     arguments = parser.parse_args()
-    values = yamls.load(arguments.file)
+    values = yaml_io.load_yaml(arguments.file)
     base = {key: value for key, value in values.items() if key not in {"sweep", "resources"}}
     work = (arguments.work / HERE.name).resolve()
     for name, ranks, overrides in TOOLS["expand"](values, arguments.file.stem):
@@ -79,16 +79,16 @@ def main() -> None:
         shutil.rmtree(run_dir, ignore_errors=True)  # a run that goes on would not know what its ranks held before
         work.mkdir(parents=True, exist_ok=True)
         config = work / f"{name}.yaml"
-        config.write_text(yamls.dump(config_of(base, overrides, run_dir)), encoding="utf-8")
+        config.write_text(yaml_io.dump_yaml(config_of(base, overrides, run_dir)), encoding="utf-8")
         program = [sys.executable, str(HERE / "rank.py"), str(config), str(work / f"{name}.csv")]
-        line = command(find_mpiexec(), ranks, program) if ranks > 1 else program
+        line = mpiexec_command(find_mpiexec(), ranks, program) if ranks > 1 else program
         paths = os.pathsep.join([str(HERE.parent.parent), *filter(None, [os.environ.get("PYTHONPATH")])])
-        subprocess.run(line, check=True, env=environment(ranks) | {"PYTHONPATH": paths})
+        subprocess.run(line, check=True, env=rank_environment(ranks) | {"PYTHONPATH": paths})
         results.mkdir(parents=True, exist_ok=True)
         shutil.copy(run_dir / "record.h5", results / "record.h5")
         shutil.copy(work / f"{name}.csv", results / "ranks.csv")
         rows = in_checkpoint(run_dir, ranks)
-        keep({"checkpoint": pd.DataFrame(rows)}, results)
+        save_measurements({"checkpoint": pd.DataFrame(rows)}, results)
         print(f"{name}: {rows[0]['widths']}", flush=True)
 
 

@@ -11,8 +11,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import PALETTE, WIDTH, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import PAGE_WIDTH, PALETTE, figure_style
 
 HERE = Path(__file__).parent
 METHODS = {
@@ -102,8 +102,8 @@ def course(axes: Axes, mine: pd.DataFrame) -> None:
 
 def figure(runs: pd.DataFrame) -> Figure:
     """Wolinski's figures 3.6 and 3.7 in one: widths by N, a column for each method; below, how they came about."""
-    with style():
-        made = Figure(figsize=(WIDTH, 5.6), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 5.6), layout="constrained")
         places = made.subplots(3, len(METHODS), squeeze=False)
         for column, (method, title) in enumerate(METHODS.items()):
             mine = runs[runs.method == method]
@@ -126,7 +126,7 @@ def figure(runs: pd.DataFrame) -> Figure:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     runs = read(results / "runs.csv")
     strong = read(results / "strong" / "runs.csv")
     tables = {
@@ -134,7 +134,7 @@ def main() -> None:
         "table-accuracy": accuracies(runs),
         "table-strong": table(strong),
     }
-    publish(tables, {"figure": figure(runs)}, out)
+    publish_results(tables, {"figure": figure(runs)}, out)
 
 
 if __name__ == "__main__":

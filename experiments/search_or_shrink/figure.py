@@ -7,9 +7,9 @@ import numpy as np
 import pandas as pd
 from matplotlib.figure import Figure
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.pareto import cost_axis, draw_front, front
-from structlearn.analysis.style import look, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.plots.pareto import draw_front, format_cost_axis, front
+from structlearn.analysis.style import figure_style, line_style
 
 SIDES = {"static": "static", "shrinknets": "ShrinkNets", "scalp": "ScaLP"}
 COSTS = {"parameters": "parameters", "inference_batch_ms": "inference time of 256 images, ms"}
@@ -80,14 +80,14 @@ def summary(title: str, runs: pd.DataFrame) -> dict[str, str | int]:
 
 
 def figure(sides: dict[str, pd.DataFrame], case: Case) -> Figure:
-    with style():
+    with figure_style():
         made = Figure(figsize=(3.5, 5.0), layout="constrained")
         for axes, (cost, label) in zip(made.subplots(2, sharey=True), COSTS.items(), strict=True):
             for place, (title, runs) in enumerate(sides.items()):
                 chosen = front(runs[cost], runs.valid_accuracy)
                 name = f"{title}, {len(runs)} runs"
-                draw_front(axes, runs[cost], 100 * runs.test_accuracy, chosen, look(place), name)
-            cost_axis(axes, label)
+                draw_front(axes, runs[cost], 100 * runs.test_accuracy, chosen, line_style(place), name)
+            format_cost_axis(axes, label)
             axes.set_ylabel("test accuracy, %")
         hidden = [
             f"{title} at {accuracy:.0f} %"
@@ -104,12 +104,12 @@ def figure(sides: dict[str, pd.DataFrame], case: Case) -> Figure:
 
 
 def main() -> None:
-    results, out = folders(__doc__, Path(__file__).parent)
+    results, out = parse_figure_folders(__doc__, Path(__file__).parent)
     for prefix, case in CASES.items():
         sides = read(results, prefix)
         searches = pd.DataFrame([summary(title, runs) for title, runs in sides.items()])
         tables = {f"{prefix}table": table(sides, case), f"{prefix}table-searches": searches}
-        publish(tables, {f"{prefix}figure": figure(sides, case)}, out)
+        publish_results(tables, {f"{prefix}figure": figure(sides, case)}, out)
 
 
 if __name__ == "__main__":

@@ -11,8 +11,8 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import GREY, PALETTE, WIDTH, look, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style, line_style
 
 HERE = Path(__file__).parent
 SHARES = np.linspace(0, 0.95, 20)
@@ -120,7 +120,7 @@ def trade_off(axes: Axes, mine: pd.DataFrame, loss: str) -> None:
     for place, (side, part) in enumerate(mine.groupby("side", sort=False)):
         found = best_of(part, loss)
         middle, deviation = found.mean(skipna=False), found.std(skipna=False)
-        each = look(place)
+        each = line_style(place)
         axes.fill_between(
             100 * SHARES, middle - deviation, middle + deviation, color=each.colour, alpha=0.13, linewidth=0
         )
@@ -133,9 +133,9 @@ def trade_off(axes: Axes, mine: pd.DataFrame, loss: str) -> None:
 
 def curves(runs: pd.DataFrame, loss: str, sets: list[str], label: str) -> Figure:
     """One panel a set."""
-    with style():
+    with figure_style():
         rows = (len(sets) + 2) // 3
-        made = Figure(figsize=(WIDTH, 0.4 + 2.1 * rows), layout="constrained")
+        made = Figure(figsize=(PAGE_WIDTH, 0.4 + 2.1 * rows), layout="constrained")
         places = made.subplots(rows, min(3, len(sets)), squeeze=False)
         for axes, name in zip(places.flat, sets, strict=False):
             mine = runs[runs.set == name]
@@ -157,8 +157,8 @@ def removal_figure(removal: pd.DataFrame) -> Figure:
     rules = list(dict.fromkeys(found.rule))
     names = [rule.replace("sign variance, g = ", "g =\n").replace("sign change", "sign\nchange") for rule in rules]
     sets, strengths = list(dict.fromkeys(found.set)), sorted(found.strength.unique())
-    with style():
-        made = Figure(figsize=(WIDTH, 0.6 + 1.6 * len(sets)), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 0.6 + 1.6 * len(sets)), layout="constrained")
         places = made.subplots(len(sets), 2, squeeze=False, sharex=True)
         for (left, right), name in zip(places, sets, strict=True):
             for place, strength in enumerate(strengths):
@@ -186,7 +186,7 @@ def removal_figure(removal: pd.DataFrame) -> Figure:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     runs, search = read(results / "runs.csv")
     removal = pd.read_csv(results / "removal.csv")
     sets = list(dict.fromkeys(runs.set))
@@ -202,7 +202,7 @@ def main() -> None:
         "refit": curves(runs, "refit_test_loss", linear(runs), "test loss, fitted again"),
         "removal": removal_figure(removal),
     }
-    publish(tables, figures, out)
+    publish_results(tables, figures, out)
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, one_hot
 
 from structlearn.pruning import Norm, Pruner
-from structlearn.seeding import generator, seed_for
+from structlearn.seeding import make_generator, seed_for
 from structlearn.shrinknets import ShrinkNets, Switch
 from structlearn.structure import Structure
 
@@ -181,7 +181,7 @@ def train(splits: list[Split], setting: Setting, descent: Descent) -> list[Fit]:
 
 def batches(rows: int, size: int, seeds: int, epoch: int) -> Iterator[Tensor]:
     """An epoch's batches, [seeds, size]: rows in a random order, each seed its own. What is less than one is left."""
-    orders = [generator(seed, "order", epoch).permutation(rows) for seed in range(seeds)]
+    orders = [make_generator(seed, "order", epoch).permutation(rows) for seed in range(seeds)]
     for start in range(0, rows - size + 1, size):
         yield torch.stack([torch.from_numpy(order[start : start + size]) for order in orders])
 

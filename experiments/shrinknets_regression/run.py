@@ -18,9 +18,9 @@ import torch
 from fits import Descent, Fit, Setting, loss, refit, train
 from sets import Split, read, split
 
-from structlearn.analysis.experiment import parser
-from structlearn.analysis.rows import Rows
-from structlearn.hpc.config import yamls
+from structlearn.analysis.experiment import make_run_parser
+from structlearn.analysis.resumable_csv import ResumableCsv
+from structlearn.hpc.config import yaml_io
 
 HERE = Path(__file__).parent
 
@@ -90,7 +90,7 @@ def results(fit: Fit, parts: Split) -> dict[str, Any]:
 
 def work(path: Path, todo: list[tuple[Run, Setting]], splits: list[Split], descent: Descent) -> None:
     """Make the runs of which the file does not have every seed."""
-    rows = Rows(path, COLUMNS, key=[*Run._fields, "seed"])
+    rows = ResumableCsv(path, COLUMNS, key=[*Run._fields, "seed"])
     for run, setting in todo:
         if all(rows.has(*run, seed) for seed in range(len(splits))):
             continue
@@ -103,10 +103,10 @@ def work(path: Path, todo: list[tuple[Run, Setting]], splits: list[Split], desce
 
 
 def main() -> None:
-    arguments = parser(__doc__, HERE).parse_args()
+    arguments = make_run_parser(__doc__, HERE).parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # weights that decay to nothing make numbers that take ten times as long
-    plan = yamls.load(arguments.file)
+    plan = yaml_io.load_yaml(arguments.file)
     descent = Descent(**plan["descent"])
     for name, config in plan["sets"].items():
         rows = read(config)

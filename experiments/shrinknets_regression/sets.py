@@ -9,9 +9,9 @@ import torch
 from sklearn import datasets
 from torch import Tensor
 
-from structlearn.hpc.data.splits import hold_out
-from structlearn.hpc.data.tables import read_table
-from structlearn.seeding import generator
+from structlearn.hpc.data.stratified_sampling import hold_out
+from structlearn.hpc.data.tables.table_file import read_table
+from structlearn.seeding import make_generator
 
 Array = npt.NDArray[Any]
 HELD_OUT = 0.2  # of all rows, for validation; and as many for the test
@@ -105,8 +105,8 @@ def split(rows: Rows, seed: int) -> Split:
     """
     strata = rows.targets if rows.targets.ndim == 1 else np.zeros(len(rows.targets), np.int64)
     count = round(HELD_OUT * len(strata))
-    kept, test = hold_out(strata, count, generator(seed, "split", 0))
-    train, valid = hold_out(strata[kept], count, generator(seed, "split", 1))
+    kept, test = hold_out(strata, count, make_generator(seed, "split", 0))
+    train, valid = hold_out(strata[kept], count, make_generator(seed, "split", 1))
     places = kept[train], kept[valid], test
     inputs = scaled(rows.inputs, places[0], alike=rows.alike)
     targets = torch.from_numpy(rows.targets)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pandas as pd
 
-from structlearn.analysis.experiment import publish
+from structlearn.analysis.experiment import publish_results
 
 RESULTS = Path(__file__).parent / "results"
 
@@ -30,7 +30,7 @@ def main() -> None:
     summaries = pd.DataFrame([json.loads(file.with_suffix(".json").read_text()) for file in files])
     tables = {"summary": summaries.rename(columns={"exchange": "strategy"})}
     tables |= {f"{file.stem}-victims": by_victim(pd.read_csv(file)) for file in files}
-    publish(tables, {}, RESULTS)
+    publish_results(tables, {}, RESULTS)
 
 
 if __name__ == "__main__":

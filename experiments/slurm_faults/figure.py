@@ -8,7 +8,7 @@ from typing import Any
 
 import pandas as pd
 
-from structlearn.analysis.experiment import folders, publish
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
 
 HERE = Path(__file__).parent
 KINDS = (
@@ -50,9 +50,9 @@ def by_fault(hits: pd.DataFrame) -> pd.DataFrame:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     runs, hits = (pd.read_csv(results / f"{name}.csv") for name in ("runs", "hits"))
-    publish({"kinds": by_kind(runs, hits), "single": by_fault(hits)}, {}, out)
+    publish_results({"kinds": by_kind(runs, hits), "single": by_fault(hits)}, {}, out)
 
 
 if __name__ == "__main__":

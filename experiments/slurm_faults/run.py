@@ -27,10 +27,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from structlearn.analysis.rows import Rows
-from structlearn.hpc.config import yamls
-from structlearn.hpc.config.folder import read_status
-from structlearn.jobs.sweep.attempts import history
+from structlearn.analysis.resumable_csv import ResumableCsv
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.run_folder import read_status
+from structlearn.jobs.sweep.attempts import read_attempts
 
 HERE = Path(__file__).parent
 ROOT = HERE.parent.parent
@@ -219,7 +219,7 @@ def limits(sweep: Disturbed, _kind: Kind, _wanted: int) -> None:
     known = dict.fromkeys(sweep.runs, 0)
     while not sweep.over() and time.monotonic() < until:
         for run in sweep.runs:
-            for attempt in history(sweep.folder / run)[known[run] :]:
+            for attempt in read_attempts(sweep.folder / run)[known[run] :]:
                 known[run] += 1
                 if attempt.how in {"stopped", "failed"}:
                     place = int(attempt.place.split("-")[1]) if attempt.place else 0
@@ -247,7 +247,7 @@ def make(
     """One sweep of a kind: (rows of its runs, rows of its hits)."""
     kind, folder = KINDS[name], work / f"{name.replace(' ', '-')}-{number}"
     shutil.rmtree(folder, ignore_errors=True)
-    values = yamls.load(HERE / "small.yaml")
+    values = yaml_io.load_yaml(HERE / "small.yaml")
     for key, value in (kind.values | ({"sweep.seeds": seeds} if seeds else {})).items():
         section = values
         *outer, last = key.split(".")
@@ -285,7 +285,7 @@ def make(
 def ended(sweep: Disturbed, state: dict[str, Any], alone: Path, begun: float) -> dict[str, Any]:
     """Return how a run ended."""
     run_dir = sweep.folder / state["id"]
-    past = history(run_dir)
+    past = read_attempts(run_dir)
     output = run_dir / "logs" / "output.log"
     text = output.read_text(errors="replace") if output.exists() else ""
     reasons = dict.fromkeys(re.sub(r"\(\S+, pid \d+\)", "", attempt.reason)[:90] for attempt in past if attempt.reason)
@@ -315,8 +315,8 @@ def main() -> None:
     arguments = parser.parse_args()
     if reason := slurm["missing"]():
         sys.exit(reason)
-    all_runs = Rows(arguments.results / "runs.csv", RUNS, key=["kind", "sweep", "run"])
-    all_hits = Rows(arguments.results / "hits.csv", HITS, key=["kind", "sweep", "hit"])
+    all_runs = ResumableCsv(arguments.results / "runs.csv", RUNS, key=["kind", "sweep", "run"])
+    all_hits = ResumableCsv(arguments.results / "hits.csv", HITS, key=["kind", "sweep", "hit"])
     work = arguments.work.absolute()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("ended by a signal"))  # the cluster is taken down
     for name in arguments.kinds or KINDS:

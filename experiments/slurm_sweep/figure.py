@@ -12,7 +12,7 @@ from matplotlib.figure import Figure
 from rich.console import Console
 from rich.text import Text
 
-from structlearn.analysis.experiment import folders, publish
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
 
 PARTS = {
     "queue": "between jobs", "start": "start and end of jobs", "evaluate": "evaluation and cuts",
@@ -77,9 +77,9 @@ def terminal(results: Path, out: Path) -> None:
 
 
 def main() -> None:
-    results, out = folders(__doc__, Path(__file__).parent)
+    results, out = parse_figure_folders(__doc__, Path(__file__).parent)
     runs, found = pd.read_csv(results / "runs.csv"), json.loads((results / "sweep.json").read_text())
-    publish(
+    publish_results(
         {"time": where_time_went(found["sweep"], runs), "costs": costs(found["sweep"])},
         {"timeline": timeline(runs)},
         out,

@@ -21,9 +21,9 @@ from typing import Any
 import pandas as pd
 
 from structlearn import analysis
-from structlearn.analysis.experiment import keep, parser
-from structlearn.hpc.config import yamls
-from structlearn.jobs.sweep.attempts import history
+from structlearn.analysis.experiment import make_run_parser, save_measurements
+from structlearn.hpc.config import yaml_io
+from structlearn.jobs.sweep.attempts import read_attempts
 
 HERE = Path(__file__).parent
 ROOT = HERE.parent.parent
@@ -57,7 +57,9 @@ class Commands:
         until, look, number = time.monotonic() + LIMIT_S, 0.0, 0
         while True:
             found = self.states(folder)
-            noted = all(history(folder / each["id"]) for each in found)  # by its job, a moment after the run is done
+            noted = all(
+                read_attempts(folder / each["id"]) for each in found
+            )  # by its job, a moment after the run is done
             if noted and {each["kind"] for each in found} <= {"done", "failed"}:
                 return found
             assert time.monotonic() < until, found
@@ -70,9 +72,9 @@ class Commands:
 
 def sweep_file(source: Path, folder: Path, name: str, **changes: Any) -> tuple[Path, Path]:
     """(a sweep's file, its folder): that of the experiment, with another folder."""
-    values = yamls.load(source) | changes | {"run_dir": str(folder / name)}
+    values = yaml_io.load_yaml(source) | changes | {"run_dir": str(folder / name)}
     path = folder / f"{name}.yaml"
-    path.write_text(yamls.dump(values))
+    path.write_text(yaml_io.dump_yaml(values))
     return path, folder / name
 
 
@@ -83,7 +85,7 @@ def times(folder: Path, states: list[dict[str, Any]], submitted: float) -> pd.Da
     trained = records.epochs.groupby("run").seconds.max()
     rows = []
     for state in states:
-        (attempt,) = history(folder / state["id"])
+        (attempt,) = read_attempts(folder / state["id"])
         row = phases.loc[state["id"]]
         rows.append({
             "run": state["id"], "label": state["label"], "waited": attempt.began - submitted,
@@ -101,14 +103,14 @@ def whole(source: Path, work: Path, results: Path, commands: Commands) -> dict[s
     commands("submit", str(path), "--cluster", "slurm")
     submit_s = time.time() - began
     states = commands.wait(folder, results)
-    wall_s = max(history(folder / each["id"])[-1].ended for each in states) - began
+    wall_s = max(read_attempts(folder / each["id"])[-1].ended for each in states) - began
     assert {each["kind"] for each in states} == {"done"}, states
     began_collect = time.time()
     collected = commands("collect", str(folder), "--out", str(work / "sweep.h5"))
     collect_s = time.time() - began_collect
     frame = times(folder, states, began)
     both = analysis.load(folder).epochs, analysis.load(work / "sweep.h5").epochs
-    keep({"runs": frame}, results)
+    save_measurements({"runs": frame}, results)
     by_hand = 0.0
     alone = [each for each in states if each["label"].endswith("seed=0") or " seed=0 " in each["label"]]
     for each in alone:
@@ -143,11 +145,11 @@ def retried(source: Path, work: Path, commands: Commands) -> dict[str, Any]:
     before = commands.wait(folder)
     for run in bad:
         (folder / run / "record.h5").rmdir()
-    starts = {run: len(history(folder / run)) for run in runs}
+    starts = {run: len(read_attempts(folder / run)) for run in runs}
     said = commands("retry", "--failed", str(folder))
     _release(folder, commands)
     after = commands.wait(folder)
-    again = [run for run in runs if len(history(folder / run)) > starts[run]]
+    again = [run for run in runs if len(read_attempts(folder / run)) > starts[run]]
     return {
         "failed_before": [each["id"] for each in before if each["kind"] == "failed"], "made_to_fail": bad,
         "failures_each": [starts[run] for run in bad], "error": next(each["error"] for each in before if each["error"]),
@@ -163,7 +165,7 @@ def _release(folder: Path, commands: Commands) -> None:
 
 
 def main() -> None:
-    made = parser(__doc__, HERE)
+    made = make_run_parser(__doc__, HERE)
     made.add_argument("--work", type=Path, help="where the run folders go; they stay there")
     given = made.parse_args()
     given.results.mkdir(parents=True, exist_ok=True)

@@ -9,8 +9,8 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import WIDTH, look, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import PAGE_WIDTH, figure_style, line_style
 
 HERE = Path(__file__).parent
 
@@ -42,7 +42,7 @@ def averaged_table(rows: pd.DataFrame) -> pd.DataFrame:
 def curves(axes: Axes, rows: pd.DataFrame, line: str, title: str) -> None:
     """Draw accuracy against the weights kept, a line for each value of a setting; bars span the seeds."""
     for place, (name, own) in enumerate(rows.groupby(line, sort=False)):
-        by, its = own.groupby("kept").accuracy, look(place)
+        by, its = own.groupby("kept").accuracy, line_style(place)
         bars = [(by.mean() - by.min()).clip(lower=0), (by.max() - by.mean()).clip(lower=0)]
         drawn = {"color": its.colour, "linestyle": its.dash, "marker": its.marker, "elinewidth": 0.5}
         axes.errorbar(by.mean().index, by.mean(), bars, label=name, **drawn)
@@ -53,13 +53,13 @@ def curves(axes: Axes, rows: pd.DataFrame, line: str, title: str) -> None:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     pruned = read(results, "pruned")
     pruned = pruned.assign(kept=(100 * (1 - pruned.share)).round())
     dropouts, scores = pruned[pruned.scope == "layer"], pruned[pruned.scope == "global"]
     scores = scores.assign(then=scores.retrained.map({False: "as pruned", True: "one more epoch"}))
-    with style():
-        figure = Figure(figsize=(WIDTH, 2.7), layout="constrained")
+    with figure_style():
+        figure = Figure(figsize=(PAGE_WIDTH, 2.7), layout="constrained")
         left, right = figure.subplots(1, 2, sharey=True)
         curves(left, dropouts, "dropout", "trained with dropout, pruned by magnitude")
         curves(right, scores[~scores.retrained], "score", "trained without, pruned by each score")
@@ -70,7 +70,7 @@ def main() -> None:
         "table_scores": across(scores.sort_values("then", kind="stable"), ["then", "score"], "kept", "{:g} %"),
         "table_norms": across(read(results, "norms"), ["norm"], "batch", "batch of {}"),
     }
-    publish(tables, {"figure": figure}, out)
+    publish_results(tables, {"figure": figure}, out)
 
 
 if __name__ == "__main__":

@@ -18,9 +18,9 @@ from torch import Tensor, nn
 import structlearn
 from structlearn import methods as m
 from structlearn import models
-from structlearn.analysis.experiment import keep
+from structlearn.analysis.experiment import save_measurements
 from structlearn.hpc import data
-from structlearn.hpc.config.read import validate
+from structlearn.hpc.config.loading import validate_config
 from structlearn.models.norms import Norm
 from structlearn.training import Training
 
@@ -48,7 +48,7 @@ RETRAINED = (0.9, 0.98)
 @cache
 def samples(part: str) -> tuple[Tensor, Tensor]:
     """Return the standardised images of "train" or "test", and their classes."""
-    found = data.load(validate({"data": {"name": "fashion-mnist", "validation": 0.0}}).data, 0)
+    found = data.load_dataset(validate_config({"data": {"name": "fashion-mnist", "validation": 0.0}}).data, 0)
     own: Any = getattr(found, part)
     return (own.inputs - found.mean) / found.std, own.targets
 
@@ -136,7 +136,7 @@ def main() -> None:
     torch.set_flush_denormal(True)
     for name in given.parts or parts:
         rows = [{"seed": seed} | row for seed in range(given.seeds) for row in parts[name](seed)]
-        keep({name: pd.DataFrame(rows)}, given.out)
+        save_measurements({name: pd.DataFrame(rows)}, given.out)
 
 
 if __name__ == "__main__":

@@ -10,8 +10,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import NullLocator
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import GREY, WIDTH, look, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import GREY, PAGE_WIDTH, figure_style, line_style
 
 HERE = Path(__file__).parent
 NAMES = {"none": "none", "weight_decay": "weight decay", "dropout": "dropout", "shade": "SHADE", "reve": "REVE"}
@@ -100,7 +100,7 @@ def lines(axes: Axes, found: pd.DataFrame, methods: list[str]) -> None:
     for place, method in enumerate(NAMES):
         if method not in methods:
             continue
-        groups, mine = found[method].groupby("samples"), look(place)
+        groups, mine = found[method].groupby("samples"), line_style(place)
         middle = groups.mean()
         axes.errorbar(
             middle.index * 1.035 ** (place - 2), middle, groups.std(), label=NAMES[method], color=mine.colour,
@@ -111,8 +111,8 @@ def lines(axes: Axes, found: pd.DataFrame, methods: list[str]) -> None:
 def figure(compared: pd.DataFrame) -> Figure:
     """Accuracy over the number of images on the left; how far it is from that without regularisation on the right."""
     sizes = sorted(compared.samples.unique())
-    with style():
-        made = Figure(figsize=(WIDTH, 3.0), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 3.0), layout="constrained")
         left, right = made.subplots(1, 2)
         lines(left, wide(compared), list(NAMES))
         right.axhline(0, color=GREY, linewidth=0.9)
@@ -129,7 +129,7 @@ def figure(compared: pd.DataFrame) -> Figure:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     compared, choosing = read(results / "runs.csv")
     cluttered, choosing_cluttered = read(results / "cluttered" / "runs.csv")
     tables = {
@@ -141,7 +141,7 @@ def main() -> None:
         "table-cluttered": table(cluttered),
         "table-cluttered-strengths": strengths(choosing_cluttered),
     }
-    publish(tables, {"figure": figure(compared), "cluttered": figure(cluttered)}, out)
+    publish_results(tables, {"figure": figure(compared), "cluttered": figure(cluttered)}, out)
 
 
 if __name__ == "__main__":

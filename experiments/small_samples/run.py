@@ -31,13 +31,13 @@ from pydantic import TypeAdapter
 from torch import nn
 from torch.nn.functional import cross_entropy, interpolate
 
-from structlearn.analysis.experiment import parser
-from structlearn.analysis.rows import Rows
+from structlearn.analysis.experiment import make_run_parser
+from structlearn.analysis.resumable_csv import ResumableCsv
 from structlearn.hpc import data
-from structlearn.hpc.config import yamls
-from structlearn.hpc.config.data import DataConfig
-from structlearn.hpc.data import DataSet, Feed
-from structlearn.hpc.data.dataset import Part
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.sections.data import DataConfig
+from structlearn.hpc.data import DataSet, InMemoryLoader
+from structlearn.hpc.data.dataset import TensorSamples
 from structlearn.models.base import Net, plain_convnet
 from structlearn.regularizers import Dropout, Regularizer, Reve, Shade
 from structlearn.seeding import seed_for
@@ -102,7 +102,7 @@ def attach(network: Net, dataset: DataSet, run: Run) -> Regularizer | None:
     return None
 
 
-def cluttered(part: Part, seed: int) -> Part:
+def cluttered(part: TensorSamples, seed: int) -> TensorSamples:
     """Each image and a smooth texture of its own, by their absolute difference, as digits become MNIST-M.
 
     MNIST-M is that of Blot 2018, section 4.4.3.1. The texture depends on the seed and on the image alone, whatever
@@ -111,28 +111,32 @@ def cluttered(part: Part, seed: int) -> Part:
     made = [np.random.default_rng([seed, zlib.crc32(image)]).random((1, 7, 7)) for image in part.inputs.numpy()]
     coarse = torch.from_numpy(np.stack(made)).float()
     texture = 255 * interpolate(coarse, size=part.inputs.shape[-2:], mode="bilinear")
-    return Part((part.inputs - texture).abs().round().to(torch.uint8), part.targets)
+    return TensorSamples((part.inputs - texture).abs().round().to(torch.uint8), part.targets)
 
 
 @lru_cache(maxsize=2)
-def images(config: str, samples: int, seed: int, device: str, *, clutter: bool) -> tuple[DataSet, Feed]:
+def images(config: str, samples: int, seed: int, device: str, *, clutter: bool) -> tuple[DataSet, InMemoryLoader]:
     """The images of a seed, from -1 to 1 (Blot 2018), and who feeds them: read once for all runs that share them."""
-    settings: Any = TypeAdapter(DataConfig).validate_python({**yamls.parse(config, "data"), "train_size": samples})
-    dataset = data.load(settings, seed)
+    settings: Any = TypeAdapter(DataConfig).validate_python(
+        {**yaml_io.parse_yaml(config, "data"), "train_size": samples}
+    )
+    dataset = data.load_dataset(settings, seed)
     half = torch.full_like(dataset.mean, 127.5)
     dataset = replace(dataset, mean=half, std=half)
     if clutter:
         train, valid, test = (cluttered(part, seed) for part in (dataset.train, dataset.valid, dataset.test))
         dataset = replace(dataset, train=train, valid=valid, test=test)
-    return dataset, Feed(dataset, settings, torch.device(device), seed=seed, rank=0, world_size=1, channels_last=True)
+    return dataset, InMemoryLoader(
+        dataset, settings, torch.device(device), seed=seed, rank=0, world_size=1, channels_last=True
+    )
 
 
 @torch.no_grad()
-def accuracy(network: nn.Module, feed: Feed, part: Any) -> float:
+def accuracy(network: nn.Module, feed: InMemoryLoader, part: Any) -> float:
     """On the validation or the test set."""
     network.eval()
     right, count = 0, 0
-    for x, y in feed.evaluation(part):
+    for x, y in feed.evaluation_batches(part):
         right += int((network(x).argmax(1) == y).sum())
         count += len(y)
     network.train()
@@ -142,7 +146,7 @@ def accuracy(network: nn.Module, feed: Feed, part: Any) -> float:
 def train(plan: dict[str, Any], run: Run, steps: int) -> dict[str, Any]:
     """One run's row."""
     dataset, feed = images(
-        yamls.dump(plan["data"]), int(run.samples), int(run.seed), plan["device"], clutter=plan["cluttered"]
+        yaml_io.dump_yaml(plan["data"]), int(run.samples), int(run.seed), plan["device"], clutter=plan["cluttered"]
     )
     start = time.perf_counter()
     torch.manual_seed(seed_for(int(run.seed), "init"))
@@ -154,7 +158,7 @@ def train(plan: dict[str, Any], run: Run, steps: int) -> dict[str, Any]:
     torch.manual_seed(seed_for(int(run.seed), "forward"))
     best, best_step, kept = accuracy(network, feed, "valid"), 0, copy.deepcopy(network.state_dict())
     every, mean, valid = steps // plan["looks"], math.nan, best
-    batches, total = feed.batches(0), torch.zeros((), device=plan["device"])
+    batches, total = feed.training_batches(0), torch.zeros((), device=plan["device"])
     for step in range(1, steps + 1):
         x, y = next(batches)
         loss = cross_entropy(network(x), y)
@@ -194,7 +198,7 @@ def prepare() -> None:
     torch.set_flush_denormal(True)
 
 
-def work(rows: Rows, plan: dict[str, Any], runs: Iterable[Run], steps: int, pool: ProcessPoolExecutor) -> None:
+def work(rows: ResumableCsv, plan: dict[str, Any], runs: Iterable[Run], steps: int, pool: ProcessPoolExecutor) -> None:
     """Make the runs that the file does not have."""
     for done in as_completed([pool.submit(train, plan, run, steps) for run in runs if not rows.has(*run)]):
         row = done.result()
@@ -203,9 +207,9 @@ def work(rows: Rows, plan: dict[str, Any], runs: Iterable[Run], steps: int, pool
 
 
 def main() -> None:
-    arguments = parser(__doc__, HERE).parse_args()
-    plan = yamls.load(arguments.file)
-    rows = Rows(arguments.results / "runs.csv", COLUMNS, key=Run._fields)
+    arguments = make_run_parser(__doc__, HERE).parse_args()
+    plan = yaml_io.load_yaml(arguments.file)
+    rows = ResumableCsv(arguments.results / "runs.csv", COLUMNS, key=Run._fields)
     context = multiprocessing.get_context("spawn")  # torch's threads do not survive a fork
     with ProcessPoolExecutor(plan["processes"], mp_context=context, initializer=prepare) as pool:
         for samples, steps in plan["sizes"]:

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pandas as pd
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.smoothness import smoothness_figure
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.plots.smoothness_bands import smoothness_figure
 
 HERE = Path(__file__).parent
 ORDER = ["plain", "BatchNorm", "BatchNorm and noise"]
@@ -20,7 +20,7 @@ def cell(values: pd.Series) -> str:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     runs, rows = (pd.read_csv(results / f"{name}.csv") for name in ("runs", "smoothness"))
     rows = rows.set_index("group").loc[ORDER].reset_index()
     measures = {
@@ -33,7 +33,7 @@ def main() -> None:
     table["training loss"] = seeds.train_loss.agg(lambda each: ", ".join(f"{one:.2f}" for one in each))
     table["test accuracy, %"] = seeds.test_accuracy.agg(lambda each: ", ".join(f"{100 * one:.1f}" for one in each))
     figure = smoothness_figure(rows, "A narrow VGG11 on CIFAR-10; the median of the seeds")
-    publish({"table": table.loc[ORDER].rename_axis("network").reset_index()}, {"figure": figure}, out)
+    publish_results({"table": table.loc[ORDER].rename_axis("network").reset_index()}, {"figure": figure}, out)
 
 
 if __name__ == "__main__":

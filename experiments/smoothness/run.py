@@ -7,14 +7,14 @@ import runpy
 from pathlib import Path
 
 from structlearn.analysis import load
-from structlearn.analysis.experiment import keep, parser
+from structlearn.analysis.experiment import make_run_parser, save_measurements
 
 HERE = Path(__file__).parent
 make = runpy.run_path(str(HERE.parent / "sweep.py"))["make"]
 
 
 def main() -> None:
-    asked = parser(__doc__, HERE)
+    asked = make_run_parser(__doc__, HERE)
     asked.add_argument("--work", type=Path, default=Path("runs/smoothness"), help="the sweep's folder")
     given = asked.parse_args()
     make(given.file, given.work, 24.0)
@@ -24,7 +24,9 @@ def main() -> None:
     runs.loc[runs["config.regularizers.0.name"].notna(), "group"] = "BatchNorm and noise"
     runs = runs.sort_values(["group", "seed"])
     rows = runs[["run", "group", "seed"]].merge(records.smoothness).drop(columns="run")
-    keep({"runs": runs[["group", "seed", "train_loss", "test_accuracy"]], "smoothness": rows}, given.results)
+    save_measurements(
+        {"runs": runs[["group", "seed", "train_loss", "test_accuracy"]], "smoothness": rows}, given.results
+    )
 
 
 if __name__ == "__main__":

@@ -9,9 +9,9 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.levels import kept_axis
-from structlearn.analysis.style import GREY, WIDTH, look, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.plots.sparsity_levels import format_kept_axis
+from structlearn.analysis.style import GREY, PAGE_WIDTH, figure_style, line_style
 
 HERE = Path(__file__).parent
 NETWORKS = {"small": "LeNet-300-100", "residual": "ResNet-18, half width", "deep": "perceptron of 20 layers"}
@@ -66,15 +66,15 @@ def curves(axes: Axes, runs: pd.DataFrame, dense: pd.Series) -> None:
         by = pd.concat([own, pd.DataFrame({"kept": 100.0, "accuracy": dense})]).groupby("kept").accuracy
         mean, (dash, marker) = by.mean(), VARIANTS[variant]
         bars = [(mean - by.min()).clip(lower=0), (by.max() - mean).clip(lower=0)]
-        colour = look(SCORES.index(score)).colour
+        colour = line_style(SCORES.index(score)).colour
         axes.errorbar(mean.index, mean, bars, color=colour, linestyle=dash, marker=marker, ms=2.5, lw=1, elinewidth=0.5)
-    kept_axis(axes)
+    format_kept_axis(axes)
 
 
 def figure(runs: dict[str, pd.DataFrame], dense: dict[str, pd.Series]) -> Figure:
     """Draw a column for each network: the scores with and without rescaling, and below them the controls."""
-    with style():
-        made = Figure(figsize=(WIDTH, 5.0), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 5.0), layout="constrained")
         panels = made.subplots(2, len(runs), sharey=True)
         for (upper, lower), (name, own) in zip(panels.T, runs.items(), strict=True):
             controlled = own.score.isin(own.score[own.control != "none"])
@@ -89,7 +89,7 @@ def figure(runs: dict[str, pd.DataFrame], dense: dict[str, pd.Series]) -> Figure
             axes.set_ylabel("test accuracy (%)")
         corner = panels[1, -1]
         for place, score in enumerate(SCORES):
-            corner.plot([], [], color=look(place).colour, label=score)
+            corner.plot([], [], color=line_style(place).colour, label=score)
         for variant, (dash, marker) in VARIANTS.items():
             corner.plot([], [], color=GREY, linestyle=dash, marker=marker, ms=3, label=variant)
         corner.legend(loc="center", handlelength=3.5)
@@ -98,8 +98,8 @@ def figure(runs: dict[str, pd.DataFrame], dense: dict[str, pd.Series]) -> Figure
 
 def by_layer(results: Path, runs: dict[str, pd.DataFrame]) -> Figure:
     """Draw the share that each layer keeps where 1 % of all weights is kept."""
-    with style():
-        made = Figure(figsize=(WIDTH, 2.4), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 2.4), layout="constrained")
         for axes, name in zip(
             made.subplots(1, 2, sharey=True, width_ratios=(1, 2)), ("small", "residual"), strict=True
         ):
@@ -107,7 +107,7 @@ def by_layer(results: Path, runs: dict[str, pd.DataFrame]) -> Figure:
             layers = pd.read_csv(results / f"{name}-layers.csv").merge(own[["run", "score"]])
             layers = layers.assign(place=layers.groupby("run").cumcount() + 1, share=100 * layers.kept / layers.weights)
             for score, rows in layers.groupby("score", observed=True):
-                its = look(SCORES.index(score))
+                its = line_style(SCORES.index(score))
                 axes.plot(
                     rows.groupby("place").share.mean(), color=its.colour, marker=its.marker, ms=3, lw=1, label=score
                 )
@@ -118,10 +118,10 @@ def by_layer(results: Path, runs: dict[str, pd.DataFrame]) -> Figure:
 
 
 def main() -> None:
-    results, out = folders(__doc__, HERE)
+    results, out = parse_figure_folders(__doc__, HERE)
     runs, dense = {name: runs_of(results, name) for name in NETWORKS}, dense_of(results)
     tables = {f"table_{name}": table(own, dense[name]) for name, own in runs.items()}
-    publish(tables, {"figure": figure(runs, dense), "layers": by_layer(results, runs)}, out)
+    publish_results(tables, {"figure": figure(runs, dense), "layers": by_layer(results, runs)}, out)
 
 
 if __name__ == "__main__":

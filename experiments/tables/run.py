@@ -17,14 +17,14 @@ import numpy as np
 import pandas as pd
 import yaml
 
-from structlearn.hpc.comm.alone import Alone
-from structlearn.hpc.config.data import Tabular
-from structlearn.hpc.config.read import understood
-from structlearn.hpc.data.conversion import Reading
-from structlearn.hpc.data.tables import read_table
+from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.loading import resolve_config
+from structlearn.hpc.config.sections.data import Tabular
+from structlearn.hpc.data.tables.frame_converter import TableOptions
+from structlearn.hpc.data.tables.table_file import read_table
 from structlearn.hpc.errors import ConfigError, RunError
-from structlearn.hpc.run import run
-from structlearn.hpc.signals import StopRequest
+from structlearn.hpc.run import train_run
+from structlearn.hpc.stop_signals import StopRequest
 
 HERE = Path(__file__).parent
 
@@ -33,8 +33,8 @@ def attempt(data: dict[str, Any]) -> tuple[bool, str]:
     """Return whether an epoch is trained, and the first line of the run or its error."""
     with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stderr(io.StringIO()) as said:
         try:
-            config = understood({"run_dir": folder, "epochs": 1, "data": data})
-            trained = run(config, Alone(), StopRequest(), progress="none", as_json=False) == 0
+            config = resolve_config({"run_dir": folder, "epochs": 1, "data": data})
+            trained = train_run(config, SingleProcess(), StopRequest(), progress="none", as_json=False) == 0
         except (ConfigError, RunError) as error:
             return False, str(error)
     return trained, said.getvalue().splitlines()[0].removeprefix("structlearn: ")
@@ -42,10 +42,12 @@ def attempt(data: dict[str, Any]) -> tuple[bool, str]:
 
 def differences(data: dict[str, Any], form: dict[str, Any]) -> str:
     """Return where rows, numbers or categories are not those that pandas reads."""
-    config = understood({"data": data}).data
+    config = resolve_config({"data": data}).data
     assert isinstance(config, Tabular)
     targets = (data["target"],) if data["target"] else None
-    ours = read_table(Path(config.root), targets, numeric=config.task == "regression", reading=Reading.of(config))
+    ours = read_table(
+        Path(config.root), targets, numeric=config.task == "regression", options=TableOptions.from_config(config)
+    )
     theirs = pd.read_csv(config.root, na_values=["?"], skipinitialspace=True, **form).dropna(how="all")
     theirs = theirs.rename(columns=lambda name: str(name).strip())
     if config.unlabelled == "drop":
@@ -59,7 +61,7 @@ def differences(data: dict[str, Any], form: dict[str, Any]) -> str:
             alike = np.allclose(values.astype(float) + column.minus, right, rtol=1e-6, equal_nan=True)
         elif column.kind == "category":
             there = theirs[column.name].notna().to_numpy()
-            texts = np.array(column.about()["values"])[values[there].astype(int)].tolist()
+            texts = np.array(column.to_dict()["values"])[values[there].astype(int)].tolist()
             alike = texts == theirs[column.name][there].str.strip().tolist()
         else:
             continue

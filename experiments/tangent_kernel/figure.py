@@ -8,8 +8,8 @@ from pathlib import Path
 import pandas as pd
 from matplotlib.figure import Figure
 
-from structlearn.analysis.experiment import folders, publish
-from structlearn.analysis.style import GREY, WIDTH, look, style
+from structlearn.analysis.experiment import parse_figure_folders, publish_results
+from structlearn.analysis.style import GREY, PAGE_WIDTH, figure_style, line_style
 
 STARTS = {"ordered": "tanh, ordered", "edge": "tanh, edge", "chaotic": "tanh, chaotic", "relu": "ReLU, edge"}
 
@@ -39,8 +39,8 @@ def paths_table(paths: pd.DataFrame) -> pd.DataFrame:
 
 def paths_figure(paths: pd.DataFrame) -> Figure:
     """Draw a column for each width: the loss above, the spread of the outputs below."""
-    with style():
-        made = Figure(figsize=(WIDTH, 3.9), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 3.9), layout="constrained")
         panels = made.subplots(2, paths.width.nunique(), sharex=True, sharey="row", squeeze=False)
         for (upper, lower), (width, mine) in zip(panels.T, paths.groupby("width"), strict=True):
             upper.fill_between(mine.step, mine.loss_low, mine.loss_high, color=GREY, alpha=0.25, lw=0)
@@ -48,9 +48,14 @@ def paths_figure(paths: pd.DataFrame) -> Figure:
             for axes, what in ((upper, "loss"), (lower, "spread")):
                 axes.plot(mine.step, mine[f"{what}_predicted"], "k-", lw=0.9, label="predicted")
                 axes.plot(
-                    mine.step, mine[f"{what}_linear"], "o", c=look(0).colour, mfc="none", label="a few linearised runs"
+                    mine.step,
+                    mine[f"{what}_linear"],
+                    "o",
+                    c=line_style(0).colour,
+                    mfc="none",
+                    label="a few linearised runs",
                 )
-                axes.plot(mine.step, mine[f"{what}_real"], ".", c=look(1).colour, label="real runs, same batches")
+                axes.plot(mine.step, mine[f"{what}_real"], ".", c=line_style(1).colour, label="real runs, same batches")
             upper.set(title=f"width {width:,}", xscale="log", yscale="log")
             lower.set(xlabel="step", ylim=(0, 1.05 * paths.filter(like="spread").max(axis=None)))
         panels[0, 0].set_ylabel("loss on all samples")
@@ -77,8 +82,8 @@ def ceilings_table(ceilings: pd.DataFrame) -> pd.DataFrame:
 
 def ceilings_figure(ceilings: pd.DataFrame) -> Figure:
     """Draw the rates that were found against the ceiling, for each seed and setting."""
-    with style():
-        made = Figure(figsize=(WIDTH, 3.0), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 3.0), layout="constrained")
         panels = made.subplots(1, 2, sharex=True, sharey=True)
         for axes, what, title in zip(
             panels,
@@ -89,7 +94,7 @@ def ceilings_figure(ceilings: pd.DataFrame) -> Figure:
             ends = [ceilings.ceiling.min() / 1.5, ceilings.ceiling.max() * 1.5]
             axes.plot(ends, ends, c=GREY, lw=0.7, label="as predicted")
             for place, (model, mine) in enumerate(ceilings.groupby("model", sort=False)):
-                line = look(place)
+                line = line_style(place)
                 axes.plot(mine.ceiling, mine.ceiling * mine[what], line.marker, c=line.colour, alpha=0.7, label=model)
             axes.set(title=title, xscale="log", yscale="log", xlabel="ceiling, predicted before training")
         panels[0].set_ylabel("least rate at which it happens")
@@ -128,12 +133,12 @@ def spectra_table(spectra: pd.DataFrame) -> pd.DataFrame:
 
 def spectra_figure(spectra: pd.DataFrame) -> Figure:
     """Draw the eigenvalues over the largest, a panel for each depth."""
-    with style():
-        made = Figure(figsize=(WIDTH, 2.7), layout="constrained")
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 2.7), layout="constrained")
         panels = made.subplots(1, spectra.layers.nunique(), sharey=True, squeeze=False)[0]
         for axes, (layers, deep) in zip(panels, spectra.groupby("layers"), strict=True):
             for place, (start, mine) in enumerate(deep.groupby("start", sort=False)):
-                line, shares = look(place), mine.eigenvalue / mine.eigenvalue.iloc[0]
+                line, shares = line_style(place), mine.eigenvalue / mine.eigenvalue.iloc[0]
                 axes.plot(mine.place, shares, c=line.colour, ls=line.dash, label=STARTS[start])
             axes.set(title=f"{layers} hidden layers", xscale="log", yscale="log", xlabel="place of the eigenvalue")
         panels[0].set_ylabel("eigenvalue / the largest")
@@ -142,11 +147,11 @@ def spectra_figure(spectra: pd.DataFrame) -> Figure:
 
 
 def main() -> None:
-    results, out = folders(__doc__, Path(__file__).parent)
+    results, out = parse_figure_folders(__doc__, Path(__file__).parent)
     tables = {"paths": paths_table, "ceilings": ceilings_table, "sampling": sampling_table, "spectra": spectra_table}
     figures = {"paths": paths_figure, "ceilings": ceilings_figure, "spectra": spectra_figure}
     found = {part: pd.read_csv(results / f"{part}.csv") for part in tables}
-    publish(
+    publish_results(
         {f"table-{part}": make(found[part]) for part, make in tables.items()},
         {part: make(found[part]) for part, make in figures.items()},
         out,

@@ -21,14 +21,14 @@ from torch import Tensor, nn
 from torch.nn.functional import mse_loss, one_hot
 
 from structlearn import kernel, models
-from structlearn.analysis.experiment import keep, parser
+from structlearn.analysis.experiment import make_run_parser, save_measurements
 from structlearn.hpc import data
-from structlearn.hpc.config import yamls
-from structlearn.hpc.config.read import understood
-from structlearn.hpc.data import Feed
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.loading import resolve_config
+from structlearn.hpc.data import InMemoryLoader
 from structlearn.initialisation import edge_of_chaos
 from structlearn.models.activations import activation_layer
-from structlearn.seeding import generator, seed_for
+from structlearn.seeding import make_generator, seed_for
 
 HERE = Path(__file__).parent
 DEVICE = torch.device("cuda" if torch.cuda.is_available() else "cpu")
@@ -40,16 +40,16 @@ Found = Iterator[dict[str, Any]]
 
 def images(section: Plan) -> tuple[Tensor, Tensor]:
     """Return all training images, normalised as in a run, and their classes as one-hot rows."""
-    config = understood({"data": section}).data
-    dataset = data.load(config, 0)
-    feed = Feed(dataset, config, DEVICE, seed=0, rank=0, world_size=1)
-    x, y = next(feed.chosen([generator(0, "subset").permutation(len(dataset.train))]))
+    config = resolve_config({"data": section}).data
+    dataset = data.load_dataset(config, 0)
+    feed = InMemoryLoader(dataset, config, DEVICE, seed=0, rank=0, world_size=1)
+    x, y = next(feed.indexed_batches([make_generator(0, "subset").permutation(len(dataset.train))]))
     return x, one_hot(y).float()
 
 
 def batches(samples: int, size: int, steps: int, seed: int, *, epochs: bool) -> Tensor:
     """Return the indices of each step: shuffled by epoch as in a run, or resampled for each step."""
-    draws = generator(seed, "order")
+    draws = make_generator(seed, "order")
 
     def endless() -> Iterator[np.ndarray]:
         while True:
@@ -186,16 +186,16 @@ PARTS = {each.__name__: each for each in (paths, ceilings, sampling, spectra)}
 
 
 def main() -> None:
-    options = parser(__doc__, HERE)
+    options = make_run_parser(__doc__, HERE)
     options.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS))
     given = options.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
-    plan = yamls.load(given.file)
+    plan = yaml_io.load_yaml(given.file)
     x, y = images(plan["data"])
     for part in given.only:
         began = time.process_time()
-        keep({part: pd.DataFrame(PARTS[part](plan[part], x, y))}, given.results)
+        save_measurements({part: pd.DataFrame(PARTS[part](plan[part], x, y))}, given.results)
         print(f"{part}: {time.process_time() - began:.0f} s of CPU", flush=True)
 
 

@@ -13,9 +13,9 @@ import threading
 import time
 from pathlib import Path
 
-from structlearn.hpc.config.read import read
-from structlearn.hpc.rank import take_part
-from structlearn.hpc.signals import StopRequest
+from structlearn.hpc.config.loading import load_config
+from structlearn.hpc.rank import run_rank
+from structlearn.hpc.stop_signals import StopRequest
 
 RUN_DIR, VICTIM, STEP, DELAY_S = Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]), float(sys.argv[4])
 RANK = int(os.environ["OMPI_COMM_WORLD_RANK"])
@@ -41,19 +41,19 @@ def die() -> None:
 
 def watched() -> None:
     """Note when a survivor knows of the loss, and that all others do."""
-    from structlearn.hpc.recovery.survive import Survival
+    from structlearn.hpc.recovery.fault_tolerance import FaultTolerantRun
 
-    shrink = Survival.shrink
+    shrink = FaultTolerantRun.shrink
 
-    def noting(self: Survival) -> None:
+    def noting(self: FaultTolerantRun) -> None:
         (RUN_DIR / f"noticed-{RANK}").write_text(str(time.time()))
         shrink(self)
 
-    Survival.shrink = noting  # type: ignore[method-assign]
+    FaultTolerantRun.shrink = noting  # type: ignore[method-assign]
 
 
 if __name__ == "__main__":
     with Dying(last=True) as stop:
         watched()
-        config = read(Path(__file__).parent / "small.yaml", ["--run_dir", str(RUN_DIR)])
-        sys.exit(take_part(config, stop, progress="none"))
+        config = load_config(Path(__file__).parent / "small.yaml", ["--run_dir", str(RUN_DIR)])
+        sys.exit(run_rank(config, stop, progress="none"))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pandas as pd
 
-from structlearn.analysis.experiment import publish
+from structlearn.analysis.experiment import publish_results
 
 RESULTS = Path(__file__).parent / "results"
 
@@ -45,7 +45,7 @@ def main() -> None:
     rows = [row("undisturbed", calm, reference), row("one rank killed", killed, reference)]
     rows += [row(f"of these, rank {victim}", of, reference) for victim, of in killed.groupby("victim")]
     assert (killed.lost_rank == killed.victim).all()
-    publish({"summary": pd.DataFrame(rows)}, {}, RESULTS)
+    publish_results({"summary": pd.DataFrame(rows)}, {}, RESULTS)
 
 
 if __name__ == "__main__":

@@ -21,9 +21,9 @@ from typing import Any
 
 import h5py
 
-from structlearn.analysis.rows import Rows
-from structlearn.hpc.exchange.mass import UNITS
-from structlearn.jobs.ranks.launch import command, environment, find_mpiexec
+from structlearn.analysis.resumable_csv import ResumableCsv
+from structlearn.hpc.exchange.push_sum import INITIAL_WEIGHT
+from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command, rank_environment
 
 HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE.parent))
@@ -45,9 +45,11 @@ def measure(run_dir: Path, victim: int, step: int, delay_s: float) -> dict[str, 
     """One run; what came of it. Victim -1: none."""
     shutil.rmtree(run_dir, ignore_errors=True)
     program = [sys.executable, str(HERE / "body.py"), str(run_dir), str(victim), str(step), str(delay_s)]
-    env = environment(RANKS) | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
+    env = rank_environment(RANKS) | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
     log = (run_dir.parent / "log").open("wb")
-    process = subprocess.Popen(command(find_mpiexec(), RANKS, program, tolerant=True), env=env, stdout=log, stderr=log)
+    process = subprocess.Popen(
+        mpiexec_command(find_mpiexec(), RANKS, program, tolerant=True), env=env, stdout=log, stderr=log
+    )
     end = left.wait(process, run_dir, HANG_S)
     return {"exit_code": process.returncode, "hang": end.hang, "orphans": end.orphans, **told(run_dir)}
 
@@ -64,7 +66,7 @@ def told(run_dir: Path) -> dict[str, Any]:
     with h5py.File(run_dir / "record.h5") as file:
         row |= {"state": file.attrs["state"].decode(), "ranks_at_end": int(file.attrs["world_size"])}
         row["test_accuracy"] = round(float(file["epochs/test_accuracy"][-1]), 5)
-        whole = UNITS * row["ranks_at_end"]
+        whole = INITIAL_WEIGHT * row["ranks_at_end"]
         row["whole_mass"] = sum(round(part * whole) for part in file["exchange/mass"][:].tolist()) == whole
         for name in ("step", "rank", "survivors", "mass", "seconds"):
             row[f"lost_{name}"] = file[f"lost/{name}"][0].item() if "lost" in file else ""
@@ -78,7 +80,7 @@ def main() -> None:
     parser.add_argument("--work", type=Path, default=ROOT / "runs" / "ulfm")
     arguments = parser.parse_args()
     arguments.work.mkdir(parents=True, exist_ok=True)
-    rows = Rows(HERE / "results" / "runs.csv", COLUMNS, key=["run"])
+    rows = ResumableCsv(HERE / "results" / "runs.csv", COLUMNS, key=["run"])
     kills = sum(row["killed"] == "True" for row in rows)
     draw = random.Random(arguments.seed)
     for number in count():

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     Buffer = np.ndarray[Any, np.dtype[Any]]
 
 
-class Pending(Protocol):
+class PendingMax(Protocol):
     """Handle of a maximum over ranks that is in flight."""
 
     def wait(self) -> int:
@@ -25,7 +25,7 @@ class Pending(Protocol):
         ...
 
 
-class Mean(Protocol):
+class PendingMean(Protocol):
     """Handle of a mean over ranks that is in flight."""
 
     def done(self) -> bool:
@@ -37,7 +37,7 @@ class Mean(Protocol):
         ...
 
 
-class Flight(Protocol):
+class Request(Protocol):
     """Handle of a message or a collective in flight. It makes progress only inside :meth:`done`."""
 
     def done(self) -> bool:
@@ -49,7 +49,7 @@ class Flight(Protocol):
         ...
 
 
-class Arrival(Flight, Protocol):
+class ReceiveRequest(Request, Protocol):
     """Handle of a receive in flight."""
 
     def sender(self) -> int | None:
@@ -63,23 +63,23 @@ class Channel(Protocol):
     Buffers are contiguous numpy arrays, and belong to MPI until the request is done. Use from one thread at a time.
     """
 
-    def send(self, message: Buffer, to: int) -> Flight:
+    def send(self, message: Buffer, to: int) -> Request:
         """Send bytes to a rank."""
         ...
 
-    def receive(self, into: Buffer) -> Arrival:
+    def receive(self, into: Buffer) -> ReceiveRequest:
         """Receive a message from any rank. It must fit into the buffer."""
         ...
 
-    def sum_(self, values: Buffer) -> Flight:
+    def all_reduce_(self, values: Buffer) -> Request:
         """Sum values over ranks, in place. Collective; calls are matched by their order."""
         ...
 
-    def expect(self, sent: Buffer, expected: Buffer) -> Flight:
+    def count_incoming(self, sent: Buffer, expected: Buffer) -> Request:
         """Count the messages sent to this rank, given how many it has ``sent`` to each rank. Collective."""
         ...
 
-    def barrier(self) -> Flight:
+    def barrier(self) -> Request:
         """Start a barrier, which is done when every rank has called it. Collective."""
         ...
 
@@ -97,24 +97,24 @@ class Communicator(Protocol):
     local_size: int
     vendor: str
     device_pointers: bool
-    """Whether sums and means accept CUDA tensors; False until :mod:`structlearn.hpc.methods.pointers` has tested it."""
+    """Whether sums and means accept CUDA tensors; False until :mod:`structlearn.hpc.accelerator.cuda_aware_mpi` has tested it."""
 
     def cuda_aware(self) -> bool:
         """Return whether the MPI library reports CUDA support."""
         ...
 
-    def takes(self, device: torch.device) -> bool:
+    def supports_device(self, device: torch.device) -> bool:
         """Return whether sums and means accept tensors on this device. If not, copy them to the host first."""
         ...
 
-    def sum_(self, values: torch.Tensor, what: str) -> None:
+    def all_reduce_(self, values: torch.Tensor, label: str) -> None:
         """Sum a contiguous tensor over ranks, in place. The result is bit-identical on all ranks.
 
         :meth:`supports_device` must accept the tensor's device, and all kernels that write it must have finished.
         """
         ...
 
-    def start_mean(self, values: torch.Tensor, what: str) -> Mean:
+    def start_mean(self, values: torch.Tensor, label: str) -> PendingMean:
         """Start averaging a contiguous tensor over ranks, in place. The result is bit-identical on all ranks.
 
         :meth:`supports_device` must accept the tensor's device, and all kernels that write it must have finished.
@@ -123,39 +123,39 @@ class Communicator(Protocol):
         """
         ...
 
-    def broadcast_(self, values: torch.Tensor, what: str, root: int = 0) -> None:
+    def broadcast_(self, values: torch.Tensor, label: str, root: int = 0) -> None:
         """Broadcast a contiguous CPU tensor from rank ``root``, in place."""
         ...
 
-    def start_max(self, value: int, what: str) -> Pending:
+    def start_max(self, value: int, label: str) -> PendingMax:
         """Start computing the maximum of an integer over ranks, without blocking."""
         ...
 
-    def gather(self, value: Any, what: str) -> list[Any]:
+    def all_gather(self, value: Any, label: str) -> list[Any]:
         """Return every rank's JSON-serializable value, in rank order, on all ranks."""
         ...
 
-    def barrier(self, what: str) -> None:
+    def barrier(self, label: str) -> None:
         """Wait until every rank has called this."""
         ...
 
-    def channel(self, *, threaded: bool = True) -> Channel:
+    def open_channel(self, *, threaded: bool = True) -> Channel:
         """Open a channel that is isolated from all other messages. ``threaded``: a second thread will use it."""
         ...
 
-    def within(self, seconds: float) -> AbstractContextManager[None]:
+    def limit_deadline(self, seconds: float) -> AbstractContextManager[None]:
         """Return a context that caps every wait for another rank at ``seconds``. Not collective."""
         ...
 
-    def lost(self, error: BaseException) -> bool:
+    def is_rank_failure(self, error: BaseException) -> bool:
         """Return whether an error means that another rank, or the connection to it, has failed."""
         ...
 
-    def agree(self, what: str, *, fine: bool) -> bool:
+    def agree(self, label: str, *, fine: bool) -> bool:
         """Return whether ``fine`` is true on every rank. All ranks get the same result, even if some have failed."""
         ...
 
-    def leave(self) -> None:
+    def set_exit_deadline(self) -> None:
         """Set a deadline for the last wait for other ranks, at process exit."""
         ...
 

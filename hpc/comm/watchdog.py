@@ -6,11 +6,11 @@ import subprocess
 import sys
 from typing import Final, Self
 
-ENDED_BY: Final = signal.SIGALRM
+KILL_SIGNAL: Final = signal.SIGALRM
 """MPICH's launcher cleans up after a rank that is killed by a signal, but not after one that exits."""
 
 # The child waits on a pipe that only the watched process holds, so it exits with the block or with that process.
-_WATCH: Final = """
+_WATCHDOG_SCRIPT: Final = """
 import os, select, sys
 if not select.select([0], [], [], min(float(sys.argv[2]), 1e9))[0]:
     os.write(2, sys.argv[4].encode())
@@ -29,12 +29,21 @@ class Watchdog:
         self._seconds, self._message = seconds, message
 
     def __enter__(self) -> Self:
-        line = [sys.executable, "-I", "-S", "-c", _WATCH, str(os.getpid()), str(self._seconds), str(int(ENDED_BY))]
+        line = [
+            sys.executable,
+            "-I",
+            "-S",
+            "-c",
+            _WATCHDOG_SCRIPT,
+            str(os.getpid()),
+            str(self._seconds),
+            str(int(KILL_SIGNAL)),
+        ]
         # A separate process group, so that Ctrl-C reaches only the watched process.
-        self._watch = subprocess.Popen([*line, self._message], stdin=subprocess.PIPE, process_group=0)
+        self._process = subprocess.Popen([*line, self._message], stdin=subprocess.PIPE, process_group=0)
         return self
 
     def __exit__(self, *_: object) -> None:
-        assert self._watch.stdin is not None
-        self._watch.stdin.close()
-        self._watch.wait()
+        assert self._process.stdin is not None
+        self._process.stdin.close()
+        self._process.wait()

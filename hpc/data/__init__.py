@@ -1,6 +1,6 @@
 """Data: readers, splits, sample order, augmentation, and the feed that the engine trains from.
 
-``load`` makes a ``DataSet`` of what the configuration names; a ``Feed`` hands out its batches on a device.
+``load`` makes a ``DataSet`` of what the configuration names; a ``InMemoryLoader`` hands out its batches on a device.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -12,31 +12,47 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.config.data import CustomData, DataConfig, Digits, ImageFiles, Images, Tabular, TextFiles
-from structlearn.hpc.config.files import locate
-from structlearn.hpc.config.images import ImageFolders
-from structlearn.hpc.config.normalization import IMAGENET, MeanStd
-from structlearn.hpc.config.sizes import check_padding
-from structlearn.hpc.data.batches import Batches
-from structlearn.hpc.data.dataset import DataSet, InputType, Part, Samples, Source
-from structlearn.hpc.data.feed import Feed
-from structlearn.hpc.data.inherited import Inherited
-from structlearn.hpc.data.normalization import given_statistics
-from structlearn.hpc.data.objects import Objects
-from structlearn.hpc.data.partition import partition, subset
-from structlearn.hpc.data.scaling import Scaler, learnt, statistics
-from structlearn.hpc.data.stream import Stream
+from structlearn.hpc.config.data_files.locate import locate_data_files
+from structlearn.hpc.config.data_files.split_sizes import check_padding
+from structlearn.hpc.config.sections.data import (
+    CustomData,
+    DataConfig,
+    Digits,
+    ImageFiles,
+    InMemoryImages,
+    Tabular,
+    TextFiles,
+)
+from structlearn.hpc.config.sections.data_common import IMAGENET_MEAN_STD, MeanStd
+from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.data.custom.map_style import MapStyleSamples
+from structlearn.hpc.data.dataset import DataSet, InputType, RawDataset, Samples, TensorSamples
+from structlearn.hpc.data.loading.batch_loader import BatchLoader
+from structlearn.hpc.data.loading.in_memory import InMemoryLoader
+from structlearn.hpc.data.loading.streaming import StreamingLoader
+from structlearn.hpc.data.pretrained_data import PretrainedData
+from structlearn.hpc.data.standardization import TargetScaler, configured_mean_std, loss_targets, mean_std
+from structlearn.hpc.data.train_test_split import draw_subset, split_dataset
 from structlearn.hpc.errors import ConfigError
-from structlearn.seeding import generator
+from structlearn.seeding import make_generator
 
-__all__ = ["Batches", "DataSet", "Feed", "Part", "load", "open_feed", "read", "scored"]
+__all__ = [
+    "BatchLoader",
+    "DataSet",
+    "InMemoryLoader",
+    "TensorSamples",
+    "build_loader",
+    "limit_evaluation_samples",
+    "load_dataset",
+    "read_dataset",
+]
 
-MEASURED: Final = 1000
+STATISTICS_SAMPLES: Final = 1000
 """Samples of a user's object from which their mean and standard deviation are taken."""
 DIGITS_WHITE: Final = 16
 
 
-def load(
+def load_dataset(
     config: DataConfig,
     seed: int,
     *,
@@ -44,7 +60,7 @@ def load(
     begun: bool = False,
     comm: Communicator | None = None,
     report: Callable[[str], None] = lambda _: None,
-    inherited: Inherited | None = None,
+    inherited: PretrainedData | None = None,
     known: Collection[str] = (),
 ) -> DataSet:
     """Read the data set a configuration names, verify it, and split it from the seed.
@@ -66,30 +82,34 @@ def load(
         ConfigError: files are missing, or the data have fewer samples than are asked for.
         RunError: a file is damaged, or of another form than expected.
     """
-    data_seed, earlier = (inherited.data_seed(config, seed), inherited.about) if inherited else (seed, None)
-    source = read(config, data_seed, look=look, begun=begun, comm=comm, report=report, earlier=earlier, known=known)
-    scaler: Scaler | None = None
+    data_seed, earlier = (inherited.data_seed(config, seed), inherited.metadata) if inherited else (seed, None)
+    source = read_dataset(
+        config, data_seed, look=look, begun=begun, comm=comm, report=report, earlier=earlier, known=known
+    )
+    scaler: TargetScaler | None = None
     content = ""
-    (train, valid, test), split, split_notes = partition(source, config, seed, inherited)
+    (train, valid, test), split, split_notes = split_dataset(source, config, seed, inherited)
     details, notes = source.details, source.notes
     if source.finish is not None:
-        (train, valid, test), details, notes = source.finish([p for p in (train, valid, test) if isinstance(p, Part)])
+        (train, valid, test), details, notes = source.finish(
+            [p for p in (train, valid, test) if isinstance(p, TensorSamples)]
+        )
     if isinstance(config, ImageFolders):
-        from structlearn.hpc.data import images
+        from structlearn.hpc.data import image_dataset
 
         shape: tuple[int, ...] = (3, config.size, config.size)
-        measured = mean, std = images.statistics(train, config)
+        measured = mean, std = image_dataset.image_mean_std(train, config)
         kind: InputType = "float32"
-        content = images.content_checksum(train, valid, test)
+        content = image_dataset.content_checksum(train, valid, test)
     else:
-        standardise = source.task == "regression" and _standardised(config)
-        inputs, targets = _measured(train, config, many=standardise or inherited is not None)
-        scaler = Scaler.of(targets) if standardise else None
+        standardise = source.task == "regression" and _standardizes_targets(config)
+        inputs, targets = _samples_for_statistics(train, config, many=standardise or inherited is not None)
+        scaler = TargetScaler.fit(targets) if standardise else None
         shape = tuple(inputs.shape[1:])
-        if isinstance(config, Images):
+        if isinstance(config, InMemoryImages):
             check_padding(config, *shape[1:])
-        mean, std = _statistics(inputs, config)
-        measured = statistics(inputs) if inherited and inputs.dtype != torch.int64 and not mean.dim() else (mean, std)
+        mean, std = _input_mean_std(inputs, config)
+        measured = mean_std(inputs) if inherited and inputs.dtype != torch.int64 and not mean.dim() else (mean, std)
         kind = "int64" if inputs.dtype == torch.int64 else "float32"
     notes += split_notes
     if inherited is not None:
@@ -98,7 +118,8 @@ def load(
         notes += scaling_notes
     if scaler is None:  # float64 is for the difference from the mean
         train, valid, test = (
-            Part(each.inputs, learnt(each.targets)) if isinstance(each, Part) else each for each in (train, valid, test)
+            TensorSamples(each.inputs, loss_targets(each.targets)) if isinstance(each, TensorSamples) else each
+            for each in (train, valid, test)
         )
     outputs = len(source.labels)
     if not len(valid) and not len(test):
@@ -109,7 +130,7 @@ def load(
     )  # fmt: skip
 
 
-def read(
+def read_dataset(
     config: DataConfig,
     seed: int,
     *,
@@ -120,7 +141,7 @@ def read(
     report: Callable[[str], None] = lambda _: None,
     earlier: Mapping[str, Any] | None = None,
     known: Collection[str] = (),
-) -> Source:
+) -> RawDataset:
     """Read the samples that a configuration names, before any split. Other arguments and errors are as for `load`.
 
     Each reader is imported when it is needed, with the libraries it needs.
@@ -136,64 +157,66 @@ def read(
         earlier: like ``about``, for the weights that a run starts from: a table with other columns is read as it is.
         known: classes that the run has, where ``about`` is not given.
     """
-    files = locate(config)
+    files = locate_data_files(config)
     match config:
         case Digits():
-            from structlearn.hpc.data import digits
+            from structlearn.hpc.data.published import digits
 
-            return digits.read()
+            return digits.read_digits()
         case ImageFolders():
-            from structlearn.hpc.data import images
+            from structlearn.hpc.data import image_dataset
 
-            return images.read(config, seed, look=look, about=about, earlier=earlier, comm=comm, report=report)
+            return image_dataset.read_image_dataset(
+                config, seed, look=look, about=about, earlier=earlier, comm=comm, report=report
+            )
         case TextFiles():
-            from structlearn.hpc.data import text
+            from structlearn.hpc.data.published import character_text
 
-            return text.read(files, config.length, all_characters=bool(about))
+            return character_text.read_character_text(files, config.length, all_characters=bool(about))
         case Tabular():
-            from structlearn.hpc.data import tabular
+            from structlearn.hpc.data.tables import tabular_dataset
 
-            return tabular.read(config, files, about, begun=begun, earlier=earlier)
+            return tabular_dataset.read_tabular(config, files, about, begun=begun, earlier=earlier)
         case CustomData():
-            from structlearn.hpc.data import own
+            from structlearn.hpc.data.custom import user_function
 
-            return own.read(config, seed, known, about=about, earlier=earlier)
+            return user_function.read_custom_data(config, seed, known, about=about, earlier=earlier)
         case ImageFiles():
-            return _read_images(config.name, files)
+            return _read_published_images(config.name, files)
 
 
-def _read_images(name: str, files: Mapping[str, Path]) -> Source:
+def _read_published_images(name: str, files: Mapping[str, Path]) -> RawDataset:
     """Call the reader of a published set of images."""
     match name:
         case "svhn":
-            from structlearn.hpc.data import svhn
+            from structlearn.hpc.data.published import svhn
 
-            return svhn.read(files)
+            return svhn.read_svhn(files)
         case "cifar10" | "cifar100":
-            from structlearn.hpc.data import cifar
+            from structlearn.hpc.data.published import cifar
 
-            return cifar.read(name, files)
+            return cifar.read_cifar(name, files)
         case _:
-            from structlearn.hpc.data import idx
+            from structlearn.hpc.data.published import mnist
 
-            return idx.read(name, files)
+            return mnist.read_mnist(name, files)
 
 
-def scored(dataset: DataSet, config: DataConfig, most: int | None, seed: int) -> DataSet:
+def limit_evaluation_samples(dataset: DataSet, config: DataConfig, max_samples: int | None, seed: int) -> DataSet:
     """Return a data set with ``most`` validation samples and as many test samples at most; None: with all."""
     notes = list(dataset.notes)
 
-    def fewer(part: Samples, name: str, key: int) -> Samples:
-        if most is None or len(part) <= most:
+    def limit_part(part: Samples, name: str, key: int) -> Samples:
+        if max_samples is None or len(part) <= max_samples:
             return part
-        notes.append(f"scores are of {most:,} of the {len(part):,} {name} samples (evaluation.samples)")
-        return subset(part, most, config, dataset.task, generator(seed, "subset", key))
+        notes.append(f"scores are of {max_samples:,} of the {len(part):,} {name} samples (evaluation.samples)")
+        return draw_subset(part, max_samples, config, dataset.task, make_generator(seed, "subset", key))
 
-    valid, test = fewer(dataset.valid, "validation", 1), fewer(dataset.test, "test", 2)
+    valid, test = limit_part(dataset.valid, "validation", 1), limit_part(dataset.test, "test", 2)
     return replace(dataset, valid=valid, test=test, notes=tuple(notes))
 
 
-def open_feed(
+def build_loader(
     dataset: DataSet,
     config: DataConfig,
     device: torch.device,
@@ -205,7 +228,7 @@ def open_feed(
     sharing: int = 1,
     cores: int = 1,
     keep: bool = False,
-) -> Batches:
+) -> BatchLoader:
     """Return the batches of a data set for one rank: from memory, or read by threads when they are needed.
 
     Args:
@@ -228,8 +251,8 @@ def open_feed(
             f"compute.channels_last: only images have channels, but a sample of {dataset.name} is "
             f"{dataset.input_shape}; leave it false"
         )
-    if isinstance(dataset.train, Part):
-        return Feed(
+    if isinstance(dataset.train, TensorSamples):
+        return InMemoryLoader(
             dataset, config, device, seed=seed, rank=rank, world_size=world_size, channels_last=channels_last,
             sharing=sharing, keep=keep,
         )  # fmt: skip
@@ -237,18 +260,18 @@ def open_feed(
         raise ConfigError(
             f"data.placement: device is for data in memory, and {dataset.name} gives samples one by one; leave it out"
         )
-    return Stream(
+    return StreamingLoader(
         dataset, config.batch_size, device, seed=seed, rank=rank, world_size=world_size, channels_last=channels_last,
         threads=(isinstance(config, ImageFolders | CustomData) and config.threads) or cores, ahead=config.prefetch,
     )  # fmt: skip
 
 
-def _standardised(config: DataConfig) -> bool:
+def _standardizes_targets(config: DataConfig) -> bool:
     """Return whether the targets of a regression are to be standardised."""
     return isinstance(config, Tabular | CustomData) and config.standardize_targets
 
 
-def _measured(train: Samples, config: DataConfig, *, many: bool) -> tuple[Tensor, Tensor]:
+def _samples_for_statistics(train: Samples, config: DataConfig, *, many: bool) -> tuple[Tensor, Tensor]:
     """Return the training samples, or as many as are needed, whose shape, type and statistics those of all are.
 
     Args:
@@ -256,15 +279,15 @@ def _measured(train: Samples, config: DataConfig, *, many: bool) -> tuple[Tensor
         config: the section ``data``.
         many: whether statistics are needed even if ``data.normalize`` needs none.
     """
-    if isinstance(train, Part):
+    if isinstance(train, TensorSamples):
         return train.inputs, train.targets
-    assert isinstance(train, Objects)
+    assert isinstance(train, MapStyleSamples)
     assert isinstance(config, CustomData)
-    read = train.some(1 if config.normalize != "channel" and not many else MEASURED)
+    read = train.read_evenly_spaced(1 if config.normalize != "channel" and not many else STATISTICS_SAMPLES)
     return read.inputs, read.targets
 
 
-def _statistics(inputs: Tensor, config: DataConfig) -> tuple[Tensor, Tensor]:
+def _input_mean_std(inputs: Tensor, config: DataConfig) -> tuple[Tensor, Tensor]:
     """Return mean and standard deviation by which inputs are scaled; 0 and 1 where they stay as they are.
 
     Bytes of a user's own are pixels from 0 to 255, on which few networks learn: they are divided by 255.
@@ -273,13 +296,13 @@ def _statistics(inputs: Tensor, config: DataConfig) -> tuple[Tensor, Tensor]:
         if isinstance(getattr(config, "normalize", None), MeanStd):
             raise ConfigError("data.normalize: the inputs are int64, which stand for tokens; leave it out")
         return torch.zeros(()), torch.ones(())
-    if isinstance(config, Images | CustomData) and config.normalize not in {"channel", "none"}:
-        numbers = config.normalize if isinstance(config.normalize, MeanStd) else IMAGENET
+    if isinstance(config, InMemoryImages | CustomData) and config.normalize not in {"channel", "none"}:
+        numbers = config.normalize if isinstance(config.normalize, MeanStd) else IMAGENET_MEAN_STD
         white = DIGITS_WHITE if isinstance(config, Digits) else 255 if inputs.dtype == torch.uint8 else 1
-        return given_statistics(numbers, tuple(inputs.shape[1:]), white)
-    if isinstance(config, Images) and config.normalize == "none":
+        return configured_mean_std(numbers, tuple(inputs.shape[1:]), white)
+    if isinstance(config, InMemoryImages) and config.normalize == "none":
         shape = (inputs.shape[1], 1, 1)
         return torch.zeros(shape), torch.ones(shape)
     if isinstance(config, CustomData) and config.normalize == "none":
         return torch.zeros(()), torch.tensor(255.0 if inputs.dtype == torch.uint8 else 1.0)
-    return statistics(inputs)
+    return mean_std(inputs)

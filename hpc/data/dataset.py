@@ -8,10 +8,10 @@ from typing import Any, Literal, NamedTuple
 import torch
 from torch import Tensor
 
-from structlearn.hpc.data import constant
-from structlearn.hpc.data.items import Items
-from structlearn.hpc.data.scaling import Scaler
-from structlearn.hpc.data.splits import Split
+from structlearn.hpc.data import constant_baseline
+from structlearn.hpc.data.loading.lazy_samples import LazySamples
+from structlearn.hpc.data.standardization import TargetScaler
+from structlearn.hpc.data.stratified_sampling import Split
 
 Task = Literal["classification", "regression", "sequence"]
 PartName = Literal["train", "valid", "test"]
@@ -19,7 +19,7 @@ InputType = Literal["float32", "int64"]
 
 
 @dataclass(frozen=True, eq=False)
-class Part:
+class TensorSamples:
     """Samples in memory.
 
     Attributes:
@@ -40,13 +40,13 @@ class Part:
     def __getitem__(self, index: Tensor) -> tuple[Tensor, Tensor]:
         return self.inputs.index_select(0, index), self.targets.index_select(0, index)
 
-    def at(self, index: Tensor) -> "Part":
+    def select(self, index: Tensor) -> "TensorSamples":
         """Return the samples with these indices."""
-        return Part(*self[index])
+        return TensorSamples(*self[index])
 
-    def to(self, device: torch.device) -> "Part":
+    def to(self, device: torch.device) -> "TensorSamples":
         """Return the same samples on a device. Tensors that are already there are not copied."""
-        return Part(self.inputs.to(device), self.targets.to(device))
+        return TensorSamples(self.inputs.to(device), self.targets.to(device))
 
     @property
     def nbytes(self) -> int:
@@ -54,14 +54,14 @@ class Part:
         return self.inputs.nbytes + self.targets.nbytes
 
 
-Samples = Part | Items
+Samples = TensorSamples | LazySamples
 """Samples in memory, or read lazily."""
 
 
-class Finished(NamedTuple):
+class EncodedParts(NamedTuple):
     """The parts after an encoding that was fitted to the training samples."""
 
-    parts: Sequence[Part]
+    parts: Sequence[TensorSamples]
     """Training, validation and test samples."""
     details: Mapping[str, Any]
     """What is needed to prepare inputs for the trained model."""
@@ -70,7 +70,7 @@ class Finished(NamedTuple):
 
 
 @dataclass(frozen=True, eq=False)
-class Source:
+class RawDataset:
     """Samples as a reader found them, in their published parts, before any split.
 
     Attributes:
@@ -92,7 +92,7 @@ class Source:
     task: Task = "classification"
     notes: tuple[str, ...] = ()
     details: Mapping[str, Any] = field(default_factory=dict)
-    finish: Callable[[Sequence[Part]], Finished] | None = None
+    finish: Callable[[Sequence[TensorSamples]], EncodedParts] | None = None
 
 
 @dataclass(frozen=True, eq=False)
@@ -134,7 +134,7 @@ class DataSet:
     input_type: InputType = "float32"
     notes: tuple[str, ...] = ()
     details: Mapping[str, Any] = field(default_factory=dict)
-    scaler: Scaler | None = None
+    scaler: TargetScaler | None = None
     content: str = ""
     split: Split | None = None
 
@@ -143,13 +143,13 @@ class DataSet:
         return {"train": self.train, "valid": self.valid, "test": self.test}
 
     @property
-    def answers(self) -> int:
+    def target_count(self) -> int:
         """Number of terms in the mean training loss: one per sample, or one per token in a sequence task."""
-        if self.task == "sequence" and isinstance(self.train, Part):
+        if self.task == "sequence" and isinstance(self.train, TensorSamples):
             return self.train.targets.numel()
         return len(self.train) * (self.input_shape[0] if self.task == "sequence" else 1)
 
-    def about(self) -> dict[str, Any]:
+    def metadata(self) -> dict[str, Any]:
         """Return what is needed to use the trained model, as JSON-compatible values, without the samples."""
         return {
             "name": self.name,
@@ -160,13 +160,13 @@ class DataSet:
             "mean": self.mean.tolist(),
             "std": self.std.tolist(),
             "labels": list(self.labels),
-            "constant": self.constant(),
+            "constant": self.baseline_scores(),
             **self.details,
-            **({"split": self.split.about()} if self.split else {}),
-            **({"targets": self.scaler.about()} if self.scaler else {}),
+            **({"split": self.split.to_dict()} if self.split else {}),
+            **({"targets": self.scaler.to_dict()} if self.scaler else {}),
         }
 
-    def constant(self) -> dict[str, dict[str, Any]]:
+    def baseline_scores(self) -> dict[str, dict[str, Any]]:
         """Return the validation and test scores of the best constant prediction.
 
         Empty parts are omitted, as are parts whose targets are unknown until they are read.
@@ -176,18 +176,18 @@ class DataSet:
             if not len(part):
                 continue
             if self.task != "regression":
-                classes = part.targets.numpy() if isinstance(part, Part) else part.strata
+                classes = part.targets.numpy() if isinstance(part, TensorSamples) else part.strata
                 if classes is not None:
-                    found[name] = constant.of_classes(classes)
-            elif isinstance(part, Part) and isinstance(self.train, Part):
-                found[name] = constant.of_numbers(part.targets, self.train.targets)
+                    found[name] = constant_baseline.majority_class_scores(classes)
+            elif isinstance(part, TensorSamples) and isinstance(self.train, TensorSamples):
+                found[name] = constant_baseline.mean_predictor_scores(part.targets, self.train.targets)
         return found
 
     def fingerprint(self) -> str:
         """Return a checksum that changes with any sample, with their order, and with the split."""
         digest = 0
         for part in self.parts().values():
-            if not isinstance(part, Part):
+            if not isinstance(part, TensorSamples):
                 digest = zlib.crc32(part.fingerprint().encode(), digest)
                 continue
             for values in (part.inputs, part.targets):
@@ -196,6 +196,6 @@ class DataSet:
         return f"{digest:08x}-{self.content}" if self.content else f"{digest:08x}"
 
 
-def same_samples(first: str, second: str) -> bool:
+def fingerprints_match(first: str, second: str) -> bool:
     """Return whether two fingerprints agree. Those of earlier versions lack the content of image files."""
     return all(ours == theirs for ours, theirs in zip(first.split("-"), second.split("-"), strict=False))

@@ -9,40 +9,42 @@ from torch.optim import Optimizer
 
 from structlearn.alrao import Alrao
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.config.root import Config
-from structlearn.hpc.config.training import Downpour, Easgd, Gossip, NoExchange, PerSyn, PerUnit, Sync
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.optimizer import Downpour, Easgd, Gossip, NoExchange, PerSyn, PerUnit, Sync
 from structlearn.hpc.exchange import easgd
-from structlearn.hpc.exchange.base import Exchange as Exchange
-from structlearn.hpc.exchange.downpour import Downpour as DownpourStrategy
-from structlearn.hpc.exchange.gossip import Gossip as GossipStrategy
-from structlearn.hpc.exchange.messages.agenda import Agenda as Agenda
-from structlearn.hpc.exchange.messages.agenda import Pause as Pause
-from structlearn.hpc.exchange.messages.contents import running_averages as running_averages
-from structlearn.hpc.exchange.messages.contents import weights_and_buffers as weights_and_buffers
-from structlearn.hpc.exchange.none import NoExchange as NoneStrategy
-from structlearn.hpc.exchange.persyn import PerSyn as PerSynStrategy
-from structlearn.hpc.exchange.sync import Sync as SyncStrategy
-from structlearn.methods.pruning import UnitPruning
+from structlearn.hpc.exchange.downpour import DownpourStrategy
+from structlearn.hpc.exchange.gossip import GossipStrategy
+from structlearn.hpc.exchange.local_sgd import LocalSgdStrategy as PerSynStrategy
+from structlearn.hpc.exchange.messages.exchanged_tensors import running_averages as running_averages
+from structlearn.hpc.exchange.messages.exchanged_tensors import weights_and_buffers as weights_and_buffers
+from structlearn.hpc.exchange.messages.pause_schedule import Pause as Pause
+from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule as PauseSchedule
+from structlearn.hpc.exchange.no_exchange import NoExchangeStrategy as NoneStrategy
+from structlearn.hpc.exchange.strategy import Exchange as Exchange
+from structlearn.hpc.exchange.sync_ddp import SyncStrategy
+from structlearn.methods.unit_pruning import UnitPruning
 
 
-def build(config: Config, comm: Communicator, model: nn.Module, optimizer: Optimizer, agenda: Agenda) -> Exchange:
+def build_exchange(
+    config: Config, comm: Communicator, model: nn.Module, optimizer: Optimizer, pause_schedule: PauseSchedule
+) -> Exchange:
     """Build the exchange strategy that a configuration selects."""
     seed, deadline_s = config.seed, config.compute.deadline_s
     drops_heads = isinstance(config.optimizer, PerUnit) and config.optimizer.drop_heads_after is not None
     match config.exchange:
         case NoExchange(consensus_every=every):
-            return NoneStrategy(comm, model, agenda, seed=seed, consensus_every=every)
+            return NoneStrategy(comm, model, pause_schedule, seed=seed, consensus_every=every)
         case Sync() as sync:
             mixtures = [module for module in model.modules() if isinstance(module, Alrao)]
-            return SyncStrategy(comm, model, agenda, sync, lambda: [each.evidence for each in mixtures])
+            return SyncStrategy(comm, model, pause_schedule, sync, lambda: [each.evidence for each in mixtures])
         case PerSyn() as persyn:
-            return PerSynStrategy(comm, model, optimizer, persyn, agenda, seed=seed)
+            return PerSynStrategy(comm, model, optimizer, persyn, pause_schedule, seed=seed)
         case Gossip() as gossip:
             return GossipStrategy(
-                comm, model, optimizer, gossip, agenda, seed=seed, deadline_s=deadline_s,
+                comm, model, optimizer, gossip, pause_schedule, seed=seed, deadline_s=deadline_s,
                 shrinks=isinstance(config.pruning, UnitPruning) or drops_heads or config.sparsity is not None,
             )  # fmt: skip
         case Easgd() as elastic:
-            return easgd.build(comm, model, elastic, agenda, seed=seed, deadline_s=deadline_s)
+            return easgd.build_easgd(comm, model, elastic, pause_schedule, seed=seed, deadline_s=deadline_s)
         case Downpour() as downpour:
-            return DownpourStrategy(comm, model, downpour, agenda, seed=seed, deadline_s=deadline_s)
+            return DownpourStrategy(comm, model, downpour, pause_schedule, seed=seed, deadline_s=deadline_s)

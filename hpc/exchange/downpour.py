@@ -9,16 +9,15 @@ import torch
 from torch import nn
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.comm.flat import copy_all
-from structlearn.hpc.config.training import Downpour as DownpourConfig
-from structlearn.hpc.exchange.master import WithMaster, replace_non_finite, split
-from structlearn.hpc.exchange.messages.agenda import Agenda
-from structlearn.hpc.exchange.messages.carry import Carry
-from structlearn.hpc.exchange.messages.desk import Floats
-from structlearn.hpc.exchange.messages.form import flat_of
+from structlearn.hpc.comm.flat_buffer import copy_all
+from structlearn.hpc.config.sections.optimizer import Downpour as DownpourConfig
+from structlearn.hpc.exchange.messages.flat_layout import CutTransform, flatten_tensors
+from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
+from structlearn.hpc.exchange.messages.server_transport import Floats
+from structlearn.hpc.exchange.parameter_server import ParameterServerExchange, replace_non_finite, split_like
 
 
-class Downpour(WithMaster):
+class DownpourStrategy(ParameterServerExchange):
     """Each worker sends its accumulated update to the parameter server after every ``tau`` of its own steps.
 
     Each worker keeps base weights b_m, so that ``w_m - b_m`` is the update accumulated since its last request. It sends
@@ -39,50 +38,52 @@ class Downpour(WithMaster):
         comm: Communicator,
         model: nn.Module,
         config: DownpourConfig,
-        agenda: Agenda,
+        pause_schedule: PauseSchedule,
         *,
         seed: int,
         deadline_s: float,
     ) -> None:
-        super().__init__(comm, model, config, agenda, seed=seed, deadline_s=deadline_s)
-        self._factor = 1.0 if config.updates == "sum" else 1 / self.workers
-        self._bottom: torch.Tensor | None = None
+        super().__init__(comm, model, config, pause_schedule, seed=seed, deadline_s=deadline_s)
+        self._update_scale = 1.0 if config.updates == "sum" else 1 / self.num_workers
+        self._base_weights: torch.Tensor | None = None
         """b_m, flat, on the device of the weights."""
 
-    def _base(self) -> torch.Tensor | None:
-        return self._bottom
+    def _delta_base(self) -> torch.Tensor | None:
+        return self._base_weights
 
     def resume(self, epoch: int, step: int) -> None:
         """Start training with no accumulated update, or resume after a pause. Collective."""
-        if self._bottom is None and self.comm.size > 1 and self.trains:
-            self._bottom = torch.empty(self._numbers, dtype=self._dtype, device=self._weights[0].device)
-            copy_all(split(self._bottom, self._weights), self._weights)
+        if self._base_weights is None and self.comm.size > 1 and self.is_worker:
+            self._base_weights = torch.empty(self._weight_numel, dtype=self._dtype, device=self._weights[0].device)
+            copy_all(split_like(self._base_weights, self._weights), self._weights)
         super().resume(epoch, step)
 
-    def restructure(self, carry: Carry) -> None:
+    def restructure(self, carry: CutTransform) -> None:
         """Prune the base weights too, so that unsent updates are kept."""
-        before = self._weights_form
+        before = self._weights_layout
         super().restructure(carry)
-        if self._bottom is not None:
-            self._bottom = flat_of(carry(before.named(self._bottom)), self._weights_form, self._bottom)
+        if self._base_weights is not None:
+            self._base_weights = flatten_tensors(
+                carry(before.unflatten(self._base_weights)), self._weights_layout, self._base_weights
+            )
 
-    def start_again(self) -> None:
+    def reset_to_model(self) -> None:
         """Discard unsent updates."""
-        super().start_again()
-        self._bottom = None
+        super().reset_to_model()
+        self._base_weights = None
 
-    def _answer(self, centre: Floats, message: Floats) -> None:
-        weights, statistics = self._parts(centre)
-        accumulated, measured = self._parts(message)
-        weights += accumulated * self._factor
+    def _update_center(self, center: Floats, message: Floats) -> None:
+        weights, statistics = self._split_statistics(center)
+        accumulated, measured = self._split_statistics(message)
+        weights += accumulated * self._update_scale
         accumulated[:] = weights
-        statistics += (measured - statistics) / self.workers
+        statistics += (measured - statistics) / self.num_workers
         replace_non_finite(statistics, measured)
         measured[:] = statistics
 
-    def _take(self, weights: list[torch.Tensor], statistics: list[torch.Tensor]) -> None:
-        assert self._bottom is not None
-        base = split(self._bottom, self._weights)
+    def _apply_reply(self, weights: list[torch.Tensor], statistics: list[torch.Tensor]) -> None:
+        assert self._base_weights is not None
+        base = split_like(self._base_weights, self._weights)
         torch._foreach_sub_(self._weights, base)  # updates since the request; if none, w_m becomes exactly w_0
         torch._foreach_add_(self._weights, weights)
         copy_all(base, weights)
@@ -90,10 +91,10 @@ class Downpour(WithMaster):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state, including the base weights: a worker may pause with unsent updates."""
-        return {**super().state_dict(), "base": self._bottom}
+        return {**super().state_dict(), "base": self._base_weights}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the state that :meth:`state_dict` returned. Called before the first :meth:`resume`."""
         super().load_state_dict(state)
         if state["base"] is not None:
-            self._bottom = state["base"].to(self._weights[0].device, self._dtype, copy=True)
+            self._base_weights = state["base"].to(self._weights[0].device, self._dtype, copy=True)

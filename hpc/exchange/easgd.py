@@ -9,24 +9,22 @@ import torch
 from torch import nn
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.comm.flat import copy_all
-from structlearn.hpc.config.training import Easgd as EasgdConfig
-from structlearn.hpc.exchange.instep import InStep
-from structlearn.hpc.exchange.master import WithMaster, replace_non_finite
-from structlearn.hpc.exchange.messages.agenda import Agenda
-from structlearn.hpc.exchange.messages.carry import Carry
-from structlearn.hpc.exchange.messages.constants import Untrained
-from structlearn.hpc.exchange.messages.contents import weights_and_buffers
-from structlearn.hpc.exchange.messages.desk import Floats
-from structlearn.hpc.exchange.messages.form import keyed
-from structlearn.structure.averaging import is_constant
-from structlearn.structure.wide import wide, wide_type
+from structlearn.hpc.comm.flat_buffer import copy_all
+from structlearn.hpc.config.sections.optimizer import Easgd as EasgdConfig
+from structlearn.hpc.exchange.messages.exchanged_tensors import UntrainedTensors, weights_and_buffers
+from structlearn.hpc.exchange.messages.flat_layout import CutTransform, tensors_by_key
+from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
+from structlearn.hpc.exchange.messages.server_transport import Floats
+from structlearn.hpc.exchange.parameter_server import ParameterServerExchange, replace_non_finite
+from structlearn.hpc.exchange.synchronous_base import SynchronousExchange
+from structlearn.torch_utils.averaging_rules import is_constant
+from structlearn.torch_utils.reductions import accumulation_dtype, upcast
 
 if TYPE_CHECKING:
-    from structlearn.hpc.comm.parcels import Parcels
+    from structlearn.hpc.comm.coalesce import CoalescedTensors
 
 
-class SyncEasgd(InStep):
+class SyncEasgdStrategy(SynchronousExchange):
     """Synchronous elastic averaging, every ``tau`` steps.
 
     The update is ``w_m += a (w_0 - w_m)`` and ``w_0 += a sum_m (w_m - w_0)``, both from the old values. No server is
@@ -47,13 +45,15 @@ class SyncEasgd(InStep):
 
     replicated: ClassVar[bool] = False
 
-    def __init__(self, comm: Communicator, model: nn.Module, config: EasgdConfig, agenda: Agenda, *, seed: int) -> None:
-        super().__init__(comm, model, agenda, seed=seed, consensus_every=config.consensus_every)
+    def __init__(
+        self, comm: Communicator, model: nn.Module, config: EasgdConfig, pause_schedule: PauseSchedule, *, seed: int
+    ) -> None:
+        super().__init__(comm, model, pause_schedule, seed=seed, consensus_every=config.consensus_every)
         self._tau, self._alpha = config.tau, moving_rate(config, comm.size)
         self._values = weights_and_buffers(model)
-        self._centre: list[torch.Tensor] = []
+        self._center: list[torch.Tensor] = []
         self._pulls: list[torch.Tensor] = []
-        self._buffer: Parcels | None = None
+        self._buffer: CoalescedTensors | None = None
 
     def resume(self, epoch: int, step: int) -> None:
         """Start training with rank 0's weights as the center, or resume after a pause. Collective."""
@@ -61,41 +61,41 @@ class SyncEasgd(InStep):
         if self.comm.size == 1 or self._buffer is not None:
             return
         self._bindings.restore()
-        self._make_room()
-        if not self._centre:
-            self._centre = [wide(value).clone() for value in self._values]
-            start = self._flat_buffer(self._centre)  # broadcasts need host memory
-            flat = start.pack(self._centre)
-            with self._blocked():
+        self._allocate_buffers()
+        if not self._center:
+            self._center = [upcast(value).clone() for value in self._values]
+            start = self._flat_buffer(self._center)  # broadcasts need host memory
+            flat = start.pack(self._center)
+            with self._count_blocked_time():
                 self.comm.broadcast_(flat, "agree on the centre")
-            start.unpack(self._centre)
-            for centre, value in zip(
-                self._centre, self._values, strict=True
+            start.unpack(self._center)
+            for center, value in zip(
+                self._center, self._values, strict=True
             ):  # a float64 constant may have been sent as float32
-                if is_constant(value, centre.to(flat.dtype)):
-                    centre.copy_(value)
+                if is_constant(value, center.to(flat.dtype)):
+                    center.copy_(value)
 
-    def _make_room(self) -> None:
-        self._pulls = [torch.empty_like(value, dtype=wide_type(value)) for value in self._values]
-        self._untrained = Untrained(self.model)
-        self._buffer = self._parcels(self._pulls)
+    def _allocate_buffers(self) -> None:
+        self._pulls = [torch.empty_like(value, dtype=accumulation_dtype(value)) for value in self._values]
+        self._untrained = UntrainedTensors(self.model)
+        self._buffer = self._coalesce(self._pulls)
 
-    def restructure(self, carry: Carry) -> None:
+    def restructure(self, carry: CutTransform) -> None:
         """Prune the center like the weights."""
         super().restructure(carry)
-        keys = list(keyed(self.model))
-        if self._centre:
-            carried = carry(dict(zip(keys, self._centre, strict=True)))
-            self._centre = [carried[key] for key in keys]
+        keys = list(tensors_by_key(self.model))
+        if self._center:
+            carried = carry(dict(zip(keys, self._center, strict=True)))
+            self._center = [carried[key] for key in keys]
         self._values = weights_and_buffers(self.model)
         if self._buffer is not None:
-            self._make_room()
+            self._allocate_buffers()
 
-    def start_again(self) -> None:
+    def reset_to_model(self) -> None:
         """Reinitialize the center from the new weights at the next :meth:`resume`."""
-        self._centre, self._buffer = [], None
+        self._center, self._buffer = [], None
 
-    def meet(self, step: int) -> None:
+    def synchronize(self, step: int) -> None:
         """Move the weights and the center towards each other, every ``tau`` steps."""
         if step % self._tau or self.comm.size == 1:
             return
@@ -104,47 +104,47 @@ class SyncEasgd(InStep):
         self._bindings.restore()
         with torch.no_grad():
             copy_all(pulls, self._values)
-            torch._foreach_sub_(pulls, self._centre)
+            torch._foreach_sub_(pulls, self._center)
             torch._foreach_mul_(pulls, self._alpha)
             for value, pull in zip(self._values, pulls, strict=True):
                 if value in self._untrained:
                     pull.nan_to_num_(0.0, 0.0, 0.0).add_(0.0)  # infinite entries stay, and so does -0.0
             torch._foreach_sub_(self._values, pulls)
             self._average(buffer, pulls, "draw the centre to all ranks")
-            torch._foreach_add_(self._centre, pulls, alpha=self.comm.size)
-        self._follow_weights()
+            torch._foreach_add_(self._center, pulls, alpha=self.comm.size)
+        self._update_spectral_norms()
         self.counters.sent += 1
         self.counters.received += 1
         self.counters.bytes_sent += buffer.nbytes
 
-    def _agree(self, values: list[torch.Tensor]) -> None:
+    def _to_consensus(self, values: list[torch.Tensor]) -> None:
         """Replace values by the center, which every rank holds once training has started."""
-        self.put_centre(self.state_dict(), values)
+        self.copy_center_into(self.state_dict(), values)
 
-    def _unite(self, values: list[torch.Tensor]) -> None:
+    def _merge_averages(self, values: list[torch.Tensor]) -> None:
         """Average over the workers: the center has no weight average."""
-        self._mean_of_workers(values)
+        self._average_over_workers(values)
 
-    def put_centre(self, state: dict[str, Any], values: list[torch.Tensor]) -> None:
+    def copy_center_into(self, state: dict[str, Any], values: list[torch.Tensor]) -> None:
         """Copy the center into values. A single rank has none."""
         if state["centre"]:
-            with Untrained(self.model).keeping_constants(values, state["centre"]):
+            with UntrainedTensors(self.model).keeping_constants(values, state["centre"]):
                 copy_all(values, state["centre"])
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state, including the center."""
-        return {**super().state_dict(), "centre": list(self._centre)}
+        return {**super().state_dict(), "centre": list(self._center)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the state that :meth:`state_dict` returned. Called before the first :meth:`resume`."""
         super().load_state_dict(state)
-        self._centre = [
-            torch.empty_like(value, dtype=wide_type(value)).copy_(saved)
+        self._center = [
+            torch.empty_like(value, dtype=accumulation_dtype(value)).copy_(saved)
             for value, saved in zip(self._values, state["centre"], strict=False)
         ]
 
 
-class AsyncEasgd(WithMaster):
+class AsyncEasgdStrategy(ParameterServerExchange):
     """Asynchronous elastic averaging: each worker contacts the parameter server after every ``tau`` of its own steps.
 
     The server handles one request at a time. A worker sends its weights x. The server computes ``d = a (x - w_0)``,
@@ -161,26 +161,33 @@ class AsyncEasgd(WithMaster):
     """
 
     def __init__(
-        self, comm: Communicator, model: nn.Module, config: EasgdConfig, agenda: Agenda, *, seed: int, deadline_s: float
+        self,
+        comm: Communicator,
+        model: nn.Module,
+        config: EasgdConfig,
+        pause_schedule: PauseSchedule,
+        *,
+        seed: int,
+        deadline_s: float,
     ) -> None:
-        super().__init__(comm, model, config, agenda, seed=seed, deadline_s=deadline_s)
-        self._alpha = moving_rate(config, self.workers)
+        super().__init__(comm, model, config, pause_schedule, seed=seed, deadline_s=deadline_s)
+        self._alpha = moving_rate(config, self.num_workers)
 
-    def _answer(self, centre: Floats, message: Floats) -> None:
-        weights, statistics = self._parts(centre)
-        asked, measured = self._parts(message)
-        asked -= weights
-        asked *= self._alpha
-        weights += asked
+    def _update_center(self, center: Floats, message: Floats) -> None:
+        weights, statistics = self._split_statistics(center)
+        sent, measured = self._split_statistics(message)
+        sent -= weights
+        sent *= self._alpha
+        weights += sent
         old = statistics.copy()
         statistics += self._alpha * (measured - old)
         replace_non_finite(statistics, measured)
         measured[:] = old
 
-    def _take(self, weights: list[torch.Tensor], statistics: list[torch.Tensor]) -> None:
+    def _apply_reply(self, weights: list[torch.Tensor], statistics: list[torch.Tensor]) -> None:
         torch._foreach_sub_(self._weights, weights)
-        for own, centre in zip(self._statistics, statistics, strict=True):
-            own.lerp_(centre.to(own.dtype), self._alpha)
+        for local, center in zip(self._statistics, statistics, strict=True):
+            local.lerp_(center.to(local.dtype), self._alpha)
 
 
 def moving_rate(config: EasgdConfig, workers: int) -> float:
@@ -188,10 +195,16 @@ def moving_rate(config: EasgdConfig, workers: int) -> float:
     return config.alpha if config.alpha is not None else 0.9 / workers
 
 
-def build(
-    comm: Communicator, model: nn.Module, config: EasgdConfig, agenda: Agenda, *, seed: int, deadline_s: float
-) -> SyncEasgd | AsyncEasgd:
+def build_easgd(
+    comm: Communicator,
+    model: nn.Module,
+    config: EasgdConfig,
+    pause_schedule: PauseSchedule,
+    *,
+    seed: int,
+    deadline_s: float,
+) -> SyncEasgdStrategy | AsyncEasgdStrategy:
     """Build the synchronous or the asynchronous form of elastic averaging."""
     if config.mode == "sync":
-        return SyncEasgd(comm, model, config, agenda, seed=seed)
-    return AsyncEasgd(comm, model, config, agenda, seed=seed, deadline_s=deadline_s)
+        return SyncEasgdStrategy(comm, model, config, pause_schedule, seed=seed)
+    return AsyncEasgdStrategy(comm, model, config, pause_schedule, seed=seed, deadline_s=deadline_s)

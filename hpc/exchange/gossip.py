@@ -11,32 +11,31 @@ from torch import nn
 from torch.optim import Optimizer
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.config.training import Gossip as GossipConfig
+from structlearn.hpc.config.sections.optimizer import Gossip as GossipConfig
 from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.exchange import mass, peers
-from structlearn.hpc.exchange.messages.agenda import Agenda
-from structlearn.hpc.exchange.messages.carry import Carry
-from structlearn.hpc.exchange.messages.constants import Untrained
-from structlearn.hpc.exchange.messages.contents import (
+from structlearn.hpc.exchange import gossip_peers, push_sum
+from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
+from structlearn.hpc.exchange.messages.exchanged_tensors import (
+    UntrainedTensors,
     averages_by_parameter,
-    forget,
+    init_optimizer_state,
     message_dtype,
-    prepare,
     running_averages,
     weights_and_buffers,
+    zero_optimizer_state,
 )
-from structlearn.hpc.exchange.messages.form import Form, in_slices, keyed
-from structlearn.hpc.exchange.messages.post import Post
-from structlearn.hpc.exchange.messages.slices import borders, slices_of
-from structlearn.hpc.exchange.messages.wire import Layout, Letter, Message, Payload, now_ns
-from structlearn.hpc.exchange.pace import OwnPace
-from structlearn.hpc.exchange.study.replay import Kind
+from structlearn.hpc.exchange.messages.flat_layout import CutTransform, FlatLayout, keys_by_slice, tensors_by_key
+from structlearn.hpc.exchange.messages.gossip_transport import GossipTransport
+from structlearn.hpc.exchange.messages.message_format import Message, MessageHeader, Payload, SliceLayout, now_ns
+from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
+from structlearn.hpc.exchange.messages.slices import slice_views, tensor_aligned_ends
+from structlearn.hpc.exchange.study.replay import EventKind
 
-INBOXES = 2
+NUM_INBOXES = 2
 """Number of received messages that can wait to be mixed. Further senders skip their pushes, which bounds memory."""
 
 
-class Gossip(OwnPace):
+class GossipStrategy(AsynchronousExchange):
     """Push-sum gossip with integer weights (see :mod:`structlearn.hpc.exchange.push_sum`).
 
     A sender halves its push-sum weight, and sends one half along with its parameters. Before its next step, the
@@ -68,31 +67,31 @@ class Gossip(OwnPace):
         model: nn.Module,
         optimizer: Optimizer,
         config: GossipConfig,
-        agenda: Agenda,
+        pause_schedule: PauseSchedule,
         *,
         seed: int,
         deadline_s: float,
         shrinks: bool = False,
     ) -> None:
-        super().__init__(comm, model, agenda, comm.size, seed=seed, consensus_every=config.consensus_every)
-        self._ends = borders(weights_and_buffers(model), config.slices) if shrinks else config.slices
-        self._at_rest = True
-        self._older: dict[int, tuple[list[Form], Carry, list[Layout]]] = {}
+        super().__init__(comm, model, pause_schedule, comm.size, seed=seed, consensus_every=config.consensus_every)
+        self._slice_ends = tensor_aligned_ends(weights_and_buffers(model), config.slices) if shrinks else config.slices
+        self._quiescent = True
+        self._old_structures: dict[int, tuple[list[FlatLayout], CutTransform, list[SliceLayout]]] = {}
         """By structure version: the layouts to read its messages, and the transform to the next version."""
-        self._forms: list[Form] = []
+        self._flat_layouts: list[FlatLayout] = []
         self._inboxes: list[Message] = []
-        self._early: list[Message] = []
+        self._deferred: list[Message] = []
         """Messages from a newer structure version than this rank's."""
         self._optimizer, self._config, self._deadline_s = optimizer, config, deadline_s
         double = config.payload == "float32" and message_dtype(model, []) == torch.float64
         self._payload: Payload = "float64" if double else config.payload
-        self.masses = [mass.UNITS] * config.slices
-        self._draws = peers.Draws(seed, comm.rank)
-        self._peers = peers.build(config, comm.rank, comm.size) if comm.size > 1 else None
-        self._matrix = peers.digest(config, comm.size) if comm.size > 1 else 0
-        self._channel = comm.channel(threaded=config.progress == "thread") if comm.size > 1 else None
-        self._traffic: Post | None = None
-        self.events: list[tuple[Kind, int, int, int, int]] | None = None
+        self.push_sum_weights = [push_sum.INITIAL_WEIGHT] * config.slices
+        self._draws = gossip_peers.GossipDraws(seed, comm.rank)
+        self._peers = gossip_peers.build_peer_selector(config, comm.rank, comm.size) if comm.size > 1 else None
+        self._matrix_checksum = gossip_peers.matrix_checksum(config, comm.size) if comm.size > 1 else 0
+        self._channel = comm.open_channel(threaded=config.progress == "thread") if comm.size > 1 else None
+        self._transport: GossipTransport | None = None
+        self.events: list[tuple[EventKind, int, int, int, int]] | None = None
         """If set to a list, collects this rank's events in the format of ``replay_schedule``."""
         self.deliveries: list[tuple[int, int, int]] | None = None
         """If set to a list, collects when each message was sent, received and mixed (``time.time_ns``)."""
@@ -102,200 +101,221 @@ class Gossip(OwnPace):
     def resume(self, epoch: int, step: int) -> None:
         """Start training, or resume after a pause. Collective."""
         super().resume(epoch, step)
-        self._at_rest = False
+        self._quiescent = False
 
     def quiesce(self) -> None:
         """Wait until every message has arrived and is mixed. Collective."""
         super().quiesce()
-        self._at_rest = True
-        self._older.clear()
+        self._quiescent = True
+        self._old_structures.clear()
 
     def after_step(self, step: int) -> None:
         """Mix the messages that have arrived; push with probability ``rho``."""
         if self._peers is None:
             return
-        post = self._traffic
-        assert post is not None, "resume() comes before the first step"
-        post.check()
+        transport = self._transport
+        assert transport is not None, "resume() comes before the first step"
+        transport.raise_if_failed()
         if self.events is not None:
-            self._note(Kind.STEP, -1, 0, 0)
-        if post.arrived:
-            self._mix()
-        whether, whom = self._draws.at(step)
-        if whether < self._config.rho:
+            self._log_event(EventKind.STEP, -1, 0, 0)
+        if transport.arrived:
+            self._apply_received()
+        push_draw, peer_draw = self._draws.at(step)
+        if push_draw < self._config.rho:
             rounds = self.counters.sent // self._config.slices  # Exponential: one distance for all slices
-            self._push(post, step, self._peers.choose(whom, rounds))
-        self._measure(step)
+            self._push(transport, step, self._peers.choose(peer_draw, rounds))
+        self._measure_consensus(step)
         if self._config.progress == "inline":
-            post.pump()
+            transport.progress()
 
-    def _push(self, post: Post, step: int, to: int) -> None:
+    def _push(self, transport: GossipTransport, step: int, to: int) -> None:
         part = self.counters.sent % self._config.slices
-        if self._config.progress == "inline" and not post.free():
-            post.pump()  # the last send may have completed during this step
-        if not post.free() or self.masses[part] < mass.LEAST:
+        if self._config.progress == "inline" and not transport.can_send():
+            transport.progress()  # the last send may have completed during this step
+        if not transport.can_send() or self.push_sum_weights[part] < push_sum.MIN_SPLIT_WEIGHT:
             self.counters.skipped += 1
             return
-        self.masses[part], given = mass.halve(self.masses[part])
+        self.push_sum_weights[part], given = push_sum.split_weight(self.push_sum_weights[part])
         self._bindings.restore()
-        post.outbox.pack(Letter(given, step, part, now_ns(), self.comm.rank, self.structure))
-        size = post.outbox.size(part)
-        post.push(to, size)
+        transport.outbox.pack(MessageHeader(given, step, part, now_ns(), self.comm.rank, self.structure_version))
+        size = transport.outbox.size(part)
+        transport.push(to, size)
         self.counters.sent += 1
         self.counters.bytes_sent += size
-        self._weigh()
-        self._note(Kind.SEND, to, self.masses[part], given)
+        self._update_weight_counter()
+        self._log_event(EventKind.SEND, to, self.push_sum_weights[part], given)
 
-    def _mix(self) -> None:
-        post = self._traffic
-        assert post is not None
-        while post.arrived:
-            message = post.arrived.popleft()
-            letter = message.open()
-            if letter.structure > self.structure:
-                self._early.append(message)
+    def _apply_received(self) -> None:
+        transport = self._transport
+        assert transport is not None
+        while transport.arrived:
+            message = transport.arrived.popleft()
+            header = message.read_header()
+            if header.structure > self.structure_version:
+                self._deferred.append(message)
                 continue
             self._bindings.restore()
-            part = letter.slice
-            share = mass.share(self.masses[part], letter.mass)
-            if letter.structure == self.structure:
-                message.mix(part, share)
+            part = header.slice
+            fraction = push_sum.mixing_fraction(self.push_sum_weights[part], header.push_sum_weight)
+            if header.structure == self.structure_version:
+                message.mix(part, fraction)
             else:
-                self._mix_older(message, letter, share)
-            self._follow_weights()
-            self._note(Kind.RECEIVE, letter.sender, self.masses[part], letter.mass)
-            self.masses[part] += letter.mass
+                self._mix_from_old_structure(message, header, fraction)
+            self._update_spectral_norms()
+            self._log_event(EventKind.RECEIVE, header.sender, self.push_sum_weights[part], header.push_sum_weight)
+            self.push_sum_weights[part] += header.push_sum_weight
             if self._config.momentum == "reset":
-                forget(self._optimizer)
+                zero_optimizer_state(self._optimizer)
             if self.deliveries is not None:
-                self.deliveries.append((letter.sent_ns, message.arrived_ns, now_ns()))
-            post.release(message)
+                self.deliveries.append((header.sent_ns, message.arrived_ns, now_ns()))
+            transport.release(message)
             self.counters.received += 1
-            self._weigh()
+            self._update_weight_counter()
 
     @torch.no_grad()
-    def _mix_older(self, message: Message, letter: Letter, share: float) -> None:
+    def _mix_from_old_structure(self, message: Message, header: MessageHeader, fraction: float) -> None:
         """Apply all pruning steps since a message was sent, and mix it in.
 
         Only needed if the model was pruned without :meth:`quiesce`, which the engine never does.
         """
-        if letter.structure not in self._older:
-            letter.check(self.structure)
-        forms, _, layouts = self._older[letter.structure]
-        came = forms[letter.slice].named(message.numbers(layouts[letter.slice]))
-        for structure in range(letter.structure, self.structure):
-            came = self._older[structure][1](came)
-        tensors = keyed(self.model, self._mixed)
-        with self._untrained().keeping_constants([tensors[key] for key in came], list(came.values())):
-            for key, value in came.items():
-                tensors[key].lerp_(value.to(tensors[key].dtype), share)
+        if header.structure not in self._old_structures:
+            header.check_structure(self.structure_version)
+        flat_layouts, _, layouts = self._old_structures[header.structure]
+        received = flat_layouts[header.slice].unflatten(message.received_flat(layouts[header.slice]))
+        for structure in range(header.structure, self.structure_version):
+            received = self._old_structures[structure][1](received)
+        tensors = tensors_by_key(self.model, self._mixed_optimizer)
+        with self._untrained_tensors().keeping_constants([tensors[key] for key in received], list(received.values())):
+            for key, value in received.items():
+                tensors[key].lerp_(value.to(tensors[key].dtype), fraction)
 
-    def _weigh(self) -> None:
-        self.counters.mass = sum(self.masses) / (mass.UNITS * len(self.masses) * self.comm.size)
+    def _update_weight_counter(self) -> None:
+        self.counters.mass = sum(self.push_sum_weights) / (
+            push_sum.INITIAL_WEIGHT * len(self.push_sum_weights) * self.comm.size
+        )
 
-    def _note(self, kind: Kind, peer: int, own: int, moved: int) -> None:
+    def _log_event(self, kind: EventKind, peer: int, own: int, moved: int) -> None:
         if self.events is not None:
             self.events.append((kind, self.comm.rank, peer, own, moved))
 
     # --- messages ---------------------------------------------------------------------------------------
 
     @property
-    def _mixed(self) -> Optimizer | None:
+    def _mixed_optimizer(self) -> Optimizer | None:
         """The optimizer if its running averages are sent, else None."""
         return self._optimizer if self._config.momentum == "mix" else None
 
-    def _views(self) -> list[list[torch.Tensor]]:
+    def _slice_views(self) -> list[list[torch.Tensor]]:
         """Return views of the values that are sent, in slices."""
-        averages = averages_by_parameter(self._optimizer) if self._mixed is not None else {}
-        return slices_of(weights_and_buffers(self.model), self._ends, averages)
+        averages = averages_by_parameter(self._optimizer) if self._mixed_optimizer is not None else {}
+        return slice_views(weights_and_buffers(self.model), self._slice_ends, averages)
 
-    def _untrained(self) -> Untrained:
-        return Untrained(self.model, running_averages(self._optimizer))
+    def _untrained_tensors(self) -> UntrainedTensors:
+        return UntrainedTensors(self.model, running_averages(self._optimizer))
 
-    def _open(self) -> Post:
-        if self._mixed is not None:
-            prepare(self._optimizer)
+    def _open_transport(self) -> GossipTransport:
+        if self._mixed_optimizer is not None:
+            init_optimizer_state(self._optimizer)
         self._bindings.restore()
-        self._forms = self._read_off()
-        slices, untrained = self._views(), self._untrained()
-        outbox, *self._inboxes = [Message(slices, self._payload, untrained) for _ in range(1 + INBOXES)]
+        self._flat_layouts = self._slice_layouts()
+        slices, untrained = self._slice_views(), self._untrained_tensors()
+        outbox, *self._inboxes = [Message(slices, self._payload, untrained) for _ in range(1 + NUM_INBOXES)]
         threaded = self._config.progress == "thread"
         assert self._channel is not None
-        return Post(
-            self._channel, outbox, self._inboxes, self.comm.size, self._deadline_s, self._decide, threaded=threaded
+        return GossipTransport(
+            self._channel,
+            outbox,
+            self._inboxes,
+            self.comm.size,
+            self._deadline_s,
+            self._decide_pause,
+            threaded=threaded,
         )
 
-    def _read_off(self) -> list[Form]:
+    def _slice_layouts(self) -> list[FlatLayout]:
         """Return the layout of each slice of the current model; empty if the model is never pruned."""
-        if isinstance(self._ends, int):
+        if isinstance(self._slice_ends, int):
             return []
-        tensors = keyed(self.model, self._mixed)
-        return [Form({key: tensors[key] for key in keys}) for keys in in_slices(list(tensors), self._ends)]
+        tensors = tensors_by_key(self.model, self._mixed_optimizer)
+        return [
+            FlatLayout({key: tensors[key] for key in keys}) for keys in keys_by_slice(list(tensors), self._slice_ends)
+        ]
 
-    def restructure(self, carry: Carry) -> None:
+    def restructure(self, carry: CutTransform) -> None:
         """Switch messages to the pruned model, and keep the old layouts for messages in flight."""
-        if not self._at_rest:
-            self._older[self.structure] = self._forms, carry, self._inboxes[0].layouts if self._inboxes else []
+        if not self._quiescent:
+            self._old_structures[self.structure_version] = (
+                self._flat_layouts,
+                carry,
+                self._inboxes[0].layouts if self._inboxes else [],
+            )
         super().restructure(carry)
-        post = self._traffic
-        if post is None:
+        transport = self._transport
+        if transport is None:
             return
-        self._forms, slices, untrained = self._read_off(), self._views(), self._untrained()
-        post.outbox = Message(slices, self._payload, untrained)  # the old one may be in flight
+        self._flat_layouts, slices, untrained = self._slice_layouts(), self._slice_views(), self._untrained_tensors()
+        transport.outbox = Message(slices, self._payload, untrained)  # the old one may be in flight
         for message in self._inboxes:
-            message.fit(slices, untrained)
-        post.arrived.extendleft(reversed(self._early))
-        self._early.clear()
+            message.set_slices(slices, untrained)
+        transport.arrived.extendleft(reversed(self._deferred))
+        self._deferred.clear()
 
     # --- the consensus model ---------------------------------------------------------------------------
 
     def slices(self, values: list[torch.Tensor]) -> list[list[torch.Tensor]]:
         """Return the slices that are sent in turn. Each has its own push-sum weight."""
-        return slices_of(values, self._ends)
+        return slice_views(values, self._slice_ends)
 
-    def _agree(self, values: list[torch.Tensor]) -> None:
+    def _to_consensus(self, values: list[torch.Tensor]) -> None:
         """Average values over all ranks, weighted by the push-sum weights."""
-        whole = mass.UNITS * self.comm.size
-        for part, own in zip(self.slices(values), self.masses, strict=True):
+        total = push_sum.INITIAL_WEIGHT * self.comm.size
+        for part, weight in zip(self.slices(values), self.push_sum_weights, strict=True):
             if part:
-                torch._foreach_mul_(part, own / whole)
+                torch._foreach_mul_(part, weight / total)
         buffer = self._flat_buffer(values)
         flat = buffer.pack(values)
-        with self._blocked():
-            self.comm.sum_(flat, "evaluate the weighted mean of all ranks")
+        with self._count_blocked_time():
+            self.comm.all_reduce_(flat, "evaluate the weighted mean of all ranks")
         buffer.unpack(values)
 
-    def shares(self, state: dict[str, Any], rank: int, ranks: int) -> list[float]:
+    def consensus_weights(self, state: dict[str, Any], rank: int, ranks: int) -> list[float]:
         """Return the rank's push-sum weights as fractions of the total."""
-        return [units / (mass.UNITS * ranks) for units in state["masses"]]
+        return [units / (push_sum.INITIAL_WEIGHT * ranks) for units in state["masses"]]
 
-    def let_go(self) -> None:
+    def abandon_communication(self) -> None:
         """Mix the messages that have arrived. Those in flight are lost."""
-        if self._traffic is not None:
-            self._traffic.let_go()
-            self._mix()
+        if self._transport is not None:
+            self._transport.abandon()
+            self._apply_received()
 
-    def survive(self, states: Sequence[dict[str, Any]], rank: int, ranks: int) -> tuple[dict[str, Any], float]:
+    def state_after_rank_loss(
+        self, states: Sequence[dict[str, Any]], rank: int, ranks: int
+    ) -> tuple[dict[str, Any], float]:
         """Rescale the survivors' push-sum weights, so that those of each slice add up to the full total again."""
         held = list(zip(*(state["masses"] for state in states), strict=True))
-        whole = mass.UNITS * len(states)
-        masses = [mass.renormalise(units, whole)[rank] for units in held]
-        before = mass.UNITS * ranks * len(held)
-        counters = {**states[rank]["counters"], "mass": sum(masses) / (whole * len(held))}
-        state = {"counters": counters, "masses": masses, "matrix": 0, "ends": states[rank]["ends"]}
+        total = push_sum.INITIAL_WEIGHT * len(states)
+        weights = [push_sum.renormalize_weights(units, total)[rank] for units in held]
+        before = push_sum.INITIAL_WEIGHT * ranks * len(held)
+        counters = {**states[rank]["counters"], "mass": sum(weights) / (total * len(held))}
+        state = {"counters": counters, "masses": weights, "matrix": 0, "ends": states[rank]["ends"]}
         return state, (before - sum(map(sum, held))) / before
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state, including the push-sum weights. Call :meth:`quiesce` first."""
-        return {**super().state_dict(), "masses": list(self.masses), "matrix": self._matrix, "ends": self._ends}
+        return {
+            **super().state_dict(),
+            "masses": list(self.push_sum_weights),
+            "matrix": self._matrix_checksum,
+            "ends": self._slice_ends,
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the state that :meth:`state_dict` returned."""
         super().load_state_dict(state)
-        if state["matrix"] != self._matrix:
+        if state["matrix"] != self._matrix_checksum:
             raise ConfigError(
                 f"exchange.matrix: {self._config.matrix} holds other numbers than when this run was trained with it; "
                 f"restore them, or start in a new run_dir"
             )
-        self.masses = [int(units) for units in state["masses"]]
-        self._ends = state["ends"]
+        self.push_sum_weights = [int(units) for units in state["masses"]]
+        self._slice_ends = state["ends"]

@@ -25,11 +25,11 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import torch
 
-from structlearn.hpc.config.fence import confirm
-from structlearn.hpc.config.folder import sync_folder
-from structlearn.hpc.files.hdf5 import new_file
-from structlearn.hpc.files.levels import SparsityTable
-from structlearn.hpc.files.packed import pack_record
+from structlearn.hpc.files.hdf5_create import create_hdf5_file
+from structlearn.hpc.files.record_packed_copy import pack_record
+from structlearn.hpc.files.record_tables import SparsityTable
+from structlearn.hpc.locks.fence import confirm_ownership
+from structlearn.hpc.run_folder import sync_folder
 
 SCHEMA_VERSION: Final = 1
 
@@ -79,31 +79,31 @@ COLUMNS: Final[dict[str, dict[str, type]]] = {
 }
 """Every table's columns and their types, in order. All times are in seconds."""
 
-OPTIONAL: Final = frozenset({"steps", "consensus", "ranks", "resized", "lost", "noise", "smoothness"})
+OPTIONAL_TABLES: Final = frozenset({"steps", "consensus", "ranks", "resized", "lost", "noise", "smoothness"})
 """Tables that are left out of the file while they are empty."""
 
-LATER: Final = frozenset({"noise", "smoothness"})
+ADDED_TABLES: Final = frozenset({"noise", "smoothness"})
 """Tables that checkpoints of earlier versions lack. They are left out of a checkpoint while they are empty."""
 
-SPARSE: Final = frozenset({"valid_task_loss", "test_task_loss"})
+OPTIONAL_COLUMNS: Final = frozenset({"valid_task_loss", "test_task_loss"})
 """Columns that only runs with a custom loss fill. Rows may omit them, and files lack them while they are all nan."""
 
-ADDED: Final = SPARSE | {"valid_top5_accuracy", "test_top5_accuracy"}
+ADDED_COLUMNS: Final = OPTIONAL_COLUMNS | {"valid_top5_accuracy", "test_top5_accuracy"}
 """Columns that checkpoints of earlier versions lack. A run that resumes from one has nan there."""
 
 
-class _Converted:
+class _IncrementalArray:
     """Converts a growing list to an array, converting old entries only once. Only the last entry may change."""
 
     def __init__(self, kind: type) -> None:
         self._dtype = np.int64 if kind is int else np.float64
-        self._of: list[Any] | None = None
+        self._source: list[Any] | None = None
         self._array = np.empty(0, self._dtype)
 
     def __call__(self, values: list[Any]) -> "np.ndarray[Any, Any]":
-        known = max(0, len(self._array) - 1) if values is self._of else 0
+        known = max(0, len(self._array) - 1) if values is self._source else 0
         new = np.array(values[known:], self._dtype)
-        self._of, self._array = values, np.concatenate([self._array[:known], new]) if known else new
+        self._source, self._array = values, np.concatenate([self._array[:known], new]) if known else new
         return self._array
 
 
@@ -113,14 +113,14 @@ class Table:
     def __init__(self, columns: Mapping[str, type]) -> None:
         self._types = dict(columns)
         self.columns: dict[str, list[Any]] = {name: [] for name in columns}
-        self._converted = {name: _Converted(kind) for name, kind in columns.items()}
+        self._converted = {name: _IncrementalArray(kind) for name, kind in columns.items()}
 
     def __len__(self) -> int:
         return len(next(iter(self.columns.values())))
 
     def append(self, **row: float) -> None:
         """Add a row. Raises KeyError where its keys are not the columns."""
-        row = dict.fromkeys(SPARSE & self.columns.keys(), math.nan) | row
+        row = dict.fromkeys(OPTIONAL_COLUMNS & self.columns.keys(), math.nan) | row
         if row.keys() != self.columns.keys():
             raise KeyError(f"got the columns {sorted(row)}, but the table has {sorted(self.columns)}")
         values = {name: self._types[name](value) for name, value in row.items()}  # convert all before appending any
@@ -138,13 +138,17 @@ class Table:
     def arrays(self) -> "dict[str, np.ndarray[Any, Any]]":
         """Return each column as an int64 or float64 array."""
         arrays = {name: self._converted[name](values) for name, values in self.columns.items()}
-        return {name: values for name, values in arrays.items() if name not in SPARSE or not np.isnan(values).all()}
+        return {
+            name: values
+            for name, values in arrays.items()
+            if name not in OPTIONAL_COLUMNS or not np.isnan(values).all()
+        }
 
     def load(self, arrays: Mapping[str, torch.Tensor]) -> None:
         """Replace all rows by the given columns."""
         rows = len(next(iter(arrays.values())))
         for name in self.columns:
-            self.columns[name] = [math.nan] * rows if name in ADDED - arrays.keys() else arrays[name].tolist()
+            self.columns[name] = [math.nan] * rows if name in ADDED_COLUMNS - arrays.keys() else arrays[name].tolist()
 
 
 class AlraoTable:
@@ -155,7 +159,7 @@ class AlraoTable:
         """The rates of each layer's units, as they were drawn."""
         self._steps: list[tuple[int, int, int]] = []
         self._posterior: list[list[float]] = []
-        self._step_array, self._posterior_array = _Converted(int), _Converted(float)
+        self._step_array, self._posterior_array = _IncrementalArray(int), _IncrementalArray(float)
 
     def __len__(self) -> int:
         return len(self._steps)
@@ -196,7 +200,7 @@ class StructureTable:
         self._phases: list[str] = []
         self._digests: list[str] = []
         self._floors: list[int] = []
-        self._width_array = _Converted(int)
+        self._width_array = _IncrementalArray(int)
 
     def __len__(self) -> int:
         return len(self._widths)
@@ -290,16 +294,16 @@ class Record:
         self.structure = StructureTable()
         self.changes = ChangesTable()
         self.sparsity = SparsityTable()
-        self.answer_epoch = 0
+        self.selected_epoch = 0
         """Epoch of the selected model, which is the run's result; 0: the last epoch."""
 
-    def answer(self) -> dict[str, Any]:
+    def selected_row(self) -> dict[str, Any]:
         """Return the row of /epochs for the selected model; empty if there is none."""
         epochs = self["epochs"]
-        if not self.answer_epoch:
+        if not self.selected_epoch:
             return epochs.last()
-        place = epochs.columns["epoch"].index(self.answer_epoch)
-        return {name: values[place] for name, values in epochs.columns.items()}
+        index = epochs.columns["epoch"].index(self.selected_epoch)
+        return {name: values[index] for name, values in epochs.columns.items()}
 
     def __getitem__(self, name: str) -> Table:
         return self.tables[name]
@@ -309,7 +313,7 @@ class Record:
         columns = {
             name: {column: torch.from_numpy(array) for column, array in table.arrays().items()}
             for name, table in self.tables.items()
-            if len(table) or name not in LATER
+            if len(table) or name not in ADDED_TABLES
         }
         return {
             **columns,
@@ -317,13 +321,13 @@ class Record:
             "structure": self.structure.state_dict(),
             "changes": self.changes.state_dict(),
             **({"sparsity": self.sparsity.state_dict()} if len(self.sparsity) else {}),
-            "answer": {"epoch": torch.tensor(self.answer_epoch)},
+            "answer": {"epoch": torch.tensor(self.selected_epoch)},
         }
 
     def load_state_dict(self, state: Mapping[str, Mapping[str, Any]]) -> None:
         """Restore what :meth:`state_dict` returned."""
         for name, table in self.tables.items():
-            if name in LATER and name not in state:
+            if name in ADDED_TABLES and name not in state:
                 table.clear()
             else:
                 table.load(state[name])
@@ -331,17 +335,17 @@ class Record:
         self.structure.load(state["structure"])
         self.changes.load(state.get("changes", {}))  # checkpoints of earlier versions lack it
         self.sparsity.load(state.get("sparsity", {}))
-        self.answer_epoch = int(state["answer"]["epoch"])
+        self.selected_epoch = int(state["answer"]["epoch"])
 
-    def contents(self, attributes: Mapping[str, Any]) -> "Contents":
+    def contents(self, attributes: Mapping[str, Any]) -> "RecordContents":
         """Return a snapshot of the file's contents, which later rows do not change."""
         groups: dict[str, Table | AlraoTable | StructureTable | ChangesTable | SparsityTable] = {
             **self.tables, "alrao": self.alrao, "structure": self.structure, "changes": self.changes,
             "sparsity": self.sparsity,
         }  # fmt: skip
-        always = COLUMNS.keys() - OPTIONAL
-        return Contents(
-            {"schema_version": SCHEMA_VERSION, **attributes, "answer_epoch": self.answer().get("epoch", 0)},
+        always = COLUMNS.keys() - OPTIONAL_TABLES
+        return RecordContents(
+            {"schema_version": SCHEMA_VERSION, **attributes, "answer_epoch": self.selected_row().get("epoch", 0)},
             {name: table.arrays() for name, table in groups.items() if len(table) or name in always},
         )
 
@@ -350,7 +354,7 @@ class Record:
         self.contents(attributes).write(path)
 
 
-class Contents(NamedTuple):
+class RecordContents(NamedTuple):
     """Attributes of a record's file, and the datasets of each of its groups."""
 
     attributes: dict[str, Any]
@@ -361,20 +365,20 @@ class Contents(NamedTuple):
         temporary = path.with_name(f".{path.name}.tmp")
         datasets = {f"{name}/{key}": array for name, arrays in self.groups.items() for key, array in arrays.items()}
         copy = pack_record(self.attributes, dict.fromkeys(self.groups) | datasets)
-        confirm()
+        confirm_ownership()
         temporary.unlink(missing_ok=True)
         try:
-            with new_file(temporary, packed=io.BytesIO(copy)) as file:
+            with create_hdf5_file(temporary, packed=io.BytesIO(copy)) as file:
                 for name, value in self.attributes.items():
                     file.attrs[name] = np.bytes_(value.encode()) if isinstance(value, str) else value
                 for name, arrays in self.groups.items():
                     group = file.create_group(name)
                     for column, array in arrays.items():
                         group.create_dataset(column, data=array, fletcher32=len(array) > 0)
-            confirm()
+            confirm_ownership()
             temporary.replace(path)
         except BaseException:
-            confirm()  # another run may own the folder by now
+            confirm_ownership()  # another run may own the folder by now
             temporary.unlink(missing_ok=True)
             raise
         sync_folder(path.parent)

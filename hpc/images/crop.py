@@ -9,7 +9,7 @@ from typing import Final
 
 from structlearn.hpc.images.decode import Box
 
-CROP: Final = 40
+CROP_DRAWS: Final = 40
 """Uniform numbers per crop: four for each of ten attempts."""
 _RATIOS = (math.log(3 / 4), math.log(4 / 3))
 
@@ -25,7 +25,7 @@ def random_box(height: int, width: int, smallest: float, draws: Sequence[float])
         smallest: minimum area, as a fraction of the image's.
         draws: CROP_DRAWS uniform numbers in [0, 1).
     """
-    for first in range(0, CROP, 4):
+    for first in range(0, CROP_DRAWS, 4):
         area, ratio, down, across = draws[first : first + 4]
         pixels = height * width * (smallest + (1 - smallest) * area)
         wide = math.exp(_RATIOS[0] + (_RATIOS[1] - _RATIOS[0]) * ratio)
@@ -36,7 +36,7 @@ def random_box(height: int, width: int, smallest: float, draws: Sequence[float])
     return Box((height - rows) // 2, (width - columns) // 2, rows, columns)
 
 
-def centre_box(height: int, width: int, share: float) -> Box:
+def center_box(height: int, width: int, fraction: float) -> Box:
     """Return the centered square whose side is this fraction of the image's shorter side."""
-    side = max(1, round(min(height, width) * share))
+    side = max(1, round(min(height, width) * fraction))
     return Box((height - side) // 2, (width - side) // 2, side, side)

@@ -17,16 +17,16 @@ import numpy.typing as npt
 import simplejpeg
 from PIL import Image, ImageOps
 
-from structlearn.hpc.images.depth import Ranges, rescale
+from structlearn.hpc.images.bit_depth import PixelRanges, rescale_to_255
 
 Pixels = npt.NDArray[np.uint8]
 """(height, width, 3), RGB."""
 Values = npt.NDArray[Any]
 """(height, width, channels), of any type."""
 
-MOST_PIXELS: Final = 1 << 28
+MAX_PIXELS: Final = 1 << 28
 """Pixels of the largest image that is decoded: 16,384 x 16,384."""
-TABLES: Final = 1024
+JPEG_TABLE_BYTES: Final = 1024
 """Size of a JPEG's coding tables, after which a few programs put the EXIF segment."""
 _BITS_PER_SAMPLE: Final = 258  # a tag of TIFF
 
@@ -48,9 +48,9 @@ class Box(NamedTuple):
     width: int
 
 
-def decode(data: bytes) -> Pixels:
+def decode_image(data: bytes) -> Pixels:
     """Decode a whole image, upright, with transparent parts composited on white. Raises ImageError."""
-    return to_bytes(_resized(data, None, {})[0])
+    return to_bytes(_decode_reduced(data, None, {})[0])
 
 
 def to_bytes(pixels: Values) -> Pixels:
@@ -58,21 +58,21 @@ def to_bytes(pixels: Values) -> Pixels:
     return pixels if pixels.dtype == np.uint8 else np.rint(pixels).clip(0, 255).astype(np.uint8)
 
 
-def deep_values(data: bytes) -> Values | None:
+def decode_high_depth(data: bytes) -> Values | None:
     """Return the stored values of an image of more than 8 bits, upright: grey, BGR or BGRA. None for other images.
 
     Raises:
         ImageError: the image cannot be decoded.
     """
-    kind = kind_of(data)
+    kind = image_format(data)
     if kind not in {"TIFF", "PGM", "PPM", "JPEG 2000"} and not (kind == "PNG" and data[24:25] == b"\x10"):
         return None
-    values = _stored(data, kind)
+    values = _decode_stored(data, kind)
     return None if values.dtype == np.uint8 else values
 
 
 def decode_box(
-    data: bytes, choose: Callable[[int, int], Box], out: Values, ranges: Ranges | None = MappingProxyType({})
+    data: bytes, choose: Callable[[int, int], Box], out: Values, ranges: PixelRanges | None = MappingProxyType({})
 ) -> None:
     """Decode a rectangle of an image, resized to the shape of `out`.
 
@@ -85,7 +85,7 @@ def decode_box(
     Raises:
         ImageError: the image cannot be decoded.
     """
-    pixels, box = _resized(data, choose, ranges, out.shape)
+    pixels, box = _decode_reduced(data, choose, ranges, out.shape)
     part = pixels[box.top : box.top + box.height, box.left : box.left + box.width]
     shrunk = min(box.height / out.shape[0], box.width / out.shape[1])
     # Linear interpolation skips pixels where it more than halves an image; the mean of areas takes five times as long.
@@ -97,29 +97,29 @@ def decode_box(
         out[...] = to_bytes(resized) if out.dtype == np.uint8 else resized
 
 
-def _resized(
-    data: bytes, choose: Callable[[int, int], Box] | None, ranges: Ranges | None, shape: tuple[int, ...] = ()
+def _decode_reduced(
+    data: bytes, choose: Callable[[int, int], Box] | None, ranges: PixelRanges | None, shape: tuple[int, ...] = ()
 ) -> tuple[Values, Box]:
     """Decode an image, at a reduced size if that suffices for `shape`. Also return the chosen box in it."""
-    kind = kind_of(data)
+    kind = image_format(data)
     if kind == "JPEG":
-        height, width, usual = _header(data)
+        height, width, usual = _jpeg_header(data)
         _check_size(height, width)
         if usual:
-            turn = orientation(data)
+            turn = exif_orientation(data)
             seen = (width, height) if turn > 4 else (height, width)
             box = choose(*seen) if choose else Box(0, 0, *seen)
             least = (0, 0)
             if choose:
                 least = (-(-seen[0] * shape[0] // box.height), -(-seen[1] * shape[1] // box.width))
                 least = (least[1], least[0]) if turn > 4 else least
-            pixels = _turned(_jpeg(data, *least), turn)
-            return pixels, _scaled(box, seen, pixels.shape)
-    pixels = _to_rgb(_stored(data, kind), ranges)
+            pixels = _turn_upright(_decode_jpeg(data, *least), turn)
+            return pixels, _scale_box(box, seen, pixels.shape)
+    pixels = _to_rgb(_decode_stored(data, kind), ranges)
     return pixels, choose(*pixels.shape[:2]) if choose else Box(0, 0, *pixels.shape[:2])
 
 
-def _header(jpeg: bytes) -> tuple[int, int, bool]:
+def _jpeg_header(jpeg: bytes) -> tuple[int, int, bool]:
     """Return a JPEG's height and width, and whether simplejpeg can decode it: no CMYK, no stray bytes in the header."""
     try:
         height, width, colours, _ = simplejpeg.decode_jpeg_header(jpeg)
@@ -127,12 +127,12 @@ def _header(jpeg: bytes) -> tuple[int, int, bool]:
         try:
             height, width, _, _ = simplejpeg.decode_jpeg_header(jpeg, strict=False)
         except (ValueError, KeyError):  # KeyError: the header ends before it names the colours
-            raise ImageError(f"is damaged or cut off ({_said(error)})") from None
+            raise ImageError(f"is damaged or cut off ({_error_text(error)})") from None
         return height, width, False
     return height, width, colours in {"Gray", "YCbCr", "RGB"}
 
 
-def _jpeg(data: bytes, height: int, width: int) -> Pixels:
+def _decode_jpeg(data: bytes, height: int, width: int) -> Pixels:
     """Decode a JPEG at the smallest size of at least `height` x `width` that is faster than the full size."""
     size = {"min_height": height, "min_width": width, "min_factor": 2}
     try:
@@ -143,10 +143,10 @@ def _jpeg(data: bytes, height: int, width: int) -> Pixels:
     try:  # some cameras and ImageNet have stray bytes, which every decoder skips
         return simplejpeg.decode_jpeg(data, **size, strict=False)  # type: ignore[no-any-return]
     except ValueError as error:
-        raise ImageError(f"is damaged ({_said(error)})") from None
+        raise ImageError(f"is damaged ({_error_text(error)})") from None
 
 
-def _scaled(box: Box, seen: tuple[int, int], shape: tuple[int, ...]) -> Box:
+def _scale_box(box: Box, seen: tuple[int, int], shape: tuple[int, ...]) -> Box:
     """Scale a box to an image that was decoded at another size."""
     if shape[:2] == seen:
         return box
@@ -157,14 +157,14 @@ def _scaled(box: Box, seen: tuple[int, int], shape: tuple[int, ...]) -> Box:
     return Box(top, left, height, width)
 
 
-def _stored(data: bytes, kind: str) -> Values:
+def _decode_stored(data: bytes, kind: str) -> Values:
     """Decode any image to its stored values, upright, in OpenCV's channel order: gray, BGR or BGRA."""
-    if kind in {"TIFF", "AVIF", "JPEG 2000"} and (by_pillow := _pillow(data, kind)) is not None:
+    if kind in {"TIFF", "AVIF", "JPEG 2000"} and (by_pillow := _decode_with_pillow(data, kind)) is not None:
         return by_pillow
     if kind == "PNG" and len(data) > 24:
         _check_size(*reversed(struct.unpack(">II", data[16:24])))
     if not data:
-        raise ImageError(_no_image(data))
+        raise ImageError(_not_an_image_reason(data))
     values = np.frombuffer(data, np.uint8)
     try:
         # CMYK is converted by OpenCV alone; transparency is there only if nothing is converted.
@@ -173,13 +173,13 @@ def _stored(data: bytes, kind: str) -> Values:
     except cv2.error as error:
         raise ImageError(f"cannot be decoded ({' '.join(str(error.err or error).split())})") from None
     if found is None:
-        raise ImageError("is damaged or cut off" if kind else _no_image(data))
+        raise ImageError("is damaged or cut off" if kind else _not_an_image_reason(data))
     if found.ndim == 2:
-        found = _grey_png(found, data) if kind == "PNG" else found[:, :, None]
-    return _turned(found, orientation(data))
+        found = _expand_gray_png(found, data) if kind == "PNG" else found[:, :, None]
+    return _turn_upright(found, exif_orientation(data))
 
 
-def _pillow(data: bytes, kind: str) -> Pixels | None:
+def _decode_with_pillow(data: bytes, kind: str) -> Pixels | None:
     """Decode an AVIF image, or any other with an 8-bit alpha channel, as BGRA; None for all others."""
     try:
         with Image.open(io.BytesIO(data)) as image:
@@ -191,7 +191,7 @@ def _pillow(data: bytes, kind: str) -> Pixels | None:
         return None
 
 
-def _grey_png(grey: Values, data: bytes) -> Values:
+def _expand_gray_png(grey: Values, data: bytes) -> Values:
     """Add a channel axis to a gray PNG. Return BGRA if it has a transparent shade, which OpenCV ignores."""
     at = data.find(b"\0\0\0\2tRNS", 0, data.find(b"IDAT"))
     if at < 0:
@@ -201,19 +201,19 @@ def _grey_png(grey: Values, data: bytes) -> Values:
     return np.dstack([grey, grey, grey, np.where(grey == shade, 0, opaque).astype(grey.dtype)])
 
 
-def colours(values: Values) -> Values:
+def drop_alpha(values: Values) -> Values:
     """Return stored values without their alpha channel."""
     return values[:, :, :-1] if values.shape[2] in {2, 4} else values
 
 
-def _to_rgb(values: Values, ranges: Ranges | None) -> Values:
+def _to_rgb(values: Values, ranges: PixelRanges | None) -> Values:
     """Convert stored values to RGB from 0 to 255, composited on white: uint8, or float32 for more than 8 bits."""
     if ranges is None and values.dtype == np.uint16:
         values = (values >> 8).astype(np.uint8)
-    shown: Any = colours(values)
+    shown: Any = drop_alpha(values)
     alpha = values[:, :, shown.shape[2] :]
     if values.dtype != np.uint8:
-        shown = rescale(shown, ranges or {})
+        shown = rescale_to_255(shown, ranges or {})
         if alpha.size:
             opacity = (alpha / (1 if alpha.dtype.kind == "f" else np.iinfo(alpha.dtype).max)).astype(np.float32)
             shown = 255 + (shown - 255) * np.nan_to_num(opacity).clip(0, 1)
@@ -224,19 +224,19 @@ def _to_rgb(values: Values, ranges: Ranges | None) -> Values:
 
 
 def _check_size(height: int, width: int) -> None:
-    if height * width > MOST_PIXELS:
+    if height * width > MAX_PIXELS:
         raise ImageError(
-            f"has {width:,} x {height:,} pixels, and {MOST_PIXELS:,} are the most that is decoded; shrink it"
+            f"has {width:,} x {height:,} pixels, and {MAX_PIXELS:,} are the most that is decoded; shrink it"
         )
 
 
-def _said(error: Exception) -> str:
+def _error_text(error: Exception) -> str:
     return " ".join(str(error).split()).rstrip(".")
 
 
 # --- kinds of files ------------------------------------------------------------------------------------
 
-_BEGINNINGS: Final = (
+_MAGIC_BYTES: Final = (
     (b"\xff\xd8\xff", "JPEG"),
     (b"\x89PNG\r\n\x1a\n", "PNG"),
     (b"GIF8", "GIF"),
@@ -256,16 +256,16 @@ _BEGINNINGS: Final = (
 )
 
 
-def kind_of(data: bytes) -> str:
+def image_format(data: bytes) -> str:
     """Return the format of an image file from its first bytes, whatever its name; empty if it is unknown."""
     if data[:4] == b"RIFF" and data[8:12] == b"WEBP":
         return "WebP"
     if data[4:12] in {b"ftypavif", b"ftypavis"}:
         return "AVIF"
-    return next((kind for beginning, kind in _BEGINNINGS if data.startswith(beginning)), "")
+    return next((kind for beginning, kind in _MAGIC_BYTES if data.startswith(beginning)), "")
 
 
-def _no_image(data: bytes) -> str:
+def _not_an_image_reason(data: bytes) -> str:
     if not data:
         return "is empty"
     if data[4:11] in {b"ftyphei", b"ftypmif"}:
@@ -274,7 +274,7 @@ def _no_image(data: bytes) -> str:
     return f"is no image: it begins with {start!r}"
 
 
-def damage(start: bytes, end: bytes, size: int) -> str | None:
+def obvious_damage(start: bytes, end: bytes, size: int) -> str | None:
     """Return what is obviously wrong with a file, judging by its first and last bytes, without decoding it.
 
     A truncated PNG or WebP lacks its closing bytes. An intact PNG may have more bytes after them, which only decoding
@@ -285,9 +285,9 @@ def damage(start: bytes, end: bytes, size: int) -> str | None:
         end: the last 32 bytes, or all.
         size: the file's size in bytes.
     """
-    kind = kind_of(start)
+    kind = image_format(start)
     if not kind:
-        return _no_image(start)
+        return _not_an_image_reason(start)
     cut = (kind == "PNG" and b"IEND" not in end) or (kind == "WebP" and size < 8 + int.from_bytes(start[4:8], "little"))
     return "is cut off" if cut else None
 
@@ -295,11 +295,11 @@ def damage(start: bytes, end: bytes, size: int) -> str | None:
 # --- orientation ---------------------------------------------------------------------------------------
 
 
-def orientation(data: bytes) -> int:
+def exif_orientation(data: bytes) -> int:
     """Return an image's EXIF orientation, 1 to 8; 1 if it is upright or has none."""
     jpeg = data.startswith(b"\xff\xd8")
     for mark, gap in ((b"Exif\0\0", 6),) if jpeg else ((b"eXIf", 4), (b"EXIF", 8)):
-        found = data.find(mark, 0, _metadata_end(data) + TABLES if jpeg else None)
+        found = data.find(mark, 0, _metadata_end(data) + JPEG_TABLE_BYTES if jpeg else None)
         if found < 0:
             continue
         at = found + gap
@@ -307,7 +307,7 @@ def orientation(data: bytes) -> int:
             at += 6
         order = {b"II": "<", b"MM": ">"}.get(data[at : at + 2])
         try:
-            return _tag(data, at, order) if order else 1
+            return _orientation_tag(data, at, order) if order else 1
         except struct.error:  # cut off: as if it were not there
             return 1
     return 1
@@ -321,19 +321,19 @@ def _metadata_end(jpeg: bytes) -> int:
     return at
 
 
-def _tag(data: bytes, at: int, order: str) -> int:
+def _orientation_tag(data: bytes, at: int, order: str) -> int:
     """Return the orientation in the first directory of the TIFF structure at offset `at`."""
     (first,) = struct.unpack_from(f"{order}I", data, at + 4)
     (entries,) = struct.unpack_from(f"{order}H", data, at + first)
     for number in range(min(entries, 512)):
-        place = at + first + 2 + 12 * number
-        if struct.unpack_from(f"{order}H", data, place) == (0x0112,):
-            (value,) = struct.unpack_from(f"{order}H", data, place + 8)
+        offset = at + first + 2 + 12 * number
+        if struct.unpack_from(f"{order}H", data, offset) == (0x0112,):
+            (value,) = struct.unpack_from(f"{order}H", data, offset + 8)
             return value if 1 <= value <= 8 else 1
     return 1
 
 
-def _turned(pixels: Values, turn: int) -> Values:
+def _turn_upright(pixels: Values, turn: int) -> Values:
     """Rotate and flip an image according to its EXIF orientation."""
     if turn == 1:
         return pixels

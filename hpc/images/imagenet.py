@@ -16,9 +16,9 @@ from typing import Any, Final
 import numpy as np
 
 from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.images.files import Top, files_below, some
-from structlearn.hpc.images.folder import Folder, Group, list_classes, listed
-from structlearn.hpc.images.source import Listing, Names
+from structlearn.hpc.images.file_scan import FolderNode, format_some, scan_images
+from structlearn.hpc.images.image_folder import ClassGroup, ImageFolder, build_listing, list_classes
+from structlearn.hpc.images.image_source import ImageListing, NameArray
 
 TRAIN: Final = ("train", "ILSVRC2012_img_train")
 VALIDATION: Final = ("val", "ILSVRC2012_img_val", "valid", "validation")
@@ -40,120 +40,125 @@ _UNPACK: Final = {
 _UNPACK_CLASSES: Final = 'for f in n*.tar; do mkdir "${f%.tar}" && tar -xf "$f" -C "${f%.tar}" && rm "$f"; done'
 
 
-def open_imagenet(root: Path, *, legacy: bool = False) -> Folder:
+def open_imagenet(root: Path, *, legacy: bool = False) -> ImageFolder:
     """List the images of ImageNet, or of some of its classes; with ``legacy``, those that earlier versions found.
 
     Raises:
         ConfigError: something is missing. The message says which file, where it was looked for, and where it is from.
     """
-    base, train = _training(root, legacy=legacy)
+    base, train = _find_training_folder(root, legacy=legacy)
     if tars := sorted(path.name for path in train.path.glob("n*.tar")):
         raise ConfigError(
-            f"{train.path}: {len(tars):,} archives of classes ({some(tars)}) are not unpacked yet; "
+            f"{train.path}: {len(tars):,} archives of classes ({format_some(tars)}) are not unpacked yet; "
             f"in that folder: {_UNPACK_CLASSES}"
         )
     if strange := [name for name in train.folders if not _WORDNET.fullmatch(name)]:
         raise ConfigError(
-            f"{train.path}: {some(strange)}: ImageNet's folders are WordNet ids such as n01440764; "
+            f"{train.path}: {format_some(strange)}: ImageNet's folders are WordNet ids such as n01440764; "
             f"remove what is not ImageNet's, or take name: images for images of your own"
         )
     if not train.folders:
         raise ConfigError(f"{train.path}: has no class folders; it needs the images of ILSVRC2012_img_train.tar")
-    validation = _first(base, VALIDATION)
+    validation = _first_existing_folder(base, VALIDATION)
     if validation is None:
-        raise _missing("ImageNet's validation images", base, VALIDATION, "ILSVRC2012_img_val.tar")
-    top = Top.of(validation)
+        raise _missing_folder_error("ImageNet's validation images", base, VALIDATION, "ILSVRC2012_img_val.tar")
+    top = FolderNode.scan(validation)
     if top.folders:
-        return Folder(base, list_classes(base, {"train": train, "test": top}))
+        return ImageFolder(base, list_classes(base, {"train": train, "test": top}))
     if not top.images:
         raise ConfigError(f"{validation}: has no images; it needs those of ILSVRC2012_img_val.tar")
-    return Folder(base, _flat(root, base, train, validation))
+    return ImageFolder(base, _list_with_flat_validation(root, base, train, validation))
 
 
-def _training(root: Path, *, legacy: bool) -> tuple[Path, Top]:
+def _find_training_folder(root: Path, *, legacy: bool) -> tuple[Path, FolderNode]:
     """Return the folder that holds the parts, and that of the training images."""
-    top = Top.of(root)
+    top = FolderNode.scan(root)
     inside = [root / name for name in top.folders if len(top.folders) <= 3]  # an archive's own folder around it
     bases = [root, *(root / below for below in _BELOW), *(each / below for each in inside for below in ("", *_BELOW))]
     for base in bases:
-        if (found := _first(base, TRAIN)) is not None:
-            return base, Top.of(found, legacy=legacy)
+        if (found := _first_existing_folder(base, TRAIN)) is not None:
+            return base, FolderNode.scan(found, legacy=legacy)
     if any(_WORDNET.fullmatch(name) for name in top.folders):
         raise ConfigError(
             f"{root}: holds class folders, but the validation images are needed as well; give the folder that has "
             f"train/ and val/ in it"
         )
-    raise _missing("ImageNet's training images", root, (*TRAIN, f"{_BELOW[0]}/train"), "ILSVRC2012_img_train.tar")
+    raise _missing_folder_error(
+        "ImageNet's training images", root, (*TRAIN, f"{_BELOW[0]}/train"), "ILSVRC2012_img_train.tar"
+    )
 
 
-def _first(folder: Path, names: Sequence[str]) -> Path | None:
+def _first_existing_folder(folder: Path, names: Sequence[str]) -> Path | None:
     return next((folder / name for name in names if (folder / name).is_dir()), None)
 
 
-def _missing(what: str, folder: Path, names: Sequence[str], archive: str) -> ConfigError:
+def _missing_folder_error(what: str, folder: Path, names: Sequence[str], archive: str) -> ConfigError:
     """Return the error for a missing folder; if its archive is there, with the way to unpack it."""
-    places = ", ".join(f"{name}/" for name in names)
+    folders = ", ".join(f"{name}/" for name in names)
     for name in (archive, "imagenet-object-localization-challenge.zip"):
         if (folder / name).is_file():
             further = f" && cd train && {_UNPACK_CLASSES}" if "train" in name else ""
             return ConfigError(f"{folder}: {name} is not unpacked yet; in that folder: {_UNPACK[name]}{further}")
-    return ConfigError(f"{folder}: {what} are not here (looked for {places}); they are {archive} from {_SOURCE}")
+    return ConfigError(f"{folder}: {what} are not here (looked for {folders}); they are {archive} from {_SOURCE}")
 
 
-def _flat(root: Path, base: Path, train: Top, validation: Path) -> Listing:
+def _list_with_flat_validation(root: Path, base: Path, train: FolderNode, validation: Path) -> ImageListing:
     """List the training images by folder, and the images of a flat validation folder by their published labels."""
     classes = {name: label for label, name in enumerate(train.folders)}
-    images, skipped = files_below(base, validation, legacy=train.legacy)
-    wordnet = _labels(root, base, validation)
+    images, skipped = scan_images(base, validation, legacy=train.legacy)
+    wordnet = _validation_labels(root, base, validation)
     by_class: dict[int, list[bytes]] = {}
     unknown, others = [], 0
-    for place in range(len(images)):
-        number = _NUMBER.search(images[place])
+    for index in range(len(images)):
+        number = _NUMBER.search(images[index])
         name = wordnet.get(int(number[1])) if number else None
         if name is None:
-            unknown.append(images[place].decode(errors="replace"))
+            unknown.append(images[index].decode(errors="replace"))
         elif name in classes:
-            by_class.setdefault(classes[name], []).append(images[place])
+            by_class.setdefault(classes[name], []).append(images[index])
         else:
             others += 1
     if unknown:
         raise ConfigError(
-            f"{base}: {some(unknown)}: no label is published for these; the images of ILSVRC2012_img_val.tar are "
+            f"{base}: {format_some(unknown)}: no label is published for these; the images of ILSVRC2012_img_val.tar are "
             f"called ILSVRC2012_val_00000001.JPEG and so on: remove what is not of them"
         )
     notes = [f"{validation}: {others:,} image(s) of classes without training images are left out"] if others else []
     trained = list_classes(base, {"train": train})
     counts = np.bincount(trained.labels, minlength=len(classes))
     ends = np.concatenate([[0], np.cumsum(counts)])
-    groups = [Group("train", label, _slice(trained.names, ends[label], ends[label + 1])) for label in classes.values()]
-    groups += [Group("test", label, Names.of(by_class[label])) for label in sorted(by_class)]
-    return listed(base, trained.classes, groups, notes, skipped + Counter(trained.skipped))
+    groups = [
+        ClassGroup("train", label, _slice_names(trained.names, ends[label], ends[label + 1]))
+        for label in classes.values()
+    ]
+    groups += [ClassGroup("test", label, NameArray.from_names(by_class[label])) for label in sorted(by_class)]
+    return build_listing(base, trained.classes, groups, notes, skipped + Counter(trained.skipped))
 
 
-def _slice(names: Names, begin: int, end: int) -> Names:
+def _slice_names(names: NameArray, begin: int, end: int) -> NameArray:
     offsets = names.offsets[begin : end + 1]
-    return Names(names.content[offsets[0] : offsets[-1]], offsets - offsets[0])
+    return NameArray(names.content[offsets[0] : offsets[-1]], offsets - offsets[0])
 
 
-def _labels(root: Path, base: Path, validation: Path) -> Mapping[int, str]:
+def _validation_labels(root: Path, base: Path, validation: Path) -> Mapping[int, str]:
     """Return the class of each validation image by its number, from the development kit or from Kaggle's table."""
-    places = list(dict.fromkeys(_places(root, base, validation)))
-    truth, meta, table = (_find(places, name) for name in (GROUND_TRUTH, META, KAGGLE))
+    folders = list(dict.fromkeys(_label_folders(root, base, validation)))
+    truth, meta, table = (_find_file(folders, name) for name in (GROUND_TRUTH, META, KAGGLE))
     if table is not None:
-        return _kaggle(table)
+        return _read_kaggle_labels(table)
     if truth is not None and meta is not None:
-        return _kit(truth, meta)
+        return _read_devkit_labels(truth, meta)
     lacking = " and ".join(name for name, path in ((GROUND_TRUTH, truth), (META, meta)) if path is None)
-    if kit := _find(places, f"{_KIT}.tar.gz"):
+    if kit := _find_file(folders, f"{_KIT}.tar.gz"):
         raise ConfigError(f"{kit}: is not unpacked yet, and {lacking} is in it; in its folder: {_UNPACK[kit.name]}")
     raise ConfigError(
         f"{validation}: the labels of these images are missing: {lacking} of the development kit ({_KIT}.tar.gz from "
-        f"{_SOURCE.split(' or ')[0]}), or Kaggle's {KAGGLE}. Looked in {', '.join(map(str, places))}. "
+        f"{_SOURCE.split(' or ')[0]}), or Kaggle's {KAGGLE}. Looked in {', '.join(map(str, folders))}. "
         f"Or sort the images into a folder for each class"
     )
 
 
-def _places(root: Path, base: Path, validation: Path) -> Iterator[Path]:
+def _label_folders(root: Path, base: Path, validation: Path) -> Iterator[Path]:
     above = [base]  # Kaggle's table lies three folders above the images
     if base.absolute().name == "CLS-LOC":
         above += [base.absolute().parents[number] for number in range(min(3, len(base.absolute().parents)))]
@@ -164,11 +169,11 @@ def _places(root: Path, base: Path, validation: Path) -> Iterator[Path]:
                 yield folder / kit
 
 
-def _find(places: Sequence[Path], name: str) -> Path | None:
-    return next((place / name for place in places if (place / name).is_file()), None)
+def _find_file(folders: Sequence[Path], name: str) -> Path | None:
+    return next((folder / name for folder in folders if (folder / name).is_file()), None)
 
 
-def _kaggle(path: Path) -> dict[int, str]:
+def _read_kaggle_labels(path: Path) -> dict[int, str]:
     """Read rows such as `ILSVRC2012_val_00048981,n03995372 85 1 499 272`."""
     labels = {}
     try:
@@ -180,7 +185,7 @@ def _kaggle(path: Path) -> dict[int, str]:
     return labels
 
 
-def _kit(truth: Path, meta: Path) -> dict[int, str]:
+def _read_devkit_labels(truth: Path, meta: Path) -> dict[int, str]:
     """Read a class's number for each image, and the WordNet id for each number."""
     ids = _wordnet_ids(meta)
     try:

@@ -10,29 +10,32 @@ from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.activity import Activity, Stack, activity_of, user_line
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.config.folder import write_atomically
 from structlearn.hpc.errors import RankTimeoutError, RunError
-from structlearn.hpc.files.heartbeat import EVERY_S, add_sample, announce, rank_file
+from structlearn.hpc.files.heartbeat import HEARTBEAT_EVERY_S, add_stack_sample, heartbeat_path, write_first_heartbeat
+from structlearn.hpc.run_folder import write_atomically
+from structlearn.hpc.stack_activity import Activity, Stack, classify_stack, find_user_line
 
 SAMPLES_PER_DEADLINE: Final = 8
-_READING: Final = frozenset({Activity.DATA, Activity.BATCH, Activity.EVALUATION})
+_READING_ACTIVITIES: Final = frozenset({Activity.DATA, Activity.BATCH, Activity.EVALUATION})
 
 
 @contextmanager
 def sampling_stack(run_dir: Path, comm: Communicator, deadline_s: float) -> Iterator[None]:
     """Write this rank's first heartbeat and, if there are other ranks, sample the calling thread's stack."""
-    with _announced(run_dir, comm), _sampled(run_dir, comm, deadline_s) if comm.size > 1 else nullcontext():
+    with (
+        _first_heartbeat(run_dir, comm),
+        _sampler_thread(run_dir, comm, deadline_s) if comm.size > 1 else nullcontext(),
+    ):
         yield
 
 
 @contextmanager
-def _announced(run_dir: Path, comm: Communicator) -> Iterator[None]:
+def _first_heartbeat(run_dir: Path, comm: Communicator) -> Iterator[None]:
     """Write the first heartbeat. A rejected start restores the previous one, which says how that attempt ended."""
-    path = rank_file(run_dir, comm.rank)
+    path = heartbeat_path(run_dir, comm.rank)
     earlier = path.read_bytes() if path.exists() else None
-    announce(run_dir, comm.rank, comm.size)
+    write_first_heartbeat(run_dir, comm.rank, comm.size)
     try:
         yield
     except RunError as error:
@@ -43,13 +46,13 @@ def _announced(run_dir: Path, comm: Communicator) -> Iterator[None]:
 
 
 @contextmanager
-def _sampled(run_dir: Path, comm: Communicator, deadline_s: float) -> Iterator[None]:
+def _sampler_thread(run_dir: Path, comm: Communicator, deadline_s: float) -> Iterator[None]:
     done, watched = threading.Event(), threading.get_ident()
-    interval_s = min(EVERY_S, deadline_s / SAMPLES_PER_DEADLINE)
+    interval_s = min(HEARTBEAT_EVERY_S, deadline_s / SAMPLES_PER_DEADLINE)
 
     def sample() -> None:
         while not done.wait(interval_s):
-            add_sample(run_dir, comm.rank, 2 * interval_s, lambda: _describe(watched))
+            add_stack_sample(run_dir, comm.rank, 2 * interval_s, lambda: _describe_thread(watched))
 
     thread = threading.Thread(target=sample, name="stack sampler", daemon=True)
     thread.start()
@@ -57,10 +60,10 @@ def _sampled(run_dir: Path, comm: Communicator, deadline_s: float) -> Iterator[N
         yield
     finally:
         done.set()
-        thread.join(EVERY_S)
+        thread.join(HEARTBEAT_EVERY_S)
 
 
-def _stacks() -> dict[int, Stack]:
+def _thread_stacks() -> dict[int, Stack]:
     """Return the stack of each thread.
 
     Python 3.11 may collect garbage while it creates the object for a frame. Freeing a tensor releases the GIL, the
@@ -76,12 +79,12 @@ def _stacks() -> dict[int, Stack]:
             gc.enable()
 
 
-def _describe(watched: int) -> tuple[str, bool]:
+def _describe_thread(watched: int) -> tuple[str, bool]:
     """Return what a thread is doing, and whether it is waiting for other ranks."""
-    stacks = _stacks()
+    stacks = _thread_stacks()
     main = stacks.pop(watched)
     # On a GPU, the gradients are exchanged in autograd's threads; samples are read in threads, too.
-    if any(activity_of(stack) is Activity.WAITING for stack in (main, *stacks.values())):
+    if any(classify_stack(stack) is Activity.WAITING for stack in (main, *stacks.values())):
         return Activity.WAITING, True
-    activity = activity_of(main)
-    return f"{activity}{user_line([main, *stacks.values()] if activity in _READING else [main])}", False
+    activity = classify_stack(main)
+    return f"{activity}{find_user_line([main, *stacks.values()] if activity in _READING_ACTIVITIES else [main])}", False

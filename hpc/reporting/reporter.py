@@ -3,11 +3,11 @@
 import math
 import time
 
-from structlearn.hpc.methods.evaluate import Score
-from structlearn.hpc.parts import Parts
-from structlearn.hpc.reporting.progress import Shown, duration
-from structlearn.hpc.reporting.summary import tells_top
-from structlearn.hpc.runstate import RunState
+from structlearn.hpc.components import Components
+from structlearn.hpc.reporting.json_summary import shows_top5
+from structlearn.hpc.reporting.progress_display import ProgressDisplay, format_duration
+from structlearn.hpc.run_state import RunState
+from structlearn.hpc.task.evaluation import Score
 
 
 class Reporter:
@@ -18,17 +18,17 @@ class Reporter:
         state: the run's state; rows are added to its record.
     """
 
-    def __init__(self, parts: Parts, state: RunState) -> None:
-        self.parts, self.state = parts, state
-        self.shown: Shown | None = None
+    def __init__(self, components: Components, state: RunState) -> None:
+        self.components, self.state = components, state
+        self.display: ProgressDisplay | None = None
         self._started = self._resumed_at = time.monotonic()
         self._resumed_step = 0
 
-    def start(self, shown: Shown) -> None:
+    def start(self, display: ProgressDisplay) -> None:
         """Start counting and showing the time and steps of this attempt."""
-        self.shown = shown
-        self._resumed_at, self._resumed_step = time.monotonic(), self.state.place.step
-        self._started = self._resumed_at - self.state.place.seconds
+        self.display = display
+        self._resumed_at, self._resumed_step = time.monotonic(), self.state.progress.step
+        self._started = self._resumed_at - self.state.progress.seconds
 
     def seconds(self) -> float:
         """Return the seconds of training so far, summed over all attempts of the run."""
@@ -38,87 +38,93 @@ class Reporter:
 
     def show_step(self) -> None:
         """Show the latest step, and write a heartbeat, if they are due."""
-        place = self.state.place
-        if self.shown is not None and self.shown.due():
-            self.shown.step(place.epoch + 1, place.step, self.state.losses.last())
-        if self.parts.heartbeat.due():
-            self.beat("training")
+        progress = self.state.progress
+        if self.display is not None and self.display.due():
+            self.display.step(progress.epoch + 1, progress.step, self.state.losses.last())
+        if self.components.heartbeat.is_due():
+            self.write_heartbeat("training")
 
-    def beat(self, doing: str) -> None:
+    def write_heartbeat(self, activity: str) -> None:
         """Write a heartbeat that names the run's current activity."""
-        place, config = self.state.place, self.parts.config
-        now, steps = time.monotonic(), config.all_epochs * self.state.steps
-        made = place.step - self._resumed_step
+        progress, config = self.state.progress, self.components.config
+        now, steps = time.monotonic(), config.total_epochs * self.state.steps_per_epoch
+        made = progress.step - self._resumed_step
         pace = (now - self._resumed_at) / made if made else math.nan  # seconds a step
-        self.parts.heartbeat.beat(
+        self.components.heartbeat.beat(
             "running",
-            doing,
-            epoch=place.epoch,
-            step=place.step,
+            activity,
+            epoch=progress.epoch,
+            step=progress.step,
             steps_planned=steps,
             seconds=round(now - self._started, 3),
-            samples_per_second=round(self.parts.samples_per_step / pace, 1) if made else None,
-            seconds_left=round((steps - place.step) * pace, 1) if made else None,
+            samples_per_second=round(self.components.samples_per_step / pace, 1) if made else None,
+            seconds_left=round((steps - progress.step) * pace, 1) if made else None,
         )
 
     def show_epoch(self, train_loss: float, valid: Score, test: Score) -> None:
         """Show the losses and accuracies of an epoch that has ended."""
-        place = self.state.place
+        progress = self.state.progress
         scores = [f"train {train_loss:.4f}"]
         for name, score in (("valid", valid), ("test", test)):
             if not math.isnan(score.loss):
                 accuracy = "" if math.isnan(score.accuracy) else f" {100 * score.accuracy:.2f} %"
-                if tells_top(self.parts.objective):
+                if shows_top5(self.components.objective):
                     accuracy += f" (top 5: {100 * score.top5_accuracy:.2f} %)"
                 scores.append(f"{name} {score.loss:.4f}{accuracy}")
-        if line := self.parts.pruning.line():
+        if line := self.components.pruning.epoch_summary():
             scores.append(line)
-        if self.shown is not None:
-            line = f"epoch {place.epoch}/{self.parts.config.all_epochs}  {'  '.join(scores)}  {duration(place.seconds)}"
-            self.shown.epoch(line, place.epoch, place.step)
-            for text in (*self._ending(), *self.parts.pruning.news(place.ended_by)):
-                self.shown.tell(text)
-        self.beat("training")
+        if self.display is not None:
+            line = f"epoch {progress.epoch}/{self.components.config.total_epochs}  {'  '.join(scores)}  {format_duration(progress.seconds)}"
+            self.display.epoch(line, progress.epoch, progress.step)
+            for text in (*self._early_end_messages(), *self.components.pruning.epoch_messages(progress.ended_by)):
+                self.display.message(text)
+        self.write_heartbeat("training")
 
     def show_level(self) -> None:
         """Show what a level of a sparse run has kept, when it begins."""
-        if self.shown is not None:
-            for text in self.parts.pruning.outlook(self.parts.config.epochs):
-                self.shown.tell(text)
+        if self.display is not None:
+            for text in self.components.pruning.start_messages(self.components.config.epochs):
+                self.display.message(text)
 
-    def _ending(self) -> list[str]:
+    def _early_end_messages(self) -> list[str]:
         """Return why the run ends before its last epoch, and with which model; empty if it does not."""
-        place, answer = self.state.place, self.state.record.answer()["epoch"]
-        ends = "the run ends" if answer == place.epoch else f"the run ends, with the network of epoch {answer}"
-        match place.ended_by:
+        progress, selected_epoch = self.state.progress, self.state.record.selected_row()["epoch"]
+        ends = (
+            "the run ends"
+            if selected_epoch == progress.epoch
+            else f"the run ends, with the network of epoch {selected_epoch}"
+        )
+        match progress.ended_by:
             case "diverged":
                 return [f"the training loss is not finite any more: {ends}"]
             case "early_stopping":
                 return [f"the validation loss has stopped improving: {ends}"]
             case "pruned":
-                return [f"{self.parts.pruning.phase.replace('_', '-')} has stopped improving: {ends}"]
+                return [f"{self.components.pruning.phase.replace('_', '-')} has stopped improving: {ends}"]
         return []
 
     # --- record ----------------------------------------------------------------------------------------
 
     def record_losses(self) -> float:
         """Return the mean training loss since the last evaluation, and add the rows of /steps if configured."""
-        every, state = self.parts.config.record.every_steps, self.state
-        mean, spans = state.losses.take(self.parts.comm, every)
+        every, state = self.components.config.record.every_steps, self.state
+        mean, spans = state.losses.reduce_and_reset(self.components.comm, every)
         for number, loss in enumerate(spans, 1):
-            state.record["steps"].append(step=state.place.epoch * state.steps + number * (every or 0), loss=loss)
+            state.record["steps"].append(
+                step=state.progress.epoch * state.steps_per_epoch + number * (every or 0), loss=loss
+            )
         return mean
 
     def record_measured(self) -> None:
         """Record what was measured since the last call. A checkpoint holds only what is in the record."""
-        self.parts.watch.record(self.state.record)
-        for step, error in self.parts.exchange.consensus_errors:
+        self.components.watch.record(self.state.record)
+        for step, error in self.components.exchange.consensus_errors:
             self.state.record["consensus"].append(step=step, error=error)
-        self.parts.exchange.consensus_errors.clear()
+        self.components.exchange.consensus_errors.clear()
 
     def record_exchange(self) -> None:
         """Replace /exchange by the current counters, one row for each rank."""
-        rows = self.parts.comm.gather(vars(self.parts.exchange.counters), "gather the exchange counters")
+        rows = self.components.comm.all_gather(vars(self.components.exchange.counters), "gather the exchange counters")
         self.state.record["exchange"].clear()
         for rank, row in enumerate(rows):
             self.state.record["exchange"].append(rank=rank, **row)

@@ -6,15 +6,15 @@ from typing import Annotated, Any
 import typer
 
 from structlearn import __version__
-from structlearn.hpc.config.launcher import promise
+from structlearn.hpc.console import print_line, redirect_to_devnull
 from structlearn.hpc.errors import ConfigError, RunError
-from structlearn.hpc.output import lead_nowhere, say
-from structlearn.hpc.resource_errors import explain_disk, explain_memory
-from structlearn.jobs.cli import results, runs, sweeps
-from structlearn.jobs.cli.datasets import data, data_info, data_pack, data_sets, data_verify
-from structlearn.jobs.cli.shared import Cluster, Progress
-from structlearn.jobs.cli.spectrum import spectrum as _spectrum
-from structlearn.jobs.commands.group import Group
+from structlearn.hpc.machine.launcher import detect_launch
+from structlearn.hpc.resource_errors import explain_disk_error, explain_memory_error
+from structlearn.jobs.cli import analysis_commands, run_commands, sweep_commands
+from structlearn.jobs.cli.analysis_commands import spectrum as _spectrum
+from structlearn.jobs.cli.data_commands import data, data_info, data_pack, data_sets, data_verify
+from structlearn.jobs.cli.path_expansion import PathExpandingTyper
+from structlearn.jobs.cli.shared_options import Cluster, Progress
 
 __all__ = ["Cluster", "Progress", "app", "data", "data_info", "data_pack", "data_sets", "data_verify", "main"]
 
@@ -22,7 +22,7 @@ __all__ = ["Cluster", "Progress", "app", "data", "data_info", "data_pack", "data
 # newer versions of Typer include; no public name works for both.
 _UsageError: Any = typer.BadParameter.__bases__[0]
 
-app = Group(
+app = PathExpandingTyper(
     name="structlearn",
     help="Train PyTorch models on MPI ranks and in SLURM sweeps.",
     pretty_exceptions_enable=False,
@@ -32,40 +32,40 @@ app = Group(
     },
 )
 
-_UNNAMED = "a file or the output"
-_OVERRIDES = {"allow_extra_args": True, "ignore_unknown_options": True}
+_UNKNOWN_FILE = "a file or the output"
+_ACCEPT_OVERRIDES = {"allow_extra_args": True, "ignore_unknown_options": True}
 
-train = app.command(context_settings=_OVERRIDES)(runs.train)
-submit = app.command(context_settings=_OVERRIDES)(sweeps.submit)
-status = app.command()(sweeps.status)
-retry = app.command()(sweeps.retry)
-cancel = app.command()(sweeps.cancel)
-logs = app.command()(sweeps.logs)
-collect = app.command()(sweeps.collect)
-clean = app.command()(sweeps.clean)
-report = app.command()(results.report)
-export = app.command()(runs.export)
-evaluate = app.command(context_settings=_OVERRIDES)(runs.evaluate)
-predict = app.command()(runs.predict)
-models = app.command()(runs.models)
-signal = app.command(context_settings=_OVERRIDES)(results.signal)
-landscape = app.command()(results.landscape)
+train = app.command(context_settings=_ACCEPT_OVERRIDES)(run_commands.train)
+submit = app.command(context_settings=_ACCEPT_OVERRIDES)(sweep_commands.submit)
+status = app.command()(sweep_commands.status)
+retry = app.command()(sweep_commands.retry)
+cancel = app.command()(sweep_commands.cancel)
+logs = app.command()(sweep_commands.logs)
+collect = app.command()(sweep_commands.collect)
+clean = app.command()(sweep_commands.clean)
+report = app.command()(analysis_commands.report)
+export = app.command()(run_commands.export)
+evaluate = app.command(context_settings=_ACCEPT_OVERRIDES)(run_commands.evaluate)
+predict = app.command()(run_commands.predict)
+models = app.command()(run_commands.models)
+signal = app.command(context_settings=_ACCEPT_OVERRIDES)(analysis_commands.signal)
+landscape = app.command()(analysis_commands.landscape)
 app.command()(_spectrum)  # under no name here: `spectrum` is its module
-doctor = app.command(context_settings=_OVERRIDES)(sweeps.doctor)
-forecast = app.command()(results.forecast)
+doctor = app.command(context_settings=_ACCEPT_OVERRIDES)(sweep_commands.doctor)
+forecast = app.command()(analysis_commands.forecast)
 app.add_typer(data, name="data")
 
 
-def _tell_version(wanted: bool) -> None:
+def _print_version(wanted: bool) -> None:
     if wanted:
         typer.echo(f"structlearn {__version__}")
         raise typer.Exit
 
 
 @app.callback()
-def _all(
+def _global_options(
     version: Annotated[
-        bool, typer.Option("--version", help="Print the version and leave.", callback=_tell_version, is_eager=True)
+        bool, typer.Option("--version", help="Print the version and leave.", callback=_print_version, is_eager=True)
     ] = False,
 ) -> None:
     """Declare the options that belong to no subcommand."""
@@ -85,32 +85,32 @@ def main() -> None:
     except _UsageError as error:
         where = error.ctx.command_path if error.ctx else "structlearn"
         message = " ".join(error.format_message().replace("Value error, ", "").split())
-        _say(f"{message.rstrip('.')} (see {where} --help)")
+        _print_error(f"{message.rstrip('.')} (see {where} --help)")
         sys.exit(2)
     except RunError as error:
-        _say(str(explain_memory(error) or explain_disk(error, _UNNAMED) or error))
+        _print_error(str(explain_memory_error(error) or explain_disk_error(error, _UNKNOWN_FILE) or error))
         sys.exit(error.exit_code)
     except OSError as error:  # a broken pipe, for example; training itself does not stop for that
-        if full := explain_disk(error, _UNNAMED):
-            _say(str(full))
+        if full := explain_disk_error(error, _UNKNOWN_FILE):
+            _print_error(str(full))
         elif error.filename is None:
-            _say(f"the output cannot be written ({error.strerror}); send it elsewhere")
+            _print_error(f"the output cannot be written ({error.strerror}); send it elsewhere")
         else:
-            _say(f"{error.filename}: {error.strerror}; see that the disk has room, and that you may use it")
-        lead_nowhere(sys.stdout)
+            _print_error(f"{error.filename}: {error.strerror}; see that the disk has room, and that you may use it")
+        redirect_to_devnull(sys.stdout)
         sys.exit(1)
     except (MemoryError, RuntimeError, ValueError) as error:
-        if (no_memory := explain_memory(error)) is None:
+        if (no_memory := explain_memory_error(error)) is None:
             raise
-        _say(str(no_memory))
+        _print_error(str(no_memory))
         sys.exit(1)
 
 
-def _say(message: str) -> None:
+def _print_error(message: str) -> None:
     """Print one message on standard error. Under a launcher, only rank 0 prints."""
     try:
-        made = promise()
+        launcher = detect_launch()
     except ConfigError:  # the launcher's variables are invalid, and the message says so
-        made = None
-    if made is None or not made.rank:
-        say(f"structlearn: {message}", sys.stderr)
+        launcher = None
+    if launcher is None or not launcher.rank:
+        print_line(f"structlearn: {message}", sys.stderr)

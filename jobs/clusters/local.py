@@ -17,20 +17,20 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Final
 
+from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import ConfigError, RunError
-from structlearn.hpc.output import say
-from structlearn.jobs.clusters.queues import Queue, tidy
-from structlearn.jobs.clusters.runner import Order, beat, train_command
-from structlearn.jobs.clusters.tokens import Need, Tokens, machine
+from structlearn.jobs.clusters.local_queue import LocalQueue, remove_stale_queues
+from structlearn.jobs.clusters.local_runner import LocalSubmission, heartbeat_path, train_command
+from structlearn.jobs.clusters.local_slots import SlotCount, SlotPool, machine_capacity
 from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.states import SILENT_S, Scheduled
+from structlearn.jobs.sweep.run_states import HEARTBEAT_TIMEOUT_S, SchedulerState
 
-_OURS: Final = frozenset({"ranks", "cpus_per_rank", "gpus_per_rank", "parallel", "pack"})
+_LOCAL_RESOURCES: Final = frozenset({"ranks", "cpus_per_rank", "gpus_per_rank", "parallel", "pack"})
 """The keys of `resources` that apply to local jobs; the others are for SLURM only."""
-_STARTING_S: Final = 120.0
+_START_TIMEOUT_S: Final = 120.0
 
 
-def submit(jobs: Sequence[Sequence[Path]], resources: Resources, logs: Path) -> list[str]:
+def submit_jobs(jobs: Sequence[Sequence[Path]], resources: Resources, logs: Path) -> list[str]:
     """Start a background runner for the jobs, and return the job names in order once it is up.
 
     Args:
@@ -42,46 +42,46 @@ def submit(jobs: Sequence[Sequence[Path]], resources: Resources, logs: Path) -> 
         ConfigError: a run needs more than this machine has.
         RunError: the runner does not start.
     """
-    check(resources, machine())
-    for line in remarks(resources, machine()):
-        say(line, sys.stderr)
-    order = Order(
-        f"{_host()}-{secrets.token_hex(4)}", time.time(), [list(map(str, run_dirs)) for run_dirs in jobs], resources
+    check_resources(resources, machine_capacity())
+    for line in resource_warnings(resources, machine_capacity()):
+        print_line(line, sys.stderr)
+    submission = LocalSubmission(
+        f"{_hostname()}-{secrets.token_hex(4)}", time.time(), [list(map(str, run_dirs)) for run_dirs in jobs], resources
     )
-    path, tokens = logs / f"{order.name}.json", Tokens()
-    order.write(path)
-    with tokens.locked():
-        tidy(tokens)
-        queue, descriptor = Queue.make(tokens.path / order.name, len(jobs))
+    path, slots = logs / f"{submission.name}.json", SlotPool()
+    submission.write(path)
+    with slots.locked():
+        remove_stale_queues(slots)
+        queue, descriptor = LocalQueue.create(slots.path / submission.name, len(jobs))
     try:
-        _detach(path, descriptor)
+        _start_runner(path, descriptor)
     except RunError:
         shutil.rmtree(queue.path, ignore_errors=True)
         raise
     finally:
         os.close(descriptor)
-    return [order.job(index) for index in range(len(jobs))]
+    return [submission.job_name(index) for index in range(len(jobs))]
 
 
-def _detach(path: Path, descriptor: int) -> None:
+def _start_runner(path: Path, descriptor: int) -> None:
     """Start the runner of a submission in its own session, so that it outlives the terminal."""
     log = path.with_suffix(".log")
-    program = [sys.executable, "-m", "structlearn.jobs.clusters.runner", "queue", str(path), str(descriptor)]
+    program = [sys.executable, "-m", "structlearn.jobs.clusters.local_runner", "queue", str(path), str(descriptor)]
     with log.open("ab") as file:
         try:
             done = subprocess.run(
                 program, stdin=subprocess.DEVNULL, stdout=file, stderr=file, pass_fds=(descriptor,),
-                start_new_session=True, timeout=_STARTING_S, check=False,
+                start_new_session=True, timeout=_START_TIMEOUT_S, check=False,
             )  # fmt: skip
         except subprocess.TimeoutExpired:
             raise RunError(
-                f"{log}: the process that starts the jobs did not begin in {_STARTING_S:g} s; try again"
+                f"{log}: the process that starts the jobs did not begin in {_START_TIMEOUT_S:g} s; try again"
             ) from None
     if done.returncode:
         raise RunError(f"{log}: the process that starts the jobs ended with {done.returncode}; it says there why")
 
 
-def check(resources: Resources, most: Need) -> None:
+def check_resources(resources: Resources, capacity: SlotCount) -> None:
     """Reject jobs that could never start.
 
     More ranks than CPU cores are allowed: such a run takes all cores and its ranks share them, as with
@@ -90,60 +90,60 @@ def check(resources: Resources, most: Need) -> None:
     Raises:
         ConfigError: a rank needs more CPU cores, or a run more GPUs, than this machine has.
     """
-    if resources.cpus_per_rank > most.cpus:
+    if resources.cpus_per_rank > capacity.cpus:
         raise ConfigError(
-            f"resources.cpus_per_rank: got {resources.cpus_per_rank}, but this machine has {most.cpus} CPU core(s); "
-            f"give --resources.cpus_per_rank {most.cpus} or fewer"
+            f"resources.cpus_per_rank: got {resources.cpus_per_rank}, but this machine has {capacity.cpus} CPU core(s); "
+            f"give --resources.cpus_per_rank {capacity.cpus} or fewer"
         )
-    if resources.ranks * resources.gpus_per_rank > most.gpus:
-        fewer = most.gpus // resources.ranks
+    if resources.ranks * resources.gpus_per_rank > capacity.gpus:
+        fewer = capacity.gpus // resources.ranks
         raise ConfigError(
             f"resources.gpus_per_rank: {resources.ranks} rank(s) with {resources.gpus_per_rank} each need "
-            f"{resources.ranks * resources.gpus_per_rank} GPU(s), but {most.gpus} can be used on this machine; give "
+            f"{resources.ranks * resources.gpus_per_rank} GPU(s), but {capacity.gpus} can be used on this machine; give "
             f"--resources.gpus_per_rank {fewer}, or fewer ranks"
         )
 
 
-def remarks(resources: Resources, most: Need) -> list[str]:
+def resource_warnings(resources: Resources, capacity: SlotCount) -> list[str]:
     """Return warnings about resources that behave differently here than under SLURM."""
     standard, found = Resources(), []
-    other = [field.name for field in fields(Resources) if field.name not in _OURS]
+    other = [field.name for field in fields(Resources) if field.name not in _LOCAL_RESOURCES]
     if given := [name for name in other if getattr(resources, name) != getattr(standard, name)]:
         found.append(
             f"resources: {', '.join(given)}: SLURM's, and without effect here: all ranks are on this machine, "
             f"and there is no limit of time"
         )
-    if (wanted := resources.ranks * resources.cpus_per_rank) > most.cpus:
+    if (wanted := resources.ranks * resources.cpus_per_rank) > capacity.cpus:
         found.append(
-            f"resources: a run asks for {wanted} CPU core(s), and this machine has {most.cpus}: runs go on one after "
+            f"resources: a run asks for {wanted} CPU core(s), and this machine has {capacity.cpus}: runs go on one after "
             f"the other, and their ranks share the cores"
         )
-    if most.gpus and not resources.gpus_per_rank:
+    if capacity.gpus and not resources.gpus_per_rank:
         found.append(
-            f"resources.gpus_per_rank: 0, so these runs do not see the {most.gpus} GPU(s) of this machine; "
+            f"resources.gpus_per_rank: 0, so these runs do not see the {capacity.gpus} GPU(s) of this machine; "
             f"--resources.gpus_per_rank 1 gives one to each rank"
         )
     return found
 
 
-def preview(resources: Resources, count: int) -> str:
+def preview_jobs(resources: Resources, count: int) -> str:
     """Return the command of each run, and how many jobs run at the same time.
 
     Raises:
         ConfigError: a run needs more than this machine has.
     """
-    most = machine()
-    check(resources, most)
-    need = Order("", 0.0, [], resources).need
-    fit = min(have // each for have, each in ((most.cpus, need.cpus), (most.gpus, need.gpus)) if each)
+    capacity = machine_capacity()
+    check_resources(resources, capacity)
+    need = LocalSubmission("", 0.0, [], resources).slots_per_job
+    fit = min(have // each for have, each in ((capacity.cpus, need.cpus), (capacity.gpus, need.gpus)) if each)
     cards = f" and {need.gpus} GPU(s)" if need.gpus else ""
     takes = f"each job takes {need.cpus} CPU core(s){cards} of this machine"
-    goes = f"at most {min(fit, count, resources.parallel)} go on at the same time, without a limit of time"
+    concurrency = f"at most {min(fit, count, resources.parallel)} go on at the same time, without a limit of time"
     line = " ".join(train_command(Path("RUN"), resources.ranks))
-    return "\n".join([*remarks(resources, most), f"{takes}; {goes}; each run is", line, ""])
+    return "\n".join([*resource_warnings(resources, capacity), f"{takes}; {concurrency}; each run is", line, ""])
 
 
-def scheduled(names: Iterable[str], logs: Path) -> dict[str, Scheduled]:
+def query_job_states(names: Iterable[str], logs: Path) -> dict[str, SchedulerState]:
     """Return the states of the jobs that are pending or running.
 
     Args:
@@ -153,15 +153,15 @@ def scheduled(names: Iterable[str], logs: Path) -> dict[str, Scheduled]:
     Raises:
         RunError: this machine's slot pool is locked, or its folder is unusable.
     """
-    found: dict[str, Scheduled] = {}
-    for name, jobs in _by_order(names).items():
-        has = _held(name) if name.rpartition("-")[0] == _host() else None
-        has = _heard(logs / f"{name}.json") if has is None else has
-        found |= {f"{name}_{index}": has[index] for index in jobs if index in has}
+    found: dict[str, SchedulerState] = {}
+    for name, jobs in _group_by_submission(names).items():
+        states = _states_from_locks(name) if name.rpartition("-")[0] == _hostname() else None
+        states = _states_from_heartbeat(logs / f"{name}.json") if states is None else states
+        found |= {f"{name}_{index}": states[index] for index in jobs if index in states}
     return found
 
 
-def cancel(names: Iterable[str]) -> None:
+def cancel_jobs(names: Iterable[str]) -> None:
     """Cancel jobs: pending ones never start, and running ones are signalled to stop.
 
     Jobs on another machine receive no signal; they see the cancellation mark in their run folders
@@ -170,39 +170,39 @@ def cancel(names: Iterable[str]) -> None:
     Raises:
         RunError: this machine's slot pool is locked, or its folder is unusable.
     """
-    for name, jobs in _by_order(names).items():
-        if name.rpartition("-")[0] == _host():
-            tokens = Tokens()
-            with tokens.locked():
+    for name, jobs in _group_by_submission(names).items():
+        if name.rpartition("-")[0] == _hostname():
+            slots = SlotPool()
+            with slots.locked():
                 for index in jobs:
-                    Queue(tokens.path / name).cancel(index)
+                    LocalQueue(slots.path / name).cancel(index)
 
 
-def _by_order(names: Iterable[str]) -> dict[str, list[int]]:
+def _group_by_submission(names: Iterable[str]) -> dict[str, list[int]]:
     """Group job indices by the name of their submission."""
     found: dict[str, list[int]] = {}
     for name in names:
-        order, _, index = name.rpartition("_")
-        found.setdefault(order, []).append(int(index))
+        submission, _, index = name.rpartition("_")
+        found.setdefault(submission, []).append(int(index))
     return found
 
 
-def _held(name: str) -> dict[int, Scheduled] | None:
+def _states_from_locks(name: str) -> dict[int, SchedulerState] | None:
     """Return the job states of a submission on this machine; None if it has finished or belongs to another user."""
-    tokens = Tokens()
-    with tokens.locked():
-        return Queue(tokens.path / name).jobs() if (tokens.path / name).is_dir() else None
+    slots = SlotPool()
+    with slots.locked():
+        return LocalQueue(slots.path / name).job_states() if (slots.path / name).is_dir() else None
 
 
-def _heard(path: Path) -> dict[int, Scheduled]:
+def _states_from_heartbeat(path: Path) -> dict[int, SchedulerState]:
     """Return the job states in the last heartbeat of a submission's runner; empty if the heartbeat is stale."""
     try:
-        said = json.loads(beat(path).read_text(encoding="utf-8"))
-        fresh = time.time() - said["time"] < SILENT_S
-        return {index: kind for kind in ("pending", "running") for index in said[kind]} if fresh else {}
+        heartbeat = json.loads(heartbeat_path(path).read_text(encoding="utf-8"))
+        fresh = time.time() - heartbeat["time"] < HEARTBEAT_TIMEOUT_S
+        return {index: kind for kind in ("pending", "running") for index in heartbeat[kind]} if fresh else {}
     except (OSError, ValueError, KeyError, TypeError):
         return {}
 
 
-def _host() -> str:
+def _hostname() -> str:
     return socket.gethostname()

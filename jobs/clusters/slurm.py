@@ -10,19 +10,21 @@ from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.errors import RunError
-from structlearn.jobs.clusters import asking, sbatch
-from structlearn.jobs.clusters.asking import ask as ask  # noqa: PLC0414 - offered here, too
-from structlearn.jobs.clusters.asking import check_there as check_there  # noqa: PLC0414
-from structlearn.jobs.sweep import jobname
+from structlearn.jobs.clusters import sbatch, slurm_cli
+from structlearn.jobs.clusters.slurm_cli import require_command as require_command  # noqa: PLC0414
+from structlearn.jobs.clusters.slurm_cli import run_slurm_command as run_slurm_command  # noqa: PLC0414 - offered here, too
+from structlearn.jobs.sweep import job_names
 from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.states import Scheduled
+from structlearn.jobs.sweep.run_states import SchedulerState
 
-_WAITING: Final = frozenset(
+_PENDING_STATES: Final = frozenset(
     {"PENDING", "CONFIGURING", "REQUEUED", "REQUEUE_HOLD", "REQUEUE_FED", "SPECIAL_EXIT", "RESV_DEL_HOLD"}
 )
 
 
-def submit(calls: Sequence[Callable[[], object]], resources: Resources, logs: Path, name: str) -> Iterator[list[str]]:
+def submit_jobs(
+    calls: Sequence[Callable[[], object]], resources: Resources, logs: Path, name: str
+) -> Iterator[list[str]]:
     """Submit jobs in as many arrays as SLURM's size limit requires; yield the job names of each array in order.
 
     Args:
@@ -35,26 +37,28 @@ def submit(calls: Sequence[Callable[[], object]], resources: Resources, logs: Pa
         QueueFullError: the queue has no room for all jobs. The accepted ones have been yielded.
         RunError: SLURM is not available, or rejects the jobs.
     """
-    check_there("sbatch")
-    sbatch.check_folder(logs)
-    configs = asking.configurations(resources)
-    limit = min(asking.largest_array(config)[0] for config in configs)
+    require_command("sbatch")
+    sbatch.check_log_folder(logs)
+    configs = slurm_cli.cluster_configs(resources)
+    limit = min(slurm_cli.array_size_limit(config)[0] for config in configs)
     # Where there are several clusters, the next shell or login node may have another default.
     shared = "slurmdbd" in configs[0].get("AccountingStorageType", "")
-    several = asking.wanted(resources) or (shared and len(asking.registered()) != 1)  # 0: the database is down
+    several = slurm_cli.requested_clusters(resources) or (
+        shared and len(slurm_cli.registered_clusters()) != 1
+    )  # 0: the database is down
     default = configs[0].get("ClusterName", "") if several else ""
     with_room = len(configs)
     while calls:
-        names, full = _array(calls[:limit], resources, logs.absolute(), name, default)
+        names, full = _submit_array(calls[:limit], resources, logs.absolute(), name, default)
         yield names
         calls, with_room = calls[len(names) :], with_room - (full is not None)
         if full and not with_room:  # continuing would submit a tiny array whenever a job ends
             raise full
 
 
-def _array(
+def _submit_array(
     calls: Sequence[Callable[[], object]], resources: Resources, logs: Path, name: str, default: str
-) -> tuple[list[str], sbatch.FullError | None]:
+) -> tuple[list[str], sbatch.QueueFullError | None]:
     """Submit one array, or as much of it as fits; return (the job names, the error if not all were accepted).
 
     `default` is the cluster to put in the job names unless sbatch reports another; if empty, names have no cluster.
@@ -66,14 +70,14 @@ def _array(
     folder.mkdir(parents=True, exist_ok=True)
     file, size, full = folder / f".{token}.sh", len(calls), None
     while True:
-        text = _script(resources, folder, name, size)
+        text = _batch_script(resources, folder, name, size)
         file.write_bytes(os.fsencode(text))
-        env = sbatch.environment([*re.findall(r"^#SBATCH --([\w-]+)", text, re.MULTILINE), *resources.sbatch])
+        env = sbatch.sbatch_environment([*re.findall(r"^#SBATCH --([\w-]+)", text, re.MULTILINE), *resources.sbatch])
         try:
-            number, cluster = sbatch.send(file, env)
+            number, cluster = sbatch.submit_script(file, env)
             break
         except RunError as error:
-            if isinstance(error, sbatch.FullError) and (size := sbatch.room(file, env, size)):
+            if isinstance(error, sbatch.QueueFullError) and (size := sbatch.largest_accepted_array(file, env, size)):
                 full = error
                 continue
             file.unlink()
@@ -84,15 +88,15 @@ def _array(
     numbers = [f"{number}_{index}" for index in range(size)] if size > 1 else [number]
     file.replace(folder / f"{number}_submission.sh")
     if cluster:
-        link = jobname.log(logs, jobname.joined(number, cluster)).parent
+        link = job_names.job_log_path(logs, job_names.join_job_name(number, cluster)).parent
         link.unlink(missing_ok=True)  # job ids wrap around
         link.symlink_to(folder.relative_to(logs))
     for job, call in zip(numbers, calls, strict=False):
-        _leave(partial(_on, cluster, call) if cluster else call, folder / f"{job}_submitted.pkl", resources)
-    return [jobname.joined(job, cluster) for job in numbers], full
+        _write_job_pickle(partial(_on, cluster, call) if cluster else call, folder / f"{job}_submitted.pkl", resources)
+    return [job_names.join_job_name(job, cluster) for job in numbers], full
 
 
-def _leave(call: Callable[[], object], file: Path, resources: Resources) -> None:
+def _write_job_pickle(call: Callable[[], object], file: Path, resources: Resources) -> None:
     """Write the pickle from which submitit loads a job's function. A job that starts earlier waits a minute for it."""
     from submitit.core.utils import DelayedSubmission
 
@@ -107,34 +111,34 @@ def _on(cluster: str, call: Callable[[], object]) -> object:
 
     The pickles of queued jobs refer to this function by name: do not rename or move it.
     """
-    os.environ[jobname.CLUSTER] = cluster
+    os.environ[job_names.CLUSTER_VARIABLE] = cluster
     for key in ("SLURM_CLUSTERS", "SBATCH_CLUSTERS"):  # a module of resources.setup may have set them
         os.environ.pop(key, None)
     return call()
 
 
-def submit_one(call: Callable[[], object], resources: Resources, logs: Path, name: str) -> str:
+def submit_job(call: Callable[[], object], resources: Resources, logs: Path, name: str) -> str:
     """Submit one job; return its name. Raises RunError."""
-    ((taken,),) = submit([call], resources, logs, name)
+    ((taken,),) = submit_jobs([call], resources, logs, name)
     return taken
 
 
-def preview(resources: Resources, logs: Path, name: str, count: int) -> str:
+def preview_scripts(resources: Resources, logs: Path, name: str, count: int) -> str:
     """Return the batch scripts of `count` jobs, one for each array. This works without SLURM, too."""
-    sbatch.check_folder(logs)
+    sbatch.check_log_folder(logs)
     try:
         limit = array_limit(resources)
     except RunError:  # the limit is not known here: assume one array
         limit = count
     sizes = [min(limit, count - start) for start in range(0, count, limit)]
-    texts = {size: _script(resources, logs, name, size) for size in dict.fromkeys(sizes)}
+    texts = {size: _batch_script(resources, logs, name, size) for size in dict.fromkeys(sizes)}
     return "\n".join(
         f"{sizes.count(size)} array(s) of {size} job(s):\n{text}" if len(sizes) > 1 else text
         for size, text in texts.items()
     )
 
 
-def _script(resources: Resources, folder: Path, name: str, size: int) -> str:
+def _batch_script(resources: Resources, folder: Path, name: str, size: int) -> str:
     """Return the batch script of an array, or of a single job, whose files go into `folder`.
 
     In a path, % starts a pattern, and sbatch reads %% as a literal % (20.11 to 26.05). submitit (1.5) has no such
@@ -143,14 +147,14 @@ def _script(resources: Resources, folder: Path, name: str, size: int) -> str:
     from submitit.slurm.slurm import _make_sbatch_string  # submitit has no public function for this
 
     path = str(folder.absolute())
-    made = executor(resources, Path("/proc/self/fd/9") if "%" in path else folder, name)
-    command = made._submitit_command_str + (f" 9<{shlex.quote(path)}" if "%" in path else "")  # noqa: SLF001
-    output = jobname.log(Path(path.replace("%", "%%")), "%A_%a" if size > 1 else "%j")
-    made.parameters["additional_parameters"]["output"] = output
-    return str(_make_sbatch_string(command, folder, **made.parameters, map_count=size if size > 1 else None))
+    executor = make_executor(resources, Path("/proc/self/fd/9") if "%" in path else folder, name)
+    command = executor._submitit_command_str + (f" 9<{shlex.quote(path)}" if "%" in path else "")  # noqa: SLF001
+    output = job_names.job_log_path(Path(path.replace("%", "%%")), "%A_%a" if size > 1 else "%j")
+    executor.parameters["additional_parameters"]["output"] = output
+    return str(_make_sbatch_string(command, folder, **executor.parameters, map_count=size if size > 1 else None))
 
 
-def executor(resources: Resources, logs: Path, name: str) -> Any:
+def make_executor(resources: Resources, logs: Path, name: str) -> Any:
     """Return a submitit executor configured with the given resources."""
     import submitit
 
@@ -161,7 +165,7 @@ def executor(resources: Resources, logs: Path, name: str) -> Any:
         def affinity(cls) -> int:
             return 2
 
-    needs = asking.pinned(resources)
+    needs = slurm_cli.pin_clusters(resources)
     options: dict[str, Any] = {
         "job_name": name,
         "nodes": needs.nodes,
@@ -184,74 +188,74 @@ def executor(resources: Resources, logs: Path, name: str) -> Any:
     asked = {key.replace("_", "-"): value for key, value in needs.sbatch.items()}
     more = ({} if "no-requeue" in asked else {"requeue": True}) | asked
     options["additional_parameters"] = {key: value for key, value in more.items() if value is not False}
-    made = Executor(folder=logs)
-    made.update_parameters(**options)
-    return made
+    executor = Executor(folder=logs)
+    executor.update_parameters(**options)
+    return executor
 
 
-def scheduled(names: Sequence[str]) -> dict[str, Scheduled] | None:
+def query_job_states(names: Sequence[str]) -> dict[str, SchedulerState] | None:
     """Query each cluster once; return the states of the jobs it still has, or None if one does not respond."""
     try:
-        rows = _rows(names, "%i|%T")
+        rows = _squeue_rows(names, "%i|%T")
     except RunError:
         return None
-    return {job: "pending" if state in _WAITING else "running" for job, state in rows}
+    return {job: "pending" if state in _PENDING_STATES else "running" for job, state in rows}
 
 
-def reasons(names: Sequence[str]) -> dict[str, str]:
+def query_pending_reasons(names: Sequence[str]) -> dict[str, str]:
     """Return SLURM's reasons why jobs are pending, with the command to run where the user has to act."""
     try:
-        rows = _rows(names, "%i|%r|%S", "--states=pending")
+        rows = _squeue_rows(names, "%i|%r|%S", "--states=pending")
     except RunError:
         return {}
-    return {job: _in_words(job, reason, start) for job, reason, start in rows}
+    return {job: _explain_reason(job, reason, start) for job, reason, start in rows}
 
 
-def _rows(names: Sequence[str], form: str, *options: str) -> list[list[str]]:
+def _squeue_rows(names: Sequence[str], form: str, *options: str) -> list[list[str]]:
     """Return squeue's rows for these jobs of any user, split into fields. Jobs it no longer knows are omitted."""
     rows = []
-    for cluster, numbers in jobname.by_cluster(names).items():
+    for cluster, numbers in job_names.group_by_cluster(names).items():
         arrays = ",".join(dict.fromkeys(number.partition("_")[0] for number in numbers))
         line = ("squeue", "--noheader", "--array", f"--jobs={arrays}", f"--format={form}", *options)
         try:
-            said = ask(*line, cluster=cluster)
+            output = run_slurm_command(*line, cluster=cluster)
         except RunError as error:
             if "Invalid job id" in str(error):  # SLURM no longer knows any of these jobs
                 continue
             raise
-        fields = ([field.strip() for field in row.split("|")] for row in said.splitlines())
-        rows += [[jobname.joined(number, cluster), *rest] for number, *rest in fields]
+        fields = ([field.strip() for field in row.split("|")] for row in output.splitlines())
+        rows += [[job_names.join_job_name(number, cluster), *rest] for number, *rest in fields]
     wanted = set(names)
     return [row for row in rows if row[0] in wanted and len(row) == form.count("|") + 1]
 
 
-def _in_words(job: str, reason: str, start: str) -> str:
+def _explain_reason(job: str, reason: str, start: str) -> str:
     if reason == "BeginTime":
         return f"it goes on at {start.replace('T', ' ')}"
     if "held" in reason.lower():
-        number, cluster = jobname.split(job)
+        number, cluster = job_names.split_job_name(job)
         return f"{reason}: scontrol {f'--clusters={cluster} ' if cluster else ''}release {number}"
     return reason
 
 
-def cancel(names: Sequence[str]) -> None:
+def cancel_jobs(names: Sequence[str]) -> None:
     """Cancel pending and running jobs immediately.
 
     Raises:
         RunError: a cluster does not respond. The jobs on the other clusters are still cancelled.
     """
     problems = []
-    for cluster, numbers in jobname.by_cluster(names).items():
+    for cluster, numbers in job_names.group_by_cluster(names).items():
         try:
             for start in range(0, len(numbers), 500):  # the length of a command line is limited
-                ask("scancel", *_together(numbers[start : start + 500]), cluster=cluster)
+                run_slurm_command("scancel", *_compress_job_ids(numbers[start : start + 500]), cluster=cluster)
         except RunError as error:
             problems.append(str(error))
     if problems:
         raise RunError("; ".join(problems))
 
 
-def _together(numbers: Sequence[str]) -> list[str]:
+def _compress_job_ids(numbers: Sequence[str]) -> list[str]:
     """Return job ids with the tasks of each array combined into one argument, such as 12_[0,1,5]."""
     arrays: dict[str, list[str]] = {}
     for array, _, index in (number.partition("_") for number in numbers):
@@ -261,4 +265,4 @@ def _together(numbers: Sequence[str]) -> list[str]:
 
 def array_limit(resources: Resources | None = None) -> int:
     """Return the maximum number of jobs in an array, on every cluster that jobs with these resources may go to."""
-    return min(asking.largest_array(config)[0] for config in asking.configurations(resources or Resources()))
+    return min(slurm_cli.array_size_limit(config)[0] for config in slurm_cli.cluster_configs(resources or Resources()))

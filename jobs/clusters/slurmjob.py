@@ -15,29 +15,29 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.config.folder import read_status
-from structlearn.hpc.errors import STOPPED, RunError
-from structlearn.hpc.output import say
-from structlearn.jobs.clusters.asking import ask
-from structlearn.jobs.clusters.ending import cancelled_in_slurm, extension, seconds_to_train
-from structlearn.jobs.clusters.slurm import submit_one
-from structlearn.jobs.ranks.controller import Controller
-from structlearn.jobs.sweep import jobname
-from structlearn.jobs.sweep.attempts import SAME, cancelled, given_up, history
-from structlearn.jobs.sweep.folder import Submission, SweepFolder
-from structlearn.jobs.sweep.origin import origin
+from structlearn.hpc.console import print_line
+from structlearn.hpc.errors import EXIT_STOPPED, RunError
+from structlearn.hpc.run_folder import read_status
+from structlearn.jobs.clusters.slurm import submit_job
+from structlearn.jobs.clusters.slurm_cli import run_slurm_command
+from structlearn.jobs.clusters.slurm_time_limit import extra_seconds, is_job_cancelled, seconds_to_train
+from structlearn.jobs.ranks.job_controller import JobController
+from structlearn.jobs.sweep import job_names
+from structlearn.jobs.sweep.attempts import MAX_REPEATED_FAILURES, has_given_up, is_cancelled, read_attempts
+from structlearn.jobs.sweep.provenance import collect_provenance
 from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.states import newest_jobs
-from structlearn.jobs.sweep.turns import Turns
+from structlearn.jobs.sweep.run_queue import RunQueue
+from structlearn.jobs.sweep.run_states import newest_jobs
+from structlearn.jobs.sweep.sweep_folder import Submission, SweepFolder
 
-_LEAKING: Final = ("SUBMITIT_",)
-_THERE: Final = "Job is pending"
+_HIDDEN_PREFIXES: Final = ("SUBMITIT_",)
+_ALREADY_PENDING: Final = "Job is pending"
 """SLURM's error when a job to be requeued is already in the queue."""
-AWAY_S: Final = 3600.0
+MAX_OUTAGE_S: Final = 3600.0
 """Seconds to wait for SLURM's controller: jobs keep running while it is upgraded."""
-AGAIN_S: Final = 5.0
+OUTAGE_POLL_S: Final = 5.0
 """Seconds between two polls of a controller that is down; a tenth of the outage so far, if that is longer."""
-_UNREACHED: Final = "Unable to contact slurm controller"
+_CONTROLLER_UNREACHABLE: Final = "Unable to contact slurm controller"
 """SLURM's error when its controller is down (20.11 to 26.05)."""
 _OVERLAP: Final = {"SLURM_OVERLAP": "1"}
 """Lets steps share the job's cores. A node that fails and returns before SLURM notices never reports that its ranks
@@ -46,7 +46,7 @@ SLURM's default.
 """
 _EMPTY_STEP_S: Final = 300.0
 """Timeout for an empty step. It takes 125 s if the controller restarts while srun requests it."""
-_STEP_S: Final = 30.0
+_STEP_END_S: Final = 30.0
 """Seconds within which SLURM registers the end of a step, if the step's nodes are up."""
 
 
@@ -70,17 +70,17 @@ class SlurmJob:
     def __call__(self) -> None:
         """Train the runs, and exit with the job's exit code."""
         name = job_name(os.environ)
-        self.claim(name)
-        run_dirs, mine = self.runs(name), partial(self.owns, name)
-        pass_over_steps(run_dirs, name, int(os.environ.get("SLURM_RESTART_COUNT", "0")))
+        self.ensure_registered(name)
+        run_dirs, owned = self.assigned_runs(name), partial(self.owns, name)
+        skip_used_step_ids(run_dirs, name, int(os.environ.get("SLURM_RESTART_COUNT", "0")))
         environment = self.environment(os.environ)
-        code = Controller(
-            run_dirs, self.command, name, environment, turns=Turns(run_dirs, "slurm", name, self.resources, mine),
-            mine=mine, sound=lambda: no_step_left(name),
-            seconds=seconds_to_train(self.resources), extension=lambda: extension(self.resources), outage=Outages(),
+        code = JobController(
+            run_dirs, self.command, name, environment, run_queue=RunQueue(run_dirs, "slurm", name, self.resources, owned),
+            owns_run=owned, is_healthy=lambda: wait_for_steps(name),
+            seconds=seconds_to_train(self.resources), extension=lambda: extra_seconds(self.resources), outage=OutageDetector(),
         )()  # fmt: skip
-        if code == STOPPED and self.left(name) and not cancelled_in_slurm():
-            self.go_on(name)
+        if code == EXIT_STOPPED and self.remaining_runs(name) and not is_job_cancelled():
+            self.requeue_or_resubmit(name)
         sys.exit(code)
 
     @property
@@ -88,19 +88,19 @@ class SlurmJob:
         """The sweep's folder."""
         return SweepFolder(self.run_dirs[0].parent)
 
-    def claim(self, name: str) -> None:
+    def ensure_registered(self, name: str) -> None:
         """Add this job to the submission log if the submitting command died first. Skip runs that have another job."""
         if any(name in each.jobs for each in self.folder.submissions()):
             return
-        made = origin()
+        provenance = collect_provenance()
         with self.folder.locked():
             submissions = self.folder.submissions()
             if not any(name in each.jobs for each in submissions):
                 known = newest_jobs(submissions)
                 runs = [run_dir.name for run_dir in self.run_dirs if run_dir.name not in known]
-                self.folder.note(Submission(time.time(), "slurm", {name: runs}, made))
+                self.folder.append_submission(Submission(time.time(), "slurm", {name: runs}, provenance))
 
-    def runs(self, name: str) -> list[Path]:
+    def assigned_runs(self, name: str) -> list[Path]:
         """Return the promoted runs that this job has taken, newest first, followed by those it was submitted with."""
         folder = self.folder
         noted = [folder.run_dir(run) for each in reversed(folder.submissions()) for run in each.jobs.get(name, ())]
@@ -110,13 +110,19 @@ class SlurmJob:
         """Return whether this job is the most recent one for a run."""
         return newest_jobs(self.folder.submissions()).get(run_dir.name) == ("slurm", name)
 
-    def left(self, name: str) -> list[Path]:
+    def remaining_runs(self, name: str) -> list[Path]:
         """Return the runs that this job still has to train."""
-        mine = [run_dir for run_dir in self.runs(name) if self.owns(name, run_dir)]
-        pasts = {run_dir: history(run_dir) for run_dir in mine if read_status(run_dir).get("state") != "done"}
-        return [run_dir for run_dir, past in pasts.items() if not cancelled(past) and not given_up(past)]
+        owned = [run_dir for run_dir in self.assigned_runs(name) if self.owns(name, run_dir)]
+        histories = {
+            run_dir: read_attempts(run_dir) for run_dir in owned if read_status(run_dir).get("state") != "done"
+        }
+        return [
+            run_dir
+            for run_dir, attempts in histories.items()
+            if not is_cancelled(attempts) and not has_given_up(attempts)
+        ]
 
-    def go_on(self, job: str) -> None:
+    def requeue_or_resubmit(self, job: str) -> None:
         """Requeue this job, which terminates this process. If requeueing is forbidden, submit a new job instead.
 
         Args:
@@ -127,15 +133,15 @@ class SlurmJob:
             RunError: neither is allowed; ``structlearn retry`` can resume the runs from the login node.
         """
         try:
-            requeue(job)
+            requeue_job(job)
         except RunError as error:
-            say(f"structlearn: {error}; so a new job is made", sys.stderr)
+            print_line(f"structlearn: {error}; so a new job is made", sys.stderr)
             with self.folder.locked():
-                rest = SlurmJob(self.left(job), self.resources, self.mpi)
+                rest = SlurmJob(self.remaining_runs(job), self.resources, self.mpi)
                 runs = [run_dir.name for run_dir in rest.run_dirs]
                 folder = self.folder
-                name = submit_one(rest, self.resources, folder.logs, folder.path.name)
-                folder.note(Submission(time.time(), "slurm", {name: runs}, origin()))
+                name = submit_job(rest, self.resources, folder.logs, folder.path.name)
+                folder.append_submission(Submission(time.time(), "slurm", {name: runs}, collect_provenance()))
 
     def start(self, run_dir: Path) -> list[str]:
         """Wait until SLURM's controller responds, and return :meth:`command`. This costs one request."""
@@ -144,9 +150,9 @@ class SlurmJob:
 
     def command(self, run_dir: Path) -> list[str]:
         """Return the srun command that starts a run's ranks."""
-        return [*self.step(), sys.executable, "-m", "structlearn.hpc.rank", str(run_dir), "--progress", "plain"]
+        return [*self.srun_prefix(), sys.executable, "-m", "structlearn.hpc.rank", str(run_dir), "--progress", "plain"]
 
-    def step(self) -> list[str]:
+    def srun_prefix(self) -> list[str]:
         """Return srun and its options, without the program to run."""
         needs = self.resources
         step = [
@@ -159,38 +165,38 @@ class SlurmJob:
 
     def environment(self, outer: Mapping[str, str]) -> dict[str, str]:
         """Return the ranks' environment."""
-        kept = {key: value for key, value in outer.items() if not key.startswith(_LEAKING)}
+        kept = {key: value for key, value in outer.items() if not key.startswith(_HIDDEN_PREFIXES)}
         return kept | _OVERLAP | {"OMP_NUM_THREADS": str(self.resources.cpus_per_rank)}
 
 
-class Outages:
+class OutageDetector:
     """Distinguishes attempts that failed because SLURM's controller was down from failures of the run itself."""
 
     def __init__(self) -> None:
         self._unconfirmed = 0
 
-    def __call__(self, said: str) -> bool:
+    def __call__(self, message: str) -> bool:
         """Wait for the controller, and return whether it was down when srun exited with this message."""
         if wait_for_controller():
             return True
-        if _UNREACHED not in said:
+        if _CONTROLLER_UNREACHABLE not in message:
             return False
         self._unconfirmed += 1  # either it has just come back, or srun can never reach it
-        return self._unconfirmed <= SAME
+        return self._unconfirmed <= MAX_REPEATED_FAILURES
 
 
 def job_name(environ: Mapping[str, str]) -> str:
     """Return the name of this process's job: 12, 12_3 in an array, or 12_3@beta with its cluster."""
-    return jobname.own(environ)
+    return job_names.current_job_name(environ)
 
 
-def pass_over_steps(run_dirs: Sequence[Path], job: str, restarts: int) -> None:
+def skip_used_step_ids(run_dirs: Sequence[Path], job: str, restarts: int) -> None:
     """Run empty steps to skip the step ids that the job used before it was requeued.
 
     MPICH names its shared memory by job and step id, and SLURM counts steps from 0 again after a requeue. If the ranks
     of a step were killed, a new step with the same id would find the stale memory, and abort or hang.
     """
-    known = sum(attempt.job == job for run_dir in run_dirs for attempt in history(run_dir))
+    known = sum(attempt.job == job for run_dir in run_dirs for attempt in read_attempts(run_dir))
     for _ in range(known + restarts if restarts else 0):
         with contextlib.suppress(subprocess.TimeoutExpired):
             subprocess.run(
@@ -199,18 +205,18 @@ def pass_over_steps(run_dirs: Sequence[Path], job: str, restarts: int) -> None:
             )  # fmt: skip
 
 
-def requeue(job: str) -> None:
+def requeue_job(job: str) -> None:
     """Requeue a running job, which terminates this process. Wait for the controller if it is down.
 
     Raises:
         RunError: SLURM refuses.
     """
-    until = time.monotonic() + AWAY_S
+    until = time.monotonic() + MAX_OUTAGE_S
     while True:
         try:
-            ask("scontrol", "requeue", jobname.split(job)[0])
+            run_slurm_command("scontrol", "requeue", job_names.split_job_name(job)[0])
         except RunError as error:
-            if _THERE in str(error):  # it was preempted meanwhile
+            if _ALREADY_PENDING in str(error):  # it was preempted meanwhile
                 return
             if time.monotonic() > until or not wait_for_controller():
                 raise
@@ -221,33 +227,33 @@ def requeue(job: str) -> None:
 def wait_for_controller() -> bool:
     """Wait until the controller responds; return whether it was down and has come back."""
     began, away = time.monotonic(), False
-    while not answers():
+    while not is_controller_up():
         away, waited = True, time.monotonic() - began
-        if waited > AWAY_S:
+        if waited > MAX_OUTAGE_S:
             return False
-        time.sleep(max(AGAIN_S, waited / 10))
+        time.sleep(max(OUTAGE_POLL_S, waited / 10))
     return away
 
 
-def answers() -> bool:
+def is_controller_up() -> bool:
     """Return whether the controller responds. Given a single job id, squeue loads no other jobs (20.11 to 26.05)."""
     try:
-        ask("squeue", "--noheader", f"--jobs={os.environ.get('SLURM_JOB_ID', '')}")
+        run_slurm_command("squeue", "--noheader", f"--jobs={os.environ.get('SLURM_JOB_ID', '')}")
     except RunError as error:  # squeue is missing, or knows neither these options nor the job: do not wait
         return any(word in str(error) for word in ("not found", "option", "Invalid job id"))
     return True
 
 
-def no_step_left(job: str) -> bool:
+def wait_for_steps(job: str) -> bool:
     """Wait until SLURM lists no step of a job; return False if one remains, which means that a node was lost.
 
     The next step would wait for the remaining one, and SLURM does not notice the loss if the node came back quickly.
     ``squeue --steps`` is avoided because it loads the steps of all jobs, whichever are named (20.11 to 26.05).
     """
-    until, pause = time.monotonic() + _STEP_S, 1.0
+    until, pause = time.monotonic() + _STEP_END_S, 1.0
     while True:
         try:
-            steps = ask("scontrol", "--oneliner", "show", "step", jobname.split(job)[0])
+            steps = run_slurm_command("scontrol", "--oneliner", "show", "step", job_names.split_job_name(job)[0])
         except RunError:  # slurmctld is being restarted, perhaps; srun waits for it, too
             return True
         if not re.search(r"^StepId=\S+\.\d+ ", steps, re.MULTILINE):

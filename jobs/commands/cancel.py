@@ -18,24 +18,24 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Final, cast
 
-from structlearn.hpc.config.folder import read_status, under_way
+from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import RunError
-from structlearn.hpc.output import say
-from structlearn.jobs.clusters.cluster import CLUSTERS, Name, states_of
-from structlearn.jobs.sweep.attempts import CANCELLED, history, mark
-from structlearn.jobs.sweep.folder import SweepFolder
-from structlearn.jobs.sweep.ladder import Ladder
-from structlearn.jobs.sweep.states import State, newest_jobs
+from structlearn.hpc.run_folder import process_state, read_status
+from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states
+from structlearn.jobs.sweep.attempts import CANCELLED, append_mark, read_attempts
+from structlearn.jobs.sweep.halving_state import HalvingState
+from structlearn.jobs.sweep.run_states import RunStatus, newest_jobs
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
-NOTICE_S: Final = 60.0
+MARK_DELAY_S: Final = 60.0
 """Maximum delay in seconds until another node sees a mark: NFS's default cache time for directories (nfs(5))."""
-LOOK_S: Final = 1.0
+POLL_S: Final = 1.0
 """Seconds between two polls of the folders of stopping runs."""
-ASK_S: Final = 30.0
+SLURM_POLL_S: Final = 30.0
 """Seconds between two SLURM queries about their jobs: a killed job leaves no trace in a run folder."""
 
 
-def cancel_runs(folder: SweepFolder, states: Mapping[str, State], wanted: Collection[str]) -> int:
+def cancel_runs(folder: SweepFolder, states: Mapping[str, RunStatus], wanted: Collection[str]) -> int:
     """Cancel the wanted runs that are pending or running, and the jobs that have no other runs; return the run count.
 
     Raises:
@@ -47,95 +47,101 @@ def cancel_runs(folder: SweepFolder, states: Mapping[str, State], wanted: Collec
     ending = sorted((run for run in wanted if run in live), key=lambda run: states[run].kind == "running")
     for run in ending:
         if folder.run_dir(run).is_dir():
-            mark(folder.run_dir(run), CANCELLED)  # its job stops it, does not start it later, and is not requeued
+            append_mark(
+                folder.run_dir(run), CANCELLED
+            )  # its job stops it, does not start it later, and is not requeued
     needed = {jobs[run] for run in live.difference(ending)}
-    over = {run: jobs[run] for run in ending if jobs[run] not in needed}
-    training = {run: job for run, (where, job) in over.items() if where == "slurm" and states[run].kind == "running"}
+    ending_jobs = {run: jobs[run] for run in ending if jobs[run] not in needed}
+    training = {
+        run: job for run, (where, job) in ending_jobs.items() if where == "slurm" and states[run].kind == "running"
+    }
     later = {jobs[run] for run in training}
-    refusals = _end([job for job in dict.fromkeys(over.values()) if job not in later])
+    refusals = _cancel_jobs([job for job in dict.fromkeys(ending_jobs.values()) if job not in later])
     if training:
-        _let_stop(folder, training)
-        refusals += _end([("slurm", job) for job in dict.fromkeys(_scheduled(folder, training).values())])
+        _wait_for_runs(folder, training)
+        refusals += _cancel_jobs([("slurm", job) for job in dict.fromkeys(_still_scheduled(folder, training).values())])
     if refusals:
         raise RunError("; ".join(dict.fromkeys(refusals)))
     return len(ending)
 
 
-def withdraw(folder: SweepFolder, states: Collection[State]) -> int:
+def cancel_trials(folder: SweepFolder, states: Collection[RunStatus]) -> int:
     """Cancel runs under halving, including paused ones; return their number. Their jobs continue with other runs."""
     run_dirs = [folder.run_dir(state.id) for state in states if state.kind not in {"done", "failed"}]
     for run_dir in filter(Path.is_dir, run_dirs):
-        mark(run_dir, CANCELLED)
-    _tell_jobs(folder, [run_dir.name for run_dir in run_dirs])
+        append_mark(run_dir, CANCELLED)
+    _sync_halving_state(folder, [run_dir.name for run_dir in run_dirs])
     return len(run_dirs)
 
 
-def halt(folder: SweepFolder, states: Mapping[str, State]) -> int:
+def halt_sweep(folder: SweepFolder, states: Mapping[str, RunStatus]) -> int:
     """Cancel a whole sweep under halving; return the number of runs that were pending or running. Raises RunError."""
     live = {run: state for run, state in states.items() if state.kind in {"pending", "running"}}
     if not live:
         return 0
-    folder.halted.touch()  # else jobs would promote other runs in place of those that are cancelled
-    _tell_jobs(folder, ())
-    now = {state.id: state for state in states_of(folder)}  # jobs may have taken other runs meanwhile
+    folder.halted_file.touch()  # else jobs would promote other runs in place of those that are cancelled
+    _sync_halving_state(folder, ())
+    now = {state.id: state for state in query_run_states(folder)}  # jobs may have taken other runs meanwhile
     promoted = sum(not state.job and now[run].kind == "stopped" for run, state in live.items())
     return promoted + cancel_runs(folder, now, now)
 
 
-def _tell_jobs(folder: SweepFolder, runs: Collection[str]) -> None:
+def _sync_halving_state(folder: SweepFolder, runs: Collection[str]) -> None:
     """Wait for any halving decision in progress, and record these runs as cancelled for later decisions."""
     if any(each.cluster == "debug" for each in folder.submissions()[-1:]):  # it keeps the lock while it trains
         return
     with contextlib.suppress(RunError), folder.locked():  # a process that hangs must not keep runs from being cancelled
-        if runs and (ladder := Ladder.read(folder)):
-            for run in ladder.trials.keys() & runs:
-                ladder.observe(ladder.trials[run])
-            ladder.save()
+        if runs and (halving := HalvingState.read(folder)):
+            for run in halving.trials.keys() & runs:
+                halving.refresh_trial(halving.trials[run])
+            halving.save()
 
 
-def _end(jobs: Collection[tuple[str, str]]) -> list[str]:
+def _cancel_jobs(jobs: Collection[tuple[str, str]]) -> list[str]:
     """Cancel jobs, given as (cluster, name); return the error messages of the clusters that refuse."""
     refusals = []
     for cluster in dict.fromkeys(cluster for cluster, _ in jobs):
         try:
-            CLUSTERS[cast("Name", cluster)].cancel([job for where, job in jobs if where == cluster])
+            BACKENDS[cast("ClusterName", cluster)].cancel([job for where, job in jobs if where == cluster])
         except RunError as error:
             refusals.append(str(error))
     return refusals
 
 
-def _let_stop(folder: SweepFolder, jobs: Mapping[str, str]) -> None:
+def _wait_for_runs(folder: SweepFolder, jobs: Mapping[str, str]) -> None:
     """Wait until the runs in `jobs` (run id to job name) have stopped, or their `resources.signal_s` has run out."""
     planned = folder.runs()
-    patience = max(planned[run].resources.signal_s for run in jobs) + NOTICE_S
-    say(
-        f"structlearn: waiting for {len(jobs)} run(s) to stop at a checkpoint, at most {patience:.0f} s "
+    timeout = max(planned[run].resources.signal_s for run in jobs) + MARK_DELAY_S
+    print_line(
+        f"structlearn: waiting for {len(jobs)} run(s) to stop at a checkpoint, at most {timeout:.0f} s "
         f"(after Ctrl-C they still stop)",
         sys.stderr,
     )
     began = asked = time.monotonic()
-    while jobs := {run: job for run, job in jobs.items() if not _stopped(folder.run_dir(run))}:
-        if time.monotonic() - began > patience:
-            say(
+    while jobs := {run: job for run, job in jobs.items() if not _has_stopped(folder.run_dir(run))}:
+        if time.monotonic() - began > timeout:
+            print_line(
                 f"structlearn: {len(jobs)} run(s) did not stop in time ({', '.join(list(jobs)[:3])}), and may lose "
                 f"what they trained since their last checkpoint; resources.signal_s gives runs more time",
                 sys.stderr,
             )
             return
-        time.sleep(LOOK_S)
-        if time.monotonic() - asked > ASK_S:
-            jobs, asked = _scheduled(folder, jobs), time.monotonic()
+        time.sleep(POLL_S)
+        if time.monotonic() - asked > SLURM_POLL_S:
+            jobs, asked = _still_scheduled(folder, jobs), time.monotonic()
 
 
-def _stopped(run_dir: Path) -> bool:
+def _has_stopped(run_dir: Path) -> bool:
     """Return whether a run's ranks have exited, and its job has recorded the attempt."""
     status = read_status(run_dir)
-    if status.get("state") == "running" or under_way(run_dir):
+    if status.get("state") == "running" or process_state(run_dir):
         return False
-    return max((each.ended for each in history(run_dir) if each.job), default=0) >= float(status.get("started", 0))
+    return max((each.ended for each in read_attempts(run_dir) if each.job), default=0) >= float(
+        status.get("started", 0)
+    )
 
 
-def _scheduled(folder: SweepFolder, jobs: Mapping[str, str]) -> dict[str, str]:
+def _still_scheduled(folder: SweepFolder, jobs: Mapping[str, str]) -> dict[str, str]:
     """Return the entries of `jobs` whose job SLURM still lists; all of them if SLURM does not respond."""
-    known = CLUSTERS["slurm"].scheduled(list(jobs.values()), folder.logs)
+    known = BACKENDS["slurm"].job_states(list(jobs.values()), folder.logs)
     return {run: job for run, job in jobs.items() if known is None or job in known}

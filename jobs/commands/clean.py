@@ -17,20 +17,28 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.config.folder import CHECKPOINTS, MANIFEST, complete, held, locked, read_status, watch_locks
-from structlearn.hpc.config.rung import paused_at
-from structlearn.hpc.output import in_bytes, say
-from structlearn.jobs.sweep.folder import Planned, SweepFolder
+from structlearn.hpc.config.halving_rung import paused_epoch
+from structlearn.hpc.console import format_bytes, print_line
+from structlearn.hpc.run_folder import (
+    CHECKPOINTS_DIR,
+    MANIFEST_FILE,
+    complete_checkpoints,
+    is_locked,
+    read_status,
+    try_lock_folder,
+    watch_locks,
+)
+from structlearn.jobs.sweep.sweep_folder import PlannedRun, SweepFolder
 
-SHOWN: Final = 40
+MAX_LISTED: Final = 40
 """Maximum number of runs with problems that the terminal lists; --json lists all."""
-_AT_ONCE: Final = 16
+_NUM_THREADS: Final = 16
 """Number of threads that clean runs. On a network file system they mostly wait for the server."""
-_TAKEN: Final = "another process is training in its folder"
+_FOLDER_IN_USE: Final = "another process is training in its folder"
 
 
 @dataclass(frozen=True)
-class Cleaned:
+class CleanResult:
     """The checkpoints that were removed from a finished run, or would be in a dry run.
 
     Attributes:
@@ -52,7 +60,7 @@ class Cleaned:
     paused: bool = False
 
 
-def clean(path: Path, *, everything: bool, dry_run: bool, as_json: bool) -> int:
+def clean_sweep(path: Path, *, everything: bool, dry_run: bool, as_json: bool) -> int:
     """Remove all but the newest checkpoint of each run of a sweep that is done or paused.
 
     Other runs, and runs whose folder is locked by another process, are never touched. Symbolic links are not followed.
@@ -73,89 +81,95 @@ def clean(path: Path, *, everything: bool, dry_run: bool, as_json: bool) -> int:
     folder = SweepFolder.existing(path)
     runs = list(folder.runs().values())
     watch_locks(folder.run_dir(run.id) for run in runs)
-    with ThreadPoolExecutor(_AT_ONCE) as pool:
-        found = list(pool.map(lambda run: _clean(folder, run, everything=everything, dry_run=dry_run), runs))
+    with ThreadPoolExecutor(_NUM_THREADS) as pool:
+        found = list(pool.map(lambda run: _clean_run(folder, run, everything=everything, dry_run=dry_run), runs))
     done = [each for each in found if each is not None]
     problems = [each for each in done if each.problem]
     if as_json:
         about = {"folder": str(path), "dry_run": dry_run, "bytes": sum(each.bytes for each in done)}
         runs_done = [asdict(each) for each in done]
-        say(json.dumps(about | {"runs": runs_done, "not_done": len(found) - len(done)}), sys.stdout)
+        print_line(json.dumps(about | {"runs": runs_done, "not_done": len(found) - len(done)}), sys.stdout)
     else:
-        _tell(path, done, problems, len(found) - len(done), everything=everything, dry_run=dry_run)
+        _print_summary(path, done, problems, len(found) - len(done), everything=everything, dry_run=dry_run)
     return 1 if problems else 0
 
 
-def _clean(folder: SweepFolder, run: Planned, *, everything: bool, dry_run: bool) -> Cleaned | None:
+def _clean_run(folder: SweepFolder, run: PlannedRun, *, everything: bool, dry_run: bool) -> CleanResult | None:
     """Clean one run; return None if it is neither done nor paused."""
     run_dir = folder.run_dir(run.id)
-    if not _at_rest(run_dir):
+    if not _is_done_or_paused(run_dir):
         return None
-    if run_dir.parent != folder.path or run_dir.is_symlink() or (run_dir / CHECKPOINTS).is_symlink():
-        return Cleaned(run.id, run.label, problem="its folder, or that of its checkpoints, is a link to elsewhere")
+    if run_dir.parent != folder.path or run_dir.is_symlink() or (run_dir / CHECKPOINTS_DIR).is_symlink():
+        return CleanResult(run.id, run.label, problem="its folder, or that of its checkpoints, is a link to elsewhere")
     try:
-        with _alone_in(run_dir, dry_run=dry_run) as ours:
-            if not ours():
-                return Cleaned(run.id, run.label, problem=_TAKEN)
-            if not _at_rest(run_dir):  # it was started again in between
+        with _hold_run_folder(run_dir, dry_run=dry_run) as still_held:
+            if not still_held():
+                return CleanResult(run.id, run.label, problem=_FOLDER_IN_USE)
+            if not _is_done_or_paused(run_dir):  # it was started again in between
                 return None
-            paused = bool(paused_at(read_status(run_dir)))
-            cleaned = _remove(run_dir, run, ours, everything=everything and not paused, dry_run=dry_run)
+            paused = bool(paused_epoch(read_status(run_dir)))
+            cleaned = _remove_checkpoints(
+                run_dir, run, still_held, everything=everything and not paused, dry_run=dry_run
+            )
             return replace(cleaned, paused=paused)
     except OSError as error:
-        return Cleaned(run.id, run.label, problem=_reason(error))
+        return CleanResult(run.id, run.label, problem=_describe_os_error(error))
 
 
 @contextmanager
-def _alone_in(run_dir: Path, *, dry_run: bool) -> Iterator[Callable[[], bool]]:
+def _hold_run_folder(run_dir: Path, *, dry_run: bool) -> Iterator[Callable[[], bool]]:
     """Lock a run's folder; yield a function that returns False once another process has it. A dry run locks nothing."""
     if dry_run:
-        yield lambda: not locked(run_dir)
+        yield lambda: not is_locked(run_dir)
         return
-    with held(run_dir) as lease:
-        yield lease.kept if lease else lambda: False
+    with try_lock_folder(run_dir) as lease:
+        yield lease.is_still_held if lease else lambda: False
 
 
-def _reason(error: OSError) -> str:
+def _describe_os_error(error: OSError) -> str:
     return f"{error.filename}: {error.strerror or error}"
 
 
-def _at_rest(run_dir: Path) -> bool:
+def _is_done_or_paused(run_dir: Path) -> bool:
     status = read_status(run_dir)
-    return status.get("state") == "done" or bool(paused_at(status))
+    return status.get("state") == "done" or bool(paused_epoch(status))
 
 
-def _remove(run_dir: Path, run: Planned, ours: Callable[[], bool], *, everything: bool, dry_run: bool) -> Cleaned:
+def _remove_checkpoints(
+    run_dir: Path, run: PlannedRun, still_held: Callable[[], bool], *, everything: bool, dry_run: bool
+) -> CleanResult:
     """Remove the checkpoints that are not kept, oldest first. The caller must hold the lock of the run's folder."""
-    checkpoints = sorted(_checkpoints(run_dir / CHECKPOINTS))
+    checkpoints = sorted(_list_checkpoints(run_dir / CHECKPOINTS_DIR))
     if links := [path.name for path in checkpoints if path.is_symlink()]:
-        return Cleaned(run.id, run.label, problem=f"{CHECKPOINTS}/{links[0]} is a link to elsewhere")
-    kept = None if everything else max(complete(run_dir), default=None)
-    if kept is not None and (damage := _damage(kept)):
+        return CleanResult(run.id, run.label, problem=f"{CHECKPOINTS_DIR}/{links[0]} is a link to elsewhere")
+    kept = None if everything else max(complete_checkpoints(run_dir), default=None)
+    if kept is not None and (damage := _find_damage(kept)):
         problem = f"its newest checkpoint is damaged ({damage}), so that an older one may be needed"
-        return Cleaned(run.id, run.label, kept=kept.name, problem=problem)
+        return CleanResult(run.id, run.label, kept=kept.name, problem=problem)
     removed, freed, problem = [], 0, ""
     for path in checkpoints:
         if path == kept:
             continue
-        size = _size(path)
+        size = _folder_size(path)
         if not dry_run:
-            if not ours():  # this command was suspended
-                problem = _TAKEN
+            if not still_held():  # this command was suspended
+                problem = _FOLDER_IN_USE
                 break
             try:
-                (path / MANIFEST).unlink(missing_ok=True)  # without it, a half-removed checkpoint is not taken for one
+                (path / MANIFEST_FILE).unlink(
+                    missing_ok=True
+                )  # without it, a half-removed checkpoint is not taken for one
                 shutil.rmtree(path)
             except OSError as error:
-                problem = _reason(error)
-                size -= _size(path)
+                problem = _describe_os_error(error)
+                size -= _folder_size(path)
         freed += size
         if dry_run or not path.exists():
             removed.append(path.name)
-    return Cleaned(run.id, run.label, tuple(removed), freed, kept.name if kept else "", problem)
+    return CleanResult(run.id, run.label, tuple(removed), freed, kept.name if kept else "", problem)
 
 
-def _checkpoints(folder: Path) -> list[Path]:
+def _list_checkpoints(folder: Path) -> list[Path]:
     """Return all checkpoints, including incomplete ones and those set aside as damaged."""
     try:
         with os.scandir(folder) as entries:
@@ -164,33 +178,39 @@ def _checkpoints(folder: Path) -> list[Path]:
         return []
 
 
-def _damage(checkpoint: Path) -> str:
+def _find_damage(checkpoint: Path) -> str:
     """Check a checkpoint's manifest and file sizes; return a description of the damage, or an empty string.
 
     File checksums are not verified, because that would read every byte of every run.
     """
     try:
-        whole = json.loads((checkpoint / MANIFEST).read_text(encoding="utf-8"))
+        whole = json.loads((checkpoint / MANIFEST_FILE).read_text(encoding="utf-8"))
         manifest = whole["manifest"]
         if whole["crc32"] != zlib.crc32(json.dumps(manifest, sort_keys=True).encode()):
-            return f"{MANIFEST} was altered"
+            return f"{MANIFEST_FILE} was altered"
         for name, entry in manifest["files"].items():
             if (size := (checkpoint / name).stat().st_size) != entry["size"]:
                 return f"{name} has {size:,} bytes of {entry['size']:,}"
     except OSError as error:
-        return _reason(error)
+        return _describe_os_error(error)
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        return f"{MANIFEST} is none: {error!r}"
+        return f"{MANIFEST_FILE} is none: {error!r}"
     return ""
 
 
-def _size(folder: Path) -> int:
+def _folder_size(folder: Path) -> int:
     """Return the size of all files in a folder in bytes. A link counts with its own size."""
     return sum(os.lstat(Path(where) / name).st_size for where, _, names in os.walk(folder) for name in names)
 
 
-def _tell(
-    path: Path, done: Sequence[Cleaned], problems: Sequence[Cleaned], others: int, *, everything: bool, dry_run: bool
+def _print_summary(
+    path: Path,
+    done: Sequence[CleanResult],
+    problems: Sequence[CleanResult],
+    others: int,
+    *,
+    everything: bool,
+    dry_run: bool,
 ) -> None:
     """Print what was removed and what was kept."""
     count, runs = sum(len(each.removed) for each in done), sum(bool(each.removed) for each in done)
@@ -198,19 +218,22 @@ def _tell(
     would = "would free" if dry_run else "freed"
     paused = sum(each.paused for each in done)
     which = "done or paused" if paused else "done"
-    say(f"{path}: {would} {in_bytes(freed)}: {count:,} checkpoint(s) of {runs:,} run(s) that are {which}", sys.stdout)
+    print_line(
+        f"{path}: {would} {format_bytes(freed)}: {count:,} checkpoint(s) of {runs:,} run(s) that are {which}",
+        sys.stdout,
+    )
     if everything and any(each.removed and not each.paused for each in done):
         can = "could not be exported any more" if dry_run else "cannot be exported any more"
-        say(f"their networks {can}, only trained anew in another run_dir; their records stay", sys.stdout)
+        print_line(f"their networks {can}, only trained anew in another run_dir; their records stay", sys.stdout)
     elif any(each.kept and not each.paused for each in done):
-        say("the last of each stays: structlearn export reads it (--all removes it, too)", sys.stdout)
+        print_line("the last of each stays: structlearn export reads it (--all removes it, too)", sys.stdout)
     if paused:
-        say(f"{paused:,} paused run(s) keep their last checkpoint: they may still be promoted", sys.stdout)
+        print_line(f"{paused:,} paused run(s) keep their last checkpoint: they may still be promoted", sys.stdout)
     if others:
-        say(f"not touched: {others:,} run(s) that are not done", sys.stdout)
+        print_line(f"not touched: {others:,} run(s) that are not done", sys.stdout)
     if problems:
-        say(f"left: of {len(problems):,} run(s) that are {which}", sys.stdout)
-    for each in problems[:SHOWN]:
-        say(f"  {each.id}  {each.label}  {each.problem}", sys.stdout)
-    if len(problems) > SHOWN:
-        say(f"  and {len(problems) - SHOWN:,} more; --json names them all", sys.stdout)
+        print_line(f"left: of {len(problems):,} run(s) that are {which}", sys.stdout)
+    for each in problems[:MAX_LISTED]:
+        print_line(f"  {each.id}  {each.label}  {each.problem}", sys.stdout)
+    if len(problems) > MAX_LISTED:
+        print_line(f"  and {len(problems) - MAX_LISTED:,} more; --json names them all", sys.stdout)

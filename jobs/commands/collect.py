@@ -7,18 +7,18 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.config.folder import RECORD
+from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.output import say
-from structlearn.jobs.clusters.cluster import states_of
-from structlearn.jobs.sweep.folder import SweepFolder
+from structlearn.hpc.run_folder import RECORD_FILE
+from structlearn.jobs.clusters.backends import query_run_states
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
-SHOWN: Final = 40
+MAX_LISTED: Final = 40
 """Maximum number of runs listed in the terminal for each kind of problem; the file lists all."""
 
 
 @dataclass(frozen=True)
-class Missing:
+class IncompleteRun:
     """A run that is neither done nor paused at a rung, or that has no readable record."""
 
     id: str
@@ -28,7 +28,7 @@ class Missing:
     reason: str
 
 
-def collect(path: Path, out: Path | None, *, as_json: bool) -> int:
+def collect_sweep(path: Path, out: Path | None, *, as_json: bool) -> int:
     """Write all records of a sweep into one file.
 
     Args:
@@ -43,49 +43,51 @@ def collect(path: Path, out: Path | None, *, as_json: bool) -> int:
         ConfigError: the folder contains no sweep, or `out` is a folder or a file that collect did not write.
         RunError: the file cannot be written.
     """
-    from structlearn.jobs.sweep.collected import COMPLETE, is_collected, write
+    from structlearn.jobs.sweep.collected_file import COMPLETE_STATES, is_collected, write_collected_file
 
     folder = SweepFolder.existing(path)
-    file = _beside(path) if out is None else out
+    file = _default_output(path) if out is None else out
     if file.is_dir():
         raise ConfigError(f"--out: {file} is a folder; give the name of a file, such as {file / 'records.h5'}")
     if file.exists() and not (file.is_file() and is_collected(file)):
         raise ConfigError(f"--out: {file} is there and was not written by collect; choose another name, or remove it")
-    parts = write(file, folder, states_of(folder))
+    parts = write_collected_file(file, folder, query_run_states(folder))
     missing = [
-        Missing(part.state.id, part.state.label, part.state.kind, part.record, part.reason)
+        IncompleteRun(part.state.id, part.state.label, part.state.kind, part.record, part.reason)
         for part in parts
-        if part.record != "here" or part.state.kind not in COMPLETE
+        if part.record != "here" or part.state.kind not in COMPLETE_STATES
     ]
-    size, strays = file.stat().st_size, _strays(folder, {part.state.id for part in parts})
+    size, strays = file.stat().st_size, _unknown_runs(folder, {part.state.id for part in parts})
     records = sum(part.record == "here" for part in parts)
     if as_json:
         about = {"file": str(file), "bytes": size, "runs": len(parts), "records": records}
-        say(json.dumps(about | {"missing": [asdict(each) for each in missing], "unknown": strays}), sys.stdout)
+        print_line(json.dumps(about | {"missing": [asdict(each) for each in missing], "unknown": strays}), sys.stdout)
     else:
-        say(f"{file}: {records:,} of {len(parts):,} records, {size:,} bytes", sys.stdout)
-        _name("without a record", [each for each in missing if each.record != "here"])
-        _name("not done", [each for each in missing if each.record == "here"])
+        print_line(f"{file}: {records:,} of {len(parts):,} records, {size:,} bytes", sys.stdout)
+        _print_runs("without a record", [each for each in missing if each.record != "here"])
+        _print_runs("not done", [each for each in missing if each.record == "here"])
         if strays:
-            say(f"left out, for the sweep does not know them: {', '.join(strays[:SHOWN])}", sys.stdout)
+            print_line(f"left out, for the sweep does not know them: {', '.join(strays[:MAX_LISTED])}", sys.stdout)
     return 1 if missing else 0
 
 
-def _beside(path: Path) -> Path:
+def _default_output(path: Path) -> Path:
     """Return the default output file: FOLDER.h5 next to the folder."""
     folder = path if path.name not in {"", ".."} else path.resolve()
     return folder.with_name(f"{folder.name}.h5")
 
 
-def _strays(folder: SweepFolder, known: set[str]) -> list[str]:
+def _unknown_runs(folder: SweepFolder, known: set[str]) -> list[str]:
     """Return the names of run folders that were created by hand and are not part of the sweep."""
-    return sorted(each.parent.name for each in folder.path.glob(f"*/{RECORD}") if each.parent.name not in known)
+    return sorted(each.parent.name for each in folder.path.glob(f"*/{RECORD_FILE}") if each.parent.name not in known)
 
 
-def _name(what: str, runs: Sequence[Missing]) -> None:
+def _print_runs(what: str, runs: Sequence[IncompleteRun]) -> None:
     if runs:
-        say(f"{what}: {len(runs):,} run(s)", sys.stdout)
-    for run in runs[:SHOWN]:
-        say(f"  {run.id}  {run.label}  {run.state}" + (f"  {run.reason}" if run.reason else ""), sys.stdout)
-    if len(runs) > SHOWN:
-        say(f"  and {len(runs) - SHOWN:,} more; --json and the file's /sweep/runs name them all", sys.stdout)
+        print_line(f"{what}: {len(runs):,} run(s)", sys.stdout)
+    for run in runs[:MAX_LISTED]:
+        print_line(f"  {run.id}  {run.label}  {run.state}" + (f"  {run.reason}" if run.reason else ""), sys.stdout)
+    if len(runs) > MAX_LISTED:
+        print_line(
+            f"  and {len(runs) - MAX_LISTED:,} more; --json and the file's /sweep/runs name them all", sys.stdout
+        )

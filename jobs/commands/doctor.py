@@ -12,17 +12,17 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from structlearn.jobs.doctor import machine, site
-from structlearn.jobs.doctor.machine import Finding
-from structlearn.jobs.doctor.trial import trial
+from structlearn.jobs.doctor import machine_checks, slurm_checks
+from structlearn.jobs.doctor.machine_checks import Finding
+from structlearn.jobs.doctor.slurm_test_job import run_test_job
 from structlearn.jobs.sweep.resources import Resources
 
-CHECKS: Final[dict[str, Callable[[], Iterator[Finding]]]] = {**machine.CHECKS, "slurm": site.slurm}
+CHECKS: Final[dict[str, Callable[[], Iterator[Finding]]]] = {**machine_checks.CHECKS, "slurm": slurm_checks.check_slurm}
 DEADLINE_S: Final = 100.0
 """Timeout for all checks together; each subprocess has its own shorter timeout."""
 
 
-def doctor(*, as_json: bool, job: Resources | None = None, wait_s: float = 0.0) -> int:
+def run_doctor(*, as_json: bool, job: Resources | None = None, wait_s: float = 0.0) -> int:
     """Check this machine and print the findings.
 
     Args:
@@ -33,34 +33,34 @@ def doctor(*, as_json: bool, job: Resources | None = None, wait_s: float = 0.0) 
     Returns:
         The exit code: 0 if one rank can train here and the test job, if any, worked; otherwise 1.
     """
-    findings = examine()
+    findings = run_checks()
     works = any(found.what == "training" and found.status == "ok" for found in findings)
     if not as_json:
-        _show(findings)
-        _say("One rank can train here." if works else "Training does not work here: see above what to do.")
+        _print_findings(findings)
+        _print_conclusion("One rank can train here." if works else "Training does not work here: see above what to do.")
     if job:
         preset = [Finding("site preset", "ok", job.site)] if job.site else []
-        tried = preset + trial(job, wait_s)
+        tried = preset + run_test_job(job, wait_s)
         bad = any(found.status == "fail" for found in tried)
         works = works and not bad
         findings += tried
         if not as_json:
-            _show(tried)
-            _say("The test job has failed: see above what to do." if bad else "The test job worked.")
+            _print_findings(tried)
+            _print_conclusion("The test job has failed: see above what to do." if bad else "The test job worked.")
     if as_json:
         print(json.dumps({"works": works, "checks": [asdict(found) for found in findings]}))  # noqa: T201 - the output
     return 0 if works else 1
 
 
-def examine() -> list[Finding]:
+def run_checks() -> list[Finding]:
     """Run all checks in parallel; return their findings in the order of the table. A check that hangs is reported."""
-    answers: dict[str, list[Finding]] = {}
+    results: dict[str, list[Finding]] = {}
 
     def answer(what: str, check: Callable[[], Iterator[Finding]]) -> None:
         try:
-            answers[what] = list(check())
+            results[what] = list(check())
         except Exception as error:  # noqa: BLE001 - the other checks are still worth reading
-            answers[what] = [Finding(what, "fail", f"the check itself failed: {type(error).__name__}: {error}")]
+            results[what] = [Finding(what, "fail", f"the check itself failed: {type(error).__name__}: {error}")]
 
     # Daemon threads: one that hangs on a dead file server must not keep the program from exiting.
     threads = [threading.Thread(target=answer, args=pair, daemon=True) for pair in CHECKS.items()]
@@ -73,23 +73,23 @@ def examine() -> list[Finding]:
     return [
         found
         for what in CHECKS
-        for found in answers.get(what, [Finding(what, "fail", silent, "look for a disk or server that hangs")])
+        for found in results.get(what, [Finding(what, "fail", silent, "look for a disk or server that hangs")])
     ]
 
 
-def _show(findings: list[Finding]) -> None:
+def _print_findings(findings: list[Finding]) -> None:
     table = Table(box=None, pad_edge=False, header_style="bold")
     for title in ("check", "", "finding", "what to do"):
         table.add_column(title, overflow="fold")
     styles = {"ok": "green", "warn": "yellow", "fail": "bold red"}
     for found in findings:
         table.add_row(found.what, Text(found.status, styles[found.status]), Text(found.finding), Text(found.remedy))
-    _console().print(table)
+    _make_console().print(table)
 
 
-def _say(text: str) -> None:
-    _console().print(f"\n{text}")
+def _print_conclusion(text: str) -> None:
+    _make_console().print(f"\n{text}")
 
 
-def _console() -> Console:
+def _make_console() -> Console:
     return Console(width=None if sys.stdout.isatty() else 120, highlight=False)

@@ -10,17 +10,17 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from structlearn.hpc.config.folder import read_status
-from structlearn.hpc.config.read import parse_overrides
+from structlearn.hpc.config.loading import parse_overrides
+from structlearn.hpc.console import SafeOutput, message_stream, print_line
 from structlearn.hpc.errors import ConfigError, RunError
-from structlearn.hpc.output import Unfailing, say, stream
-from structlearn.jobs.commands.export import check_trained, told
-from structlearn.jobs.sweep.folder import OWN, RUNS, SweepFolder
+from structlearn.hpc.run_folder import read_status
+from structlearn.jobs.commands.export import check_run_and_packages, format_inference_time
+from structlearn.jobs.sweep.sweep_folder import METADATA_DIR, RUNS_FILE, SweepFolder
 
-PARTS: Final = {"valid": "validation", "test": "test"}
+SPLIT_NAMES: Final = {"valid": "validation", "test": "test"}
 
 
-def evaluate(run_dir: Path, overrides: Sequence[str], *, as_json: bool) -> int:
+def evaluate_command(run_dir: Path, overrides: Sequence[str], *, as_json: bool) -> int:
     """Print scores and inference time. Return 0, or 1 if a finished run of a sweep cannot be evaluated.
 
     Args:
@@ -32,7 +32,7 @@ def evaluate(run_dir: Path, overrides: Sequence[str], *, as_json: bool) -> int:
         ConfigError: the folder does not exist, or an override is not a key of `data`.
         RunError: torch is missing, or the evaluation fails.
     """
-    check_trained(run_dir, "evaluate", "train")
+    check_run_and_packages(run_dir, "evaluate", "train")
     given = dict(parse_overrides(overrides))
     if "data" in given:
         data = given.pop("data")
@@ -41,27 +41,27 @@ def evaluate(run_dir: Path, overrides: Sequence[str], *, as_json: bool) -> int:
     if others := [key for key in given if not key.startswith("data.")]:
         raise ConfigError(f"--{others[0]}: only the data can be others than the run's: --data.KEY VALUE")
     keys = {key.removeprefix("data."): value for key, value in given.items()}
-    if (run_dir / OWN / RUNS).exists():
-        return _of_sweep(SweepFolder(run_dir), keys, as_json=as_json)
-    found = _of_run(run_dir, keys)
+    if (run_dir / METADATA_DIR / RUNS_FILE).exists():
+        return _evaluate_sweep(SweepFolder(run_dir), keys, as_json=as_json)
+    found = _evaluate_run(run_dir, keys)
     if as_json:
-        say(json.dumps(found), sys.stdout)
+        print_line(json.dumps(found), sys.stdout)
     elif sys.stdout is not None:
-        console = Console(file=Unfailing(sys.stdout), highlight=False)  # type: ignore[arg-type]
-        console.print(table(found))
+        console = Console(file=SafeOutput(sys.stdout), highlight=False)  # type: ignore[arg-type]
+        console.print(scores_table(found))
         if found["inference"]:
-            say(told(found["inference"]), sys.stdout)
+            print_line(format_inference_time(found["inference"]), sys.stdout)
     return 0
 
 
-def _of_run(run_dir: Path, data: dict[str, Any]) -> dict[str, Any]:
-    from structlearn.hpc.inference import note
-    from structlearn.hpc.scores import evaluate as score
+def _evaluate_run(run_dir: Path, data: dict[str, Any]) -> dict[str, Any]:
+    from structlearn.hpc.trained.latency import record_latency
+    from structlearn.hpc.trained.score_samples import evaluate as score
 
-    return score(run_dir, data) | {"inference": note(run_dir, again=not data)}
+    return score(run_dir, data) | {"inference": record_latency(run_dir, again=not data)}
 
 
-def _of_sweep(folder: SweepFolder, data: dict[str, Any], *, as_json: bool) -> int:
+def _evaluate_sweep(folder: SweepFolder, data: dict[str, Any], *, as_json: bool) -> int:
     """Evaluate the finished runs sequentially, so that their inference times are comparable."""
     runs, scored, errors = folder.runs(), {}, {}
     done = [run for run in runs.values() if read_status(folder.run_dir(run.id)).get("state") == "done"]
@@ -69,24 +69,27 @@ def _of_sweep(folder: SweepFolder, data: dict[str, Any], *, as_json: bool) -> in
         raise RunError(f"{folder.path}: none of its {len(runs):,} run(s) is done; see structlearn status")
     for run in done:
         try:
-            scored[run.id] = _of_run(folder.run_dir(run.id), data)
+            scored[run.id] = _evaluate_run(folder.run_dir(run.id), data)
         except RunError as error:
             if data and not scored and isinstance(error, ConfigError):  # all runs would fail in the same way
                 raise
             errors[run.id] = str(error)
-            say(f"structlearn: {run.id}: {error}", sys.stderr)
+            print_line(f"structlearn: {run.id}: {error}", sys.stderr)
         else:
-            say(f"{run.id}  {_briefly(scored[run.id])}  {run.label}", stream(as_json))
-    say(f"evaluated {len(scored):,} of {len(runs):,} run(s); {len(runs) - len(done):,} not done", stream(as_json))
+            print_line(f"{run.id}  {_format_scores(scored[run.id])}  {run.label}", message_stream(as_json))
+    print_line(
+        f"evaluated {len(scored):,} of {len(runs):,} run(s); {len(runs) - len(done):,} not done",
+        message_stream(as_json),
+    )
     if as_json:
-        say(json.dumps({"folder": str(folder.path), "runs": scored, "errors": errors}), sys.stdout)
+        print_line(json.dumps({"folder": str(folder.path), "runs": scored, "errors": errors}), sys.stdout)
     return 1 if errors else 0
 
 
-def _briefly(found: dict[str, Any]) -> str:
+def _format_scores(found: dict[str, Any]) -> str:
     """Return one line with the accuracy (or else the loss) of each split, and the inference time for one sample."""
     words = []
-    for part, name in PARTS.items():
+    for part, name in SPLIT_NAMES.items():
         if (accuracy := found.get(f"{part}_accuracy")) is not None:
             words.append(f"{name} {accuracy:.2%}")
         elif (loss := found.get(f"{part}_loss")) is not None:
@@ -94,13 +97,15 @@ def _briefly(found: dict[str, Any]) -> str:
     return "  ".join([*words, f"{found['inference']['ms']:7.3f} ms" if found["inference"] else "not timed"])
 
 
-def table(found: dict[str, Any]) -> Table:
+def scores_table(found: dict[str, Any]) -> Table:
     """Return the scores as a table with one row per split, omitting empty columns."""
     forms = {"samples": "{:,}", "loss": "{:.4g}", "accuracy": "{:.2%}", "top5_accuracy": "{:.2%}"}
-    shown = {key: form for key, form in forms.items() if any(found.get(f"{part}_{key}") is not None for part in PARTS)}
-    made = Table("", *(key.replace("top5_accuracy", "top 5") for key in shown), box=box.SIMPLE, pad_edge=False)
-    for part, name in PARTS.items():
+    shown = {
+        key: form for key, form in forms.items() if any(found.get(f"{part}_{key}") is not None for part in SPLIT_NAMES)
+    }
+    table = Table("", *(key.replace("top5_accuracy", "top 5") for key in shown), box=box.SIMPLE, pad_edge=False)
+    for part, name in SPLIT_NAMES.items():
         if f"{part}_samples" in found:
             cells = [(form, found[f"{part}_{key}"]) for key, form in shown.items()]
-            made.add_row(name, *("" if value is None else form.format(value) for form, value in cells))
-    return made
+            table.add_row(name, *("" if value is None else form.format(value) for form, value in cells))
+    return table

@@ -6,8 +6,8 @@ from typing import Any, Final, Literal
 
 from structlearn.hpc.errors import ConfigError, RunError
 
-Format = Literal["pt2", "onnx", "safetensors"]
-NEEDED: Final[dict[Format, tuple[str, ...]]] = {
+ExportFormat = Literal["pt2", "onnx", "safetensors"]
+REQUIRED_PACKAGES: Final[dict[ExportFormat, tuple[str, ...]]] = {
     "pt2": (),
     "onnx": ("onnx", "onnxscript"),
     "safetensors": ("safetensors",),
@@ -15,7 +15,7 @@ NEEDED: Final[dict[Format, tuple[str, ...]]] = {
 """Packages that each format needs besides torch."""
 
 
-def check_trained(run_dir: Path, command: str, extra: str, *packages: str) -> None:
+def check_run_and_packages(run_dir: Path, command: str, extra: str, *packages: str) -> None:
     """Check that a run folder exists and that the required packages are installed, without importing torch.
 
     Args:
@@ -35,7 +35,7 @@ def check_trained(run_dir: Path, command: str, extra: str, *packages: str) -> No
         raise RunError(f"{command} needs {needed}, not installed here; pip install 'structlearn[{extra}]'")
 
 
-def export(run_dir: Path, kind: Format | None, out: Path) -> str:
+def export_command(run_dir: Path, kind: ExportFormat | None, out: Path) -> str:
     """Export the model, and return a description of the file. Checks that do not need torch run before it is imported.
 
     Args:
@@ -47,31 +47,31 @@ def export(run_dir: Path, kind: Format | None, out: Path) -> str:
         ConfigError: `run_dir` is not a folder, `out` is one, or the format cannot be inferred.
         RunError: a package is missing, or the export fails.
     """
-    kind = kind or _by_ending(out)
-    check_trained(run_dir, f"export --format {kind}", "export", *NEEDED[kind])
+    kind = kind or _format_from_suffix(out)
+    check_run_and_packages(run_dir, f"export --format {kind}", "export", *REQUIRED_PACKAGES[kind])
     if out.is_dir():
         raise ConfigError(f"--out: {out} is a folder; give the name of a file in it, such as {out / f'network.{kind}'}")
-    from structlearn.hpc.export import export as write
-    from structlearn.hpc.inference import note
+    from structlearn.hpc.trained.export_model import export_run as write
+    from structlearn.hpc.trained.latency import record_latency
 
     done = write(run_dir, kind, out)
-    said = [f"structlearn: {text}" for text in done.notes]
-    said.append(f"export: {out} ({kind}, {done.parameters:,} parameters, {done.bytes:,} bytes)")
-    if timed := note(run_dir, again=False):
-        said.append(told(timed))
-    return "\n".join(said)
+    lines = [f"structlearn: {text}" for text in done.notes]
+    lines.append(f"export: {out} ({kind}, {done.parameters:,} parameters, {done.bytes:,} bytes)")
+    if timed := record_latency(run_dir, again=False):
+        lines.append(format_inference_time(timed))
+    return "\n".join(lines)
 
 
-def told(timed: dict[str, Any]) -> str:
+def format_inference_time(timed: dict[str, Any]) -> str:
     """Return one line that describes a model's inference time."""
     batch = f", {timed['batch_ms']} ms for {timed['batch']}" if timed["batch_ms"] else ""
     return f"inference in torch: {timed['ms']} ms for one sample{batch} ({timed['device']})"
 
 
-def _by_ending(out: Path) -> Format:
+def _format_from_suffix(out: Path) -> ExportFormat:
     """Return the export format for a file's extension."""
-    for kind in NEEDED:
+    for kind in REQUIRED_PACKAGES:
         if out.suffix.lower() == f".{kind}":
             return kind
-    endings = ", ".join(f".{kind}" for kind in NEEDED)
+    endings = ", ".join(f".{kind}" for kind in REQUIRED_PACKAGES)
     raise ConfigError(f"--out: got {out}; give a file that ends in one of {endings}, or its --format")

@@ -7,15 +7,24 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.output import say
-from structlearn.jobs.forecast.choice import CAUTION, EXCHANGES, NEAR, RANKS, Row, answer, compared, described
-from structlearn.jobs.forecast.model import Link, Work, pushes
-from structlearn.jobs.forecast.recorded import WIDEST, recorded
+from structlearn.jobs.forecast.recommendation import (
+    CAUTION,
+    DEFAULT_RANK_COUNTS,
+    EXCHANGES,
+    GOOD_ENOUGH_FRACTION,
+    ForecastRow,
+    compare_exchanges,
+    describe_recommendation,
+    describe_workload,
+)
+from structlearn.jobs.forecast.run_profile import MAX_SPREAD, read_workload
+from structlearn.jobs.forecast.throughput_model import Link, Workload, push_rate
 
-_ALLOWED: Final[dict[str, tuple[float, float]]] = {
+_ALLOWED_RANGES: Final[dict[str, tuple[float, float]]] = {
     "latency_us": (0, 10**7), "bandwidth_gb": (0.0001, 10**4), "ranks_per_node": (1, 4096), "ranks": (2, 2**20),
-    "parameters": (1, 10**13), "step_ms": (0.001, 10**8), "spread": (0, WIDEST), "slowest": (1, 1000),
+    "parameters": (1, 10**13), "step_ms": (0.001, 10**8), "spread": (0, MAX_SPREAD), "slowest": (1, 1000),
     "layers": (1, 10**6), "tau": (1, 10**5), "bucket_mb": (0.001, 10**6),
 }  # fmt: skip
 
@@ -24,21 +33,23 @@ _ALLOWED: Final[dict[str, tuple[float, float]]] = {
 class Forecast:
     """The rows of a forecast, and the assumptions behind them."""
 
-    work: Work
+    work: Workload
     link: Link
-    rows: list[Row]
+    rows: list[ForecastRow]
 
     @property
     def title(self) -> str:
         """The assumptions, in two lines."""
         work, link = self.work, self.link
         return (
-            f"{described(work)}\nlatency {1e6 * link.latency_s:g} us, {link.bandwidth / 1e9:.3g} GB/s for each rank; "
-            f"sync: {work.means:,} mean(s) a step, persyn: tau {work.tau}, gossip: rho {1 / work.tau:.3g}"
+            f"{describe_workload(work)}\nlatency {1e6 * link.latency_s:g} us, {link.bandwidth / 1e9:.3g} GB/s for each rank; "
+            f"sync: {work.allreduces_per_step:,} mean(s) a step, persyn: tau {work.tau}, gossip: rho {1 / work.tau:.3g}"
         )
 
 
-def forecast(run: Path | None, options: Mapping[str, float | None], ranks: Sequence[int], *, gpu: bool) -> Forecast:
+def make_forecast(
+    run: Path | None, options: Mapping[str, float | None], ranks: Sequence[int], *, gpu: bool
+) -> Forecast:
     """Compute the forecast for the given command-line options.
 
     Args:
@@ -52,7 +63,7 @@ def forecast(run: Path | None, options: Mapping[str, float | None], ranks: Seque
     """
     given: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
     for name, value in [*given.items(), *(("ranks", each) for each in ranks)]:
-        low, high = _ALLOWED[name]
+        low, high = _ALLOWED_RANGES[name]
         if not low <= value <= high:
             raise ConfigError(f"--{name.replace('_', '-')}: got {value}; give a number from {low:,} to {high:,}")
     if not {"latency_us", "bandwidth_gb"} <= given.keys():
@@ -62,24 +73,32 @@ def forecast(run: Path | None, options: Mapping[str, float | None], ranks: Seque
     link = Link(given.pop("latency_us") / 1e6, given.pop("bandwidth_gb") * 1e9 / given.pop("ranks_per_node", 1))
     if "step_ms" in given:
         given["step_s"] = given.pop("step_ms") / 1e3
-    work = Work(**(recorded(run) if run else {}) | given, gpu=gpu)
-    return Forecast(work, link, compared(work, link, sorted(set(ranks or RANKS))))
+    work = Workload(**(read_workload(run) if run else {}) | given, gpu=gpu)
+    return Forecast(work, link, compare_exchanges(work, link, sorted(set(ranks or DEFAULT_RANK_COUNTS))))
 
 
-def show(made: Forecast, figure: Path | None, *, as_json: bool) -> None:
+def print_forecast(forecast: Forecast, figure: Path | None, *, as_json: bool) -> None:
     """Print a forecast and the path of its figure."""
-    sent = pushes(made.work, made.link) * made.work.tau
+    sent = push_rate(forecast.work, forecast.link) * forecast.work.tau
     if as_json:
-        words = {"answer": answer(made.rows), "caution": CAUTION, "figure": str(figure) if figure else None}
-        say(json.dumps(asdict(made) | {"pushes_sent": sent} | words), sys.stdout)
+        words = {
+            "answer": describe_recommendation(forecast.rows),
+            "caution": CAUTION,
+            "figure": str(figure) if figure else None,
+        }
+        print_line(json.dumps(asdict(forecast) | {"pushes_sent": sent} | words), sys.stdout)
         return
-    lines = [made.title, "", "Expected throughput over that of one rank alone:"]
+    lines = [forecast.title, "", "Expected throughput over that of one rank alone:"]
     lines.append(f"{'ranks':>9}{''.join(f'{name:>12}' for name in EXCHANGES)}   take")
-    for row in made.rows:
+    for row in forecast.rows:
         cells = "".join(f"{value:12,.1f}" for value in row.speedup.values())
         lines.append(f"{row.ranks:9,}{cells}   {row.take}")
-    lines += ["", f"Take {answer(made.rows)}.", f"That is the first of the three with {100 * NEAR:.0f} % of the best."]
-    if sent < NEAR:
+    lines += [
+        "",
+        f"Take {describe_recommendation(forecast.rows)}.",
+        f"That is the first of the three with {100 * GOOD_ENOUGH_FRACTION:.0f} % of the best.",
+    ]
+    if sent < GOOD_ENOUGH_FRACTION:
         lines.append(f"Gossip sends only {100 * sent:.2g} % of its pushes: a message is under way for several steps.")
     lines += [CAUTION, f"figure: {figure}" if figure else "--out FILE.png draws it."]
-    say("\n".join(lines), sys.stdout)
+    print_line("\n".join(lines), sys.stdout)

@@ -6,23 +6,23 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.config.launcher import promise
-from structlearn.hpc.config.paths import expanded
-from structlearn.hpc.config.read import understood
-from structlearn.hpc.config.training import Compute
-from structlearn.hpc.errors import STOPPED, ConfigError, RunError
-from structlearn.hpc.landscape.request import Request
-from structlearn.hpc.landscape.result import FILE, Result
-from structlearn.hpc.output import say
-from structlearn.hpc.signals import StopRequest
-from structlearn.jobs.commands.export import check_trained
-from structlearn.jobs.ranks.launch import launch
+from structlearn.hpc.config.loading import resolve_config
+from structlearn.hpc.config.sections.optimizer import Compute
+from structlearn.hpc.config.user_paths import expand_user_path
+from structlearn.hpc.console import print_line
+from structlearn.hpc.errors import EXIT_STOPPED, ConfigError, RunError
+from structlearn.hpc.machine.launcher import detect_launch
+from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.trained.landscape.request import LandscapeRequest
+from structlearn.hpc.trained.landscape.result_file import LANDSCAPE_FILE, LandscapeResult
+from structlearn.jobs.commands.export import check_run_and_packages
+from structlearn.jobs.ranks.mpi_launch import launch_ranks
 
-_AGAIN: Final = "run the same command again to go on"
-_PARTS: Final = {"train": "training", "valid": "validation", "test": "test"}
+_RESUME_HINT: Final = "run the same command again to go on"
+_SPLIT_NAMES: Final = {"train": "training", "valid": "validation", "test": "test"}
 
 
-def measure(
+def run_landscape(
     runs: Sequence[Path],
     options: Mapping[str, Any],
     compute: Mapping[str, Any],
@@ -49,88 +49,100 @@ def measure(
         RunError: a run has not finished, or the folder is unusable.
     """
     with StopRequest(last=True) as stop:
-        from structlearn.hpc.landscape.rank import take_part  # joins a launcher's ranks, when it is called
+        from structlearn.hpc.trained.landscape.landscape_rank import (
+            run_landscape_rank,  # joins a launcher's ranks, when it is called
+        )
 
-        launcher = promise()
-        launched, found = launcher is not None and launcher.binding, launcher.ranks if launcher else 1
+        launcher = detect_launch()
+        launched, found = launcher is not None and launcher.has_peers, launcher.ranks if launcher else 1
         try:
-            request = Request(tuple(str(expanded(run)) for run in runs), **options)
-            chosen = understood({"compute": {key: each for key, each in compute.items() if each is not None}}).compute
-            _check(request, ranks, found if launched else None)
+            request = LandscapeRequest(tuple(str(expand_user_path(run)) for run in runs), **options)
+            chosen = resolve_config(
+                {"compute": {key: each for key, each in compute.items() if each is not None}}
+            ).compute
+            _check_request(request, ranks, found if launched else None)
             folder = request.folder()
-            folder = folder if out is None else expanded(out)
+            folder = folder if out is None else expand_user_path(out)
         except RunError as error:
             if not launched:
                 raise
-            from structlearn.hpc.rank import refuse  # the other ranks may have found no error, and wait for this one
+            from structlearn.hpc.rank import (
+                abort_before_joining,  # the other ranks may have found no error, and wait for this one
+            )
 
-            return refuse(error), None
+            return abort_before_joining(error), None
         if ranks is not None and not launched and (ranks > 1 or found > 1):
-            code = _launch(ranks, request, folder, chosen, stop, as_json=as_json)
+            code = _launch_landscape_ranks(ranks, request, folder, chosen, stop, as_json=as_json)
         else:
-            code = take_part(request, folder, chosen, stop, as_json=as_json)
+            code = run_landscape_rank(request, folder, chosen, stop, as_json=as_json)
     if launched and launcher is not None and launcher.rank:
         return code, None
-    if code == STOPPED:
-        _say_stopped(folder, as_json=as_json)
+    if code == EXIT_STOPPED:
+        _report_stopped(folder, as_json=as_json)
     return code, None if code else folder
 
 
-def _check(request: Request, ranks: int | None, launched: int | None) -> None:
+def _check_request(request: LandscapeRequest, ranks: int | None, launched: int | None) -> None:
     if ranks is not None and ranks < 1:
         raise ConfigError(f"--ranks: got {ranks}; give 1 or more")
     if launched and ranks not in {None, launched}:
         raise ConfigError(f"--ranks: got {ranks}, but a launcher has already started {launched}; leave --ranks out")
     for run in request.runs:
-        check_trained(Path(run), "landscape", "train", "safetensors", *["mpi4py"] * ((ranks or 1) > 1))
+        check_run_and_packages(Path(run), "landscape", "train", "safetensors", *["mpi4py"] * ((ranks or 1) > 1))
 
 
-def _launch(ranks: int, request: Request, folder: Path, compute: Compute, stop: StopRequest, *, as_json: bool) -> int:
+def _launch_landscape_ranks(
+    ranks: int, request: LandscapeRequest, folder: Path, compute: Compute, stop: StopRequest, *, as_json: bool
+) -> int:
     """Start the ranks; return the documented exit code. mpiexec itself may return 0 after cleaning up killed ranks."""
-    from structlearn.hpc.landscape.rank import program
+    from structlearn.hpc.trained.landscape.landscape_rank import rank_command
 
-    ended = launch(ranks, program(request, folder, compute, as_json=as_json), stop)
-    if ended.twice:
+    ended = launch_ranks(ranks, rank_command(request, folder, compute, as_json=as_json), stop)
+    if ended.interrupted_twice:
         return 130
-    if ended.code in {1, 2} and not ended.asked:  # a rank has printed the reason
+    if ended.code in {1, 2} and not ended.stop_requested:  # a rank has printed the reason
         return ended.code
-    result = Result.read(folder) if ended.code == 0 and not ended.asked else None
+    result = LandscapeResult.read(folder) if ended.code == 0 and not ended.stop_requested else None
     if result is not None and not result.missing() and result.options == request.options():
         return 0
-    if ended.code != STOPPED and not ended.asked:
-        say(f"structlearn: a rank was killed or ran out of memory (mpiexec returned {ended.code})", sys.stderr)
-    return STOPPED
+    if ended.code != EXIT_STOPPED and not ended.stop_requested:
+        print_line(f"structlearn: a rank was killed or ran out of memory (mpiexec returned {ended.code})", sys.stderr)
+    return EXIT_STOPPED
 
 
-def _say_stopped(folder: Path, *, as_json: bool) -> None:
-    result = Result.read(folder)
+def _report_stopped(folder: Path, *, as_json: bool) -> None:
+    result = LandscapeResult.read(folder)
     done = len(result.scores) if result else 0
-    say(f"structlearn: {folder}: stopped with {done:,} point(s) done; {_AGAIN}", sys.stderr)
+    print_line(f"structlearn: {folder}: stopped with {done:,} point(s) done; {_RESUME_HINT}", sys.stderr)
     if as_json:
-        say(json.dumps({"state": "stopped", "folder": str(folder), "done": done}), sys.stdout)
+        print_line(json.dumps({"state": "stopped", "folder": str(folder), "done": done}), sys.stdout)
 
 
-def show(folder: Path, figures: Sequence[Path], *, as_json: bool) -> None:
+def print_landscape(folder: Path, figures: Sequence[Path], *, as_json: bool) -> None:
     """Print the main numbers of a complete result, and the paths of its files."""
-    result = Result.read(folder)
+    result = LandscapeResult.read(folder)
     if result is None:
-        raise RunError(f"{folder / FILE}: was removed meanwhile; run the same command again")
+        raise RunError(f"{folder / LANDSCAPE_FILE}: was removed meanwhile; run the same command again")
     found = result.summary()
     if as_json:
-        files = {"folder": str(folder), "file": str(folder / FILE), "figures": [str(each) for each in figures]}
-        say(json.dumps({"state": "done", **files, **found}), sys.stdout)
+        files = {
+            "folder": str(folder),
+            "file": str(folder / LANDSCAPE_FILE),
+            "figures": [str(each) for each in figures],
+        }
+        print_line(json.dumps({"state": "done", **files, **found}), sys.stdout)
         return
-    lines = [f"loss on {found['samples']:,} {_PARTS[found['part']]} samples"]
+    lines = [f"loss on {found['samples']:,} {_SPLIT_NAMES[found['part']]} samples"]
     for run in found["runs"]:
         accuracy = "" if run["accuracy"] is None else f", accuracy {run['accuracy']:.2%}"
-        lines.append(f"  {run['run_dir']}: {_number(run['loss'])}{accuracy}")
+        lines.append(f"  {run['run_dir']}: {_format_loss(run['loss'])}{accuracy}")
     lost = f"; not finite at {found['not_finite']:,} point(s)" if found["not_finite"] else ""
-    lines.append(f"  on the grid: {_number(found['lowest'])} to {_number(found['highest'])}{lost}")
+    lines.append(f"  on the grid: {_format_loss(found['lowest'])} to {_format_loss(found['highest'])}{lost}")
     ways = {"barrier": "straight line", "bent_barrier": "bent path"}
-    lines += [f"  barrier on the {way}: {_number(found[key])}" for key, way in ways.items() if key in found]
+    lines += [f"  barrier on the {way}: {_format_loss(found[key])}" for key, way in ways.items() if key in found]
     drawn = ", ".join(map(str, figures)) or "none; pip install 'structlearn[analysis]', and run the command again"
-    say("\n".join([*lines, f"result: {folder / FILE}", f"figure: {drawn}"]), sys.stdout)
+    print_line("\n".join([*lines, f"result: {folder / LANDSCAPE_FILE}", f"figure: {drawn}"]), sys.stdout)
 
 
-def _number(value: float | None) -> str:
+def _format_loss(value: float | None) -> str:
     return "not finite" if value is None else f"{value:.4g}"

@@ -4,12 +4,12 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.errors import ConfigError
-from structlearn.jobs.commands.export import check_trained
+from structlearn.jobs.commands.export import check_run_and_packages
 
-ENDINGS: Final = (".csv", ".npz")
+OUTPUT_SUFFIXES: Final = (".csv", ".npz")
 
 
-def predict(run_dir: Path, inputs: Path | None, out: Path, *, probabilities: bool) -> str:
+def predict_command(run_dir: Path, inputs: Path | None, out: Path, *, probabilities: bool) -> str:
     """Write the predictions, and return a description of the file.
 
     Args:
@@ -22,10 +22,10 @@ def predict(run_dir: Path, inputs: Path | None, out: Path, *, probabilities: boo
         ConfigError: the folder does not exist, or a file has an unsupported type.
         RunError: torch is missing, or the prediction fails.
     """
-    check_trained(run_dir, "predict", "train")
-    if out.suffix.lower() not in ENDINGS or out.is_dir():
-        raise ConfigError(f"--out: got {out}; give a file that ends in {' or '.join(ENDINGS)}")
-    from structlearn.hpc.predictions import predict_to_file
+    check_run_and_packages(run_dir, "predict", "train")
+    if out.suffix.lower() not in OUTPUT_SUFFIXES or out.is_dir():
+        raise ConfigError(f"--out: got {out}; give a file that ends in {' or '.join(OUTPUT_SUFFIXES)}")
+    from structlearn.hpc.trained.predictions import predict_to_file
 
     samples = predict_to_file(run_dir, inputs, out, probabilities=probabilities)
     return f"predict: {out} ({samples:,} samples)"

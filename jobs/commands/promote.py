@@ -8,28 +8,28 @@ from pathlib import Path
 from typing import cast
 
 from structlearn.hpc.errors import RunError
-from structlearn.jobs.clusters.cluster import Name
-from structlearn.jobs.commands.submit import hand_over
-from structlearn.jobs.sweep.folder import SweepFolder
-from structlearn.jobs.sweep.ladder import Ladder
-from structlearn.jobs.sweep.turns import unserved
+from structlearn.jobs.clusters.backends import ClusterName
+from structlearn.jobs.commands.submit import submit_runs
+from structlearn.jobs.sweep.halving_state import HalvingState
+from structlearn.jobs.sweep.run_queue import runs_needing_jobs
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 
-def promote(folder: SweepFolder, cluster: Name) -> None:
+def submit_promoted(folder: SweepFolder, cluster: ClusterName) -> None:
     """Submit the jobs. Raises RunError if the cluster rejects them; the runs then wait for the next free job."""
     with folder.locked():
-        if (ladder := Ladder.read(folder)) is None:
+        if (halving := HalvingState.read(folder)) is None:
             return
-        due, planned = ladder.standing().due, folder.runs()
-        runs = unserved(ladder, due)
-        hand_over(folder, [(run, planned[run].resources) for run in runs], cluster)
+        due, planned = halving.decide().due, folder.runs()
+        runs = runs_needing_jobs(halving, due)
+        submit_runs(folder, [(run, planned[run].resources) for run in runs], cluster)
         for run in runs:
-            ladder.trials[run].until = due[run]
-        ladder.save()
+            halving.trials[run].until = due[run]
+        halving.save()
 
 
 if __name__ == "__main__":
     try:
-        promote(SweepFolder(Path(sys.argv[1])), cast("Name", sys.argv[2]))
+        submit_promoted(SweepFolder(Path(sys.argv[1])), cast("ClusterName", sys.argv[2]))
     except RunError as error:
         sys.exit(f"structlearn: no jobs were made for promoted runs: {error}")

@@ -11,30 +11,30 @@ from math import isfinite
 from pathlib import Path
 from typing import Any, Final, Literal
 
-from structlearn.hpc.config.folder import write_atomically
+from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.output import say
-from structlearn.jobs.commands.export import check_trained
+from structlearn.hpc.run_folder import write_atomically
+from structlearn.jobs.commands.export import check_run_and_packages
 
 Part = Literal["train", "valid", "test"]
-AIMS: Final = {
+ESTIMATOR_TARGETS: Final = {
     "analytical": "the true variance along each of the sample's eigenvectors",
     "invariant": "the true variance along each of the sample's eigenvectors",
     "autoencoder": "the population's eigenvalues",
     "sample": "the sample's eigenvalues, uncorrected",
 }
-SHARE: Final = 0.9
+VARIANCE_FRACTION: Final = 0.9
 """Fraction of the variance for which the number of directions is reported."""
 
 
-def check(run_dir: Path, numbers: Path | None, memory_gb: float, *, gradients: bool, flat: bool) -> None:
+def check_options(run_dir: Path, numbers: Path | None, memory_gb: float, *, gradients: bool, flat: bool) -> None:
     """Run the checks that do not need torch.
 
     Raises:
         ConfigError: the folder does not exist, or an option is invalid.
         RunError: torch is missing.
     """
-    check_trained(run_dir, "spectrum", "train")
+    check_run_and_packages(run_dir, "spectrum", "train")
     if numbers is not None and (numbers.suffix.lower() != ".csv" or numbers.is_dir()):
         raise ConfigError(f"--numbers: got {numbers}; give the name of a file that ends in .csv")
     if not (isfinite(memory_gb) and memory_gb >= 0.01):
@@ -53,17 +53,19 @@ def check_writable(option: str, file: Path | None) -> None:
 
 def list_layers(run_dir: Path, *, as_json: bool) -> None:
     """Print the layers of a run's model, and the number of features of each."""
-    from structlearn.hpc.spectra import Spectra
+    from structlearn.hpc.trained.covariance_spectra import RunSpectra
 
-    layers = Spectra(run_dir).layers
+    layers = RunSpectra(run_dir).layers
     if as_json:
-        say(json.dumps({"layers": [{"layer": name, **each._asdict()} for name, each in layers.items()]}), sys.stdout)
+        print_line(
+            json.dumps({"layers": [{"layer": name, **each._asdict()} for name, each in layers.items()]}), sys.stdout
+        )
         return
     rows = [[name, each.kind, *(f"{size:,}" if size else "-" for size in each[1:])] for name, each in layers.items()]
-    say(_table([["layer", "kind", "activations", "with --flat", "gradients"], *rows], left=2), sys.stdout)
+    print_line(_format_table([["layer", "kind", "activations", "with --flat", "gradients"], *rows], left=2), sys.stdout)
 
 
-def measure(
+def run_spectrum(
     run_dir: Path,
     layers: Sequence[str],
     *,
@@ -76,22 +78,22 @@ def measure(
     memory_gb: float,
 ) -> dict[str, Any]:
     """Return the spectra of the given layers, with a description of what was measured, as plain values."""
-    from structlearn.hpc.spectra import Spectra
+    from structlearn.hpc.trained.covariance_spectra import RunSpectra
 
-    run = Spectra(run_dir, part, samples, seed)
+    run = RunSpectra(run_dir, part, samples, seed)
     found = run.measure(layers, estimator, gradients=gradients, flat=flat, memory_gb=memory_gb)
     return {
         "run_dir": str(run_dir), "title": run.title, "of": "gradients" if gradients else "activations", "flat": flat,
         "estimator": estimator, "part": part, "samples": run.samples, "seed": seed,
-        "layers": [each | _summary(each["estimate"], each["count"]) for each in found],
+        "layers": [each | _summarize_eigenvalues(each["estimate"], each["count"]) for each in found],
     }  # fmt: skip
 
 
-def _summary(values: Sequence[float], counts: Sequence[int]) -> dict[str, float]:
+def _summarize_eigenvalues(values: Sequence[float], counts: Sequence[int]) -> dict[str, float]:
     """Return the trace, and the number of directions that explain `VARIANCE_FRACTION` of it."""
     pairs = sorted(zip(values, counts, strict=True), reverse=True)
     trace = sum(value * count for value, count in pairs)
-    left, directions = SHARE * trace, 0
+    left, directions = VARIANCE_FRACTION * trace, 0
     for value, count in pairs:
         if left > 0 and value > 0:
             directions += min(count, int(-(-left // value)))
@@ -99,7 +101,7 @@ def _summary(values: Sequence[float], counts: Sequence[int]) -> dict[str, float]
     return {"trace": trace, "directions_90": directions}
 
 
-def write(found: dict[str, Any], numbers: Path) -> None:
+def write_eigenvalues(found: dict[str, Any], numbers: Path) -> None:
     """Write a CSV file with one row per eigenvalue, or per group of `count` equal ones."""
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
@@ -111,11 +113,11 @@ def write(found: dict[str, Any], numbers: Path) -> None:
     write_atomically(numbers, text.getvalue())
 
 
-def show(found: dict[str, Any], picture: Path | None, numbers: Path | None, *, as_json: bool) -> None:
+def print_spectra(found: dict[str, Any], picture: Path | None, numbers: Path | None, *, as_json: bool) -> None:
     """Print one line per layer, the warnings, and the paths of the files."""
     if as_json:
         files = {"figure": picture and str(picture), "numbers": numbers and str(numbers)}
-        say(json.dumps(found | files), sys.stdout)
+        print_line(json.dumps(found | files), sys.stdout)
         return
     rows = [["layer", "features", "dead", "rank", "largest: sample", "estimate", "trace", "90 % of it in"]]
     for each in found["layers"]:
@@ -124,20 +126,20 @@ def show(found: dict[str, Any], picture: Path | None, numbers: Path | None, *, a
         rows.append([each["layer"], *sizes, *values, f"{each['directions_90']:,}"])
     lines = [
         f"{found['title']}: {found['of']} of {found['samples']:,} samples ({found['part']})",
-        f"{found['estimator']}: {AIMS[found['estimator']]}",
-        f"\n{_table(rows, left=1)}\n",
+        f"{found['estimator']}: {ESTIMATOR_TARGETS[found['estimator']]}",
+        f"\n{_format_table(rows, left=1)}\n",
         *(f"warning: {each['layer']}: {text}" for each in found["layers"] for text in each["warnings"]),
         f"figure: {picture or _NO_FIGURE}",
         *([f"numbers: {numbers}"] if numbers else []),
     ]
-    say("\n".join(lines), sys.stdout)
+    print_line("\n".join(lines), sys.stdout)
 
 
 _NO_FIGURE: Final = "none; pip install 'structlearn[analysis]' for one"
 
 
-def _table(rows: Sequence[Sequence[str]], *, left: int) -> str:
+def _format_table(rows: Sequence[Sequence[str]], *, left: int) -> str:
     """Return the rows as aligned lines; the first `left` columns are left-aligned."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    forms = [f"{'<' if place < left else '>'}{width}" for place, width in enumerate(widths)]
+    forms = [f"{'<' if index < left else '>'}{width}" for index, width in enumerate(widths)]
     return "\n".join("  ".join(map(format, row, forms)) for row in rows)

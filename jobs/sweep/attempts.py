@@ -11,18 +11,18 @@ from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.config.folder import append_line
+from structlearn.hpc.run_folder import append_line
 
-ATTEMPTS: Final = "attempts.jsonl"
+ATTEMPTS_FILE: Final = "attempts.jsonl"
 RETRIED: Final = "retried"
 """Mark in the attempt log: the user has requested another attempt, which resets the failure count."""
 CANCELLED: Final = "cancelled"
 """Mark in the attempt log: the user has cancelled the run, so its job must not be requeued."""
-_DEBUG: Final = re.compile(r"debug-\d+")
+_DEBUG_JOB_NAME: Final = re.compile(r"debug-\d+")
 """Matches the job names of ``--cluster debug``, which never restarts a failed run."""
-USAGE: Final = 2
+CONFIG_ERROR_CODE: Final = 2
 """Exit code of an attempt that found its configuration invalid."""
-SAME: Final = 3
+MAX_REPEATED_FAILURES: Final = 3
 """Number of identical failures without progress after which a run is no longer restarted."""
 
 
@@ -53,15 +53,15 @@ class Attempt:
     host: str = ""
 
 
-def note(run_dir: Path, attempt: Attempt) -> None:
+def append_attempt(run_dir: Path, attempt: Attempt) -> None:
     """Append an attempt to the run's log, and sync it to disk."""
-    append_line(run_dir / ATTEMPTS, json.dumps(asdict(attempt)))
+    append_line(run_dir / ATTEMPTS_FILE, json.dumps(asdict(attempt)))
 
 
-def history(run_dir: Path) -> list[Attempt]:
+def read_attempts(run_dir: Path) -> list[Attempt]:
     """Return all marks and completed attempts, oldest first. A line truncated by a crash is skipped."""
     try:
-        lines = (run_dir / ATTEMPTS).read_text(encoding="utf-8").splitlines()
+        lines = (run_dir / ATTEMPTS_FILE).read_text(encoding="utf-8").splitlines()
     except OSError:
         return []
     names = {field.name for field in fields(Attempt)}
@@ -75,43 +75,45 @@ def history(run_dir: Path) -> list[Attempt]:
     return found
 
 
-def mark(run_dir: Path, how: str) -> None:
+def append_mark(run_dir: Path, how: str) -> None:
     """Append a mark to the attempt log: RETRIED or CANCELLED."""
     now = time.time()
-    note(run_dir, Attempt("", now, now, 0, how))
+    append_attempt(run_dir, Attempt("", now, now, 0, how))
 
 
-def cancelled(past: list[Attempt]) -> bool:
+def is_cancelled(attempts: list[Attempt]) -> bool:
     """Return whether the run was cancelled, and not retried since."""
-    marks = [each.how for each in past if each.how in {RETRIED, CANCELLED}]
+    marks = [each.how for each in attempts if each.how in {RETRIED, CANCELLED}]
     return marks[-1:] == [CANCELLED]
 
 
-def given_up(past: list[Attempt]) -> bool:
+def has_given_up(attempts: list[Attempt]) -> bool:
     """Return whether a run must not be restarted: it has failed repeatedly, or its configuration is invalid."""
-    return hopeless(past) or bool(past and past[-1].how == "failed" and past[-1].code == USAGE)
+    return failed_repeatedly(attempts) or bool(
+        attempts and attempts[-1].how == "failed" and attempts[-1].code == CONFIG_ERROR_CODE
+    )
 
 
-def left_out(past: list[Attempt]) -> bool:
+def needs_manual_retry(attempts: list[Attempt]) -> bool:
     """Return whether no job will restart a run until the user requests it."""
-    once = any(each.how == "failed" and _DEBUG.fullmatch(each.job) for each in past[-1:])
-    return once or cancelled(past) or given_up(past)
+    once = any(each.how == "failed" and _DEBUG_JOB_NAME.fullmatch(each.job) for each in attempts[-1:])
+    return once or is_cancelled(attempts) or has_given_up(attempts)
 
 
-def revive(run_dir: Path) -> None:
+def allow_restart(run_dir: Path) -> None:
     """Mark a run as retried if jobs would otherwise skip it."""
-    if left_out(history(run_dir)):
-        mark(run_dir, RETRIED)
+    if needs_manual_retry(read_attempts(run_dir)):
+        append_mark(run_dir, RETRIED)
 
 
-def hopeless(past: list[Attempt]) -> bool:
+def failed_repeatedly(attempts: list[Attempt]) -> bool:
     """Return whether the last attempts failed with the same error at the same checkpoint.
 
     Numbers in the error, such as process ids, may differ.
     """
-    last = past[-SAME:]
+    last = attempts[-MAX_REPEATED_FAILURES:]
     return (
-        len(last) == SAME
+        len(last) == MAX_REPEATED_FAILURES
         and all(each.how == "failed" for each in last)
         and len({(re.sub(r"\d+", "", each.reason), each.place) for each in last}) == 1
     )

@@ -3,37 +3,48 @@
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
-from structlearn.hpc.config.read import flatten, from_folder, validate
-from structlearn.hpc.config.root import Config
-from structlearn.hpc.config.suited import STANDARDIZE, UNTIL, may_be_regression, suited, suiting, with_value
-from structlearn.hpc.config.typed import meant
+from structlearn.hpc.config.derived_defaults import (
+    STANDARDIZE_KEY,
+    UNTIL_EPOCH_KEY,
+    apply_derived_defaults,
+    derived_defaults,
+    may_be_regression,
+    replace_dotted_key,
+)
+from structlearn.hpc.config.loading import config_from_stored, flatten_keys, validate_config
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.user_input import normalize_input
 
 Defaults = Callable[[Mapping[str, Any]], Config]
 """Makes a whole configuration of the values that a user gave."""
 
 
 def _third(values: Mapping[str, Any]) -> Config:
-    values = meant(values)
-    given = flatten(values).keys()
-    return _standardized(suited(validate(values), given), given)
+    values = normalize_input(values)
+    given = flatten_keys(values).keys()
+    return _standardized(apply_derived_defaults(validate_config(values), given), given)
 
 
 def _standardized(config: Config, given: Collection[str]) -> Config:
     """Return a configuration whose targets are standardized by default, whatever its loss."""
-    return with_value(config, STANDARDIZE, True) if may_be_regression(config) and STANDARDIZE not in given else config
+    return (
+        replace_dotted_key(config, STANDARDIZE_KEY, True)
+        if may_be_regression(config) and STANDARDIZE_KEY not in given
+        else config
+    )
 
 
 def _second(values: Mapping[str, Any]) -> Config:
-    values = meant(values)
-    config = validate(values)
-    for key, value in suiting(config, flatten(values).keys()).items():
-        if key not in {UNTIL, "optimizer.lr_max"}:
-            config = with_value(config, key, value)
-    return _standardized(config, flatten(values).keys())
+    values = normalize_input(values)
+    config = validate_config(values)
+    for key, value in derived_defaults(config, flatten_keys(values).keys()).items():
+        if key not in {UNTIL_EPOCH_KEY, "optimizer.lr_max"}:
+            config = replace_dotted_key(config, key, value)
+    return _standardized(config, flatten_keys(values).keys())
 
 
 def _first(values: Mapping[str, Any]) -> Config:
-    return from_folder(meant(values))
+    return config_from_stored(normalize_input(values))
 
 
 EARLIER: Final[tuple[Defaults, ...]] = (_third, _second, _first)

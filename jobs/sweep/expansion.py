@@ -16,25 +16,25 @@ from typing import Annotated, Any, Final
 
 from pydantic import Field, TypeAdapter, ValidationError
 
-from structlearn.hpc.config.check import check
-from structlearn.hpc.config.explain import OF_SWEEPS, explain
-from structlearn.hpc.config.read import identity, put, understood, values_in
-from structlearn.hpc.config.root import Config
-from structlearn.hpc.config.typed import bare, meant
+from structlearn.hpc.config.checks.all_checks import check_config
+from structlearn.hpc.config.error_messages import SWEEP_SECTIONS, explain_validation_error
+from structlearn.hpc.config.loading import load_raw_values, resolve_config, run_identity, set_dotted_key
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.user_input import fold_spelling, normalize_input
 from structlearn.hpc.errors import ConfigError
-from structlearn.jobs.sweep import preset
+from structlearn.jobs.sweep import site_preset
 from structlearn.jobs.sweep.defaults import EARLIER, Defaults
-from structlearn.jobs.sweep.halving import Halving, check_count
-from structlearn.jobs.sweep.labels import labels
+from structlearn.jobs.sweep.halving_rule import Halving, check_trial_count
+from structlearn.jobs.sweep.key_spelling import check_distinct_keys, normalize_exclude_rule, normalize_section_names
+from structlearn.jobs.sweep.random_search import flatten_space, iter_leaves, sample_settings
 from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.space import dotted, drawn, leaves
-from structlearn.jobs.sweep.spelling import as_varied, check_distinct, with_sections
+from structlearn.jobs.sweep.run_labels import make_labels
 from structlearn.methods.options import Count, Natural, Text, section
 
 _Values = dict[Text, Annotated[list[Any], Field(min_length=1)]]
 MAX_RUNS: Final = 100_000
 """Maximum number of combinations in a sweep, including the excluded ones."""
-_TOLD: Final = 3
+_MAX_NAMED_RUNS: Final = 3
 """Number of runs listed in the message for a problem that many runs share."""
 
 
@@ -62,7 +62,7 @@ class Sweep:
 
 
 @section
-class File:
+class SweepFile:
     """The two sections that a sweep file has beside a run's configuration."""
 
     sweep: Sweep = Field(default_factory=Sweep)
@@ -70,7 +70,7 @@ class File:
 
 
 @dataclass(frozen=True)
-class Run:
+class SweepRun:
     """One run of a sweep.
 
     Attributes:
@@ -88,7 +88,7 @@ class Run:
 
 
 @dataclass(frozen=True)
-class Expanded:
+class ExpandedSweep:
     """The runs of a sweep file.
 
     Attributes:
@@ -100,37 +100,37 @@ class Expanded:
     """
 
     folder: Path
-    runs: tuple[Run, ...]
+    runs: tuple[SweepRun, ...]
     repeated: int
     earlier: bool = False
     halving: Halving | None = None
 
 
-def read(path: Path, overrides: Sequence[str] = ()) -> Expanded:
+def load_sweep(path: Path, overrides: Sequence[str] = ()) -> ExpandedSweep:
     """Return the runs of a sweep file with ``--KEY.SUBKEY VALUE`` overrides, validated as far as this machine can.
 
     Raises:
         ConfigError: one message for every problem found, with its key and the affected runs.
     """
-    values = meant(with_sections(values_in(path, overrides)))
-    own: dict[str, Any] = {key: values.pop(key) for key in OF_SWEEPS if key in values}
+    values = normalize_input(normalize_section_names(load_raw_values(path, overrides)))
+    sections: dict[str, Any] = {key: values.pop(key) for key in SWEEP_SECTIONS if key in values}
     for key in values.keys() - {each.name for each in fields(Config)}:
-        if near := difflib.get_close_matches(key, OF_SWEEPS, n=1):
+        if near := difflib.get_close_matches(key, SWEEP_SECTIONS, n=1):
             raise ConfigError(f"{key}: unknown key; did you mean {near[0]}?")
-    file = _file(own)
+    file = _validate_sections(sections)
     if "run_dir" not in values:
         raise ConfigError("run_dir: missing; give the folder that the sweep's runs are to lie in, such as runs/rates")
-    file = replace(file, sweep=_spelled(file.sweep, values))
+    file = replace(file, sweep=_normalize_sweep(file.sweep, values))
     _check_sweep(file.sweep)
-    expanded, halving = _as_begun(partial(_expanded, values, own, file)), file.sweep.halving
+    expanded, halving = _as_begun(partial(_expand_runs, values, sections, file)), file.sweep.halving
     if halving and (problems := list(halving.problems([run.config for run in expanded.runs]))):
         raise ConfigError(problems)
     return replace(expanded, halving=halving)
 
 
-def _as_begun(expand: Callable[[Defaults], Expanded]) -> Expanded:
+def _as_begun(expand: Callable[[Defaults], ExpandedSweep]) -> ExpandedSweep:
     """Return the runs, each with the defaults under which it is in the sweep's folder; new ones as most others are."""
-    found = [expand(understood)]
+    found = [expand(resolve_config)]
     try:
         there = {path.name for path in found[0].folder.glob("[0-9a-f]" * 12)}
     except OSError:  # a name that no file system takes: submitting says so
@@ -149,7 +149,7 @@ def _as_begun(expand: Callable[[Defaults], Expanded]) -> Expanded:
     return replace(most, runs=tuple(runs.values()), earlier=runs.keys() != today)
 
 
-def resources(path: Path | None, overrides: Sequence[str] = ()) -> tuple[Resources, frozenset[str]]:
+def load_resources(path: Path | None, overrides: Sequence[str] = ()) -> tuple[Resources, frozenset[str]]:
     """Return (the `resources` section of a sweep file, the keys that it sets). A `path` of None means no file.
 
     The site preset supplies the keys that it does not set. Other sections are not checked.
@@ -157,37 +157,45 @@ def resources(path: Path | None, overrides: Sequence[str] = ()) -> tuple[Resourc
     Raises:
         ConfigError: one message for every problem found.
     """
-    own = meant(with_sections(values_in(path, overrides)).get("resources"), Resources)
-    return _file({"resources": own}).resources, frozenset(own or ())
+    sections = normalize_input(normalize_section_names(load_raw_values(path, overrides)).get("resources"), Resources)
+    return _validate_sections({"resources": sections}).resources, frozenset(sections or ())
 
 
-def _file(values: Mapping[str, Any]) -> File:
+def _validate_sections(values: Mapping[str, Any]) -> SweepFile:
     try:
-        given = meant({key: value for key, value in values.items() if value is not None}, File)
-        file = TypeAdapter(File).validate_python(given)
+        given = normalize_input({key: value for key, value in values.items() if value is not None}, SweepFile)
+        file = TypeAdapter(SweepFile).validate_python(given)
     except ValidationError as error:
-        raise ConfigError(explain(error, File)) from None
-    return replace(file, resources=preset.applied(file.resources, given.get("resources", {})))
+        raise ConfigError(explain_validation_error(error, SweepFile)) from None
+    return replace(file, resources=site_preset.apply_site_preset(file.resources, given.get("resources", {})))
 
 
-def _spelled(sweep: Sweep, values: Mapping[str, Any]) -> Sweep:
+def _normalize_sweep(sweep: Sweep, values: Mapping[str, Any]) -> Sweep:
     """Return the `sweep` section with the spelling of its keys and values normalized."""
-    grid, together, random = map(with_sections, (sweep.grid, sweep.zip, dotted(sweep.random)))
+    grid, together, random = map(normalize_section_names, (sweep.grid, sweep.zip, flatten_space(sweep.random)))
     sweep = replace(sweep, grid=grid, zip=together, random=random)
-    settings = _drawn(sweep)
+    settings = _draw_settings(sweep)
     varied = grid | together | {key: [each.get(key) for each in settings] for key in random}
-    check_distinct(varied, values)
-    inner = {bare(leaf): key for each in settings for key in each for leaf, _ in leaves(key, each[key]) if leaf != key}
-    if twice := next((key for key in varied if bare(key) in inner), None):
-        raise ConfigError(f"sweep: {twice} varies, and is also drawn with {inner[bare(twice)]}; leave one of them")
-    return replace(sweep, exclude=[as_varied(rule, varied) for rule in sweep.exclude])
+    check_distinct_keys(varied, values)
+    inner = {
+        fold_spelling(leaf): key
+        for each in settings
+        for key in each
+        for leaf, _ in iter_leaves(key, each[key])
+        if leaf != key
+    }
+    if twice := next((key for key in varied if fold_spelling(key) in inner), None):
+        raise ConfigError(
+            f"sweep: {twice} varies, and is also drawn with {inner[fold_spelling(twice)]}; leave one of them"
+        )
+    return replace(sweep, exclude=[normalize_exclude_rule(rule, varied) for rule in sweep.exclude])
 
 
-def _drawn(sweep: Sweep) -> list[dict[str, Any]]:
-    return drawn(sweep.random, sweep.runs, sweep.seed or 0) if sweep.random and sweep.runs else [{}]
+def _draw_settings(sweep: Sweep) -> list[dict[str, Any]]:
+    return sample_settings(sweep.random, sweep.runs, sweep.seed or 0) if sweep.random and sweep.runs else [{}]
 
 
-def _of_random(sweep: Sweep) -> Iterator[str]:
+def _random_search_problems(sweep: Sweep) -> Iterator[str]:
     """Yield the conflicts between a random search and the other keys of the `sweep` section."""
     if sweep.random and sweep.runs is None:
         yield "sweep.runs: missing; say how many settings are drawn from sweep.random"
@@ -201,11 +209,11 @@ def _of_random(sweep: Sweep) -> Iterator[str]:
 
 def _check_sweep(sweep: Sweep) -> None:
     """Raise ConfigError for mistakes in the section `sweep`."""
-    problems = list(_of_random(sweep))
+    problems = list(_random_search_problems(sweep))
     lengths = {key: len(column) for key, column in sweep.zip.items()}
     if len(set(lengths.values())) > 1:
-        told = ", ".join(f"{key} has {length}" for key, length in lengths.items())
-        problems.append(f"sweep.zip: its lists go together, so they are equally long, but {told}")
+        listing = ", ".join(f"{key} has {length}" for key, length in lengths.items())
+        problems.append(f"sweep.zip: its lists go together, so they are equally long, but {listing}")
     twice = [key for key in sweep.grid if key in sweep.zip]
     problems += [f"sweep: {key} stands in grid and in zip; leave one of them" for key in twice]
     varied = [*sweep.grid, *sweep.zip, *sweep.random]
@@ -228,104 +236,106 @@ def _check_sweep(sweep: Sweep) -> None:
         raise ConfigError(problems)
 
 
-def combinations(sweep: Sweep) -> Iterator[dict[str, Any]]:
+def iter_combinations(sweep: Sweep) -> Iterator[dict[str, Any]]:
     """Yield the values that each run sets. Seeds vary slowest, then draws, the grid (last key fastest), and zip."""
     seeds = range(sweep.seeds) if isinstance(sweep.seeds, int) else sweep.seeds
     chosen_seeds = [{}] if seeds is None else [{"seed": seed} for seed in seeds]
     rows = [dict(zip(sweep.zip, row, strict=True)) for row in zip(*sweep.zip.values(), strict=True)] or [{}]
     points = itertools.product(*sweep.grid.values())
-    for seed, setting, point, row in itertools.product(chosen_seeds, _drawn(sweep), points, rows):
+    for seed, setting, point, row in itertools.product(chosen_seeds, _draw_settings(sweep), points, rows):
         chosen = dict(zip(sweep.grid, point, strict=True)) | row | setting
         if setting:  # a section, or its name, replaces all keys below it that were set before
-            chosen = {key: chosen[key] for key in sorted(chosen, key=_depth)}
+            chosen = {key: chosen[key] for key in sorted(chosen, key=_depth_key)}
         chosen |= seed
         if not any(all(chosen[key] == value for key, value in rule.items()) for rule in sweep.exclude):
             yield {key: value for key, value in chosen.items() if value is not None}
 
 
-def _depth(key: str) -> tuple[int, bool]:
+def _depth_key(key: str) -> tuple[int, bool]:
     return key.count("."), not key.lower().endswith(".name")
 
 
-def _expanded(values: dict[str, Any], own: dict[str, Any], file: File, defaults: Defaults) -> Expanded:
+def _expand_runs(
+    values: dict[str, Any], sections: dict[str, Any], file: SweepFile, defaults: Defaults
+) -> ExpandedSweep:
     folder = Path(str(values["run_dir"]))
-    runs: dict[str, Run] = {}
+    runs: dict[str, SweepRun] = {}
     problems: dict[str, list[str]] = {}
     repeated = 0
-    every = list(combinations(file.sweep))
+    every = list(iter_combinations(file.sweep))
     if file.sweep.halving:
-        check_count(len(every))
-    for chosen, label in zip(every, labels(every), strict=True):
+        check_trial_count(len(every))
+    for chosen, label in zip(every, make_labels(every), strict=True):
         try:
-            run = _run(values, own, file.resources, chosen, label, defaults=defaults)
+            run = _build_run(values, sections, file.resources, chosen, label, defaults=defaults)
         except ConfigError as error:
             for problem in error.problems:
                 problems.setdefault(problem, []).append(label)
             continue
         first = runs.setdefault(run.id, run)
-        if (mine := _root(run)) != (other := _root(first)):
+        if (root := _data_root(run)) != (other := _data_root(first)):
             problems.setdefault(
-                f"data.root: {other} and {mine} are taken for copies of the same data, and their runs for one; make a "
+                f"data.root: {other} and {root} are taken for copies of the same data, and their runs for one; make a "
                 f"sweep with a run_dir of its own for each",
                 [],
             ).append(label)
         repeated += first is not run
     if problems:
-        raise ConfigError(list(_told(problems, file.sweep)))
+        raise ConfigError(list(_format_problems(problems, file.sweep)))
     if not runs:
         raise ConfigError("sweep.exclude: it leaves no run; take a rule away")
-    return Expanded(folder, tuple(runs.values()), repeated)
+    return ExpandedSweep(folder, tuple(runs.values()), repeated)
 
 
-def _root(run: Run) -> str | None:
+def _data_root(run: SweepRun) -> str | None:
     root: str | None = getattr(run.config.data, "root", None)
     return root
 
 
-def _run(
+def _build_run(
     values: dict[str, Any],
-    own: dict[str, Any],
+    sections: dict[str, Any],
     common: Resources,
     chosen: dict[str, Any],
     label: str,
     *,
     defaults: Defaults,
-) -> Run:
-    mine, needs = deepcopy(values), None
+) -> SweepRun:
+    run_values, resource_values = deepcopy(values), None
     for key, value in chosen.items():
         if key.startswith("resources."):
-            needs = deepcopy(own.get("resources") or {}) if needs is None else needs
-            put(needs, key.removeprefix("resources."), value)
+            resource_values = deepcopy(sections.get("resources") or {}) if resource_values is None else resource_values
+            set_dotted_key(resource_values, key.removeprefix("resources."), value)
         else:
-            put(mine, key, value)
-    resources = common if needs is None else _file({"resources": needs}).resources
+            set_dotted_key(run_values, key, value)
+    resources = common if resource_values is None else _validate_sections({"resources": resource_values}).resources
     if problems := resources.problems():
         raise ConfigError(problems)
-    config = defaults(mine)
-    identifier = _identifier(config, resources.ranks)
+    config = defaults(run_values)
+    identifier = _sweep_run_id(config, resources.ranks)
     config = replace(config, run_dir=str(Path(config.run_dir) / identifier))
-    check(config, None, resources.ranks)
-    return Run(identifier, label, config, resources)
+    check_config(config, None, resources.ranks)
+    return SweepRun(identifier, label, config, resources)
 
 
-def _identifier(config: Config, ranks: int) -> str:
-    """Return :func:`structlearn.hpc.config.read.run_id`, but with the number of ranks, which changes the result."""
-    canonical = json.dumps(identity(config) | {"ranks": ranks}, sort_keys=True, separators=(",", ":"))
+def _sweep_run_id(config: Config, ranks: int) -> str:
+    """Return :func:`structlearn.hpc.config.loading.compute_run_id`, but with the number of ranks, which changes the result."""
+    canonical = json.dumps(run_identity(config) | {"ranks": ranks}, sort_keys=True, separators=(",", ":"))
     return hashlib.blake2b(canonical.encode(), digest_size=6).hexdigest()
 
 
-def _told(problems: Mapping[str, Sequence[str]], sweep: Sweep) -> Iterator[str]:
+def _format_problems(problems: Mapping[str, Sequence[str]], sweep: Sweep) -> Iterator[str]:
     """Yield each problem with its runs. In a random search every draw has its own message, so only a few per key."""
     often = Counter[str]()
     for problem, whose in problems.items():
         key = problem.partition(":")[0]
         often[key] += 1
-        if not sweep.random or often[key] <= _TOLD:
-            yield f"{problem}{_whose(whose, sweep)}"
+        if not sweep.random or often[key] <= _MAX_NAMED_RUNS:
+            yield f"{problem}{_affected_runs(whose, sweep)}"
 
 
-def _whose(labels: Sequence[str], sweep: Sweep) -> str:
+def _affected_runs(labels: Sequence[str], sweep: Sweep) -> str:
     if not (sweep.grid or sweep.zip or sweep.random):
         return ""
-    more = f", and {len(labels) - _TOLD} more" if len(labels) > _TOLD else ""
-    return f" (in {'; '.join(labels[:_TOLD])}{more})"
+    more = f", and {len(labels) - _MAX_NAMED_RUNS} more" if len(labels) > _MAX_NAMED_RUNS else ""
+    return f" (in {'; '.join(labels[:_MAX_NAMED_RUNS])}{more})"

@@ -7,18 +7,18 @@ from typing import Annotated, Final
 
 from pydantic import Field
 
-from structlearn.hpc.config.times import IN_MINUTES, IN_SECONDS
-from structlearn.methods.options import Count, Natural, Place, Positive, Text, section
+from structlearn.hpc.config.sections.durations import IN_MINUTES, IN_SECONDS
+from structlearn.methods.options import Count, Natural, PathText, Positive, Text, section
 
-_OWN: Final = "structlearn sets it; leave it out"
-OURS: Final = {
+_SET_BY_STRUCTLEARN: Final = "structlearn sets it; leave it out"
+RESERVED_SBATCH_OPTIONS: Final = {
     "time": "set resources.timeout_min", "nodes": "set resources.nodes", "ntasks": "set resources.ranks",
     "ntasks-per-node": "set resources.ranks and resources.nodes", "cpus-per-task": "set resources.cpus_per_rank",
     "mem": "set resources.mem_gb", "partition": "set resources.partition", "account": "set resources.account",
     "qos": "set resources.qos", "constraint": "set resources.constraint",
     "gpus-per-task": "set resources.gpus_per_rank",
-    "array": _OWN, "signal": _OWN, "output": _OWN, "error": _OWN, "job-name": _OWN, "open-mode": _OWN,
-    "parsable": _OWN, "wait": _OWN, "test-only": "use structlearn submit --dry-run",
+    "array": _SET_BY_STRUCTLEARN, "signal": _SET_BY_STRUCTLEARN, "output": _SET_BY_STRUCTLEARN, "error": _SET_BY_STRUCTLEARN, "job-name": _SET_BY_STRUCTLEARN, "open-mode": _SET_BY_STRUCTLEARN,
+    "parsable": _SET_BY_STRUCTLEARN, "wait": _SET_BY_STRUCTLEARN, "test-only": "use structlearn submit --dry-run",
     "export": "ranks need the environment of submit; leave it out",
 }  # fmt: skip
 """Options of sbatch that a sweep file must not set, and what to do instead."""
@@ -72,7 +72,7 @@ class Resources:
     """SLURM only: shell commands that run before the ranks start, such as module load ..."""
     sbatch: Annotated[dict[str, str | int | bool], Field()] = Field(default_factory=dict)
     """SLURM only: further options of sbatch, by their long names without dashes; true: an option without a value."""
-    site: Place | None = None
+    site: PathText | None = None
     """The site's preset: a YAML file with keys of `resources` (all but `ranks`, `nodes` and `site`), which hold where
     the sweep does not set them. Left out: the file that STRUCTLEARN_SITE names, else ~/.config/structlearn/site.yaml if
     it is there. null, if it is written: no preset."""
@@ -103,6 +103,6 @@ class Resources:
         for key in self.sbatch:
             if key.lstrip("-") != key or not key:
                 found.append(f"resources.sbatch: got {key!r}; options are named without dashes, as in exclusive: true")
-            elif key.replace("_", "-") in OURS:
-                found.append(f"resources.sbatch.{key}: {OURS[key.replace('_', '-')]}")
+            elif key.replace("_", "-") in RESERVED_SBATCH_OPTIONS:
+                found.append(f"resources.sbatch.{key}: {RESERVED_SBATCH_OPTIONS[key.replace('_', '-')]}")
         return found

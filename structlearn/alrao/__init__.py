@@ -16,15 +16,15 @@ from torch import nn
 
 from structlearn.alrao.adam import Adam as Adam
 from structlearn.alrao.heads import Heads as Heads
-from structlearn.alrao.losses import Task as Task
-from structlearn.alrao.network import Alrao as Alrao
-from structlearn.alrao.optimizer import PerUnit as PerUnit
-from structlearn.alrao.prune import Kept as Kept
-from structlearn.alrao.prune import narrow as narrow
-from structlearn.alrao.rates import draw as draw
-from structlearn.alrao.rates import grid as grid
+from structlearn.alrao.learning_rates import draw_rates as draw_rates
+from structlearn.alrao.learning_rates import rate_grid as rate_grid
+from structlearn.alrao.mixture_loss import Task as Task
+from structlearn.alrao.model_wrapper import Alrao as Alrao
+from structlearn.alrao.per_unit_optimizer import PerUnit as PerUnit
+from structlearn.alrao.rate_pruning import Kept as Kept
+from structlearn.alrao.rate_pruning import narrow as narrow
 from structlearn.alrao.sgd import SGD as SGD
-from structlearn.alrao.switch import Switch as Switch
+from structlearn.alrao.switch_posterior import Switch as Switch
 from structlearn.checks import check_choice
 
 OPTIMIZERS: Final = {"sgd": SGD, "adam": Adam}
@@ -40,6 +40,8 @@ def adopt(model: nn.Module, *, optimizer: str = "sgd", **options: Any) -> tuple[
             (`lr_min`, `lr_max`, `momentum`, `weight_decay`, ...).
     """
     check_choice("optimizer", optimizer, OPTIMIZERS)
-    own = {key: options.pop(key) for key in ("task", "heads", "head", "theta", "per", "same") if key in options}
-    network = Alrao(model, **own)
+    wrapper_options = {
+        key: options.pop(key) for key in ("task", "heads", "head", "theta", "per", "same") if key in options
+    }
+    network = Alrao(model, **wrapper_options)
     return network, OPTIMIZERS[optimizer](network, **options)

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
-from structlearn.alrao.hand import at_hand
-from structlearn.alrao.optimizer import PerUnit
+from structlearn.alrao.array_backend import to_backend_array
+from structlearn.alrao.per_unit_optimizer import PerUnit
 from structlearn.checks import check_positive, check_share
 
 if TYPE_CHECKING:
-    from structlearn.decay import Decay
+    from structlearn.weight_decay import Decay
 
 
 class Adam(PerUnit):
@@ -29,7 +29,7 @@ class Adam(PerUnit):
         betas: Decay rates of the running averages of gradients and of their squares.
         eps: Added to the denominator.
         weight_decay: This factor times the weight is added to the gradient.
-        decay: Parameters that weight decay acts on: "all", or "weights" (:mod:`structlearn.decay`).
+        decay: Parameters that weight decay acts on: "all", or "weights" (:mod:`structlearn.weight_decay`).
         frozen: Probability that a unit has the rate 0.
         seed: Seed for drawing the rates.
         clip_units: Longest step of a unit, relative to its weights (see :class:`PerUnit`); None: no limit.
@@ -51,8 +51,8 @@ class Adam(PerUnit):
         decay: Decay = "all",
         clip_units: float | None = None,
     ) -> None:
-        for place, beta in enumerate(betas):
-            check_share(f"betas[{place}]", beta, zero=True)
+        for index, beta in enumerate(betas):
+            check_share(f"betas[{index}]", beta, zero=True)
         check_positive("eps", eps)
         check_positive("weight_decay", weight_decay, zero=True)
         defaults = {"betas": tuple(betas), "eps": eps, "weight_decay": weight_decay}
@@ -61,16 +61,16 @@ class Adam(PerUnit):
             clip_units=clip_units,
         )  # fmt: skip
 
-    def _directions(
+    def _update_directions(
         self, group: dict[str, Any], parameters: list[Tensor], gradients: list[Tensor]
     ) -> tuple[list[Tensor], float]:
         first, second = group["betas"]
-        gradients = self._decayed(group["weight_decay"], parameters, gradients)
-        means, squares = self._average(parameters, "exp_avg"), self._average(parameters, "exp_avg_sq")
+        gradients = self._add_weight_decay(group["weight_decay"], parameters, gradients)
+        means, squares = self._running_averages(parameters, "exp_avg"), self._running_averages(parameters, "exp_avg_sq")
         torch._foreach_lerp_(means, gradients, 1 - first)
         torch._foreach_mul_(squares, second)
         torch._foreach_addcmul_(squares, gradients, gradients, 1 - second)
-        counts = self._count(parameters)
+        counts = self._count_steps(parameters)
         directions = torch._foreach_sqrt(squares)
         # m / (1 - first^t) / (sqrt(s / (1 - second^t)) + eps), with the first divisor moved into the second
         torch._foreach_mul_(directions, [(1 - first**count) / (1 - second**count) ** 0.5 for count in counts])
@@ -79,8 +79,8 @@ class Adam(PerUnit):
         torch._foreach_mul_(directions, means)
         return list(directions), 1.0
 
-    def _count(self, parameters: list[Tensor]) -> list[float]:
+    def _count_steps(self, parameters: list[Tensor]) -> list[float]:
         """Return the number of steps of each parameter, this one included; counted on the host, as in torch."""
         counts = [self.state[parameter].setdefault("step", torch.zeros(())) for parameter in parameters]
         torch._foreach_add_(counts, 1.0)
-        return [float(at_hand(count)) for count in counts]
+        return [float(to_backend_array(count)) for count in counts]

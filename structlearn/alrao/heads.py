@@ -56,7 +56,7 @@ class Heads(nn.Module):
         if self.convolution:
             z = z.movedim(1, -1)
         twice = self.training and torch.is_grad_enabled()
-        outputs: Tensor = _Stacked.apply(  # type: ignore[no-untyped-call]
+        outputs: Tensor = _StackedLinear.apply(  # type: ignore[no-untyped-call]
             z, self.weight, self.bias, 2 if twice else 1
         )
         return outputs.movedim(-1, 1) if self.convolution else outputs
@@ -82,7 +82,7 @@ class Heads(nn.Module):
         return f"copies={count}, in_features={features}, out_features={outputs}, bias={self.bias is not None}"
 
 
-class _Stacked(torch.autograd.Function):
+class _StackedLinear(torch.autograd.Function):
     """One product of the features with all copies at once, with the gradients that :class:`Heads` describes.
 
     All K copies are one matrix (K C, D); a batched product (bmm) would read the features K times.
@@ -94,11 +94,11 @@ class _Stacked(torch.autograd.Function):
         plain = z.is_cpu and not torch.is_autocast_enabled("cpu")
         with nullcontext() if plain else torch.autocast(z.device.type, enabled=False):
             rows = z.reshape(-1, features).to(weight.dtype)
-            answers = linear(rows, weight.view(-1, features), None if bias is None else bias.view(-1))
+            outputs = linear(rows, weight.view(-1, features), None if bias is None else bias.view(-1))
         ctx.save_for_backward(rows, weight)
         ctx.shape, ctx.dtype, ctx.biased, ctx.times = z.shape, z.dtype, bias is not None, times
-        stacked = answers.new_empty(times, count, len(rows), classes)
-        stacked.copy_(answers.view(1, -1, count, classes).transpose(1, 2))
+        stacked = outputs.new_empty(times, count, len(rows), classes)
+        stacked.copy_(outputs.view(1, -1, count, classes).transpose(1, 2))
         return stacked.view(times * count * z.shape[0], *z.shape[1:-1], classes)
 
     @staticmethod
@@ -107,15 +107,15 @@ class _Stacked(torch.autograd.Function):
         count, classes, features = weight.shape
         (gradient,) = gradients
         halves = gradient.reshape(ctx.times, count, -1, classes)
-        mixture, own = halves[0], halves[-1]
+        mixture, per_head = halves[0], halves[-1]
         to_features = to_weight = to_bias = None
         if ctx.needs_input_grad[0]:
             flat = mixture.transpose(0, 1).reshape(-1, count * classes)
             # A head with infinite weights has the gradient 0, but 0 times inf is nan: the features skip this step.
             to_features = (flat @ weight.view(-1, features)).nan_to_num_(0.0, 0.0, 0.0).view(ctx.shape).to(ctx.dtype)
         if ctx.needs_input_grad[1]:
-            to_weight = own.transpose(1, 2).reshape(count * classes, -1) @ rows
+            to_weight = per_head.transpose(1, 2).reshape(count * classes, -1) @ rows
             to_weight = to_weight.view(weight.shape)
         if ctx.biased and ctx.needs_input_grad[2]:
-            to_bias = own.sum(1)
+            to_bias = per_head.sum(1)
         return to_features, to_weight, to_bias, None

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
-from structlearn.alrao.optimizer import PerUnit
+from structlearn.alrao.per_unit_optimizer import PerUnit
 from structlearn.checks import check_positive, check_share
 
 if TYPE_CHECKING:
-    from structlearn.decay import Decay
+    from structlearn.weight_decay import Decay
 
 
 class SGD(PerUnit):
@@ -28,7 +28,7 @@ class SGD(PerUnit):
         momentum: Momentum, below 1.
         weight_decay: This factor times the weight is added to the gradient, so its effect grows with the unit's rate.
         nesterov: Nesterov's form of momentum.
-        decay: Parameters that weight decay acts on: "all", or "weights" (:mod:`structlearn.decay`).
+        decay: Parameters that weight decay acts on: "all", or "weights" (:mod:`structlearn.weight_decay`).
         frozen: Probability that a unit has the rate 0.
         seed: Seed for drawing the rates.
         clip_units: Longest step of a unit, relative to its weights (see :class:`PerUnit`); None: no limit.
@@ -61,14 +61,14 @@ class SGD(PerUnit):
             clip_units=clip_units,
         )  # fmt: skip
 
-    def _directions(
+    def _update_directions(
         self, group: dict[str, Any], parameters: list[Tensor], gradients: list[Tensor]
     ) -> tuple[list[Tensor], float]:
         momentum = group["momentum"]
-        gradients = self._decayed(group["weight_decay"], parameters, gradients)
+        gradients = self._add_weight_decay(group["weight_decay"], parameters, gradients)
         if not momentum:
             return gradients, 1.0
-        means = self._average(parameters, "momentum_buffer")
+        means = self._running_averages(parameters, "momentum_buffer")
         if (before := group["momentum_of_means"]) != momentum:  # a schedule of momentum: torch's sum stays as it is
             every = [state["momentum_buffer"] for state in self.state.values() if "momentum_buffer" in state]
             torch._foreach_mul_(every, (1 - momentum) / (1 - before))

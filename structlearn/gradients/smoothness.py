@@ -8,15 +8,15 @@ import torch
 from torch import Tensor
 
 from structlearn.checks import check_positive
-from structlearn.gradients.trained import Trained, squared_norm
-from structlearn.gradients.trial import undisturbed
+from structlearn.gradients.trainable_parameters import Trained, squared_norm
+from structlearn.torch_utils.restore_state import undisturbed
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from torch import nn
 
-FACTORS: Final = (0.5, 1.0, 2.0, 4.0)
+LR_MULTIPLES: Final = (0.5, 1.0, 2.0, 4.0)
 """The rates r that are tried, as multiples of the learning rate."""
 
 
@@ -66,7 +66,7 @@ def smoothness(
     weights = [each.detach() for each in trained.parameters]
     start = [each.clone() for each in weights]
     losses, changes = [], []
-    for factor in FACTORS:
+    for factor in LR_MULTIPLES:
         try:
             torch._foreach_add_(weights, gradient, alpha=-factor * lr)
             there, slope = measure()
@@ -75,6 +75,6 @@ def smoothness(
         losses.append(there)
         changes.append(squared_norm(torch._foreach_sub(slope, gradient)).sqrt())  # noqa: SLF001
         del slope
-    steepest = torch.stack([change / factor for change, factor in zip(changes, FACTORS, strict=True)]).max()
+    steepest = torch.stack([change / factor for change, factor in zip(changes, LR_MULTIPLES, strict=True)]).max()
     ranges = (*torch.cat(losses).aminmax(), *torch.stack(changes).aminmax())
     return Smoothness(loss[0], *ranges, steepest / (lr * squared_norm(gradient).sqrt()))

@@ -6,11 +6,11 @@
 - :func:`report` measures activations and gradients layer by layer, and warns of a poor initialization.
 """
 
-from structlearn.initialisation.edge import Edge, NoEdgeError, edge_of_chaos
+from structlearn.initialisation.edge_of_chaos_solver import Edge, NoEdgeError, edge_of_chaos
 from structlearn.initialisation.meanfield import MeanField
-from structlearn.initialisation.propagation import Report, report
-from structlearn.initialisation.residual import SCALES, fold_residuals, scale_residuals
-from structlearn.initialisation.starts import STARTS, initialise
+from structlearn.initialisation.residual_scaling import SCALES, fold_residuals, scale_residuals
+from structlearn.initialisation.schemes import STARTS, initialise
+from structlearn.initialisation.signal_report import Report, report
 
 __all__ = [
     "SCALES", "STARTS", "Edge", "MeanField", "NoEdgeError", "Report", "edge_of_chaos", "fold_residuals", "initialise",

@@ -14,14 +14,14 @@ from torch import Tensor, nn
 Activation = Callable[[Tensor], Tensor]
 """A function that maps (values, 1) to (values, channels), row by row."""
 
-VARIANCES: Final = (1e-4, 1e3)
+VARIANCE_RANGE: Final = (1e-4, 1e3)
 """Range of variances q for which the integrals are accurate."""
-_NODES: Final = 8
+_NODES_PER_PANEL: Final = 8
 """Gauss-Legendre nodes in each panel."""
 _TOLERANCE: Final = 1e-6
 """Error in the integral of the slope over one panel, above which the panel is halved."""
-_HALVINGS: Final = 30
-_PANELS: Final = 2**16
+_MAX_BISECTIONS: Final = 30
+_MAX_PANELS: Final = 2**16
 
 
 class MeanField:
@@ -38,9 +38,9 @@ class MeanField:
     """
 
     def __init__(self, activation: Activation) -> None:
-        self.activation = _precise(activation)
-        self._x, self._widths = legendre(_panels(self.activation), _NODES)
-        values, slopes = evaluated(self.activation, self._x)
+        self.activation = _as_float64(activation)
+        self._x, self._widths = gauss_legendre(_smooth_panels(self.activation), _NODES_PER_PANEL)
+        values, slopes = values_and_slopes(self.activation, self._x)
         if not slopes.any():
             raise ValueError("the activation is constant, so no gradient passes it; take another one")
         self._squares, self._slopes = values.square().mean(1), slopes.square().mean(1)
@@ -48,13 +48,13 @@ class MeanField:
 
     def mean(self, values: Tensor, q: float) -> float:
         """Return the mean over N(0, q) of a function, given by its values at :attr:`grid`."""
-        return float(self._unscaled(q) @ values) / sqrt(2 * pi * q)
+        return float(self._unnormalized_weights(q) @ values) / sqrt(2 * pi * q)
 
     def weights(self, q: Tensor) -> Tensor:
         """Return the quadrature weights of :attr:`grid` under N(0, q), one row for each variance in the column q."""
-        return self._unscaled(q) / (2 * pi * q).sqrt()
+        return self._unnormalized_weights(q) / (2 * pi * q).sqrt()
 
-    def _unscaled(self, q: float | Tensor) -> Tensor:
+    def _unnormalized_weights(self, q: float | Tensor) -> Tensor:
         exponents = self._x.square() / (-2 * q)
         density = exponents.clamp(min=-200).exp_() * (exponents > -200)  # smaller numbers are slow, and add nothing
         return self._widths * density
@@ -77,14 +77,14 @@ class MeanField:
         return weight**2 * self.mean(self._rises, q) / q
 
 
-def legendre(ends: Tensor, nodes: int) -> tuple[Tensor, Tensor]:
+def gauss_legendre(ends: Tensor, nodes: int) -> tuple[Tensor, Tensor]:
     """Return the Gauss-Legendre nodes and weights of all panels between the increasing ``ends``."""
-    places, weights = map(torch.from_numpy, np.polynomial.legendre.leggauss(nodes))
+    points, weights = map(torch.from_numpy, np.polynomial.legendre.leggauss(nodes))
     half = ends.diff().unsqueeze(1) / 2
-    return (ends[:-1].unsqueeze(1) + half * (1 + places)).flatten(), (half * weights).flatten()
+    return (ends[:-1].unsqueeze(1) + half * (1 + points)).flatten(), (half * weights).flatten()
 
 
-def evaluated(activation: Activation, x: Tensor) -> tuple[Tensor, Tensor]:
+def values_and_slopes(activation: Activation, x: Tensor) -> tuple[Tensor, Tensor]:
     """Return an activation's values and derivatives at the points x, each (points, channels)."""
     with torch.inference_mode(False), torch.enable_grad():
         points = x.clone().requires_grad_()
@@ -110,7 +110,7 @@ def evaluated(activation: Activation, x: Tensor) -> tuple[Tensor, Tensor]:
     return values.detach().double(), slopes
 
 
-def _precise(activation: Activation) -> Activation:
+def _as_float64(activation: Activation) -> Activation:
     """Return an activation that takes float64 on the CPU; a module is copied for that."""
     if isinstance(activation, type) or not callable(activation):
         raise ValueError(  # noqa: TRY004 - as all other refusals
@@ -123,7 +123,7 @@ def _precise(activation: Activation) -> Activation:
     return activation
 
 
-def _panels(activation: Activation) -> Tensor:
+def _smooth_panels(activation: Activation) -> Tensor:
     """Return the ends of panels within which an activation is smooth.
 
     Panels grow geometrically from 0 in both directions, so that they suit every variance. A panel contains a kink if
@@ -131,15 +131,15 @@ def _panels(activation: Activation) -> Tensor:
     """
     side = torch.logspace(-12, 8, 161, base=2, dtype=torch.float64, device="cpu")
     ends = torch.cat([-side.flip(0), side.new_zeros(1), side])
-    for _ in range(_HALVINGS):
-        x, widths = legendre(ends, _NODES)
-        values, slopes = evaluated(activation, ends)[0], evaluated(activation, x)[1]
-        rises = (widths.unsqueeze(1) * slopes).unflatten(0, (-1, _NODES)).sum(1)
+    for _ in range(_MAX_BISECTIONS):
+        x, widths = gauss_legendre(ends, _NODES_PER_PANEL)
+        values, slopes = values_and_slopes(activation, ends)[0], values_and_slopes(activation, x)[1]
+        rises = (widths.unsqueeze(1) * slopes).unflatten(0, (-1, _NODES_PER_PANEL)).sum(1)
         rough = ((rises - values.diff(dim=0)).abs() > _TOLERANCE * (1 + values[1:].abs())).any(1)
         if not rough.any():
             return ends
         middles = ((ends[1:] + ends[:-1]) / 2)[rough]
-        if len(ends) > _PANELS:
+        if len(ends) > _MAX_PANELS:
             break
         ends = torch.cat([ends, middles]).sort().values
     raise ValueError(

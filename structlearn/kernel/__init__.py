@@ -6,11 +6,11 @@
 - :func:`ceiling` and :func:`network_ceiling` give the highest stable learning rate.
 """
 
-from structlearn.kernel.dynamics import Moments, linearised_run, sgd_moments
 from structlearn.kernel.empirical import empirical_kernel
+from structlearn.kernel.infinite_width import infinite_kernel, ntk_perceptron
 from structlearn.kernel.matrixfree import MatrixFree
-from structlearn.kernel.perceptrons import infinite_kernel, ntk_perceptron
-from structlearn.kernel.stability import Ceiling, ceiling, network_ceiling
+from structlearn.kernel.max_stable_lr import Ceiling, ceiling, network_ceiling
+from structlearn.kernel.sgd_dynamics import Moments, linearised_run, sgd_moments
 
 __all__ = [
     "Ceiling", "MatrixFree", "Moments", "ceiling", "empirical_kernel", "infinite_kernel", "linearised_run",

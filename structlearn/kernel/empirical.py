@@ -9,16 +9,16 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.checks import check_count
-from structlearn.kernel.arguments import Values, check_size
-from structlearn.kernel.function import Function, Select, finite, sets_of
-from structlearn.kernel.linear import add_layers, plain_layers, trained
+from structlearn.kernel.input_checks import Values, check_size
+from structlearn.kernel.linear_fast_path import add_linear_layer_terms, find_fast_path_layers, trainable_parameters
+from structlearn.kernel.per_sample_function import PerSampleFunction, Select, check_finite_kernel, check_sample_sets
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-MEMORY: Final = 2**30
+DEFAULT_BLOCK_BYTES: Final = 2**30
 """Default size in bytes of one block of the Jacobian."""
-_MOST_BLOCKS: Final = 1000
+_MAX_BLOCKS: Final = 1000
 Block = list[tuple[Tensor, slice]]
 """Columns of a Jacobian: parameters, each with a range of its flattened entries."""
 
@@ -30,7 +30,7 @@ def empirical_kernel(
     *,
     full: bool = False,
     select: Select | None = None,
-    memory: int = MEMORY,
+    memory: int = DEFAULT_BLOCK_BYTES,
 ) -> Tensor:
     """Return K = J J', where J is the Jacobian of a model's outputs with respect to its trainable parameters.
 
@@ -49,10 +49,10 @@ def empirical_kernel(
     Raises:
         ValueError: a sample's output is random or depends on its batch; the result or J is too large.
     """
-    sets = sets_of(inputs, others)
+    sets = check_sample_sets(inputs, others)
     check_count("memory", memory)
-    function = Function(network, sets[0], select)
-    if others is not None and (count := Function(network, sets[1], select).outputs) != function.outputs:
+    function = PerSampleFunction(network, sets[0], select)
+    if others is not None and (count := PerSampleFunction(network, sets[1], select).outputs) != function.outputs:
         raise ValueError(
             f"the network has {function.outputs} outputs for inputs, and {count} for others; make them equal"
         )
@@ -60,26 +60,26 @@ def empirical_kernel(
     shape = (len(sets[0]), len(groups[0]), len(sets[-1]), len(groups[0]))
     check_size("the kernel", torch.Size(shape).numel(), "take fewer samples (256 are often enough), or MatrixFree")
     with function.differentiable():
-        layers = plain_layers(function, sets)
-        done = {parameter for layer in layers for parameter in trained(layer)}
+        layers = find_fast_path_layers(function, sets)
+        done = {parameter for layer in layers for parameter in trainable_parameters(layer)}
         column = sum(map(len, sets)) * len(groups[0]) * function.dtype.itemsize
-        blocks = list(_blocks([each for each in function.parameters if each not in done], column, memory))
+        blocks = list(_column_blocks([each for each in function.parameters if each not in done], column, memory))
         kernel = torch.zeros(shape, dtype=torch.float64, device=function.device)
         for outputs in groups:
             if layers:
-                add_layers(kernel, function, layers, sets, outputs)
+                add_linear_layer_terms(kernel, function, layers, sets, outputs)
             for block in blocks:
                 _add_block(kernel, function, block, sets, outputs)
-    return finite(kernel if full else kernel[:, 0, :, 0] / function.outputs).cpu()
+    return check_finite_kernel(kernel if full else kernel[:, 0, :, 0] / function.outputs).cpu()
 
 
-def _blocks(parameters: Sequence[Tensor], column: int, memory: int) -> Iterator[Block]:
+def _column_blocks(parameters: Sequence[Tensor], column: int, memory: int) -> Iterator[Block]:
     """Split the Jacobian's columns, of ``column`` bytes each, into blocks of at most ``memory`` bytes."""
     width, columns = memory // column, sum(each.numel() for each in parameters)
-    if columns > width * _MOST_BLOCKS:
+    if columns > width * _MAX_BLOCKS:
         raise ValueError(
-            f"the Jacobian takes {columns * column:,} bytes, more than {_MOST_BLOCKS} blocks of memory={memory:,}; "
-            f"give memory={ceil(columns / _MOST_BLOCKS) * column:_} or more, take fewer samples, or use MatrixFree"
+            f"the Jacobian takes {columns * column:,} bytes, more than {_MAX_BLOCKS} blocks of memory={memory:,}; "
+            f"give memory={ceil(columns / _MAX_BLOCKS) * column:_} or more, take fewer samples, or use MatrixFree"
         )
     block: Block = []
     free = width
@@ -96,20 +96,22 @@ def _blocks(parameters: Sequence[Tensor], column: int, memory: int) -> Iterator[
         yield block
 
 
-def _add_block(kernel: Tensor, function: Function, block: Block, sets: Sequence[Tensor], outputs: range) -> None:
-    jacobians = [_jacobian(function, block, inputs, outputs) for inputs in sets]
+def _add_block(
+    kernel: Tensor, function: PerSampleFunction, block: Block, sets: Sequence[Tensor], outputs: range
+) -> None:
+    jacobians = [_jacobian_block(function, block, inputs, outputs) for inputs in sets]
     kernel += torch.tensordot(jacobians[0], jacobians[-1], ([2], [2]))
 
 
-def _jacobian(function: Function, block: Block, inputs: Tensor, outputs: range) -> Tensor:
+def _jacobian_block(function: PerSampleFunction, block: Block, inputs: Tensor, outputs: range) -> Tensor:
     """Return a block of the Jacobian, (samples, outputs, columns)."""
     parameters, sizes = [each for each, _ in block], [part.stop - part.start for _, part in block]
     jacobian = torch.zeros(len(inputs), len(outputs), sum(sizes), dtype=function.dtype, device=function.device)
     for sample, rows in zip(inputs.split(1), jacobian, strict=True):
-        answer = function(sample)[0]
+        prediction = function(sample)[0]
         for output, row in zip(outputs, rows, strict=True):
-            gradients = torch.autograd.grad(answer[output], parameters, retain_graph=True, allow_unused=True)
-            for (_, part), gradient, place in zip(block, gradients, row.split(sizes), strict=True):
+            gradients = torch.autograd.grad(prediction[output], parameters, retain_graph=True, allow_unused=True)
+            for (_, part), gradient, target in zip(block, gradients, row.split(sizes), strict=True):
                 if gradient is not None:
-                    place.copy_(gradient.to_dense().flatten()[part])
+                    target.copy_(gradient.to_dense().flatten()[part])
     return jacobian

@@ -10,7 +10,7 @@ from torch import Tensor
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-_MOST_STEPS: Final = 1000
+_MAX_STEPS: Final = 1000
 
 
 def largest_eigenvalue(product: Callable[[Tensor], Tensor], start: Tensor, tolerance: float) -> float:
@@ -27,8 +27,8 @@ def largest_eigenvalue(product: Callable[[Tensor], Tensor], start: Tensor, toler
         ArithmeticError: the residual stays above the bound.
     """
     vector, before, length = start / start.norm(), torch.zeros_like(start), 0.0
-    matrix = torch.zeros(_MOST_STEPS + 1, _MOST_STEPS + 1, dtype=torch.float64)
-    for step in range(_MOST_STEPS):
+    matrix = torch.zeros(_MAX_STEPS + 1, _MAX_STEPS + 1, dtype=torch.float64)
+    for step in range(_MAX_STEPS):
         following = product(vector).sub_(before, alpha=length)
         matrix[step, step] = along = float(following.flatten() @ vector.flatten())
         matrix[step + 1, step] = length = float(following.sub_(vector, alpha=along).norm())
@@ -36,4 +36,4 @@ def largest_eigenvalue(product: Callable[[Tensor], Tensor], start: Tensor, toler
         if length * abs(vectors[-1, -1]) <= tolerance * abs(values[-1]):
             return float(values[-1])
         vector, before = following.div_(length), vector
-    raise ArithmeticError(f"the largest eigenvalue was not found in {_MOST_STEPS} products; compute in float64")
+    raise ArithmeticError(f"the largest eigenvalue was not found in {_MAX_STEPS} products; compute in float64")

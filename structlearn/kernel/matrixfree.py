@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor, nn
 
-from structlearn.kernel.arguments import Values, tensor_of
-from structlearn.kernel.function import BATCH, Function, Select, finite
+from structlearn.kernel.input_checks import Values, as_finite_tensor
 from structlearn.kernel.lanczos import largest_eigenvalue
-from structlearn.seeding import generator
+from structlearn.kernel.per_sample_function import MAX_BATCH_SIZE, PerSampleFunction, Select, check_finite_kernel
+from structlearn.seeding import make_generator
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -34,48 +34,52 @@ class MatrixFree:
     """
 
     def __init__(self, network: nn.Module, inputs: Values, *, full: bool = False, select: Select | None = None) -> None:
-        samples = tensor_of("inputs", inputs)
-        self._function, self._batches = Function(network, samples, select), samples.split(BATCH)
+        samples = as_finite_tensor("inputs", inputs)
+        self._function, self._batches = PerSampleFunction(network, samples, select), samples.split(MAX_BATCH_SIZE)
         self.shape = (len(samples), self._function.outputs) if full else (len(samples),)
 
     def __matmul__(self, vector: Values) -> Tensor:
-        values = tensor_of("the vector", vector).to("cpu", torch.float64)
+        values = as_finite_tensor("the vector", vector).to("cpu", torch.float64)
         if values.shape != self.shape:
             raise ValueError(f"the vector must have the shape {self.shape}, got {tuple(values.shape)}")
         if values.dim() == 2:
-            return self._product(values)
+            return self._full_product(values)
         total, outputs = torch.zeros_like(values), self._function.outputs
         for output in range(outputs):
             single = values.new_zeros(len(values), outputs)
             single[:, output] = values
-            total += self._product(single)[:, output]
+            total += self._full_product(single)[:, output]
         return total / outputs
 
     def largest_eigenvalue(self) -> float:
         """Return the largest eigenvalue, to about five digits."""
-        start = torch.from_numpy(generator(0, "probe").standard_normal(self.shape))
+        start = torch.from_numpy(make_generator(0, "probe").standard_normal(self.shape))
         return largest_eigenvalue(self.__matmul__, start, 1e-4)
 
-    def _product(self, vector: Tensor) -> Tensor:
+    def _full_product(self, vector: Tensor) -> Tensor:
         function = self._function
         with function.differentiable():
             step = [torch.zeros_like(each) for each in function.parameters]
-            for batch, part in zip(self._batches, vector.split(BATCH), strict=True):
-                answer = function(batch)
-                gradients = torch.autograd.grad(answer, function.parameters, part.to(answer), allow_unused=True)
+            for batch, part in zip(self._batches, vector.split(MAX_BATCH_SIZE), strict=True):
+                prediction = function(batch)
+                gradients = torch.autograd.grad(prediction, function.parameters, part.to(prediction), allow_unused=True)
                 for total, gradient in zip(step, gradients, strict=True):
                     if gradient is not None:
                         total += gradient  # noqa: PLW2901 - in place
-            return finite(torch.cat([self._along(batch, step) for batch in self._batches]).to("cpu", torch.float64))
+            return check_finite_kernel(
+                torch.cat([self._jvp(batch, step) for batch in self._batches]).to("cpu", torch.float64)
+            )
 
-    def _along(self, batch: Tensor, step: Sequence[Tensor]) -> Tensor:
+    def _jvp(self, batch: Tensor, step: Sequence[Tensor]) -> Tensor:
         """Return J step by double backward, which more layers support than forward-mode differentiation."""
-        answer = self._function(batch)
-        vector = torch.zeros_like(answer, requires_grad=True)
-        gradients = torch.autograd.grad(answer, self._function.parameters, vector, create_graph=True, allow_unused=True)
+        prediction = self._function(batch)
+        vector = torch.zeros_like(prediction, requires_grad=True)
+        gradients = torch.autograd.grad(
+            prediction, self._function.parameters, vector, create_graph=True, allow_unused=True
+        )
         pairs = [pair for pair in zip(gradients, step, strict=True) if pair[0] is not None]
         try:
-            total = torch.stack([(gradient.to_dense() * each).sum().to(answer) for gradient, each in pairs]).sum()
+            total = torch.stack([(gradient.to_dense() * each).sum().to(prediction) for gradient, each in pairs]).sum()
             total.backward()  # unlike autograd.grad, it fails where an operation is differentiable only once
         except torch.OutOfMemoryError:
             raise
@@ -84,4 +88,4 @@ class MatrixFree:
                 f"an operation of the network has no second derivative ({error}); take empirical_kernel instead"
             ) from error
         self._function.network.zero_grad()
-        return torch.zeros_like(answer) if vector.grad is None else vector.grad
+        return torch.zeros_like(prediction) if vector.grad is None else vector.grad

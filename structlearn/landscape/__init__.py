@@ -6,9 +6,9 @@
 - :func:`measure` computes the loss on a grid of any of them.
 """
 
-from structlearn.landscape.bend import Bend, bent_path
-from structlearn.landscape.directions import random_direction
+from structlearn.landscape.loss_surface import Surface, measure
+from structlearn.landscape.mode_connectivity import Bend, bent_path
+from structlearn.landscape.random_directions import random_direction
 from structlearn.landscape.slices import Slice, line, plane, random_plane
-from structlearn.landscape.surface import Surface, measure
 
 __all__ = ["Bend", "Slice", "Surface", "bent_path", "line", "measure", "plane", "random_direction", "random_plane"]

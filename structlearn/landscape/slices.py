@@ -10,22 +10,22 @@ import numpy as np
 import torch
 
 from structlearn.checks import check_count, check_positive
-from structlearn.landscape.directions import random_direction
-from structlearn.landscape.weights import differing, tensors_of
-from structlearn.structure.modes import eval_modules
-from structlearn.structure.spectral_norm import spectral_norms
+from structlearn.landscape.named_tensors import detached_tensors, differing_tensors
+from structlearn.landscape.random_directions import random_direction
+from structlearn.torch_utils.spectral_norm import spectral_norms
+from structlearn.torch_utils.train_eval_modes import eval_modules
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from torch import nn
 
-    from structlearn.landscape.weights import Weights
+    from structlearn.landscape.named_tensors import Weights
 
 Axis = np.ndarray[Any, np.dtype[np.float64]]
 Point = tuple[float, ...]
 
-FLAT: Final = 1e-3
+MIN_PLANE_HEIGHT: Final = 1e-3
 """Least distance of a third network from the line through two, relative to their distance, to span a plane."""
 
 
@@ -81,7 +81,7 @@ class Slice:
         factors = self.factors(*point)
         inside = np.maximum(factors, 0.0)
         inside = (inside / inside.sum()).tolist()
-        tensors, buffers = tensors_of(self.network), dict(self.network.named_buffers())
+        tensors, buffers = detached_tensors(self.network), dict(self.network.named_buffers())
         for name in self.terms[0]:
             tensors[name].zero_()
             for term, factor in zip(self.terms, inside if name in buffers else factors, strict=True):
@@ -100,7 +100,7 @@ def random_plane(network: nn.Module, seed: int = 0) -> Slice:
     At a distance of 1 along an axis, each unit has moved by the length of its weights.
     """
     across, up = (random_direction(network, seed, number) for number in (0, 1))
-    centre = {name: values.clone() for name, values in tensors_of(network).items() if name in across}
+    centre = {name: values.clone() for name, values in detached_tensors(network).items() if name in across}
     return Slice(network, (centre, across, up), lambda x, y: (1.0, x, y), [(0.0, 0.0)], points=51, margin=1.0)
 
 
@@ -110,7 +110,9 @@ def line(first: nn.Module, second: nn.Module) -> Slice:
     Raises:
         ValueError: the networks do not fit each other, or are equal.
     """
-    return Slice(first, differing([first, second]), lambda x: (1 - x, x), [(0.0,), (1.0,)], points=41, margin=0.5)
+    return Slice(
+        first, differing_tensors([first, second]), lambda x: (1 - x, x), [(0.0,), (1.0,)], points=41, margin=0.5
+    )
 
 
 def plane(first: nn.Module, second: nn.Module, third: nn.Module) -> Slice:
@@ -121,7 +123,7 @@ def plane(first: nn.Module, second: nn.Module, third: nn.Module) -> Slice:
     Raises:
         ValueError: the networks do not fit each other, or lie on one line.
     """
-    terms = differing([first, second, third])
+    terms = differing_tensors([first, second, third])
     products = np.zeros((2, 2))
     for name, _ in first.named_parameters():
         if name in terms[0]:
@@ -131,7 +133,7 @@ def plane(first: nn.Module, second: nn.Module, third: nn.Module) -> Slice:
             products += [[(a * b).sum() for a in sides] for b in sides]  # not BLAS, whose threads change the order
     along, square = (products[1] / products[0, 0]).tolist()
     height = sqrt(max(square - along**2, 0.0))
-    if height < FLAT:
+    if height < MIN_PLANE_HEIGHT:
         raise ValueError("the three networks lie on one line, so they span no plane; take the line through two")
 
     def factors(x: float, y: float) -> tuple[float, float, float]:

@@ -72,9 +72,9 @@ class AllRates(Method):
         """Return the optimizer, with per-unit learning rates drawn from `seed`."""
         raise NotImplementedError
 
-    def _rates(self, seed: int) -> dict[str, Any]:
-        own = ("lr_min", "lr_max", "frozen", "weight_decay", "decay", "clip_units")
-        return {"seed": seed, **{name: getattr(self, name) for name in own}}
+    def _optimizer_options(self, seed: int) -> dict[str, Any]:
+        names = ("lr_min", "lr_max", "frozen", "weight_decay", "decay", "clip_units")
+        return {"seed": seed, **{name: getattr(self, name) for name in names}}
 
 
 @section
@@ -91,7 +91,7 @@ class alrao(AllRates):
         """Return the optimizer, with per-unit learning rates drawn from `seed`."""
         from structlearn.alrao import SGD
 
-        return SGD(model, momentum=self.momentum, nesterov=self.nesterov, **self._rates(seed))
+        return SGD(model, momentum=self.momentum, nesterov=self.nesterov, **self._optimizer_options(seed))
 
 
 @section
@@ -113,4 +113,4 @@ class alrao_adam(AllRates):
         """Return the optimizer, with per-unit learning rates drawn from `seed`."""
         from structlearn.alrao import Adam
 
-        return Adam(model, betas=self.betas, eps=self.eps, **self._rates(seed))
+        return Adam(model, betas=self.betas, eps=self.eps, **self._optimizer_options(seed))

@@ -2,10 +2,10 @@
 
 from typing import TYPE_CHECKING, Literal
 
-from structlearn.methods.method import Setting, sgd
+from structlearn.methods.method import Setting, is_torch_sgd
 from structlearn.methods.options import Flag, NonNegative, section
-from structlearn.methods.pruning import UnitPruning
-from structlearn.methods.scala import scaled
+from structlearn.methods.scala import add_scaling
+from structlearn.methods.unit_pruning import UnitPruning
 
 if TYPE_CHECKING:
     from torch import nn
@@ -38,7 +38,7 @@ class bn_lasso(UnitPruning):
 
     def convert(self, model: "nn.Module", setting: Setting) -> "nn.Module":
         """Add scalings and BatchNorms, if ``scaling`` says so."""
-        return model if self.scaling is None else scaled(model, self.scaling, setting, batch_norm=True)
+        return model if self.scaling is None else add_scaling(model, self.scaling, setting, batch_norm=True)
 
     def prune(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "Pruner":
         """Return the pruner for the model."""
@@ -46,5 +46,5 @@ class bn_lasso(UnitPruning):
 
         return BnLasso(
             structure, strength=self.strength, threshold=self.threshold,
-            proximal=self.shrinks(sgd=sgd(optimizer)), **self._phases(optimizer),
+            proximal=self.shrinks(sgd=is_torch_sgd(optimizer)), **self._phase_options(optimizer),
         )  # fmt: skip

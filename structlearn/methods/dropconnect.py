@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING, Literal
 
-from structlearn.methods.method import Method, Setting, present
+from structlearn.methods.method import Method, Setting, resolve_layer_names
 from structlearn.methods.options import Flag, Fraction, Layers, section
 
 if TYPE_CHECKING:
@@ -37,5 +37,5 @@ class dropconnect(Method):
         """Attach the regularizer to the model."""
         from structlearn import regularizers
 
-        layers = present(self.layers, model)
+        layers = resolve_layer_names(self.layers, model)
         return regularizers.DropConnect(model, self.rate, layers=layers, first=self.first_layer)

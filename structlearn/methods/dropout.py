@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING, Literal
 
-from structlearn.methods.method import Method, Setting, present
+from structlearn.methods.method import Method, Setting, resolve_layer_names
 from structlearn.methods.options import Fraction, Layers, section
 
 if TYPE_CHECKING:
@@ -29,4 +29,4 @@ class dropout(Method):
         """Attach the regularizer to the model."""
         from structlearn import regularizers
 
-        return regularizers.Dropout(model, self.rate, layers=present(self.layers, model))
+        return regularizers.Dropout(model, self.rate, layers=resolve_layer_names(self.layers, model))

@@ -2,9 +2,9 @@
 
 from typing import TYPE_CHECKING, Any, Literal
 
-from structlearn.acting import Acting
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Fraction, section
+from structlearn.step_hook import Acting
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -26,13 +26,13 @@ class ema(Method):
     key = ""
     last = True  # the average is that of weights after all changes
 
-    def act(self, model: "nn.Module", setting: Setting) -> "Average":
+    def act(self, model: "nn.Module", setting: Setting) -> "MovingAverage":
         """Return the hook that updates the average after each step."""
-        return Average(model, self.decay)
+        return MovingAverage(model, self.decay)
 
 
-class Average(Acting):
-    """A moving average of a model's parameters and buffers, by the rules of :mod:`structlearn.structure.averaging`.
+class MovingAverage(Acting):
+    """A moving average of a model's parameters and buffers, by the rules of :mod:`structlearn.torch_utils.averaging_rules`.
 
     Unlike torch's AveragedModel, it holds no second model, and keeps working after the model is pruned.
 
@@ -44,34 +44,34 @@ class Average(Acting):
     """
 
     def __init__(self, model: "nn.Module", decay: float) -> None:
-        from structlearn.structure.averaging import averaged_tensors
-        from structlearn.structure.statistics import batch_norms
+        from structlearn.torch_utils.averaging_rules import averaged_tensors
+        from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 
         self._model, self._decay, self.steps = model, decay, 0
-        self.values = {name: _wide_copy(value) for name, value in averaged_tensors(model).items()}
+        self.values = {name: _float32_copy(value) for name, value in averaged_tensors(model).items()}
         self.frozen: list[str] = []
-        self._norms = batch_norms(model)
-        self._places: list[tuple[nn.Module, str]] = []
+        self._norms = tracking_batch_norms(model)
+        self._slots: list[tuple[nn.Module, str]] = []
 
     def after_step(self, optimizer: "Optimizer") -> None:
         """Update the average with the current values."""
         import torch
 
-        if not self._places:  # a state_dict in every step takes three times as long as this list (ResNet-50)
+        if not self._slots:  # a state_dict in every step takes three times as long as this list (ResNet-50)
             split = [name.rpartition(".") for name in self.values]
-            self._places = [(self._model.get_submodule(layer), name) for layer, _, name in split]
+            self._slots = [(self._model.get_submodule(layer), name) for layer, _, name in split]
         self.steps += 1
         self.frozen = [name for name, norm in self._norms.items() if not norm.training]
         with torch.no_grad():
-            present = [getattr(module, name) for module, name in self._places]
-            for index, ((name, average), value) in enumerate(zip(self.values.items(), present, strict=True)):
+            current = [getattr(module, name) for module, name in self._slots]
+            for index, ((name, average), value) in enumerate(zip(self.values.items(), current, strict=True)):
                 if average.shape != value.shape:  # a cache that has grown, say
-                    self.values[name] = _wide_copy(value)
+                    self.values[name] = _float32_copy(value)
                 if average.dtype != value.dtype:
-                    present[index] = value.to(self.values[name].dtype)
-            torch._foreach_lerp_(list(self.values.values()), present, self._present_share())
+                    current[index] = value.to(self.values[name].dtype)
+            torch._foreach_lerp_(list(self.values.values()), current, self._newest_weight())
 
-    def _present_share(self) -> float:
+    def _newest_weight(self) -> float:
         """Return the weight of the last step's values in the average."""
         return 1 - min(self._decay, self.steps / (self.steps + 9))
 
@@ -82,10 +82,10 @@ class Average(Acting):
 
     def restart(self, steps: int) -> None:
         """Reset the average to the model's current values, and count it as `steps` steps old."""
-        from structlearn.structure.averaging import averaged_tensors
+        from structlearn.torch_utils.averaging_rules import averaged_tensors
 
-        self.values = {name: _wide_copy(value) for name, value in averaged_tensors(self._model).items()}
-        self.steps, self._places = steps, []
+        self.values = {name: _float32_copy(value) for name, value in averaged_tensors(self._model).items()}
+        self.steps, self._slots = steps, []
 
     def start_again(self) -> None:
         """Reset the average to the model's current values."""
@@ -94,11 +94,11 @@ class Average(Acting):
     def follow(self, cut: "Cut") -> None:
         """Prune the average like the model."""
         self.values = {name: cut.carry(name, value) for name, value in self.values.items()}
-        self._places = []
+        self._slots = []
 
     def answer(self, model: "nn.Module") -> None:
         """Load the average into the model, or into a copy of it that holds the current values."""
-        from structlearn.structure.averaging import load_average
+        from structlearn.torch_utils.averaging_rules import load_average
 
         load_average(model, self.values)
 
@@ -108,23 +108,25 @@ class Average(Acting):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
-        values = state["values"] if self.values.keys() <= state["values"].keys() else self._renamed(state["values"])
+        values = (
+            state["values"] if self.values.keys() <= state["values"].keys() else self._from_legacy_keys(state["values"])
+        )
         for name in self.values.keys() & values.keys():
             saved, average = values[name], self.values[name]
             self.values[name] = average.copy_(saved) if average.shape == saved.shape else saved.to(average, copy=True)
         self.steps, self.frozen = int(state["steps"]), list(state.get("frozen", ()))
 
-    def _renamed(self, values: "dict[str, Tensor]") -> "dict[str, Tensor]":
+    def _from_legacy_keys(self, values: "dict[str, Tensor]") -> "dict[str, Tensor]":
         """Convert an earlier version's state, which used state_dict keys (wrappers change these), to tensor names."""
-        from structlearn.structure.averaging import averaged_tensors
+        from structlearn.torch_utils.averaging_rules import averaged_tensors
 
         names = {id(tensor): name for name, tensor in averaged_tensors(self._model).items()}
-        present = self._model.state_dict(keep_vars=True)
-        return {names.get(id(present.get(key)), key): value for key, value in values.items()}
+        current = self._model.state_dict(keep_vars=True)
+        return {names.get(id(current.get(key)), key): value for key, value in values.items()}
 
 
-def _wide_copy(value: "Tensor") -> "Tensor":
+def _float32_copy(value: "Tensor") -> "Tensor":
     """Return a copy in float32 or wider: in bfloat16, an average with the decay 0.999 would never move."""
-    from structlearn.structure.wide import wide_type
+    from structlearn.torch_utils.reductions import accumulation_dtype
 
-    return value.detach().to(wide_type(value), copy=True).resolve_conj()
+    return value.detach().to(accumulation_dtype(value), copy=True).resolve_conj()

@@ -9,10 +9,10 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
     from torch.optim import Optimizer
 
-    from structlearn.acting import Acting
     from structlearn.pruning import Pruner
     from structlearn.regularizers import Regularizer
-    from structlearn.sparse.scores import Batches
+    from structlearn.sparse.weight_scores import Batches
+    from structlearn.step_hook import Acting
     from structlearn.structure import Example, Structure
 
 Task = Literal["classification", "regression", "sequence"]
@@ -41,12 +41,14 @@ class Setting:
     def example(self) -> "Example":
         """An example batch for the model; raises ValueError if none was given."""
         if self.inputs is None:
-            raise MissingError("it follows an example through the network; give one: prepare(..., example=inputs[:2])")
+            raise MissingArgumentError(
+                "it follows an example through the network; give one: prepare(..., example=inputs[:2])"
+            )
         return self.inputs
 
     def keeps(self, model: "nn.Module") -> bool:
         """Return whether the model is pretrained, so that new layers must preserve its function."""
-        from structlearn.learnt import has_learnt
+        from structlearn.is_pretrained import has_learnt
 
         return has_learnt(model) if self.trained is None else self.trained
 
@@ -55,14 +57,14 @@ class Setting:
         if strength is not None:
             return strength
         if self.samples is None:
-            raise MissingError(
+            raise MissingArgumentError(
                 "its strength depends on the number of training samples, which is not known; give "
                 "prepare(..., samples=len(training_set)), or a strength"
             )
         return share / self.samples
 
 
-class MissingError(ValueError):
+class MissingArgumentError(ValueError):
     """A method needs an argument of `prepare` that was not given."""
 
 
@@ -124,7 +126,7 @@ class Method:
         return None
 
 
-def share_beside_strength(method: Any) -> "Iterator[tuple[str, str]]":
+def overridden_share(method: Any) -> "Iterator[tuple[str, str]]":
     """Yield the option `share` if it was set together with `strength`, which overrides it (:meth:`Setting.share`)."""
     if method.strength is not None and method.share != DEFAULT_SHARE:
         yield (
@@ -136,21 +138,21 @@ def share_beside_strength(method: Any) -> "Iterator[tuple[str, str]]":
         )
 
 
-def inner(model: "nn.Module") -> "nn.Module":
+def unwrap_alrao(model: "nn.Module") -> "nn.Module":
     """Return the model without its Alrao wrapper, if any, so that its layers have their original names."""
     from structlearn.alrao import Alrao
 
     return model.model if isinstance(model, Alrao) else model
 
 
-def present(layers: "Sequence[str] | None", model: "nn.Module") -> list[str] | None:
+def resolve_layer_names(layers: "Sequence[str] | None", model: "nn.Module") -> list[str] | None:
     """Translate layer names of the user's model to their names in `model`, which Alrao may have wrapped."""
     if layers is None:
         return None
-    return [name if inner(model) is model else f"model.{name}" for name in layers]
+    return [name if unwrap_alrao(model) is model else f"model.{name}" for name in layers]
 
 
-def sgd(optimizer: "Optimizer") -> bool:
+def is_torch_sgd(optimizer: "Optimizer") -> bool:
     """Return whether an optimizer is torch's SGD, whose single step size proximal steps rely on."""
     from torch.optim import SGD
 

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from pydantic import Field, Strict
 
-from structlearn.methods.method import Method, Setting, present
+from structlearn.methods.method import Method, Setting, resolve_layer_names
 from structlearn.methods.options import Fraction, Layers, NonNegative, Positive, section
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ class weight_noise(Method):
         """Attach the regularizer to the model."""
         from structlearn import regularizers
 
-        return regularizers.WeightNoise(model, self.deviation, layers=present(self.layers, model))
+        return regularizers.WeightNoise(model, self.deviation, layers=resolve_layer_names(self.layers, model))
 
 
 @section
@@ -93,11 +93,11 @@ class label_noise(Method):
             raise ValueError(f"this is a {setting.task}, which takes {wanted} and no {key}")
         if regression:
             if self.deviation is None:
-                return regularizers.LabelNoise(model, deviation=_DEFAULT)
+                return regularizers.LabelNoise(model, deviation=_DEFAULT_LABEL_NOISE)
             unit = 1.0 if setting.deviation is None else setting.deviation
             return regularizers.LabelNoise(model, deviation=self.deviation / unit)
-        return regularizers.LabelNoise(model, _DEFAULT if self.rate is None else self.rate)
+        return regularizers.LabelNoise(model, _DEFAULT_LABEL_NOISE if self.rate is None else self.rate)
 
 
-_DEFAULT = 0.1
+_DEFAULT_LABEL_NOISE = 0.1
 """Default rate, or deviation, of noise on targets."""

@@ -2,9 +2,9 @@
 
 from typing import TYPE_CHECKING, Literal
 
-from structlearn.methods.method import Setting, sgd
+from structlearn.methods.method import Setting, is_torch_sgd
 from structlearn.methods.options import Flag, Fraction, NonNegative, section
-from structlearn.methods.pruning import UnitPruning
+from structlearn.methods.unit_pruning import UnitPruning
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -51,6 +51,6 @@ class norm(UnitPruning):
 
         return Norm(
             structure, penalty=self.penalty, strength=setting.share(self.strength), factors=self.factors,
-            threshold=self.threshold, proximal=self.shrinks(sgd=sgd(optimizer)),
-            mix=0.5 if self.mix is None else self.mix, **self._phases(optimizer),
+            threshold=self.threshold, proximal=self.shrinks(sgd=is_torch_sgd(optimizer)),
+            mix=0.5 if self.mix is None else self.mix, **self._phase_options(optimizer),
         )  # fmt: skip

@@ -26,19 +26,19 @@ Fraction = Annotated[float, Strict(), Field(ge=0, lt=1)]
 """A number in [0, 1)."""
 Flag = Annotated[bool, Strict()]
 Text = Annotated[str, Strict()]
-PLACE: Final = "place"
+PATH_MARKER: Final = "place"
 """Marks a string field as a path: in a configuration, ``~`` and ``$HOME`` are expanded in it."""
-Place = Annotated[str, Strict(), PLACE]
+PathText = Annotated[str, Strict(), PATH_MARKER]
 
 
-def _no_flag(value: Any) -> Any:
+def _reject_bool(value: Any) -> Any:
     """Reject booleans, since pydantic accepts True for the literal 1."""
     if isinstance(value, bool):
         raise PydanticKnownError("literal_error", {"expected": "1 or 2"})
     return value
 
 
-OneOrTwo = Annotated[Literal[1, 2], BeforeValidator(_no_flag)]
+OneOrTwo = Annotated[Literal[1, 2], BeforeValidator(_reject_bool)]
 Layers = Annotated[tuple[Text, ...], Field(min_length=1)] | None
 """Layer names; None selects the method's default layers."""
 SECTIONS: Final[dict[str, type]] = {}
@@ -57,7 +57,7 @@ def section(cls: type[T]) -> type[T]:
         try:
             init(self, *args, **options)
         except ValidationError as error:
-            raise ValueError("; ".join(_told(made, error))) from None
+            raise ValueError("; ".join(_explain_errors(made, error))) from None
         finally:  # pydantic builds the class in its first call, and replaces both then
             made.__init__, made.__signature__ = checked, signature
 
@@ -65,19 +65,22 @@ def section(cls: type[T]) -> type[T]:
     made.__init__ = checked  # for calls in Python; a configuration explains its errors itself, by their keys
     options = [field for field in fields(made) if field.name != "name"]
     made.__signature__ = signature = inspect.Signature(
-        [inspect.Parameter(each.name, inspect.Parameter.KEYWORD_ONLY, default=_default(each)) for each in options]
+        [
+            inspect.Parameter(each.name, inspect.Parameter.KEYWORD_ONLY, default=_signature_default(each))
+            for each in options
+        ]
     )
     return made  # type: ignore[no-any-return]
 
 
-def describe(schema: dict[str, Any]) -> None:
+def add_field_descriptions(schema: dict[str, Any]) -> None:
     """Add the docstring under each field of a section to a JSON schema, as the field's description."""
     for name, part in {schema["title"]: schema, **schema.get("$defs", {})}.items():
-        for field, text in descriptions(SECTIONS[name]).items() if name in SECTIONS else ():
+        for field, text in field_docstrings(SECTIONS[name]).items() if name in SECTIONS else ():
             part["properties"].get(field, {})["description"] = text
 
 
-def descriptions(cls: type) -> dict[str, str]:
+def field_docstrings(cls: type) -> dict[str, str]:
     """Return the docstrings under the fields of a section, by field name.
 
     The source is parsed only here. With pydantic's `use_attribute_docstrings` it would be parsed whenever a
@@ -92,14 +95,14 @@ def descriptions(cls: type) -> dict[str, str]:
     return found
 
 
-def _default(field: Any) -> Any:
+def _signature_default(field: Any) -> Any:
     """Return an option's default as a signature shows it."""
     if field.default_factory is not MISSING:
         return field.default_factory()
     return inspect.Parameter.empty if field.default is MISSING else field.default
 
 
-def _told(cls: Any, error: ValidationError) -> Iterator[str]:
+def _explain_errors(cls: Any, error: ValidationError) -> Iterator[str]:
     """Yield an error message for each invalid option."""
     name = getattr(cls, "name", cls.__name__)
     known = [field.name for field in fields(cls) if field.name != "name"]

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field
 
-from structlearn.methods.method import DEFAULT_SHARE, Method, Setting, inner, share_beside_strength
+from structlearn.methods.method import DEFAULT_SHARE, Method, Setting, overridden_share, unwrap_alrao
 from structlearn.methods.options import Flag, Fraction, NonNegative, Positive, Text, section
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ class LayerPenalty(Method):
 
     def overridden_options(self) -> "Iterator[tuple[str, str]]":
         """Yield `share` if `strength` is given, too."""
-        return share_beside_strength(self)
+        return overridden_share(self)
 
     def act(self, model: "nn.Module", setting: Setting) -> "NetworkPenalty":
         """Return the hook that applies the penalty in each step."""
@@ -47,7 +47,7 @@ class LayerPenalty(Method):
         if isinstance(self, KinkedPenalty):
             options["proximal"] = self.proximal
         strength = setting.share(self.strength, self.share)
-        return penalise(inner(model), self.name, strength=strength, factors=self.factors, **options)  # type: ignore[arg-type]
+        return penalise(unwrap_alrao(model), self.name, strength=strength, factors=self.factors, **options)  # type: ignore[arg-type]
 
 
 @section

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from torch import nn
 
 
-def scaled(model: "nn.Module", scaling: str, setting: Setting, *, batch_norm: bool) -> "nn.Module":
+def add_scaling(model: "nn.Module", scaling: str, setting: Setting, *, batch_norm: bool) -> "nn.Module":
     """Insert a scaling of the inputs before each layer of a model.
 
     The weights are reinitialized as the method requires, and BatchNorms are added. A pretrained model keeps its
@@ -39,7 +39,7 @@ class Scaled(Method):
 
     def convert(self, model: "nn.Module", setting: Setting) -> "nn.Module":
         """Insert a scaling of the inputs before each layer."""
-        return scaled(model, self.scaling, setting, batch_norm=self.batch_norm)
+        return add_scaling(model, self.scaling, setting, batch_norm=self.batch_norm)
 
 
 @section

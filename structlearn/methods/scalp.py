@@ -2,10 +2,10 @@
 
 from typing import TYPE_CHECKING, Literal
 
-from structlearn.methods.method import Setting, sgd
+from structlearn.methods.method import Setting, is_torch_sgd
 from structlearn.methods.options import Flag, NonNegative, section
-from structlearn.methods.pruning import UnitPruning
 from structlearn.methods.scala import Scaled
+from structlearn.methods.unit_pruning import UnitPruning
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -44,5 +44,5 @@ class scalp(UnitPruning, Scaled):
 
         return ScaLP(
             structure, penalty=self.penalty, strength=self.strength, threshold=self.threshold,
-            proximal=self.shrinks(sgd=sgd(optimizer)), **self._phases(optimizer),
+            proximal=self.shrinks(sgd=is_torch_sgd(optimizer)), **self._phase_options(optimizer),
         )  # fmt: skip

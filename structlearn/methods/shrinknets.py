@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Literal
 
 from structlearn.methods.method import Setting
 from structlearn.methods.options import Fraction, NonNegative, OneOrTwo, Positive, section
-from structlearn.methods.pruning import UnitPruning
+from structlearn.methods.unit_pruning import UnitPruning
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -67,5 +67,5 @@ class shrinknets(UnitPruning):
         return ShrinkNets(
             structure, strength=self.strength, weight_strength=self.weight_strength, p=self.power, rule=self.rule,
             memory=0.99 if self.gamma is None else self.gamma,
-            threshold=0.001 if self.threshold is None else self.threshold, **self._phases(optimizer),
+            threshold=0.001 if self.threshold is None else self.threshold, **self._phase_options(optimizer),
         )  # fmt: skip

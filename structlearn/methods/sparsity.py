@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 Share = Annotated[float, Strict(), Field(gt=0, lt=1)]
 SHARE: Final = 0.9
 RATE: Final = 0.2
-MOST_ROUNDS: Final = 1000
+MAX_ROUNDS: Final = 1000
 
 
 @section
@@ -45,10 +45,10 @@ class AtStart(Sparsity):
     """A control experiment. shuffle: each layer keeps as many weights, at random places; reinitialise: the same places
     get other initial values."""
 
-    def _options(self, structure: "Structure", setting: Setting, seed: int | None) -> dict[str, Any]:
+    def _sparsifier_options(self, structure: "Structure", setting: Setting, seed: int | None) -> dict[str, Any]:
         rescale = not setting.keeps(structure.model) if self.rescale is None else self.rescale
-        own = {"layers": self.layers, "remove_units": self.remove_units, "control": self.control}
-        return own | {"rescale": rescale, "seed": seed}
+        options = {"layers": self.layers, "remove_units": self.remove_units, "control": self.control}
+        return options | {"rescale": rescale, "seed": seed}
 
 
 @section
@@ -65,19 +65,21 @@ class ByScore(AtStart):
         from structlearn.sparse import Scored
 
         score: Any = self.name
-        return Scored(structure, score, share=self.share, scope=self.scope, **self._options(structure, setting, seed))
+        return Scored(
+            structure, score, share=self.share, scope=self.scope, **self._sparsifier_options(structure, setting, seed)
+        )
 
 
 @section
 class ByLoss(ByScore):
     """Keys common to methods that score weights by the loss of some samples."""
 
-    rounds: Annotated[Count, Field(le=MOST_ROUNDS)] = 1
+    rounds: Annotated[Count, Field(le=MAX_ROUNDS)] = 1
     """Number of times that the weights are scored; each round prunes the same share of those that are left. Many
     rounds help where one would empty a layer, and can cost accuracy elsewhere."""
 
-    def _options(self, structure: "Structure", setting: Setting, seed: int | None) -> dict[str, Any]:
-        return super()._options(structure, setting, seed) | {"rounds": self.rounds}
+    def _sparsifier_options(self, structure: "Structure", setting: Setting, seed: int | None) -> dict[str, Any]:
+        return super()._sparsifier_options(structure, setting, seed) | {"rounds": self.rounds}
 
 
 @section
@@ -129,7 +131,7 @@ class ticket(Sparsity):
     """Share of the weights that the last level lacks; null: 0.9, unless `rounds` is given."""
     rate: Share | None = None
     """Share of the remaining weights that a round prunes; null: 0.2, unless `share` and `rounds` are given."""
-    rounds: Annotated[Count, Field(le=MOST_ROUNDS)] | None = None
+    rounds: Annotated[Count, Field(le=MAX_ROUNDS)] | None = None
     """Number of prunings; null: as many as reach `share`."""
     scope: Literal["layer", "global"] = "layer"
     """layer: each layer is pruned at that rate, the output layer at half of it; global: by one threshold for all."""
@@ -149,10 +151,8 @@ class ticket(Sparsity):
             return [1 - (1 - self.share) ** (1 / self.rounds)] * self.rounds
         left, rate = 1 - (self.share or SHARE), self.rate or RATE
         needed = math.log(left) / math.log1p(-rate)
-        if needed > MOST_ROUNDS:
-            raise ValueError(
-                f"a rate of {rate:g} takes more than {MOST_ROUNDS} rounds to this share; give a higher one"
-            )
+        if needed > MAX_ROUNDS:
+            raise ValueError(f"a rate of {rate:g} takes more than {MAX_ROUNDS} rounds to this share; give a higher one")
         whole = max(0, math.ceil(needed - 1e-9) - 1)
         return [*[rate] * whole, 1 - left / (1 - rate) ** whole]
 

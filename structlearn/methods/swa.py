@@ -2,15 +2,15 @@
 
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from structlearn.methods.ema import Average
-from structlearn.methods.method import Method, MissingError, Setting
+from structlearn.methods.ema import MovingAverage
+from structlearn.methods.method import Method, MissingArgumentError, Setting
 from structlearn.methods.options import Count, Fraction, section
 
 if TYPE_CHECKING:
     from torch import nn
     from torch.optim import Optimizer
 
-    from structlearn.sparse.scores import Batches
+    from structlearn.sparse.weight_scores import Batches
 
 START: Final = 0.75
 
@@ -31,23 +31,25 @@ class swa(Method):
     key = ""
     last = True  # the mean is that of weights after all changes
 
-    def act(self, model: "nn.Module", setting: Setting) -> "Mean":
+    def act(self, model: "nn.Module", setting: Setting) -> "UniformAverage":
         """Return the hook that averages the weights once the first steps have passed."""
-        from structlearn.structure.statistics import batch_norms
+        from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 
-        if setting.batches is None and any(norm.training == model.training for norm in batch_norms(model).values()):
-            raise MissingError(
+        if setting.batches is None and any(
+            norm.training == model.training for norm in tracking_batch_norms(model).values()
+        ):
+            raise MissingArgumentError(
                 "it measures the statistics of BatchNorms anew, on training samples; give prepare(..., batches=loader)"
             )
-        return Mean(model, steps_before(self.start, self.steps), setting.batches)
+        return UniformAverage(model, steps_before_averaging(self.start, self.steps), setting.batches)
 
 
-def steps_before(start: float, steps: int) -> int:
+def steps_before_averaging(start: float, steps: int) -> int:
     """Return the number of steps before averaging starts. The last step is always averaged."""
     return min(round(start * steps), steps - 1)
 
 
-class Mean(Average):
+class UniformAverage(MovingAverage):
     """A weight average in which all steps count equally.
 
     Args:
@@ -58,9 +60,9 @@ class Mean(Average):
 
     def __init__(self, model: "nn.Module", wait: int, batches: "Batches | None" = None) -> None:
         super().__init__(model, 0.0)
-        self._first, self.wait, self._batches = wait, wait, batches
+        self._initial_wait, self.wait, self._batches = wait, wait, batches
 
-    def _present_share(self) -> float:
+    def _newest_weight(self) -> float:
         return 1 / self.steps
 
     def after_step(self, optimizer: "Optimizer") -> None:
@@ -75,16 +77,16 @@ class Mean(Average):
     def start_again(self) -> None:
         """Discard the mean, and wait for the initial number of steps again."""
         super().start_again()
-        self.wait = self._first
+        self.wait = self._initial_wait
 
     def answer(self, model: "nn.Module") -> None:
         """Load the mean into a copy of the model and recompute its statistics. Do nothing before averaging starts."""
-        from structlearn.structure.statistics import measure_statistics
+        from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics
 
         if self.steps:
             super().answer(model)
             if self._batches is not None:
-                measure_statistics(model, (inputs for inputs, _ in self._batches), frozen=self.frozen)
+                recompute_batch_norm_statistics(model, (inputs for inputs, _ in self._batches), frozen=self.frozen)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the mean, the number of steps in it, and the number of steps until averaging starts."""

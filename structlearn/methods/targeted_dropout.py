@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING, Literal
 
-from structlearn.methods.method import Method, Setting, present
+from structlearn.methods.method import Method, Setting, resolve_layer_names
 from structlearn.methods.options import Fraction, Layers, section
 
 if TYPE_CHECKING:
@@ -30,4 +30,6 @@ class targeted_dropout(Method):
         """Attach the regularizer to the model."""
         from structlearn import regularizers
 
-        return regularizers.TargetedDropout(model, self.share, self.rate, layers=present(self.layers, model))
+        return regularizers.TargetedDropout(
+            model, self.share, self.rate, layers=resolve_layer_names(self.layers, model)
+        )

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING, Literal
 
-from structlearn.methods.method import DEFAULT_SHARE, Method, Setting, present, share_beside_strength
+from structlearn.methods.method import DEFAULT_SHARE, Method, Setting, overridden_share, resolve_layer_names
 from structlearn.methods.options import Count, Layers, NonNegative, Positive, section
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ class variational(Method):
 
     def overridden_options(self) -> "Iterator[tuple[str, str]]":
         """Yield `share` if `strength` is given, too."""
-        return share_beside_strength(self)
+        return overridden_share(self)
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model."""
@@ -55,5 +55,5 @@ class variational(Method):
         return regularizers.Variational(
             model, strength=setting.share(self.strength, self.share), prior=self.prior,
             prior_deviation=self.prior_deviation, deviation=self.deviation, samples=self.samples, task=setting.task,
-            layers=present(self.layers, model),
+            layers=resolve_layer_names(self.layers, model),
         )  # fmt: skip

@@ -29,7 +29,7 @@ import torch
 from structlearn.checks import check_choice, check_count
 from structlearn.models.activations import ACTIVATIONS
 from structlearn.models.alexnet import alexnet
-from structlearn.models.base import Net, scaled
+from structlearn.models.base import Net, scale_width
 from structlearn.models.cnn import cnn, cvnn, lenet
 from structlearn.models.densenet import densenet121
 from structlearn.models.googlenet import googlenet
@@ -144,8 +144,10 @@ def width_for(
     check_choice(f"option of {name} to vary", vary, defaults)
     start = options.pop(vary, defaults[vary])
 
-    def tried(factor: float) -> Fit:
-        value: Any = start * factor if isinstance(start, float | int) else tuple(scaled(size, factor) for size in start)
+    def fit_at(factor: float) -> Fit:
+        value: Any = (
+            start * factor if isinstance(start, float | int) else tuple(scale_width(size, factor) for size in start)
+        )
         with torch.device("meta"):
             model = build(name, input_shape, outputs, **options, **{vary: value})
         return Fit(value, sum(each.numel() for each in model.parameters()))
@@ -155,14 +157,14 @@ def width_for(
             f"vary={vary!r} of {name} is {start!r}, which is no size that a factor can change; use 'width'"
         )
     low, high = 1e-6, 1.0
-    if tried(low).parameters > parameters:
+    if fit_at(low).parameters > parameters:
         raise ValueError(
-            f"{name} cannot have {parameters} parameters: with {vary} at its smallest it has {tried(low).parameters}; "
+            f"{name} cannot have {parameters} parameters: with {vary} at its smallest it has {fit_at(low).parameters}; "
             f"ask for more, or make other sizes smaller"
         )
-    while tried(high).parameters < parameters:
+    while fit_at(high).parameters < parameters:
         low, high = high, 2 * high
     while high - low > CLOSE * high:
         middle = (low + high) / 2
-        low, high = (middle, high) if tried(middle).parameters < parameters else (low, middle)
-    return min(tried(low), tried(high), key=lambda fit: abs(fit.parameters - parameters))
+        low, high = (middle, high) if fit_at(middle).parameters < parameters else (low, middle)
+    return min(fit_at(low), fit_at(high), key=lambda fit: abs(fit.parameters - parameters))

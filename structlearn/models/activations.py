@@ -65,15 +65,15 @@ ACTIVATIONS: Final[Mapping[str, Activation]] = {
 
 def activation_layer(name: str) -> nn.Module:
     """Return a new layer of the activation called `name`; never shared, so that each can have its own hooks."""
-    return _entry(name).make()
+    return _lookup_activation(name).make()
 
 
-def growth(name: str) -> int:
+def channel_growth(name: str) -> int:
     """Return the activation's number of output channels per input channel: 1, or 2 for MaxMin."""
-    return _entry(name).growth
+    return _lookup_activation(name).growth
 
 
-def gain(name: str) -> float:
+def activation_gain(name: str) -> float:
     """Return the factor on the weights' standard deviation that preserves the second moment from layer to layer.
 
     It is `gain_of` the activation called `name`. For ReLU its square is 2.
@@ -96,6 +96,6 @@ def gain_of(activation: Callable[[Tensor], Tensor]) -> float:
     return float(second_moment.rsqrt())
 
 
-def _entry(name: str) -> Activation:
+def _lookup_activation(name: str) -> Activation:
     check_choice("activation", name, ACTIVATIONS)
     return ACTIVATIONS[name]

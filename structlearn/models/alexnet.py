@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 from torch import nn
 
 from structlearn.checks import check_count
-from structlearn.models.activations import activation_layer, growth
-from structlearn.models.base import Net, hidden_linear, initialise, plain_convnet, scaled
-from structlearn.models.checks import Stem, check_image, map_size, small_images
+from structlearn.models.activations import activation_layer, channel_growth
+from structlearn.models.base import Net, hidden_linear, init_sequential, plain_convnet, scale_width
+from structlearn.models.input_shapes import Stem, check_image, map_size, small_images
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -57,13 +57,13 @@ def alexnet(
     """
     shape = check_image("alexnet", input_shape)
     small = small_images(stem, shape)
-    form, published = (_small, [1000]) if small else (_imagenet, [4096, 4096])
-    units = [scaled(size, width) for size in (published if hidden is None else hidden)]
+    form, published = (_small_alexnet, [1000]) if small else (_imagenet_alexnet, [4096, 4096])
+    units = [scale_width(size, width) for size in (published if hidden is None else hidden)]
     sides = (kernel, pool)
     return form(shape, outputs, width=width, hidden=units, activation=activation, dropout=dropout, sides=sides)
 
 
-def _small(
+def _small_alexnet(
     shape: tuple[int, int, int],
     outputs: int,
     *,
@@ -77,18 +77,18 @@ def _small(
     if check_count("alexnet: kernel", kernel) % 2 == 0:
         raise ValueError(f"alexnet: kernel must be odd, so that padding keeps the size, got {kernel}; use 3 or 5")
     check_count("alexnet: pool", pool)
-    filters = scaled(64, width)
+    filters = scale_width(64, width)
     blocks, before = [], shape[0]
     for _ in range(3):
         pooling = nn.MaxPool2d(pool, stride=2, padding=(pool - 1) // 2)
         blocks.append((nn.Conv2d(before, filters, kernel, padding=kernel // 2), pooling))
-        before = filters * growth(activation)
+        before = filters * channel_growth(activation)
     return plain_convnet(
         "alexnet", shape, outputs, blocks=blocks, hidden=hidden, activation=activation, dropout=dropout
     )
 
 
-def _imagenet(
+def _imagenet_alexnet(
     shape: tuple[int, int, int],
     outputs: int,
     *,
@@ -105,12 +105,12 @@ def _imagenet(
         )
     trunk, channels = nn.Sequential(), shape[0]
     for filters, side, stride, padding, pooled in IMAGENET_LAYERS:
-        units = scaled(filters, width)
+        units = scale_width(filters, width)
         trunk.extend([nn.Conv2d(channels, units, side, stride, padding), activation_layer(activation)])
         if pooled:
             trunk.append(nn.MaxPool2d(3, stride=2))
-        channels = units * growth(activation)
+        channels = units * channel_growth(activation)
     map_size("alexnet", trunk, shape)
     layers, features = hidden_linear(channels * 36, hidden, activation=activation, dropout=dropout)
     chain = [*trunk, nn.AdaptiveAvgPool2d(6), nn.Flatten(), *layers]
-    return Net(initialise(chain, activation), features, outputs, dropout=dropout)
+    return Net(init_sequential(chain, activation), features, outputs, dropout=dropout)

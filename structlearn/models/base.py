@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.checks import check_count
-from structlearn.models.activations import activation_layer, gain, growth
-from structlearn.models.checks import map_size
+from structlearn.models.activations import activation_gain, activation_layer, channel_growth
+from structlearn.models.input_shapes import map_size
 from structlearn.models.pooling import Pooling, Weldon, check_pooling
 
 if TYPE_CHECKING:
@@ -80,7 +80,7 @@ class Residual(Block):
         return y
 
 
-def scaled(units: int, width: float) -> int:
+def scale_width(units: int, width: float) -> int:
     """Return `units` times the width multiplier, rounded half up, and at least 1."""
     if not (width > 0 and isfinite(width)):
         raise ValueError(f"width must be a factor above 0 on the published sizes, got {width!r}; use 1 for those")
@@ -125,7 +125,7 @@ def global_pool() -> list[nn.Module]:
     return [nn.AdaptiveAvgPool2d(1), nn.Flatten()]
 
 
-def pooled(
+def pooled_net(
     layers: Iterable[nn.Module],
     channels: int,
     outputs: int,
@@ -143,8 +143,8 @@ def pooled(
     """
     check_pooling(pooling, regions)
     if pooling == "mean":
-        return Net(initialise([*layers, *global_pool()], activation), channels, outputs, dropout=dropout)
-    features, pool = initialise(layers, activation).eval(), Weldon(regions)
+        return Net(init_sequential([*layers, *global_pool()], activation), channels, outputs, dropout=dropout)
+    features, pool = init_sequential(layers, activation).eval(), Weldon(regions)
     if regions > 1:
         with torch.no_grad():
             pool(features(torch.zeros(1, *shape)))
@@ -168,11 +168,11 @@ def hidden_linear(
         if batch_norm:
             layers.append(nn.BatchNorm1d(units))
         layers.append(activation_layer(activation))
-        inputs = units * growth(activation)
+        inputs = units * channel_growth(activation)
     return layers, inputs
 
 
-def initialise(layers: Iterable[nn.Module], activation: str) -> nn.Sequential:
+def init_sequential(layers: Iterable[nn.Module], activation: str) -> nn.Sequential:
     """Return `layers` as a `Sequential`, with Kaiming (He) initialization for the activation.
 
     Weights of convolutions and linear layers are normal with standard deviation gain / sqrt(fan_in), drawn from torch's
@@ -180,7 +180,7 @@ def initialise(layers: Iterable[nn.Module], activation: str) -> nn.Sequential:
     `layers`: it keeps torch's uniform +-1/sqrt(fan_in), so that the first predictions are nearly uniform.
     """
     chain = nn.Sequential(*layers)
-    factor = gain(activation)
+    factor = activation_gain(activation)
     for layer in chain.modules():
         if isinstance(layer, nn.Conv2d | nn.Linear):
             fan_in = layer.weight[0].numel()
@@ -205,6 +205,6 @@ def plain_convnet(
     for convolution, pool in blocks:
         trunk.extend([convolution, activation_layer(activation), pool])
     height, wide = map_size(name, trunk, input_shape)
-    maps = blocks[-1][0].out_channels * growth(activation)
+    maps = blocks[-1][0].out_channels * channel_growth(activation)
     layers, features = hidden_linear(maps * height * wide, hidden, activation=activation, dropout=dropout)
-    return Net(initialise([*trunk, nn.Flatten(), *layers], activation), features, outputs, dropout=dropout)
+    return Net(init_sequential([*trunk, nn.Flatten(), *layers], activation), features, outputs, dropout=dropout)

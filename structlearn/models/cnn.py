@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 from torch import nn
 
-from structlearn.models.activations import growth
-from structlearn.models.base import Net, half_pool, plain_convnet, scaled
-from structlearn.models.checks import check_image
+from structlearn.models.activations import channel_growth
+from structlearn.models.base import Net, half_pool, plain_convnet, scale_width
+from structlearn.models.input_shapes import check_image
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -45,9 +45,9 @@ def cnn(
         raise ValueError("cnn got no channels; give the filters of at least one convolution, such as [32, 32, 64]")
     blocks, before = [], shape[0]
     for filters in channels:
-        blocks.append((nn.Conv2d(before, scaled(filters, width), 5, padding=2), half_pool()))
-        before = scaled(filters, width) * growth(activation)
-    units = [scaled(size, width) for size in hidden]
+        blocks.append((nn.Conv2d(before, scale_width(filters, width), 5, padding=2), half_pool()))
+        before = scale_width(filters, width) * channel_growth(activation)
+    units = [scale_width(size, width) for size in hidden]
     return plain_convnet("cnn", shape, outputs, blocks=blocks, hidden=units, activation=activation, dropout=dropout)
 
 
@@ -73,12 +73,12 @@ def cvnn(
         dropout: Rate of the dropout before each linear layer but the first.
     """
     shape = check_image("cvnn", input_shape)
-    first, second = scaled(100, width), scaled(200, width)
+    first, second = scale_width(100, width), scale_width(200, width)
     blocks = [
         (nn.Conv2d(shape[0], first, 5), nn.MaxPool2d(2)),
-        (nn.Conv2d(first * growth(activation), second, 5), nn.MaxPool2d(2)),
+        (nn.Conv2d(first * channel_growth(activation), second, 5), nn.MaxPool2d(2)),
     ]
-    units = [scaled(size, width) for size in (1000, 200)]
+    units = [scale_width(size, width) for size in (1000, 200)]
     return plain_convnet("cvnn", shape, outputs, blocks=blocks, hidden=units, activation=activation, dropout=dropout)
 
 
@@ -104,11 +104,11 @@ def lenet(
         dropout: Rate of the dropout before each linear layer but the first.
     """
     shape = check_image("lenet", input_shape)
-    first, second = scaled(6, width), scaled(16, width)
+    first, second = scale_width(6, width), scale_width(16, width)
     frame = 2 if min(shape[1:]) < 32 else 0
     blocks = [
         (nn.Conv2d(shape[0], first, 5, padding=frame), nn.MaxPool2d(2)),
-        (nn.Conv2d(first * growth(activation), second, 5), nn.MaxPool2d(2)),
+        (nn.Conv2d(first * channel_growth(activation), second, 5), nn.MaxPool2d(2)),
     ]
-    units = [scaled(size, width) for size in (120, 84)]
+    units = [scale_width(size, width) for size in (120, 84)]
     return plain_convnet("lenet", shape, outputs, blocks=blocks, hidden=units, activation=activation, dropout=dropout)

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor, nn
 
-from structlearn.models.activations import activation_layer, growth
-from structlearn.models.base import Net, conv, imagenet_stem, pooled, scaled
-from structlearn.models.checks import Stem, check_image, map_size, small_images
+from structlearn.models.activations import activation_layer, channel_growth
+from structlearn.models.base import Net, conv, imagenet_stem, pooled_net, scale_width
+from structlearn.models.input_shapes import Stem, check_image, map_size, small_images
 
 if TYPE_CHECKING:
     from structlearn.models.pooling import Pooling
@@ -20,7 +20,7 @@ class Dense(nn.Module):
 
     def __init__(self, inputs: int, new: int, activation: str) -> None:
         super().__init__()
-        g = growth(activation)
+        g = channel_growth(activation)
         self.branch = nn.Sequential(
             nn.BatchNorm2d(inputs),
             activation_layer(activation),
@@ -35,9 +35,9 @@ class Dense(nn.Module):
         return torch.cat([x, self.branch(x)], dim=1)
 
 
-def _transition(inputs: int, activation: str) -> list[nn.Module]:
+def _transition_layers(inputs: int, activation: str) -> list[nn.Module]:
     """Layers that halve the number of channels and each side."""
-    halve = conv(inputs * growth(activation), inputs // 2, 1)
+    halve = conv(inputs * channel_growth(activation), inputs // 2, 1)
     return [nn.BatchNorm2d(inputs), activation_layer(activation), halve, nn.AvgPool2d(2)]
 
 
@@ -70,7 +70,7 @@ def densenet121(
         regions: The number of largest scores, and also of smallest scores, for "weldon".
     """
     shape = check_image("densenet121", input_shape)
-    g, new = growth(activation), scaled(32, width)
+    g, new = channel_growth(activation), scale_width(32, width)
     channels = new * 2
     if small_images(stem, shape):
         layers: list[nn.Module] = [conv(shape[0], channels, 3)]
@@ -79,7 +79,7 @@ def densenet121(
         channels *= g
     for stage, depth in enumerate((6, 12, 24, 16)):
         if stage:
-            layers += _transition(channels, activation)
+            layers += _transition_layers(channels, activation)
             channels //= 2
         for _ in range(depth):
             layers.append(Dense(channels, new, activation))
@@ -87,7 +87,7 @@ def densenet121(
     # Only the stem and the transitions change the size; the convolutions inside dense layers keep it.
     map_size("densenet121", nn.Sequential(*layers), shape)
     layers += [nn.BatchNorm2d(channels), activation_layer(activation)]
-    return pooled(
+    return pooled_net(
         layers,
         channels * g,
         outputs,

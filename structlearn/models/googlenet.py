@@ -7,16 +7,9 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from structlearn.models.activations import growth
-from structlearn.models.base import (
-    Net,
-    conv_norm_act,
-    half_pool,
-    imagenet_stem,
-    pooled,
-    scaled,
-)
-from structlearn.models.checks import Stem, check_image, small_images
+from structlearn.models.activations import channel_growth
+from structlearn.models.base import Net, conv_norm_act, half_pool, imagenet_stem, pooled_net, scale_width
+from structlearn.models.input_shapes import Stem, check_image, small_images
 
 if TYPE_CHECKING:
     from structlearn.models.pooling import Pooling
@@ -60,7 +53,7 @@ class Inception(nn.Module):
 
     def __init__(self, inputs: int, sizes: Sizes, *, activation: str, small: bool) -> None:
         super().__init__()
-        g = growth(activation)
+        g = channel_growth(activation)
 
         def block(before: int, filters: int, kernel: int) -> nn.Sequential:
             return conv_norm_act(before, filters, kernel, activation=activation, bias=small)
@@ -83,11 +76,11 @@ class Inception(nn.Module):
         return torch.cat([self.one(x), self.three(x), self.five(x), self.pool(x)], dim=1)
 
 
-def _stem(inputs: int, narrow: int, outputs: int, *, activation: str, small: bool) -> list[nn.Module]:
+def _stem_layers(inputs: int, narrow: int, outputs: int, *, activation: str, small: bool) -> list[nn.Module]:
     """Layers before the first module: one convolution, or three of them and two poolings."""
     if small:
         return [conv_norm_act(inputs, outputs, 3, activation=activation, bias=True)]
-    before = narrow * growth(activation)
+    before = narrow * channel_growth(activation)
     return [
         *imagenet_stem(inputs, narrow, activation),
         conv_norm_act(before, narrow, 1, activation=activation),
@@ -127,16 +120,16 @@ def googlenet(
     """
     shape = check_image("googlenet", input_shape)
     small = small_images(stem, shape)
-    g, channels = growth(activation), scaled(192, width)
-    layers = _stem(shape[0], scaled(64, width), channels, activation=activation, small=small)
+    g, channels = channel_growth(activation), scale_width(192, width)
+    layers = _stem_layers(shape[0], scale_width(64, width), channels, activation=activation, small=small)
     channels *= g
     for number, stage in enumerate(STAGES):
         if number:
             layers.append(half_pool())
         for published in stage:
-            sizes = Sizes(*(scaled(filters, width) for filters in published))
+            sizes = Sizes(*(scale_width(filters, width) for filters in published))
             layers.append(Inception(channels, sizes, activation=activation, small=small))
             channels = g * (sizes.one + sizes.three + sizes.five + sizes.pool)
-    return pooled(
+    return pooled_net(
         layers, channels, outputs, shape=shape, activation=activation, dropout=dropout, pooling=pooling, regions=regions
     )

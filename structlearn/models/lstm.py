@@ -5,8 +5,8 @@ from __future__ import annotations
 from torch import Tensor, nn
 
 from structlearn.checks import check_choice, check_count
-from structlearn.models.base import Net, scaled
-from structlearn.models.checks import check_shape
+from structlearn.models.base import Net, scale_width
+from structlearn.models.input_shapes import check_shape
 
 State = tuple[Tensor, Tensor]
 """Hidden state and cells of a layer, each (1, batch, cells)."""
@@ -69,7 +69,7 @@ def lstm(
     """
     check_shape("lstm", input_shape, ("time",))
     check_choice("activation of the lstm's cells", activation, ("tanh",))
-    cells, inputs = scaled(hidden, width), scaled(embedding, width)
+    cells, inputs = scale_width(hidden, width), scale_width(embedding, width)
     chain: list[nn.Module] = [nn.Embedding(check_count("outputs", outputs), inputs)]
     for _ in range(check_count("layers", layers)):
         chain.append(Recurrent(inputs, cells))

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from torch import nn
 
 from structlearn.checks import check_count
-from structlearn.models.base import Net, hidden_linear, initialise, scaled
+from structlearn.models.base import Net, hidden_linear, init_sequential, scale_width
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -46,6 +46,6 @@ def mlp(
         raise ValueError("mlp got the empty input shape (); give at least one axis, such as (54,) or (1, 28, 28)")
     inputs = prod(check_count(f"mlp: each axis of the input shape {shape}", size) for size in shape)
     hidden = list(widths)[:-1] if widths and widths[-1] == outputs else list(widths)
-    units = [scaled(size, width) for size in hidden]
+    units = [scale_width(size, width) for size in hidden]
     layers, features = hidden_linear(inputs, units, activation=activation, dropout=dropout, batch_norm=batch_norm)
-    return Net(initialise([nn.Flatten(), *layers], activation), features, outputs, dropout=dropout)
+    return Net(init_sequential([nn.Flatten(), *layers], activation), features, outputs, dropout=dropout)

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 from torch import nn
 
-from structlearn.models.activations import growth
-from structlearn.models.base import Net, Residual, conv, conv_norm_act, pooled, scaled
-from structlearn.models.checks import Stem, check_image, small_images
+from structlearn.models.activations import channel_growth
+from structlearn.models.base import Net, Residual, conv, conv_norm_act, pooled_net, scale_width
+from structlearn.models.input_shapes import Stem, check_image, small_images
 
 if TYPE_CHECKING:
     from structlearn.models.pooling import Pooling
@@ -71,19 +71,19 @@ def mobilenet_v1(
         regions: The number of largest scores, and also of smallest scores, for "weldon".
     """
     shape = check_image("mobilenet_v1", input_shape)
-    g = growth(activation)
-    filters = scaled(32, width)
+    g = channel_growth(activation)
+    filters = scale_width(32, width)
     first = 1 if small_images(stem, shape) else 2
     layers = [conv_norm_act(shape[0], filters, 3, stride=first, activation=activation)]
     channels = filters * g
     for published, stride in V1_BLOCKS:
-        filters = scaled(published, width)
+        filters = scale_width(published, width)
         layers += [
             conv_norm_act(channels, channels, 3, stride=stride, groups=channels, activation=activation),
             conv_norm_act(channels * g, filters, 1, activation=activation),
         ]
         channels = filters * g
-    return pooled(
+    return pooled_net(
         layers, channels, outputs, shape=shape, activation=activation, dropout=dropout, pooling=pooling, regions=regions
     )
 
@@ -118,20 +118,20 @@ def mobilenet_v2(
     """
     shape = check_image("mobilenet_v2", input_shape)
     small = small_images(stem, shape)
-    filters = scaled(32, width)
+    filters = scale_width(32, width)
     layers: list[nn.Module] = [conv_norm_act(shape[0], filters, 3, stride=1 if small else 2, activation=activation)]
-    channels = filters * growth(activation)
+    channels = filters * channel_growth(activation)
     for expansion, published, repeats, large_stride, small_stride in V2_STAGES:
-        filters = scaled(published, width)
+        filters = scale_width(published, width)
         for number in range(repeats):
             stride = 1 if number else small_stride if small else large_stride
-            layers.append(_inverted(channels, filters, expansion, stride, activation=activation, small=small))
+            layers.append(_inverted_residual(channels, filters, expansion, stride, activation=activation, small=small))
             channels = filters
-    last = scaled(1280, width)
+    last = scale_width(1280, width)
     layers.append(conv_norm_act(channels, last, 1, activation=activation))
-    return pooled(
+    return pooled_net(
         layers,
-        last * growth(activation),
+        last * channel_growth(activation),
         outputs,
         shape=shape,
         activation=activation,
@@ -141,13 +141,15 @@ def mobilenet_v2(
     )
 
 
-def _inverted(inputs: int, outputs: int, expansion: int, stride: int, *, activation: str, small: bool) -> nn.Module:
+def _inverted_residual(
+    inputs: int, outputs: int, expansion: int, stride: int, *, activation: str, small: bool
+) -> nn.Module:
     """Inverted residual: widen, depthwise, narrow without activation.
 
     The form for small images projects the shortcut when the channels change, and has the widening layer
     in the first block too, where the factor is 1; the one for ImageNet has neither.
     """
-    g = growth(activation)
+    g = channel_growth(activation)
     branch, wide = nn.Sequential(), inputs
     if small or expansion > 1:
         branch.append(conv_norm_act(inputs, inputs * expansion, 1, activation=activation))

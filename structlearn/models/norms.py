@@ -37,7 +37,7 @@ def with_norm(net: Net, norm: Norm) -> Net:
             if isinstance(layer, BATCH_NORMS):
                 net.set_submodule(name, _layer_norm(layer) if norm == "layer" else nn.Identity())
     if norm == "none":
-        _start_without_norms(net)
+        _init_without_norms(net)
     return net
 
 
@@ -61,7 +61,7 @@ def _layer_norm(instead: nn.BatchNorm1d | nn.BatchNorm2d) -> nn.Module:
 
 
 @torch.no_grad()
-def _start_without_norms(net: Net) -> None:
+def _init_without_norms(net: Net) -> None:
     """Compensate for the removed BatchNorms: add biases for their shifts, and scale down the residual branches.
 
     With Kaiming init each of L residual blocks would double the variance. With the last weights of each branch

@@ -6,17 +6,9 @@ from typing import TYPE_CHECKING
 
 from torch import nn
 
-from structlearn.models.activations import activation_layer, growth
-from structlearn.models.base import (
-    Net,
-    Residual,
-    conv,
-    conv_norm_act,
-    imagenet_stem,
-    pooled,
-    scaled,
-)
-from structlearn.models.checks import Stem, check_image, small_images
+from structlearn.models.activations import activation_layer, channel_growth
+from structlearn.models.base import Net, Residual, conv, conv_norm_act, imagenet_stem, pooled_net, scale_width
+from structlearn.models.input_shapes import Stem, check_image, small_images
 
 if TYPE_CHECKING:
     from structlearn.models.pooling import Pooling
@@ -37,7 +29,7 @@ def resnet18(
 
     11,173,962 parameters on CIFAR-10, 11,689,512 on ImageNet. Options as for `resnet50`.
     """
-    return _resnet(
+    return _build_resnet(
         "resnet18",
         (2, 2, 2, 2),
         input_shape,
@@ -81,7 +73,7 @@ def resnet50(
             section 5.4.3).
         regions: The number of largest scores, and also of smallest scores, for "weldon".
     """
-    return _resnet(
+    return _build_resnet(
         "resnet50",
         (3, 4, 6, 3),
         input_shape,
@@ -96,7 +88,7 @@ def resnet50(
     )
 
 
-def _resnet(
+def _build_resnet(
     name: str,
     depths: tuple[int, ...],
     input_shape: tuple[int, ...],
@@ -112,26 +104,26 @@ def _resnet(
 ) -> Net:
     """A residual network; blocks have two convolutions if `expansion` is 1, three otherwise."""
     shape = check_image(name, input_shape)
-    filters = scaled(64, width)
+    filters = scale_width(64, width)
     if small_images(stem, shape):
         layers: list[nn.Module] = [conv_norm_act(shape[0], filters, 3, activation=activation)]
     else:
         layers = imagenet_stem(shape[0], filters, activation)
-    channels = filters * growth(activation)
+    channels = filters * channel_growth(activation)
     for stage, depth in enumerate(depths):
-        filters = scaled(64 * 2**stage, width)
+        filters = scale_width(64 * 2**stage, width)
         for number in range(depth):
             stride = 2 if stage and not number else 1
-            layers.append(_block(channels, filters, expansion, stride, activation))
-            channels = filters * expansion * growth(activation)
-    return pooled(
+            layers.append(_residual_block(channels, filters, expansion, stride, activation))
+            channels = filters * expansion * channel_growth(activation)
+    return pooled_net(
         layers, channels, outputs, shape=shape, activation=activation, dropout=dropout, pooling=pooling, regions=regions
     )
 
 
-def _block(inputs: int, filters: int, expansion: int, stride: int, activation: str) -> Residual:
+def _residual_block(inputs: int, filters: int, expansion: int, stride: int, activation: str) -> Residual:
     """One residual block; the shortcut is a projection where size or channels change."""
-    outputs, between = filters * expansion, filters * growth(activation)
+    outputs, between = filters * expansion, filters * channel_growth(activation)
     if expansion == 1:
         branch = nn.Sequential(conv_norm_act(inputs, filters, 3, stride=stride, activation=activation))
         last = 3

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 from torch import nn
 
-from structlearn.models.activations import growth
-from structlearn.models.base import Net, conv_norm_act, global_pool, hidden_linear, initialise, scaled
-from structlearn.models.checks import Stem, check_image, map_size, small_images
+from structlearn.models.activations import channel_growth
+from structlearn.models.base import Net, conv_norm_act, global_pool, hidden_linear, init_sequential, scale_width
+from structlearn.models.input_shapes import Stem, check_image, map_size, small_images
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -28,7 +28,7 @@ def vgg11(
     hidden: Sequence[int] | None = None,
 ) -> Net:
     """VGG with 8 convolutions; options as for `vgg19`."""
-    return _vgg(
+    return _build_vgg(
         "vgg11",
         (1, 1, 2, 2, 2),
         input_shape,
@@ -57,7 +57,7 @@ def vgg16(
     hidden=[2500]`, or two such layers (the draft draws sizes for two linear layers, but describes one between
     convolutions and output).
     """
-    return _vgg(
+    return _build_vgg(
         "vgg16",
         (2, 2, 3, 3, 3),
         input_shape,
@@ -96,7 +96,7 @@ def vgg19(
         stem: The published form; "auto" takes the one for ImageNet if the shorter side has at least 96 pixels.
         hidden: Units of each hidden linear layer; None: none, or (4096, 4096) for ImageNet.
     """
-    return _vgg(
+    return _build_vgg(
         "vgg19",
         (2, 2, 4, 4, 4),
         input_shape,
@@ -109,7 +109,7 @@ def vgg19(
     )
 
 
-def _vgg(
+def _build_vgg(
     name: str,
     depths: tuple[int, ...],
     input_shape: tuple[int, ...],
@@ -125,19 +125,19 @@ def _vgg(
     small = small_images(stem, shape)
     trunk, channels = nn.Sequential(), shape[0]
     for depth, filters in zip(depths, CHANNELS, strict=True):
-        units = scaled(filters, width)
+        units = scale_width(filters, width)
         for _ in range(depth):
             trunk.append(conv_norm_act(channels, units, 3, activation=activation, bias=True))
-            channels = units * growth(activation)
+            channels = units * channel_growth(activation)
         trunk.append(nn.MaxPool2d(2))
     map_size(name, trunk, shape)
     if hidden is None:
         hidden = () if small else (4096, 4096)
     layers, features = hidden_linear(
         channels if small else channels * 49,
-        [scaled(size, width) for size in hidden],
+        [scale_width(size, width) for size in hidden],
         activation=activation,
         dropout=dropout,
     )
     pool = global_pool() if small else [nn.AdaptiveAvgPool2d(7), nn.Flatten()]
-    return Net(initialise([*trunk, *pool, *layers], activation), features, outputs, dropout=dropout)
+    return Net(init_sequential([*trunk, *pool, *layers], activation), features, outputs, dropout=dropout)

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 from torch import Tensor, nn
 
-from structlearn.models.activations import activation_layer, growth
-from structlearn.models.base import Block, Net, conv, pooled, scaled
-from structlearn.models.checks import check_image
+from structlearn.models.activations import activation_layer, channel_growth
+from structlearn.models.base import Block, Net, conv, pooled_net, scale_width
+from structlearn.models.input_shapes import check_image
 
 if TYPE_CHECKING:
     from structlearn.models.pooling import Pooling
@@ -22,7 +22,7 @@ class PreActivated(Block):
 
     def __init__(self, inputs: int, outputs: int, stride: int, *, activation: str, dropout: float) -> None:
         super().__init__()
-        g = growth(activation)
+        g = channel_growth(activation)
         self.before = nn.Sequential(nn.BatchNorm2d(inputs), activation_layer(activation))
         self.branch = nn.Sequential(
             conv(inputs * g, outputs, 3, stride=stride),
@@ -71,14 +71,14 @@ def wideresnet28_10(
         regions: The number of largest scores, and also of smallest scores, for "weldon".
     """
     shape = check_image("wideresnet28_10", input_shape)
-    layers: list[nn.Module] = [conv(shape[0], scaled(16, width), 3)]
-    channels = scaled(16, width)
+    layers: list[nn.Module] = [conv(shape[0], scale_width(16, width), 3)]
+    channels = scale_width(16, width)
     for group, published in enumerate((160, 320, 640)):
-        filters = scaled(published, width)
+        filters = scale_width(published, width)
         for number in range(4):
             stride = 2 if group and not number else 1
             layers.append(PreActivated(channels, filters, stride, activation=activation, dropout=dropout))
             channels = filters
     layers += [nn.BatchNorm2d(channels), activation_layer(activation)]
-    channels *= growth(activation)
-    return pooled(layers, channels, outputs, shape=shape, activation=activation, pooling=pooling, regions=regions)
+    channels *= channel_growth(activation)
+    return pooled_net(layers, channels, outputs, shape=shape, activation=activation, pooling=pooling, regions=regions)

@@ -19,12 +19,12 @@ whether it is. :func:`prior_of` returns an :class:`Answer`: yes or no, the reaso
 :func:`glorot_strength` finds the factor on a penalty with which its prior is like Glorot's initialisation.
 """
 
-from structlearn.priors.answer import Answer as Answer
-from structlearn.priors.check import Check as Check
 from structlearn.priors.density import Prior as Prior
 from structlearn.priors.glorot import glorot_strength as glorot_strength
+from structlearn.priors.kl_check import Check as Check
 from structlearn.priors.polynomials import Polynomial as Polynomial
 from structlearn.priors.posteriors import ByCharacteristicFunction as ByCharacteristicFunction
 from structlearn.priors.posteriors import Dirac as Dirac
 from structlearn.priors.posteriors import Gaussian as Gaussian
+from structlearn.priors.prior_result import Answer as Answer
 from structlearn.priors.theorem import prior_of as prior_of

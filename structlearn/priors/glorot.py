@@ -9,7 +9,7 @@ import numpy as np
 
 from structlearn.checks import check_count
 from structlearn.priors.density import Prior
-from structlearn.priors.polynomials import Polynomial, divided, recognised
+from structlearn.priors.polynomials import Polynomial, deconvolve_polynomial, recognize_polynomial
 from structlearn.priors.posteriors import Dirac, Gaussian, Smooth
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from structlearn.priors.quadrature import Array
 
-FURTHEST: Final = 40  # factors of 10 from 1 to the weakest and strongest that are tried
+MAX_DECADES: Final = 40  # factors of 10 from 1 to the weakest and strongest that are tried
 
 
 def glorot_strength(
@@ -48,23 +48,23 @@ def glorot_strength(
     Raises:
         ValueError: There is no such lam.
     """
-    weight, d = _weight(penalty, group, posterior), group or 1
+    weight, d = _prior_exponent(penalty, group, posterior), group or 1
     wanted = log(d / check_count("inputs", inputs))
     low = high = 0.0  # ln lam
     at_low = at_high = _log_second_moment(weight, d, 0.0)
     while at_low < wanted:
         high, at_high = low, at_low
-        low, at_low = _next(weight, d, low, -1, at_low, wanted)
+        low, at_low = _next_decade(weight, d, low, -1, at_low, wanted)
     while at_high > wanted:
         low, at_low = high, at_high
-        high, at_high = _next(weight, d, high, 1, at_high, wanted)
-    found = _root(lambda x: _log_second_moment(weight, d, x) - wanted, low, high)
+        high, at_high = _next_decade(weight, d, high, 1, at_high, wanted)
+    found = _find_root(lambda x: _log_second_moment(weight, d, x) - wanted, low, high)
     if group is None:
         _check_mean(Prior(lambda w: -exp(found) * weight(w)))
     return exp(found)
 
 
-def _weight(
+def _prior_exponent(
     penalty: Callable[[Array], Array], group: int | None, posterior: Smooth | Dirac | None
 ) -> Callable[[Array], Array]:
     """Return the f in the prior exp(-lam f) / kappa."""
@@ -81,13 +81,13 @@ def _weight(
         raise ValueError(
             f"for {posterior!r} the penalty is on single weights, got group = {group}; a group needs Dirac"
         )
-    coefficients = penalty.at() if isinstance(penalty, Polynomial) else recognised(penalty)
+    coefficients = penalty.at() if isinstance(penalty, Polynomial) else recognize_polynomial(penalty)
     if coefficients is None:
         raise ValueError(
             f"for {posterior!r} the penalty must be a polynomial: others lie outside the theorem's conditions. "
             "Use a Dirac posterior, or look at the candidate of prior_of"
         )
-    return Polynomial(list(divided(coefficients, posterior)[0]))
+    return Polynomial(list(deconvolve_polynomial(coefficients, posterior)[0]))
 
 
 def _log_second_moment(weight: Callable[[Array], Array], d: int, log_strength: float) -> float:
@@ -102,14 +102,14 @@ def _log_second_moment(weight: Callable[[Array], Array], d: int, log_strength: f
     return log(size) if size > 0 else -inf
 
 
-def _next(
+def _next_decade(
     weight: Callable[[Array], Array], d: int, at: float, way: int, before: float, wanted: float
 ) -> tuple[float, float]:
     """Return ln of a strength 10 times larger or smaller, and ln E ||w||^2 there; raise ValueError if none can do."""
-    place = at + way * log(10)
-    after = _log_second_moment(weight, d, place)
+    log_strength = at + way * log(10)
+    after = _log_second_moment(weight, d, log_strength)
     settled = isfinite(before) and abs(after - before) < 1e-3
-    if settled or abs(place) > FURTHEST * log(10):
+    if settled or abs(log_strength) > MAX_DECADES * log(10):
         if before == inf:
             raise ValueError(
                 f"no lam gives E ||w||^2 = {exp(wanted):.6g}: up to lam = {exp(at):.1g} it is infinite; the penalty "
@@ -119,10 +119,10 @@ def _next(
             f"no lam gives E ||w||^2 = {exp(wanted):.6g}: at lam = {exp(at):.1g} it has settled at {exp(before):.4g}; "
             "the penalty must be finite, and least at 0 alone"
         )
-    return place, after
+    return log_strength, after
 
 
-def _root(f: Callable[[float], float], low: float, high: float) -> float:
+def _find_root(f: Callable[[float], float], low: float, high: float) -> float:
     """Return where f is 0, given f(low) >= 0 >= f(high): secants, kept in the bracket by halving (Illinois)."""
     above, below = f(low), f(high)
     for _ in range(200):

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     Coefficient = float | Callable[[float], float]
 
-HIGHEST = 8
+MAX_DEGREE = 8
 """The highest degree that :func:`recognize_polynomial` tries."""
 
 
@@ -46,7 +46,7 @@ class Polynomial:
     def __repr__(self) -> str:
         if any(map(callable, self.coefficients)):
             return f"polynomial of degree {len(self.coefficients) - 1}, coefficients by variance"
-        return written(self.at(), "mu")
+        return format_polynomial(self.at(), "mu")
 
     def at(self, variance: float | None = None) -> Array:
         """Return the coefficients as numbers; the highest is not 0, unless it is the only one."""
@@ -67,7 +67,7 @@ class Polynomial:
         return np.trim_zeros(np.array(numbers), "b") if any(numbers) else np.zeros(1)
 
 
-def divided(coefficients: Array, posterior: Smooth) -> tuple[Array, Array]:
+def deconvolve_polynomial(coefficients: Array, posterior: Smooth) -> tuple[Array, Array]:
     """Return F^-1[F r / phi] of a polynomial r, and the size of the terms that each coefficient is the sum of.
 
     This is equation 4.3 of Wolinski 2020. On polynomials phi acts as the operator E exp(x d/dtheta), a series in the
@@ -90,7 +90,7 @@ def divided(coefficients: Array, posterior: Smooth) -> tuple[Array, Array]:
     return found, size
 
 
-def recognised(penalty: Callable[[Array], Array]) -> Array | None:
+def recognize_polynomial(penalty: Callable[[Array], Array]) -> Array | None:
     """Return the coefficients of a function that is a polynomial of degree at most 8, else None.
 
     A polynomial is fitted between -2 and 2 and must then agree, to nine digits, from 1e-3 to 1e6 on both sides. So a
@@ -100,7 +100,7 @@ def recognised(penalty: Callable[[Array], Array]) -> Array | None:
     test = np.concatenate([sign * np.geomspace(1e-3, 1e6, 46) for sign in (-1, 1)])
     with np.errstate(all="ignore"):
         there = np.asarray(penalty(test), dtype=np.float64)
-        for degree in range(HIGHEST + 1):
+        for degree in range(MAX_DEGREE + 1):
             x = 2 * np.cos(np.pi * (np.arange(degree + 1) + 0.5) / (degree + 1))
             here = np.asarray(penalty(x), dtype=np.float64)
             if here.shape != x.shape or not (np.isfinite(here).all() and np.isfinite(there).all()):
@@ -114,7 +114,7 @@ def recognised(penalty: Callable[[Array], Array]) -> Array | None:
     return None
 
 
-def written(coefficients: Array, variable: str) -> str:
+def format_polynomial(coefficients: Array, variable: str) -> str:
     """Return a polynomial as text, such as ``theta^2 - 0.01``."""
     terms = []
     for power in range(len(coefficients) - 1, -1, -1):

@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 
 from structlearn.checks import check_count, check_positive
-from structlearn.priors.quadrature import Array, log_integral, panels
+from structlearn.priors.quadrature import Array, log_integral, panel_nodes
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from numpy.typing import NDArray
 
-FAINT: Final = 1e-14
+NOISE_FLOOR: Final = 1e-14
 """A density below this, relative to its peak, is noise when it comes from its characteristic function."""
 
-LEARNED: Final = tuple(float(variance) for variance in np.geomspace(1e-4, 1e2, 25))
+LEARNED_VARIANCE_GRID: Final = tuple(float(variance) for variance in np.geomspace(1e-4, 1e2, 25))
 """The variances that are checked if the variance is learned."""
 
 
@@ -78,7 +78,7 @@ class Smooth(ABC):
         edges = self.scale * 2.0 ** (np.arange(-160, 400) / 4)
         size = np.logaddexp(self.log_density(edges), self.log_density(-edges)) + 7 * np.log(edges / self.scale)
         edges = np.append(0.0, edges[: int(np.flatnonzero(size > size.max() - 80)[-1]) + 2])
-        x, weights = panels(np.concatenate([-edges[:0:-1], edges]))
+        x, weights = panel_nodes(np.concatenate([-edges[:0:-1], edges]))
         return x, weights * np.exp(self.log_density(x))
 
 
@@ -157,14 +157,14 @@ class ByCharacteristicFunction(Smooth):
             )
         x, weights = self.nodes
         for xi in (0.0, 0.3 / self.scale, 1 / self.scale):
-            said, found = (
+            stated, found = (
                 complex(self.characteristic(np.array([xi]))[0]),
                 complex((weights * np.exp(1j * xi * x)).sum()),
             )
-            if not abs(said - found) < (1e-2 if log_density else 1e-6):  # a jump costs Gauss's rule some digits
+            if not abs(stated - found) < (1e-2 if log_density else 1e-6):  # a jump costs Gauss's rule some digits
                 raise ValueError(
                     f"density and characteristic function of {name} do not belong together: at xi = {xi:.4g} "
-                    f"the density gives {found:.6g}, the function is {said:.6g}; "
+                    f"the density gives {found:.6g}, the function is {stated:.6g}; "
                     + ("check both" if log_density else "give log_density: the tails are too heavy for an inversion")
                 )
 
@@ -176,7 +176,7 @@ class ByCharacteristicFunction(Smooth):
         with np.errstate(all="ignore"):
             if self._log_density is not None:
                 return np.asarray(self._log_density(x), dtype=np.float64)
-            return np.log(self._inverted(np.asarray(x, dtype=np.float64)))
+            return np.log(self._invert(np.asarray(x, dtype=np.float64)))
 
     def characteristic(self, xi: Array) -> NDArray[np.complex128]:
         """Return the given characteristic function's values."""
@@ -205,7 +205,7 @@ class ByCharacteristicFunction(Smooth):
     def outside(self) -> tuple[str, ...]:
         """Violated conditions that a grid shows. Violations between or beyond its points are not found."""
         found = []
-        if (zero := self._zero()) is not None:
+        if (zero := self._find_zero()) is not None:
             found.append(f"the posterior's characteristic function is 0 at xi = {zero:.6g}")
         if self.band == self._frequencies[-1]:
             found.append("the posterior's characteristic function falls like a power: its density is not smooth")
@@ -230,38 +230,38 @@ class ByCharacteristicFunction(Smooth):
     def band(self) -> float:
         """The xi beyond which |phi| is below 1e-14, as far as evaluated; the largest xi if it never is."""
         xi = self._frequencies
-        some = np.flatnonzero(np.abs(self.characteristic(xi)) > FAINT)
+        some = np.flatnonzero(np.abs(self.characteristic(xi)) > NOISE_FLOOR)
         return float(xi[min(int(some[-1]) + 1, len(xi) - 1)])
 
-    def _zero(self) -> float | None:
+    def _find_zero(self) -> float | None:
         """Return the first xi at which phi is 0, if one is found."""
         xi = self._frequencies
         size = np.abs(self.characteristic(xi))
-        low = 1 + np.flatnonzero((size[1:-1] < size[:-2]) & (size[1:-1] < size[2:]) & (size[1:-1] > FAINT))
-        for place in low[:32]:
-            at, width = xi[place], xi[place + 1] - xi[place - 1]
+        low = 1 + np.flatnonzero((size[1:-1] < size[:-2]) & (size[1:-1] < size[2:]) & (size[1:-1] > NOISE_FLOOR))
+        for index in low[:32]:
+            at, width = xi[index], xi[index + 1] - xi[index - 1]
             for _ in range(30):
                 near = at + width * np.linspace(-1, 1, 21)
                 at = near[np.abs(self.characteristic(near)).argmin()]
                 width *= 0.2
-            if abs(complex(self.characteristic(np.array([at]))[0])) < 1e-9 * size[place + 1]:
+            if abs(complex(self.characteristic(np.array([at]))[0])) < 1e-9 * size[index + 1]:
                 return float(at)
         return None
 
     @cached_property
-    def _waves(self) -> tuple[Array, NDArray[np.complex128], float]:
+    def _fourier_terms(self) -> tuple[Array, NDArray[np.complex128], float]:
         """Frequencies, amplitudes and half the period of the Fourier sum for the density."""
         xi, step = np.linspace(0, self.band, 2049, retstep=True)
         amplitudes = self.characteristic(xi) * step / pi
         amplitudes[0] /= 2
         return xi, amplitudes, pi / step
 
-    def _inverted(self, x: Array) -> Array:
+    def _invert(self, x: Array) -> Array:
         """Return the density by the trapezoidal rule, which is as good as exact here; 0 below the noise floor."""
-        xi, amplitudes, half_period = self._waves
+        xi, amplitudes, half_period = self._fourier_terms
         density = np.zeros(x.size)
         inside = np.flatnonzero(np.abs(x.ravel()) < half_period)
         for part in np.array_split(inside, 1 + len(inside) // 1000):
             density[part] = (np.exp(-1j * np.outer(x.ravel()[part], xi)) @ amplitudes).real
-        density[density < FAINT * np.abs(amplitudes).sum()] = 0.0
+        density[density < NOISE_FLOOR * np.abs(amplitudes).sum()] = 0.0
         return density.reshape(x.shape)

@@ -10,13 +10,13 @@ import numpy as np
 from numpy.polynomial import polynomial
 
 from structlearn.checks import check_positive
-from structlearn.priors.answer import Answer
-from structlearn.priors.check import check
+from structlearn.priors.band_limited import BandLimitedPenalty
 from structlearn.priors.density import Prior
-from structlearn.priors.kinks import kink
-from structlearn.priors.polynomials import Polynomial, divided, recognised, written
-from structlearn.priors.posteriors import LEARNED, Dirac, Gaussian, Smooth
-from structlearn.priors.regularised import Regularised
+from structlearn.priors.kinks import find_kink
+from structlearn.priors.kl_check import check_prior
+from structlearn.priors.polynomials import Polynomial, deconvolve_polynomial, format_polynomial, recognize_polynomial
+from structlearn.priors.posteriors import LEARNED_VARIANCE_GRID, Dirac, Gaussian, Smooth
+from structlearn.priors.prior_result import Answer
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     Penalty = Callable[..., Array]
 
-SAME: Final = 1e-9
+COEFFICIENT_RTOL: Final = 1e-9
 """Coefficients of A that differ by less than this, relative to the terms they consist of, are the same."""
 
 
@@ -34,7 +34,7 @@ def prior_of(
     posterior: Dirac | Smooth,
     *,
     cutoff: float | None = None,
-    variances: Sequence[float] = LEARNED,
+    variances: Sequence[float] = LEARNED_VARIANCE_GRID,
 ) -> Answer:
     """Find the prior alpha with r = KL(posterior || alpha) + constant, or say why there is none.
 
@@ -48,61 +48,63 @@ def prior_of(
         variances: The variances to check, if the variance is learned.
     """
     if isinstance(posterior, Dirac):
-        return _deterministic(penalty, posterior)
+        return _solve_dirac(penalty, posterior)
     if not isinstance(posterior, Smooth):
         raise TypeError(
             "posterior must be Dirac(), Gaussian(variance), Gaussian() or ByCharacteristicFunction(...), "
             f"got {posterior!r}"
         )
     if isinstance(posterior, Gaussian) and posterior.variance is None:
-        return _learned(penalty, posterior, variances)
-    coefficients = penalty.at() if isinstance(penalty, Polynomial) else recognised(_checked(penalty))
+        return _solve_learned_variance(penalty, posterior, variances)
+    coefficients = penalty.at() if isinstance(penalty, Polynomial) else recognize_polynomial(_check_penalty(penalty))
     if coefficients is None:
-        return _regularised(penalty, posterior, cutoff)
-    return _polynomial(coefficients, posterior)
+        return _solve_band_limited(penalty, posterior, cutoff)
+    return _solve_polynomial(coefficients, posterior)
 
 
-def _deterministic(penalty: Penalty, posterior: Dirac) -> Answer:
+def _solve_dirac(penalty: Penalty, posterior: Dirac) -> Answer:
     """Solve for a Dirac posterior: A = -r (Wolinski 2020, section 4.4.3)."""
-    r = _checked(penalty)
-    coefficients = penalty.at() if isinstance(penalty, Polynomial) else recognised(r)
-    name = _name(penalty, coefficients)
+    r = _check_penalty(penalty)
+    coefficients = penalty.at() if isinstance(penalty, Polynomial) else recognize_polynomial(r)
+    name = _describe_penalty(penalty, coefficients)
     outside = ("a Dirac is no function: the formula is used formally, without its infinite entropy",)
     prior = Prior(lambda theta: -r(theta), posterior.dimension)
     if not isfinite(prior.log_kappa):
         return Answer(
-            name, repr(posterior), False, _not_integrable("exp(-penalty)", coefficients), outside, coefficients
+            name, repr(posterior), False, _explain_not_integrable("exp(-penalty)", coefficients), outside, coefficients
         )
-    checked = check(prior, [posterior], [r], **_where(prior, 1.0))
+    checked = check_prior(prior, [posterior], [r], **_check_range(prior, 1.0))
     why = (
         "A = -penalty, and exp(A) can be integrated: the posterior's mode under this prior is what training finds (MAP)"
     )
     return Answer(name, repr(posterior), True, why, outside, coefficients, prior, checked)
 
 
-def _polynomial(coefficients: Array, posterior: Smooth) -> Answer:
+def _solve_polynomial(coefficients: Array, posterior: Smooth) -> Answer:
     """Solve for a polynomial r. F r is supported at 0, so A is a polynomial that depends on the posterior's moments."""
-    answer = partial(Answer, written(coefficients, "mu"), repr(posterior), outside=posterior.outside)
+    answer = partial(Answer, format_polynomial(coefficients, "mu"), repr(posterior), outside=posterior.outside)
     degree = len(coefficients) - 1
     if not isfinite(posterior.moment(degree + degree % 2)):
         why = f"the posterior has no moment of order {degree}, so the KL divergence from exp(-polynomial) is infinite"
         return answer(exists=None, why=why)
-    quotient, _ = divided(coefficients, posterior)
-    if not _integrable(quotient):
+    quotient, _ = deconvolve_polynomial(coefficients, posterior)
+    if not _is_integrable(quotient):
         # Without the conditions there might be another prior, which is no exp(-polynomial).
-        why = _not_integrable(f"exp(-({written(quotient, 'theta')}))", quotient)
+        why = _explain_not_integrable(f"exp(-({format_polynomial(quotient, 'theta')}))", quotient)
         return answer(exists=None if posterior.outside else False, why=why, quotient=quotient)
-    prior = _exponential(quotient, posterior.entropy)
-    checked = check(prior, [posterior], [partial(_value, coefficients)], **_where(prior, posterior.scale))
+    prior = _polynomial_prior(quotient, posterior.entropy)
+    checked = check_prior(
+        prior, [posterior], [partial(_evaluate_polynomial, coefficients)], **_check_range(prior, posterior.scale)
+    )
     exponent = -quotient
     exponent[0] -= posterior.entropy
-    why = f"A = {written(exponent, 'theta')}, and exp(A) can be integrated"
+    why = f"A = {format_polynomial(exponent, 'theta')}, and exp(A) can be integrated"
     if posterior.outside:
         why += "; the KL divergence is the penalty, but the theorem does not say that no other prior does it, too"
     return answer(exists=True, why=why, quotient=quotient, prior=prior, check=checked)
 
 
-def _learned(penalty: Penalty, posterior: Gaussian, variances: Sequence[float]) -> Answer:
+def _solve_learned_variance(penalty: Penalty, posterior: Gaussian, variances: Sequence[float]) -> Answer:
     """Solve for a learned variance: one A must suit all variances (degree 2: Wolinski 2020, corollary 7)."""
     values = [check_positive("variance", variance) for variance in variances]
     if len(set(values)) < 2:
@@ -110,10 +112,10 @@ def _learned(penalty: Penalty, posterior: Gaussian, variances: Sequence[float]) 
     members = [Gaussian(value) for value in values]
     rows = [_coefficients_at(penalty, value) for value in values]
     if any(row is None for row in rows):
-        return _learned_no_polynomial(penalty, posterior, members)
+        return _solve_learned_nonpolynomial(penalty, posterior, members)
     width = max(len(row) for row in rows if row is not None)
     padded = [np.pad(row, (0, width - len(row))) for row in rows if row is not None]
-    found = [divided(row, member) for row, member in zip(padded, members, strict=True)]
+    found = [deconvolve_polynomial(row, member) for row, member in zip(padded, members, strict=True)]
     entropies = np.array([member.entropy for member in members])
     exponents = np.array([-quotient for quotient, _ in found])  # A's coefficients, a row for each variance
     exponents[:, 0] -= entropies
@@ -122,16 +124,20 @@ def _learned(penalty: Penalty, posterior: Gaussian, variances: Sequence[float]) 
     spreads = np.ptp(exponents, axis=0) / np.maximum(sizes.max(0), 1e-300)
     name = repr(penalty) if isinstance(penalty, Polynomial) else f"polynomial of degree {width - 1} in mu"
     answer = partial(Answer, name, repr(posterior), spread=float(spreads.max()))
-    varying = np.flatnonzero(spreads > SAME)
+    varying = np.flatnonzero(spreads > COEFFICIENT_RTOL)
     if len(varying):
-        return answer(exists=False, why=_depends(varying.tolist(), padded))
-    exponent = np.trim_zeros(np.where(np.abs(exponents).max(0) <= SAME * sizes.max(0), 0.0, exponents.mean(0)), "b")
+        return answer(exists=False, why=_explain_variance_dependence(varying.tolist(), padded))
+    exponent = np.trim_zeros(
+        np.where(np.abs(exponents).max(0) <= COEFFICIENT_RTOL * sizes.max(0), 0.0, exponents.mean(0)), "b"
+    )
     quotient = -exponent
-    if not _integrable(quotient):
-        return answer(exists=False, why=_not_integrable(f"exp({written(exponent, 'theta')})", quotient))
-    prior = _exponential(quotient, 0.0)
-    parts = [partial(_value, row) for row in padded]
-    why = f"A = {written(exponent, 'theta')} for all variances, and exp(A) can be integrated"
+    if not _is_integrable(quotient):
+        return answer(
+            exists=False, why=_explain_not_integrable(f"exp({format_polynomial(exponent, 'theta')})", quotient)
+        )
+    prior = _polynomial_prior(quotient, 0.0)
+    parts = [partial(_evaluate_polynomial, row) for row in padded]
+    why = f"A = {format_polynomial(exponent, 'theta')} for all variances, and exp(A) can be integrated"
     if len(exponent) == 3:
         mean, variance = exponent[1] / (-2 * exponent[2]), 1 / (-2 * exponent[2])
         why = f"the penalty is KL(N(mu, nu) || N({mean + 0.0:.6g}, {variance:.6g})) (corollary 7)"
@@ -140,16 +146,16 @@ def _learned(penalty: Penalty, posterior: Gaussian, variances: Sequence[float]) 
         why=why,
         quotient=quotient,
         prior=prior,
-        check=check(prior, members, parts, **_where(prior, 1.0)),
+        check=check_prior(prior, members, parts, **_check_range(prior, 1.0)),
     )
 
 
-def _depends(varying: list[int], rows: list[Array]) -> str:
+def _explain_variance_dependence(varying: list[int], rows: list[Array]) -> str:
     """Say why A is not the same for all variances, and which penalty would have one A."""
     powers = ", ".join({0: "the constant", 1: "theta"}.get(k, f"theta^{k}") for k in varying)
     why = f"A depends on the variance (in {powers}), and one prior must do for all"
     second = np.array([row[2] if len(row) > 2 else 0.0 for row in rows])
-    if len(rows[0]) == 3 and np.ptp(second) <= SAME * second.max() and not np.any([row[1] for row in rows]):
+    if len(rows[0]) == 3 and np.ptp(second) <= COEFFICIENT_RTOL * second.max() and not np.any([row[1] for row in rows]):
         b = float(second.mean())
         factor = f"{b:.6g} ".removeprefix("1 ")
         why += (
@@ -159,30 +165,41 @@ def _depends(varying: list[int], rows: list[Array]) -> str:
     return why
 
 
-def _learned_no_polynomial(penalty: Penalty, posterior: Gaussian, members: list[Gaussian]) -> Answer:
+def _solve_learned_nonpolynomial(penalty: Penalty, posterior: Gaussian, members: list[Gaussian]) -> Answer:
     """Solve for a learned variance and a non-polynomial r. There is no candidate: each variance would have its own."""
-    name = _name(penalty, None)
+    name = _describe_penalty(penalty, None)
     outside = (NO_COMPACT_SUPPORT,)
-    place = next((at for m in members if (at := kink(_at(penalty, m.fixed), 0.0, 5 * m.scale + 5)) is not None), None)
+    location = next(
+        (at for m in members if (at := find_kink(_at_variance(penalty, m.fixed), 0.0, 5 * m.scale + 5)) is not None),
+        None,
+    )
     hint = "; ask for a fixed variance, Gaussian(variance), to see a candidate"
-    if place is not None:
-        return Answer(name, repr(posterior), False, _kinked(place) + hint, outside)
+    if location is not None:
+        return Answer(name, repr(posterior), False, _explain_kink(location) + hint, outside)
     return Answer(name, repr(posterior), None, "the penalty is no polynomial in mu" + hint, outside)
 
 
-def _regularised(penalty: Penalty, posterior: Smooth, cutoff: float | None) -> Answer:
+def _solve_band_limited(penalty: Penalty, posterior: Smooth, cutoff: float | None) -> Answer:
     """Solve for a non-polynomial r, with a candidate that lacks its high frequencies."""
-    r = _checked(penalty)
-    quotient = Regularised(r, posterior, cutoff)
+    r = _check_penalty(penalty)
+    quotient = BandLimitedPenalty(r, posterior, cutoff)
     outside = (NO_COMPACT_SUPPORT, *posterior.outside)
-    place = None if posterior.outside else kink(r, quotient.centre, 5 * posterior.scale + 5)
-    why = "the penalty is no polynomial; see how close the candidate comes" if place is None else _kinked(place)
-    exists = None if place is None else False
-    answer = partial(Answer, _name(penalty, None), repr(posterior), exists, outside=outside, cutoff=quotient.cutoff)
+    location = None if posterior.outside else find_kink(r, quotient.centre, 5 * posterior.scale + 5)
+    why = (
+        "the penalty is no polynomial; see how close the candidate comes"
+        if location is None
+        else _explain_kink(location)
+    )
+    exists = None if location is None else False
+    answer = partial(
+        Answer, _describe_penalty(penalty, None), repr(posterior), exists, outside=outside, cutoff=quotient.cutoff
+    )
     prior = Prior(lambda theta: -quotient(theta), constant=-posterior.entropy)
     if not isfinite(prior.log_kappa):
         return answer(why=why + "; but not even the candidate is one: its exponential has no finite integral")
-    return answer(why=why, prior=prior, check=check(prior, [posterior], [r], **_where(prior, posterior.scale)))
+    return answer(
+        why=why, prior=prior, check=check_prior(prior, [posterior], [r], **_check_range(prior, posterior.scale))
+    )
 
 
 NO_COMPACT_SUPPORT: Final = (
@@ -191,12 +208,12 @@ NO_COMPACT_SUPPORT: Final = (
 )
 
 
-def _kinked(place: float) -> str:
+def _explain_kink(location: float) -> str:
     """Say why a penalty with a kink has no prior: a convolution with a Schwartz function is smooth."""
-    return f"the KL divergence is a smooth function of mu, and the penalty has a kink at {place:.6g}"
+    return f"the KL divergence is a smooth function of mu, and the penalty has a kink at {location:.6g}"
 
 
-def _not_integrable(what: str, coefficients: Array | None) -> str:
+def _explain_not_integrable(what: str, coefficients: Array | None) -> str:
     """Say why there is no kappa: the integral is not finite."""
     if coefficients is None:
         return f"{what} has no finite integral: the penalty grows too slowly, or is too low somewhere"
@@ -208,12 +225,12 @@ def _not_integrable(what: str, coefficients: Array | None) -> str:
     return f"{what} has no finite integral: the highest coefficient, {coefficients[-1]:.6g}, is not above 0"
 
 
-def _integrable(quotient: Array) -> bool:
+def _is_integrable(quotient: Array) -> bool:
     """Return whether exp(-polynomial) is integrable; its highest coefficient is that of the penalty."""
     return len(quotient) % 2 == 1 and len(quotient) > 1 and bool(quotient[-1] > 0)
 
 
-def _checked(penalty: Penalty) -> Callable[[Array], Array]:
+def _check_penalty(penalty: Penalty) -> Callable[[Array], Array]:
     """Return the penalty as a function of an array of means, or raise an error if it is none."""
     if isinstance(penalty, Polynomial):
         penalty.at()
@@ -238,10 +255,14 @@ def _checked(penalty: Penalty) -> Callable[[Array], Array]:
 
 def _coefficients_at(penalty: Penalty, variance: float) -> Array | None:
     """Return the coefficients of a penalty on mean and variance, at this variance; None if it is no polynomial."""
-    return penalty.at(variance) if isinstance(penalty, Polynomial) else recognised(_at(penalty, variance))
+    return (
+        penalty.at(variance)
+        if isinstance(penalty, Polynomial)
+        else recognize_polynomial(_at_variance(penalty, variance))
+    )
 
 
-def _at(penalty: Penalty, variance: float) -> Callable[[Array], Array]:
+def _at_variance(penalty: Penalty, variance: float) -> Callable[[Array], Array]:
     """Return a penalty on mean and variance as a function of the mean, at this variance."""
     try:
         penalty(np.ones(2), variance)
@@ -250,29 +271,29 @@ def _at(penalty: Penalty, variance: float) -> Callable[[Array], Array]:
             "where the variance is learned, penalty must be a Polynomial or a function of an array of means and the "
             f"variance, r(mu, nu) ({error})"
         ) from error
-    return _checked(lambda mu: penalty(mu, variance))
+    return _check_penalty(lambda mu: penalty(mu, variance))
 
 
-def _name(penalty: Penalty, coefficients: Array | None) -> str:
+def _describe_penalty(penalty: Penalty, coefficients: Array | None) -> str:
     """Return the penalty in words."""
     if coefficients is not None:
-        return written(coefficients, "mu")
+        return format_polynomial(coefficients, "mu")
     return getattr(penalty, "__name__", repr(penalty)).replace("<lambda>", "a function of mu")
 
 
-def _value(coefficients: Array, x: Array) -> Array:
+def _evaluate_polynomial(coefficients: Array, x: Array) -> Array:
     """Return the value of a polynomial at x."""
     return polynomial.polyval(x, coefficients)
 
 
-def _exponential(quotient: Array, entropy: float) -> Prior:
+def _polynomial_prior(quotient: Array, entropy: float) -> Prior:
     """Return the prior with A = -Ent - quotient."""
     powers = quotient.copy()
     powers[0] = 0.0
     return Prior(lambda theta: -polynomial.polyval(theta, powers), constant=-entropy - float(quotient[0]))
 
 
-def _where(prior: Prior, scale: float) -> dict[str, float]:
+def _check_range(prior: Prior, scale: float) -> dict[str, float]:
     """Return the means to check: four standard deviations of the prior on either side of its mean.
 
     If it has none, the range is four times that in which the density is above 5 % of its peak.

@@ -10,8 +10,8 @@ Each method is a :class:`Pruner`, whose docstring shows the training loop.
 """
 
 from structlearn.pruning.bn_lasso import BnLasso as BnLasso
-from structlearn.pruning.norm import Norm as Norm
-from structlearn.pruning.phases import Phase as Phase
+from structlearn.pruning.norm_pruner import Norm as Norm
+from structlearn.pruning.phase_schedule import Phase as Phase
 from structlearn.pruning.pruner import Judgement as Judgement
 from structlearn.pruning.pruner import Pruner as Pruner
 from structlearn.pruning.pruner import Verdict as Verdict

@@ -7,19 +7,19 @@ from typing import TYPE_CHECKING
 import torch
 
 from structlearn.penalties import L1, Penalty
-from structlearn.penalties.layers import batch_norms
-from structlearn.pruning.penalised import Penalised
+from structlearn.penalties.penalized_layers import batch_norm_scales
+from structlearn.pruning.penalty_pruner import PenaltyPruner
 from structlearn.pruning.pruner import Verdict
-from structlearn.structure.wide import wide_type
+from structlearn.torch_utils.reductions import accumulation_dtype
 
 if TYPE_CHECKING:
     from torch import nn
 
-    from structlearn.pruning.judged import Judged
+    from structlearn.pruning.connection_strengths import JudgedSets
     from structlearn.structure import Structure
 
 
-class BnLasso(Penalised):
+class BnLasso(PenaltyPruner):
     """Pruning by the scales gamma of BatchNorm layers; the penalty is `strength` times the sum of |gamma|.
 
     A unit is cut when the largest |gamma| on its way is below `threshold`. If several layers normalize one set of
@@ -34,7 +34,7 @@ class BnLasso(Penalised):
         structure: Structure of a model that has BatchNorm layers with scales.
         strength: lambda; the penalty is added to the mean loss of a batch.
         threshold: Units whose largest |gamma| is below this are cut.
-        proximal: See :class:`structlearn.pruning.penalised.Penalised`. With SGD it should be True: Liu et al. use
+        proximal: See :class:`structlearn.pruning.penalty_pruner.PenaltyPruner`. With SGD it should be True: Liu et al. use
             subgradients, but they cut a chosen fraction of the channels after training, not those below a threshold.
         patience: Epochs without an improvement that end a phase; 50 in Wolinski 2020.
         min_factor: See :class:`structlearn.pruning.Pruner`.
@@ -57,7 +57,7 @@ class BnLasso(Penalised):
             structure, strength=strength, threshold=threshold, proximal=proximal, patience=patience,
             min_factor=min_factor,
         )  # fmt: skip
-        scales = self._scales()
+        scales = self._batch_norm_scales()
         places = (place.tensor for coupled in structure.sets.values() for place in coupled.places)
         if not any(tensor in scales for tensor in places):
             raise ValueError(
@@ -65,16 +65,16 @@ class BnLasso(Penalised):
                 "network has none; use another method, or put BatchNorm layers into the network"
             )
 
-    def _scales(self) -> dict[str, nn.Parameter]:
-        norms = batch_norms(self.structure.model)
+    def _batch_norm_scales(self) -> dict[str, nn.Parameter]:
+        norms = batch_norm_scales(self.structure.model)
         return {f"{norm.name}.weight" if norm.name else "weight": norm.tensor for norm in norms}
 
-    def _build(self) -> Penalty:
-        return L1(list(self._scales().values()))
+    def _build_penalty(self) -> Penalty:
+        return L1(list(self._batch_norm_scales().values()))
 
-    def _verdict(self, name: str, judged: Judged) -> Verdict:
-        scales, coupled = self._scales(), self.structure.sets[name]
-        some, kind = next(iter(scales.values())), wide_type(*scales.values())
+    def _verdict(self, name: str, judged: JudgedSets) -> Verdict:
+        scales, coupled = self._batch_norm_scales(), self.structure.sets[name]
+        some, kind = next(iter(scales.values())), accumulation_dtype(*scales.values())
         largest = some.new_full((coupled.size + 1,), -torch.inf, dtype=kind)  # the last entry: other sets' units
         for place in coupled.places:
             if place.tensor in scales:

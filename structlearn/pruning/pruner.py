@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
-from structlearn.acting import Acting
-from structlearn.pruning.judged import Judged
-from structlearn.pruning.phases import Phase, Phases
-from structlearn.pruning.sigmas import renew, scaled_layers
-from structlearn.scala.layers import check_state
+from structlearn.pruning.connection_strengths import JudgedSets
+from structlearn.pruning.phase_schedule import Phase, PhaseSchedule
+from structlearn.pruning.rescale_after_cut import rescale_cut_layers, scaled_layers
+from structlearn.scala.scaled_layers import check_optimizer_state
+from structlearn.step_hook import Acting
 from structlearn.structure import Plan
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ class Pruner(Acting, ABC):
                 "this network has no unit that can be cut (structure.fixed says why); give one with a hidden layer"
             )
         self.structure = structure
-        self._phases = Phases(patience, min_factor)
+        self._phases = PhaseSchedule(patience, min_factor)
 
     @property
     def phase(self) -> Phase:
@@ -149,14 +149,14 @@ class Pruner(Acting, ABC):
         """
         if self.phase != "pruning":
             return Judgement(Plan({}), ())
-        keep, verdicts = {}, self._verdicts()
+        keep, verdicts = {}, self._judge_sets()
         for name, verdict in verdicts.items():
             score, stays = verdict.score, ~verdict.goes
             order = score.argsort(descending=True, stable=True) if self.sorts else torch.arange(len(score))
             units = tuple(order[stays[order]].tolist()) or (int(score.argmax()),)
             if units != tuple(range(len(score))):
                 keep[name] = units
-        return Judgement(Plan(keep), self._floor(verdicts))
+        return Judgement(Plan(keep), self._collapsed_sets(verdicts))
 
     def plan(self) -> Plan:
         """Return the plan of :meth:`judge`."""
@@ -184,10 +184,10 @@ class Pruner(Acting, ABC):
         """
         if optimizer is not None:
             for layer in scaled_layers(self.structure.model).values():
-                check_state(layer, optimizer)
+                check_optimizer_state(layer, optimizer)
         cut = self.structure.apply(plan, optimizer)
-        renew(self.structure, cut, optimizer)
-        self._mend(cut)
+        rescale_cut_layers(self.structure, cut, optimizer)
+        self._after_cut(cut)
         return cut
 
     def after_epoch(self, accuracy: float) -> None:
@@ -219,7 +219,7 @@ class Pruner(Acting, ABC):
         """Return the penalty, its strength included: a differentiable scalar."""
 
     @abstractmethod
-    def _verdict(self, name: str, judged: Judged) -> Verdict:
+    def _verdict(self, name: str, judged: JudgedSets) -> Verdict:
         """Score the units of the set `name`; `judged` holds the later sets, which were judged first."""
 
     def _regularise(self) -> None:
@@ -228,16 +228,16 @@ class Pruner(Acting, ABC):
     def _after_step(self, optimizer: Optimizer) -> None:
         """Do the method's work after a step, without waiting for the device."""
 
-    def _mend(self, cut: Cut) -> None:
+    def _after_cut(self, cut: Cut) -> None:
         """Update the method after a cut of the structure, even if no unit was cut."""
 
-    def _floor(self, verdicts: dict[str, Verdict]) -> tuple[str, ...]:
+    def _collapsed_sets(self, verdicts: dict[str, Verdict]) -> tuple[str, ...]:
         """Return the sets that keep one unit although the rule would cut all."""
         return tuple(name for name, verdict in verdicts.items() if bool(verdict.goes.all()))
 
-    def _verdicts(self) -> dict[str, Verdict]:
+    def _judge_sets(self) -> dict[str, Verdict]:
         """Judge all sets; return the verdicts on the CPU, in the order of the model."""
-        judged = Judged(self.structure)
+        judged = JudgedSets(self.structure)
         verdicts: dict[str, Verdict] = {}
         for name in reversed(self.structure.sets):
             score, goes = verdicts[name] = self._verdict(name, judged)

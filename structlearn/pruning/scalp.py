@@ -8,24 +8,24 @@ import torch
 
 from structlearn.checks import check_choice
 from structlearn.penalties import L1, L2, GroupLasso, Penalty
-from structlearn.penalties.proximal import check_proximal
-from structlearn.pruning.penalised import Penalised
+from structlearn.penalties.proximal_step import check_proximal
+from structlearn.pruning.penalty_pruner import PenaltyPruner
 from structlearn.pruning.pruner import Verdict
-from structlearn.pruning.sigmas import scaled_layers
-from structlearn.pruning.weights import groups_of, weights_of
-from structlearn.structure.wide import wide
+from structlearn.pruning.rescale_after_cut import scaled_layers
+from structlearn.pruning.unit_weight_groups import group_by_unit, penalized_weights
+from structlearn.torch_utils.reductions import upcast
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from structlearn.pruning.judged import Judged
+    from structlearn.pruning.connection_strengths import JudgedSets
     from structlearn.structure import Structure
 
 ScaledPenalty = Literal["l2", "l1", "group_lasso"]
 PENALTIES: Final = ("l2", "l1", "group_lasso")
 
 
-class ScaLP(Penalised):
+class ScaLP(PenaltyPruner):
     """Pruning with scaled layers: units late in the scaling's sequence are harder to use, and are cut.
 
     Before the training loop of :class:`structlearn.pruning.Pruner`::
@@ -52,7 +52,7 @@ class ScaLP(Penalised):
     After an epoch, sets of units are judged from the last to the first. Units are sorted by m, the 2-norm of their
     outgoing w (for "l1" the 1-norm), the largest first. Units whose average mbar is below `threshold` are cut: with #
     outgoing weights, mbar^2 = m^2 / # (for "l1" mbar = m / #). Weights towards units that are cut at the same time do
-    not count. Then the layers get new scalings, and the function stays (:func:`structlearn.pruning.sigmas.renew`).
+    not count. Then the layers get new scalings, and the function stays (:func:`structlearn.pruning.rescale_after_cut.rescale_cut_layers`).
 
     If units go into one layer, this order has the least penalty (Wolinski 2020, propositions 4 and 5); if they go into
     several, they are sorted by their weights in all of them. In a chain of layers this is algorithm 3 of Wolinski 2020.
@@ -66,7 +66,7 @@ class ScaLP(Penalised):
         penalty: "l2", "l1" or "group_lasso".
         strength: lambda; the penalty is added to the mean loss of a batch.
         threshold: epsilon in Wolinski 2020, which gives no value here; 0.001 is that of section 4.8.1.
-        proximal: See :class:`structlearn.pruning.penalised.Penalised`.
+        proximal: See :class:`structlearn.pruning.penalty_pruner.PenaltyPruner`.
         patience: Epochs without an improvement that end a phase; 50 in Wolinski 2020.
         min_factor: See :class:`structlearn.pruning.Pruner`.
 
@@ -101,23 +101,23 @@ class ScaLP(Penalised):
                 "ScaLP needs layers behind a scaling, and this network has none; call structlearn.scala.adopt(model) "
                 "before Structure(model, example)"
             )
-        weights_of(structure)
+        penalized_weights(structure)
 
-    def _build(self) -> Penalty:
-        weights = weights_of(self.structure)
+    def _build_penalty(self) -> Penalty:
+        weights = penalized_weights(self.structure)
         tensors = [weight.tensor for weight in weights]
         if self.penalty_name == "group_lasso":
-            return GroupLasso(tensors, groups_of(self.structure, weights, "in"))
+            return GroupLasso(tensors, group_by_unit(self.structure, weights, "in"))
         return L1(tensors) if self.penalty_name == "l1" else L2(tensors)
 
-    def _verdict(self, name: str, judged: Judged) -> Verdict:
-        sums, counts = judged.strengths(name, "in", self._magnitude)
+    def _verdict(self, name: str, judged: JudgedSets) -> Verdict:
+        sums, counts = judged.strengths(name, "in", self._effective_magnitude)
         used = counts > 0
         means = torch.where(used, sums / counts, torch.inf)
         if self.penalty_name == "l1":
             return Verdict(sums, means < self.threshold)
         return Verdict(sums.sqrt(), means.sqrt() < self.threshold)
 
-    def _magnitude(self, name: str, tensor: Tensor) -> Tensor:
-        effective = wide(self._layers[name].effective()) if name in self._layers else tensor
+    def _effective_magnitude(self, name: str, tensor: Tensor) -> Tensor:
+        effective = upcast(self._layers[name].effective()) if name in self._layers else tensor
         return effective.abs() if self.penalty_name == "l1" else effective.square()

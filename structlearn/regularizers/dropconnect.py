@@ -42,10 +42,10 @@ class DropConnect(Shadowed):
         names = chosen(model, layers, (torch.nn.Linear, Heads), "DropConnect")
         if layers is None and not first:
             names = names[1:] or names
-        super().__init__(model, names, _Mask(self.rate))
+        super().__init__(model, names, _DropConnectHooks(self.rate))
 
 
-class _Mask(Shadow):
+class _DropConnectHooks(Shadow):
     def __init__(self, rate: float) -> None:
         super().__init__()
         self._rate = rate

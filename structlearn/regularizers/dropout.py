@@ -9,8 +9,8 @@ from torch import Tensor, fx, nn
 
 from structlearn.alrao import Alrao, Heads
 from structlearn.checks import check_share
-from structlearn.flow import chain_of, graph_of
-from structlearn.regularizers.regularizer import Regularizer, unhook
+from structlearn.fx_graph import sequential_graph, trace_graph
+from structlearn.regularizers.regularizer import Regularizer, remove_hooks
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -35,16 +35,18 @@ class Dropout(Regularizer):
     def __init__(self, model: nn.Module, rate: float, *, layers: Iterable[str] | None = None) -> None:
         super().__init__(model)
         self.rate = check_share("rate", rate, zero=True)
-        self.layers = _named(model, layers) if layers is not None else behind_others(model)
+        self.layers = _check_layer_names(model, layers) if layers is not None else hidden_linear_layers(model)
         if not self.layers:
             raise ValueError(
                 "dropout acts before linear layers that another layer feeds, and this network has none; name layers of "
                 "it, or leave dropout out"
             )
-        drop = _Drop(self.rate)
+        drop = _DropoutHook(self.rate)
         for name in self.layers:
             layer = model.get_submodule(name)
-            if any(isinstance(getattr(hook, "__self__", None), _Drop) for hook in layer._forward_pre_hooks.values()):  # noqa: SLF001
+            if any(
+                isinstance(getattr(hook, "__self__", None), _DropoutHook) for hook in layer._forward_pre_hooks.values()
+            ):  # noqa: SLF001
                 raise ValueError(f"there is dropout before {name} already; attach it once, with all layers")
         for name in self.layers:
             model.get_submodule(name).register_forward_pre_hook(drop.before)
@@ -52,10 +54,10 @@ class Dropout(Regularizer):
     def remove(self) -> None:
         """Remove the hooks."""
         for name in self.layers:
-            unhook(self.model.get_submodule(name), _Drop)
+            remove_hooks(self.model.get_submodule(name), _DropoutHook)
 
 
-class _Drop:
+class _DropoutHook:
     def __init__(self, rate: float) -> None:
         self._rate = rate
 
@@ -72,7 +74,7 @@ class _Drop:
         return torch.nn.functional.dropout(inputs[0], self._rate), *inputs[1:]
 
 
-def _named(model: nn.Module, layers: Iterable[str]) -> list[str]:
+def _check_layer_names(model: nn.Module, layers: Iterable[str]) -> list[str]:
     known, found = dict(model.named_modules()), [layers] if isinstance(layers, str) else list(layers)
     if len(set(found)) < len(found) or not found:
         raise ValueError(f"dropout: layers names {found or 'no layer'}; name each once, or leave it out for all")
@@ -80,25 +82,25 @@ def _named(model: nn.Module, layers: Iterable[str]) -> list[str]:
         if not name or name not in known:
             raise ValueError(
                 f"dropout before {name!r}: this network has no such layer; its linear ones are "
-                f"{', '.join(_linear(model)) or 'none'}"
+                f"{', '.join(_linear_layer_names(model)) or 'none'}"
             )
     return found
 
 
-def _linear(model: nn.Module) -> list[str]:
+def _linear_layer_names(model: nn.Module) -> list[str]:
     return [name for name, layer in model.named_modules() if isinstance(layer, nn.Linear | Heads)]
 
 
-def behind_others(model: nn.Module) -> list[str]:
+def hidden_linear_layers(model: nn.Module) -> list[str]:
     """Return the names of the linear layers whose input comes from other layers with weights.
 
     The model's graph shows this. Without a graph, layers are taken to follow each other in order of registration.
     """
     alrao = isinstance(model, Alrao)
     inner = model.model if isinstance(model, Alrao) else model
-    graph = graph_of(inner) or chain_of(inner)
+    graph = trace_graph(inner) or sequential_graph(inner)
     modules, raw, fed = dict(inner.named_modules()), set[fx.Node](), set[str]()
-    linear = _linear(inner)
+    linear = _linear_layer_names(inner)
     for node in graph.nodes:
         before = node.all_input_nodes
         data = node.op == "placeholder" or (bool(before) and all(each in raw for each in before))

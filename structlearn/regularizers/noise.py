@@ -10,9 +10,9 @@ from torch.utils._pytree import tree_map_only
 
 from structlearn.alrao import Heads
 from structlearn.checks import check_count, check_positive
-from structlearn.regularizers.output import are_probabilities, output_layer
-from structlearn.regularizers.regularizer import Regularizer, unhook
-from structlearn.regularizers.shadow import WEIGHED, Shadow, Shadowed, chosen
+from structlearn.regularizers.output_layer import are_probabilities, find_output_layer
+from structlearn.regularizers.regularizer import Regularizer, remove_hooks
+from structlearn.regularizers.shadow import WEIGHT_LAYERS, Shadow, Shadowed, chosen
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -35,16 +35,16 @@ class InputNoise(Regularizer):
         super().__init__(model)
         self.deviation = check_positive("deviation", deviation, zero=True)
         hooks = model._forward_pre_hooks.values()  # noqa: SLF001
-        if any(isinstance(getattr(hook, "__self__", None), _Added) for hook in hooks):
+        if any(isinstance(getattr(hook, "__self__", None), _InputNoiseHook) for hook in hooks):
             raise ValueError("this network has noise on its inputs already; attach it once")
-        model.register_forward_pre_hook(_Added(self.deviation).before, with_kwargs=True)
+        model.register_forward_pre_hook(_InputNoiseHook(self.deviation).before, with_kwargs=True)
 
     def remove(self) -> None:
         """Remove the hook."""
-        unhook(self.model, _Added)
+        remove_hooks(self.model, _InputNoiseHook)
 
 
-class _Added:
+class _InputNoiseHook:
     def __init__(self, deviation: float) -> None:
         self._deviation = deviation
 
@@ -53,10 +53,10 @@ class _Added:
         if not model.training:
             return None
         if any(isinstance(each, Tensor) for each in inputs):
-            return tuple(self._noisy(each) for each in inputs), named
-        return tree_map_only(Tensor, lambda x: self._noisy(x) if x.is_floating_point() else x, (inputs, named))
+            return tuple(self._add_noise(each) for each in inputs), named
+        return tree_map_only(Tensor, lambda x: self._add_noise(x) if x.is_floating_point() else x, (inputs, named))
 
-    def _noisy(self, given: Any) -> Any:
+    def _add_noise(self, given: Any) -> Any:
         if not isinstance(given, Tensor):
             return given
         if not given.is_floating_point():
@@ -88,11 +88,11 @@ class WeightNoise(Shadowed):
     ) -> None:
         self.deviation = check_positive("deviation", deviation, zero=True)
         self.relative = relative
-        names = chosen(model, layers, WEIGHED, "noise on weights")
-        super().__init__(model, names, _Jitter(self.deviation, relative))
+        names = chosen(model, layers, WEIGHT_LAYERS, "noise on weights")
+        super().__init__(model, names, _WeightNoiseHooks(self.deviation, relative))
 
 
-class _Jitter(Shadow):
+class _WeightNoiseHooks(Shadow):
     def __init__(self, deviation: float, relative: bool) -> None:
         super().__init__()
         self._deviation, self._relative = deviation, relative
@@ -151,7 +151,7 @@ class LabelNoise(Regularizer):
                 raise ValueError(f"rate must be from 0 to 1, got {rate!r}")
             self.rate = float(rate)
             if classes is None:
-                output = output_layer(model)
+                output = find_output_layer(model)
                 classes, self._axis = output.classes, output.axis
             self.classes = check_count("classes", classes)
             if self.classes < 2:
@@ -164,7 +164,7 @@ class LabelNoise(Regularizer):
         if not self.model.training:
             return targets
         if self.classes and are_probabilities(targets, self.classes, self._axis):
-            return self._moved(targets)
+            return self._shift_probabilities(targets)
         if targets.is_floating_point() == bool(self.classes):
             wanted = "whole numbers, the right classes" if self.classes else "floating-point numbers"
             other = "a deviation instead of a rate" if self.classes else "a rate instead of a deviation"
@@ -173,20 +173,20 @@ class LabelNoise(Regularizer):
             if isinstance(self.deviation, Tensor) and self.deviation.device != targets.device:
                 self.deviation = self.deviation.to(targets.device)  # once
             return torch.randn_like(targets).mul_(self.deviation).add_(targets)
-        shift, wrong = self._drawn(targets.shape, targets.device)
+        shift, wrong = self._draw_shifts(targets.shape, targets.device)
         return torch.where(wrong & (targets >= 0), (targets + shift.to(targets.dtype)) % self.classes, targets)
 
-    def _drawn(self, shape: torch.Size, device: torch.device) -> tuple[Tensor, Tensor]:
+    def _draw_shifts(self, shape: torch.Size, device: torch.device) -> tuple[Tensor, Tensor]:
         """Return by how many classes each label would move on, and whether it does."""
         shift = torch.randint(1, self.classes, shape, device=device)
         return shift, torch.rand(shape, device=device) < self.rate
 
-    def _moved(self, probabilities: Tensor) -> Tensor:
+    def _shift_probabilities(self, probabilities: Tensor) -> Tensor:
         """Return probabilities of which some belong to other classes."""
-        own = probabilities.movedim(self._axis, -1)
-        shift, wrong = self._drawn(own.shape[:-1], own.device)
-        before = torch.arange(self.classes, device=own.device) - (shift * wrong).unsqueeze(-1)
-        return own.gather(-1, before % self.classes).movedim(-1, self._axis)
+        classes_last = probabilities.movedim(self._axis, -1)
+        shift, wrong = self._draw_shifts(classes_last.shape[:-1], classes_last.device)
+        before = torch.arange(self.classes, device=classes_last.device) - (shift * wrong).unsqueeze(-1)
+        return classes_last.gather(-1, before % self.classes).movedim(-1, self._axis)
 
     def remove(self) -> None:
         """Turn the noise off; nothing is attached to the model."""

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from structlearn.checks import check_positive
-from structlearn.regularizers.regularizer import Regularizer, unhook
+from structlearn.regularizers.regularizer import Regularizer, remove_hooks
 
 
 class NormNoise(Regularizer):
@@ -36,12 +36,14 @@ class NormNoise(Regularizer):
         super().__init__(model)
         if check_positive("scale", scale) < 1:
             raise ValueError(f"scale must be at least 1, got {scale!r}; 1 leaves the mean scale as it is")
-        noise = _Shifted(check_positive("shift", shift, zero=True), scale, check_positive("spread", spread, zero=True))
+        noise = _NormNoiseHook(
+            check_positive("shift", shift, zero=True), scale, check_positive("spread", spread, zero=True)
+        )
         self._norms = [layer for layer in model.modules() if isinstance(layer, _BatchNorm)]
         if not self._norms:
             raise ValueError("this noise acts behind BatchNorms, and this network has none; add some, or leave it out")
         hooks = [hook for norm in self._norms for hook in norm._forward_hooks.values()]  # noqa: SLF001
-        if any(isinstance(getattr(hook, "__self__", None), _Shifted) for hook in hooks):
+        if any(isinstance(getattr(hook, "__self__", None), _NormNoiseHook) for hook in hooks):
             raise ValueError("this network has noise behind its BatchNorms already; attach it once")
         for norm in self._norms:
             norm.register_forward_hook(noise.after)
@@ -49,10 +51,10 @@ class NormNoise(Regularizer):
     def remove(self) -> None:
         """Remove the hooks."""
         for norm in self._norms:
-            unhook(norm, _Shifted)
+            remove_hooks(norm, _NormNoiseHook)
 
 
-class _Shifted:
+class _NormNoiseHook:
     structural: ClassVar = False
 
     def __init__(self, shift: float, scale: float, spread: float) -> None:

@@ -1,10 +1,15 @@
-"""The base class of regularizers, and a container for several of them."""
+"""The base class of regularizers, and a container for several of them.
+
+Several regularizers of one model, as one.
+"""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from torch import Tensor, nn
 
 
@@ -51,10 +56,47 @@ class Regularizer:
         raise NotImplementedError
 
 
-def unhook(module: nn.Module, hook: Any) -> None:
+def remove_hooks(module: nn.Module, hook: Any) -> None:
     """Remove a module's hooks that are the function `hook`, or methods of an object of the class `hook`."""
     for hooks in (module._forward_pre_hooks, module._forward_hooks):  # noqa: SLF001  torch has no other list of them
         for number, each in list(hooks.items()):
             if each is hook or (isinstance(hook, type) and isinstance(getattr(each, "__self__", None), hook)):
                 del hooks[number]
                 module._forward_hooks_always_called.pop(number, None)  # noqa: SLF001
+
+
+class Regularizers:
+    """All regularizers of a model. Their state is in its buffers.
+
+    Args:
+        each: The regularizers, any number of them, in the order in which they were attached.
+    """
+
+    def __init__(self, each: Sequence[Regularizer] = ()) -> None:
+        self.each = list(each)
+        self.heard = False
+        """Whether :meth:`added` was called since this was last set to False."""
+
+    def targets(self, targets: Tensor) -> Tensor:
+        """Return the targets of a training step, as changed by the regularizers."""
+        for each in self.each:
+            targets = each.targets(targets)
+        return targets
+
+    def added(self, loss: Tensor, targets: Tensor) -> Tensor:
+        """Return the task's loss of the last batch, with the terms that the regularizers add."""
+        self.heard = True
+        for each in self.each:
+            if (term := each.loss(targets)) is not None:
+                loss = loss + term
+        return loss
+
+    def restructured(self) -> None:
+        """Tell the regularizers that the model was pruned."""
+        for each in self.each:
+            each.restructured()
+
+    def remove(self) -> None:
+        """Remove the regularizers from the model."""
+        for each in reversed(self.each):
+            each.remove()

@@ -11,19 +11,19 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, linear
 
-from structlearn.alrao.losses import mixture_loss
+from structlearn.alrao.mixture_loss import mixture_loss
 from structlearn.checks import check_choice, check_count, check_positive
-from structlearn.regularizers.mixture import negative_log_density
-from structlearn.regularizers.output import are_probabilities, output_layer
-from structlearn.regularizers.projection import Projection
-from structlearn.regularizers.regularizer import Regularizer, unhook
+from structlearn.regularizers.output_layer import are_probabilities, find_output_layer
+from structlearn.regularizers.regularizer import Regularizer, remove_hooks
+from structlearn.regularizers.reve_density import negative_log_density
+from structlearn.regularizers.reve_projection import Projection
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from structlearn.alrao import Alrao
 
-NAME: Final = "reve"
+SUBMODULE_NAME: Final = "reve"
 """Name of REVE's part of the model."""
 
 
@@ -84,16 +84,18 @@ class Reve(Regularizer):
         self.samples = check_count("samples", samples)
         check_choice("variable", on, ("z", "y"))
         self.on, self.mixture = on, mixture
-        self.output = output_layer(model, head)
+        self.output = find_output_layer(model, head)
         if self.output.alrao is not None and self.output.alrao.task != "classification":
             raise ValueError(
                 "REVE compresses features given a class, and this network's task is regression; leave it out"
             )
-        if hasattr(model, NAME):
-            raise ValueError(f"this network has REVE already, or another part called {NAME!r}; attach it once")
-        self._after = after if after is not None else self._pool()
-        self.part = Part(refresh)
-        model.add_module(NAME, self.part)
+        if hasattr(model, SUBMODULE_NAME):
+            raise ValueError(
+                f"this network has REVE already, or another part called {SUBMODULE_NAME!r}; attach it once"
+            )
+        self._after = after if after is not None else self._find_pooling()
+        self.part = ReveState(refresh)
+        model.add_module(SUBMODULE_NAME, self.part)
         self.output.layer.register_forward_pre_hook(self.part.seen.see)
 
     def loss(self, targets: Tensor) -> Tensor | None:
@@ -108,7 +110,7 @@ class Reve(Regularizer):
         if targets.is_floating_point():
             targets = self._classes_last(targets)
         with torch.autocast(y.device.type, enabled=False):
-            return self.strength * self._bound(y, targets)
+            return self.strength * self._entropy_bound(y, targets)
 
     def _classes_last(self, targets: Tensor) -> Tensor:
         """Return probabilities of classes with the classes on the last axis."""
@@ -126,11 +128,11 @@ class Reve(Regularizer):
 
     def remove(self) -> None:
         """Remove the hook and the state."""
-        unhook(self.output.layer, Seen)
-        if hasattr(self.model, NAME):
-            delattr(self.model, NAME)
+        remove_hooks(self.output.layer, InputRecorder)
+        if hasattr(self.model, SUBMODULE_NAME):
+            delattr(self.model, SUBMODULE_NAME)
 
-    def _bound(self, y: Tensor, targets: Tensor) -> Tensor:
+    def _entropy_bound(self, y: Tensor, targets: Tensor) -> Tensor:
         weight, bias = self.output.weight(), self.output.layer.bias
         precise = torch.promote_types(weight.dtype, torch.float32)
         weight, y = weight.to(precise), y.to(precise)
@@ -139,24 +141,26 @@ class Reve(Regularizer):
             y = y.movedim(1, -1)
         x, basis = y.reshape(-1, y.shape[-1]), None
         if self.on == "z":
-            basis = self.part.projection(self._stack(weight))
+            basis = self.part.projection(self._stacked_weight(weight))
             x, weight = x @ basis, weight @ basis
         # V^T eps is normal with the same variance, so noise is drawn in its few dimensions only.
         noise = torch.randn(self.samples, *x.shape, dtype=x.dtype, device=x.device).mul_(self.variance**0.5)
-        unlikely, _ = negative_log_density(x, noise, basis, mixture=self.mixture)
+        density_term, _ = negative_log_density(x, noise, basis, mixture=self.mixture)
         drawn = (x + noise).view(self.samples * y.shape[0], *y.shape[1:-1], -1)
-        return self._unpredictable(drawn, weight, bias, targets) + unlikely
+        return self._classification_term(drawn, weight, bias, targets) + density_term
 
-    def _unpredictable(self, drawn: Tensor, weight: Tensor, bias: Tensor | None, targets: Tensor) -> Tensor:
+    def _classification_term(self, drawn: Tensor, weight: Tensor, bias: Tensor | None, targets: Tensor) -> Tensor:
         """Return - mean log r(c | z), with z and W_d in the same basis."""
         repeated = targets.repeat(self.samples, *[1] * (targets.dim() - 1))
         alrao = self.output.alrao
         if alrao is None:
-            scores = self._answer(linear(drawn, weight, bias))
-            return cross_entropy(scores.reshape(-1, scores.shape[-1]), self._flat(repeated, scores))
-        return self._mixed(alrao, drawn, weight, bias, repeated)
+            scores = self._apply_after(linear(drawn, weight, bias))
+            return cross_entropy(scores.reshape(-1, scores.shape[-1]), self._flatten_targets(repeated, scores))
+        return self._alrao_classification_term(alrao, drawn, weight, bias, repeated)
 
-    def _mixed(self, alrao: Alrao, drawn: Tensor, weight: Tensor, bias: Tensor | None, targets: Tensor) -> Tensor:
+    def _alrao_classification_term(
+        self, alrao: Alrao, drawn: Tensor, weight: Tensor, bias: Tensor | None, targets: Tensor
+    ) -> Tensor:
         """Return the same for Alrao's heads [K, C, r]; the switch does not count it as evidence.
 
         As in :class:`structlearn.alrao.Heads`, the mixture's gradient goes to the features, and each head's own to the
@@ -164,27 +168,29 @@ class Reve(Regularizer):
         """
         count, classes, _ = weight.shape
         matrix, shift = weight.flatten(0, 1), None if bias is None else bias.flatten()
-        own = linear(drawn.detach(), matrix, shift)
+        per_head = linear(drawn.detach(), matrix, shift)
         # 0 times nan is nan: the values of a head that is not finite must not reach the features' gradient.
         kept = matrix.detach().nan_to_num(0.0, 0.0, 0.0)
         shared = linear(drawn, kept, None if shift is None else shift.detach())
-        halves = [each.unflatten(-1, (count, classes)).movedim(-2, 0) for each in (shared, own)]
+        halves = [each.unflatten(-1, (count, classes)).movedim(-2, 0) for each in (shared, per_head)]
         both = torch.stack(halves)
-        scores = self._answer(both.flatten(0, 2))
+        scores = self._apply_after(both.flatten(0, 2))
         outputs = scores.unflatten(0, both.shape[:3]).flatten(2, -2)
-        loss, _ = mixture_loss("classification", outputs, self._flat(targets, outputs[0, 0]), alrao.switch.posterior())
+        loss, _ = mixture_loss(
+            "classification", outputs, self._flatten_targets(targets, outputs[0, 0]), alrao.switch.posterior()
+        )
         return loss
 
-    def _answer(self, scores: Tensor) -> Tensor:
+    def _apply_after(self, scores: Tensor) -> Tensor:
         """Apply `after` to the output layer's scores (batch, ..., C), and return the result with the classes last."""
         if self._after is None:
             return scores
         if not self.output.convolution:
             return self._after(scores)
-        answer = self._after(scores.movedim(-1, 1))
-        return answer.movedim(1, -1) if answer.dim() > 1 else answer
+        pooled = self._after(scores.movedim(-1, 1))
+        return pooled.movedim(1, -1) if pooled.dim() > 1 else pooled
 
-    def _flat(self, targets: Tensor, scores: Tensor) -> Tensor:
+    def _flatten_targets(self, targets: Tensor, scores: Tensor) -> Tensor:
         """Return one class, or the probabilities of all, for each row of scores."""
         rows = scores.numel() // scores.shape[-1]
         targets = targets.flatten(0, -2) if targets.is_floating_point() else targets.reshape(-1)
@@ -195,7 +201,7 @@ class Reve(Regularizer):
             )
         return targets
 
-    def _stack(self, weight: Tensor) -> Tensor:
+    def _stacked_weight(self, weight: Tensor) -> Tensor:
         """Return the matrix whose rows span the part of Y that is used, [C, D]; with heads, the rows of all of them.
 
         Lost heads count as zero, and all others are scaled to the same norm. Each head has its own learning rate, so
@@ -206,10 +212,10 @@ class Reve(Regularizer):
             return weight.detach()
         heads = weight.detach().flatten(1)
         size = heads.norm(dim=1, keepdim=True)
-        sound = size.isfinite() & (size > 0) & alrao.switch.alive[:, None]
-        return torch.where(sound, heads / size, 0.0).view(-1, weight.shape[-1])
+        usable = size.isfinite() & (size > 0) & alrao.switch.alive[:, None]
+        return torch.where(usable, heads / size, 0.0).view(-1, weight.shape[-1])
 
-    def _pool(self) -> Callable[[Tensor], Tensor] | None:
+    def _find_pooling(self) -> Callable[[Tensor], Tensor] | None:
         if not self.output.convolution:
             return None
         parent = self.output.name.rpartition(".")[0]
@@ -223,7 +229,7 @@ class Reve(Regularizer):
         return found
 
 
-class Part(nn.Module):
+class ReveState(nn.Module):
     """REVE's part of a model: the projection, which is state, and the last input of the output layer."""
 
     projection: Projection
@@ -231,14 +237,14 @@ class Part(nn.Module):
     def __init__(self, refresh: int) -> None:
         super().__init__()
         self.projection = Projection(refresh)
-        self.seen = Seen()
+        self.seen = InputRecorder()
 
     def forward(self, x: Tensor) -> Tensor:
         """Return the input: a Sequential calls all its modules, and this one becomes the last."""
         return x
 
 
-class Seen:
+class InputRecorder:
     """An output layer's last input in training. It is not copied with the model."""
 
     def __init__(self) -> None:
@@ -254,8 +260,8 @@ class Seen:
         y, self._y = self._y, None
         return y
 
-    def __deepcopy__(self, memo: Any) -> Seen:
-        return Seen()
+    def __deepcopy__(self, memo: Any) -> InputRecorder:
+        return InputRecorder()
 
-    def __reduce__(self) -> tuple[type[Seen], tuple[()]]:
-        return Seen, ()
+    def __reduce__(self) -> tuple[type[InputRecorder], tuple[()]]:
+        return InputRecorder, ()

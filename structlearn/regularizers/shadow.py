@@ -9,13 +9,13 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.alrao import Heads
-from structlearn.regularizers.regularizer import Regularizer, unhook
-from structlearn.sparse.layers import masked
+from structlearn.regularizers.regularizer import Regularizer, remove_hooks
+from structlearn.sparse.prunable_layers import apply_layer_mask
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-WEIGHED = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, Heads)
+WEIGHT_LAYERS = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, Heads)
 """Layers whose `weight` can be replaced for a forward pass; scaled layers are among them."""
 
 
@@ -47,7 +47,7 @@ class Shadowed(Regularizer):
 
     def remove(self) -> None:
         """Remove the hooks."""
-        unhook(self.model, type(self._shadow))
+        remove_hooks(self.model, type(self._shadow))
 
 
 class Shadow:
@@ -75,7 +75,7 @@ class Shadow:
             assert isinstance(weight, Tensor)
             if layer.training:
                 if id(weight) not in changed:
-                    changed[id(weight)] = masked(layer, self.changed(layer, weight))
+                    changed[id(weight)] = apply_layer_mask(layer, self.changed(layer, weight))
                 layer.__dict__["weight"] = changed[id(weight)]
 
     def lift(self, *_: Any) -> None:
@@ -94,7 +94,7 @@ def chosen(
     kinds: tuple[type[nn.Module], ...],
     method: str,
     *,
-    every: tuple[type[nn.Module], ...] = WEIGHED,
+    every: tuple[type[nn.Module], ...] = WEIGHT_LAYERS,
 ) -> list[str]:
     """Return the names of the layers that a method acts on: those given, or all of some kinds.
 
@@ -103,10 +103,10 @@ def chosen(
     """
     layers = dict(model.named_modules())
     if names is None:
-        found = [name for name, layer in layers.items() if isinstance(layer, kinds) and _own(layer)]
+        found = [name for name, layer in layers.items() if isinstance(layer, kinds) and _has_weight_parameter(layer)]
         if not found:
             raise ValueError(
-                f"{method} acts on {_listed(kinds)}, and this network has none; name other layers, or leave it out"
+                f"{method} acts on {_format_types(kinds)}, and this network has none; name other layers, or leave it out"
             )
         return found
     found = [names] if isinstance(names, str) else list(names)
@@ -114,9 +114,9 @@ def chosen(
         if not isinstance(layers.get(name), every):
             got = f"is a {type(layers[name]).__name__}" if name in layers else "is not in this network"
             raise ValueError(  # noqa: TRY004  what was given is the name
-                f"{method} can act on {_listed(every)}, but {name!r} {got}; name others of its layers"
+                f"{method} can act on {_format_types(every)}, but {name!r} {got}; name others of its layers"
             )
-        if not _own(layers[name]):
+        if not _has_weight_parameter(layers[name]):
             raise ValueError(
                 f"{method} changes weights that are parameters, but that of {name!r} is computed (a parametrisation, "
                 f"weight_norm or a mask); name others of its layers, or take that away"
@@ -128,10 +128,10 @@ def chosen(
     return found
 
 
-def _own(layer: nn.Module) -> bool:
+def _has_weight_parameter(layer: nn.Module) -> bool:
     """Return whether the layer's weight is one of its own parameters."""
     return layer._parameters.get("weight") is not None  # noqa: SLF001  its attribute may be computed
 
 
-def _listed(kinds: tuple[type[nn.Module], ...]) -> str:
+def _format_types(kinds: tuple[type[nn.Module], ...]) -> str:
     return ", ".join(kind.__name__ for kind in kinds)

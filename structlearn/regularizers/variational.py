@@ -12,19 +12,19 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.checks import check_choice, check_count, check_positive
-from structlearn.regularizers.regularizer import Regularizer, unhook
+from structlearn.regularizers.regularizer import Regularizer, remove_hooks
 from structlearn.regularizers.shadow import chosen
 from structlearn.scala import Scaled
-from structlearn.sparse.layers import masked
-from structlearn.structure.wide import wide
+from structlearn.sparse.prunable_layers import apply_layer_mask
+from structlearn.torch_utils.reductions import upcast
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-NAME: Final = "log_deviation"
+PARAMETER_NAME: Final = "log_deviation"
 """Name of the parameter that a layer gets beside its weight, which is the mean."""
 
-KINDS: Final = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
+VARIATIONAL_LAYERS: Final = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
 """Layers whose weights can be drawn; scaled layers are among them."""
 
 
@@ -79,11 +79,11 @@ class Variational(Regularizer):
         check_count("samples", samples)
         check_choice("task", task, ("classification", "sequence", "regression"))
         self.prior = prior
-        names = chosen(model, layers, KINDS, "variational inference", every=KINDS)
-        _untied(model, names)
-        if any(isinstance(getattr(hook, "__self__", None), _Draws) for hook in model._forward_hooks.values()):  # noqa: SLF001
+        names = chosen(model, layers, VARIATIONAL_LAYERS, "variational inference", every=VARIATIONAL_LAYERS)
+        _check_untied(model, names)
+        if any(isinstance(getattr(hook, "__self__", None), _WeightSampler) for hook in model._forward_hooks.values()):  # noqa: SLF001
             raise ValueError("this network is variational already; attach it once, with all layers")
-        self._draws = _Draws(samples, regression=task == "regression")
+        self._draws = _WeightSampler(samples, regression=task == "regression")
         for name in names:
             layer = model.get_submodule(name)
             weight = layer.weight
@@ -91,11 +91,11 @@ class Variational(Regularizer):
             glorot = 1.0 if isinstance(layer, Scaled) else weight[0].numel() ** -0.5
             scale = glorot if prior_deviation is None else prior_deviation
             start = torch.full_like(weight, math.log(deviation * scale), requires_grad=False)
-            layer.register_parameter(NAME, nn.Parameter(start))
-            layer.beside = {**getattr(layer, "beside", {}), "weight": (NAME,)}  # type: ignore[assignment]
+            layer.register_parameter(PARAMETER_NAME, nn.Parameter(start))
+            layer.beside = {**getattr(layer, "beside", {}), "weight": (PARAMETER_NAME,)}  # type: ignore[assignment]
             self._draws.layers.append((layer, scale))
-        model.register_forward_pre_hook(self._draws.cast)
-        model.register_forward_hook(self._draws.answer, with_kwargs=True, always_call=True)
+        model.register_forward_pre_hook(self._draws.sample_before_forward)
+        model.register_forward_hook(self._draws.average_after_forward, with_kwargs=True, always_call=True)
 
     def loss(self, targets: Tensor | None = None) -> Tensor | None:
         """Return the divergence times the strength, or None if there was no forward pass in training.
@@ -103,38 +103,38 @@ class Variational(Regularizer):
         The targets are not used.
         """
         drawn, self._draws.drawn = self._draws.drawn, None
-        return None if drawn is None else self.strength * self._divergence(drawn)
+        return None if drawn is None else self.strength * self._kl_divergence(drawn)
 
     def divergence(self) -> Tensor:
         """Return KL(posterior || prior) in nats, a scalar that gradients flow from.
 
         If the prior is a function, a draw gives an estimate, without that function's constant.
         """
-        drawn = self._draws.draw()
-        self._draws.lift()
-        return self._divergence(drawn)
+        drawn = self._draws.sample_weights()
+        self._draws.restore_weights()
+        return self._kl_divergence(drawn)
 
     def remove(self) -> None:
         """Remove the posterior; the means stay as plain weights."""
         for layer, _ in self._draws.layers:
-            if hasattr(layer, NAME):
-                delattr(layer, NAME)
+            if hasattr(layer, PARAMETER_NAME):
+                delattr(layer, PARAMETER_NAME)
                 del layer.beside
-        unhook(self.model, _Draws)
+        remove_hooks(self.model, _WeightSampler)
 
-    def _divergence(self, drawn: list[Tensor]) -> Tensor:
+    def _kl_divergence(self, drawn: list[Tensor]) -> Tensor:
         parts = []
         for (layer, scale), weight in zip(self._draws.layers, drawn, strict=True):
-            log_sigma = wide(layer.log_deviation) - math.log(scale)
+            log_sigma = upcast(layer.log_deviation) - math.log(scale)
             if callable(self.prior):
-                parts.append(-self.prior(wide(weight) / scale).sum() - (log_sigma + _HALF_LOG_2PIE).sum())
+                parts.append(-self.prior(upcast(weight) / scale).sum() - (log_sigma + _HALF_LOG_2PIE).sum())
             else:
-                divergence = _gaussian if self.prior == "gaussian" else _laplace
-                parts.append(divergence(wide(layer.weight) / scale, log_sigma))
+                divergence = _gaussian_kl if self.prior == "gaussian" else _laplace_kl
+                parts.append(divergence(upcast(layer.weight) / scale, log_sigma))
         return torch.stack(parts).sum()
 
 
-def _untied(model: nn.Module, names: list[str]) -> None:
+def _check_untied(model: nn.Module, names: list[str]) -> None:
     """Raise ValueError if two layers share a weight, which would be drawn and counted twice."""
     held: dict[int, str] = {}
     for name in names:
@@ -148,13 +148,13 @@ def _untied(model: nn.Module, names: list[str]) -> None:
 _HALF_LOG_2PIE: Final = 0.5 * math.log(2 * math.pi * math.e)
 
 
-def _gaussian(mu: Tensor, log_sigma: Tensor) -> Tensor:
+def _gaussian_kl(mu: Tensor, log_sigma: Tensor) -> Tensor:
     """Return KL(N(mu, sigma^2) || N(0, 1)), summed (Wolinski 2020, corollary 7)."""
     squares = (2 * log_sigma).exp().sum() + mu.square().sum()
     return 0.5 * (squares - mu.numel()) - log_sigma.sum()
 
 
-def _laplace(mu: Tensor, log_sigma: Tensor) -> Tensor:
+def _laplace_kl(mu: Tensor, log_sigma: Tensor) -> Tensor:
     """Return the KL divergence to the Laplace distribution of variance 1 (scale 1 / sqrt 2), summed.
 
     E|w| is the mean of a folded normal distribution.
@@ -166,7 +166,7 @@ def _laplace(mu: Tensor, log_sigma: Tensor) -> Tensor:
     return math.sqrt(2) * size.sum() - log_sigma.sum() + constant
 
 
-class _Draws:
+class _WeightSampler:
     """Hooks that draw weights when the model is called, and average its output over draws in evaluation.
 
     The object is copied and pickled with the model, as methods of hooks are, and then refers to the copy's layers.
@@ -182,20 +182,22 @@ class _Draws:
         self._samples, self._regression = samples, regression
         self._generator: torch.Generator | None = None
 
-    def cast(self, model: nn.Module, _: Any) -> None:
+    def sample_before_forward(self, model: nn.Module, _: Any) -> None:
         """Draw weights when the model is called."""
         device = self.layers[0][0].weight.device
         self._generator = None if model.training else torch.Generator(device).manual_seed(0)
-        drawn = self.draw()
+        drawn = self.sample_weights()
         if model.training and torch.is_grad_enabled():
             self.drawn = drawn
 
-    def answer(self, model: nn.Module, inputs: tuple[Any, ...], named: dict[str, Any], output: Any) -> Any:
+    def average_after_forward(
+        self, model: nn.Module, inputs: tuple[Any, ...], named: dict[str, Any], output: Any
+    ) -> Any:
         """Return the mean output over draws in evaluation.
 
         `output` is that of the first draw, or None if the forward pass failed.
         """
-        self.lift()
+        self.restore_weights()
         if self._generator is None or output is None:
             return output
         if not isinstance(output, Tensor):
@@ -203,35 +205,35 @@ class _Draws:
                 f"a variational network answers with a mean over draws, and this one answers with a "
                 f"{type(output).__name__}; let it answer with one tensor"
             )
-        answers = [output]
+        outputs = [output]
         try:
             for _ in range(self._samples - 1):
-                self.draw()
-                answers.append(model.forward(*inputs, **named))
-                self.lift()
+                self.sample_weights()
+                outputs.append(model.forward(*inputs, **named))
+                self.restore_weights()
         finally:
-            self.lift()
+            self.restore_weights()
             self._generator = None
-        return self._mean(torch.stack(answers))
+        return self._average_outputs(torch.stack(outputs))
 
-    def _mean(self, answers: Tensor) -> Tensor:
+    def _average_outputs(self, outputs: Tensor) -> Tensor:
         if self._regression:
-            return answers.mean(0)
-        axis = 2 if answers.dim() > 4 else -1  # maps; a sequence's classes are on the last axis
-        return answers.log_softmax(axis).logsumexp(0) - math.log(len(answers))
+            return outputs.mean(0)
+        axis = 2 if outputs.dim() > 4 else -1  # maps; a sequence's classes are on the last axis
+        return outputs.log_softmax(axis).logsumexp(0) - math.log(len(outputs))
 
-    def draw(self) -> list[Tensor]:
+    def sample_weights(self) -> list[Tensor]:
         """Draw new weights and set them on the layers: Python finds an instance's attribute before its parameter."""
         drawn = []
         for layer, _ in self.layers:
             mean = layer._parameters["weight"]  # noqa: SLF001  the parameter, not a drawn weight
             noise = torch.empty_like(mean, requires_grad=False).normal_(generator=self._generator)
             weight = torch.addcmul(layer.__dict__.get("weight", mean), layer.log_deviation.exp(), noise)
-            layer.__dict__["weight"] = masked(layer, weight)
+            layer.__dict__["weight"] = apply_layer_mask(layer, weight)
             drawn.append(weight)
         return drawn
 
-    def lift(self) -> None:
+    def restore_weights(self) -> None:
         """Restore each layer's own weight, the mean."""
         for layer, _ in self.layers:
             layer.__dict__.pop("weight", None)

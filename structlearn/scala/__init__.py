@@ -11,15 +11,15 @@ With a decreasing scaling, `sqrt_log` or `inverse`, a layer's first units learn 
 a penalty on the scaled weights this is ScaLP (Wolinski 2020, section 3.4).
 """
 
-from structlearn.scala.layers import SCALED as SCALED
-from structlearn.scala.layers import Scaled as Scaled
-from structlearn.scala.layers import ScaledConv1d as ScaledConv1d
-from structlearn.scala.layers import ScaledConv2d as ScaledConv2d
-from structlearn.scala.layers import ScaledConv3d as ScaledConv3d
-from structlearn.scala.layers import ScaledLinear as ScaledLinear
-from structlearn.scala.layers import rescale as rescale
-from structlearn.scala.network import adopt as adopt
-from structlearn.scala.network import fold as fold
-from structlearn.scala.network import unscaled as unscaled
-from structlearn.scala.sequences import SEQUENCES as SEQUENCES
-from structlearn.scala.sequences import scaling as scaling
+from structlearn.scala.layer_conversion import adopt as adopt
+from structlearn.scala.layer_conversion import fold as fold
+from structlearn.scala.layer_conversion import unscaled as unscaled
+from structlearn.scala.scaled_layers import SCALED as SCALED
+from structlearn.scala.scaled_layers import Scaled as Scaled
+from structlearn.scala.scaled_layers import ScaledConv1d as ScaledConv1d
+from structlearn.scala.scaled_layers import ScaledConv2d as ScaledConv2d
+from structlearn.scala.scaled_layers import ScaledConv3d as ScaledConv3d
+from structlearn.scala.scaled_layers import ScaledLinear as ScaledLinear
+from structlearn.scala.scaled_layers import rescale as rescale
+from structlearn.scala.scaling_sequences import SEQUENCES as SEQUENCES
+from structlearn.scala.scaling_sequences import scaling as scaling

@@ -10,9 +10,9 @@ In a training script::
 """
 
 from structlearn.shrinknets.fold import fold as fold
-from structlearn.shrinknets.killing import RULES as RULES
-from structlearn.shrinknets.killing import Rule as Rule
-from structlearn.shrinknets.killing import rule as rule
-from structlearn.shrinknets.place import adopt as adopt
-from structlearn.shrinknets.pruner import ShrinkNets as ShrinkNets
-from structlearn.shrinknets.switch import Switch as Switch
+from structlearn.shrinknets.kill_rules import RULES as RULES
+from structlearn.shrinknets.kill_rules import Rule as Rule
+from structlearn.shrinknets.kill_rules import rule as rule
+from structlearn.shrinknets.switch_layer import Switch as Switch
+from structlearn.shrinknets.switch_placement import adopt as adopt
+from structlearn.shrinknets.switch_pruner import ShrinkNets as ShrinkNets

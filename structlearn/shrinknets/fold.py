@@ -9,16 +9,15 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from structlearn.flow import graph_of
-from structlearn.shrinknets.attach import attached, detach
-from structlearn.shrinknets.switch import Switch
+from structlearn.fx_graph import trace_graph
+from structlearn.shrinknets.switch_layer import Switch, attached_switch, detach_switch
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from torch import fx
 
-LINEAR: Final = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
+LINEAR_LAYERS: Final = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
 _POOLS: Final = (nn.AvgPool1d, nn.AvgPool2d, nn.AvgPool3d, nn.AdaptiveAvgPool1d, nn.AdaptiveAvgPool2d,
                  nn.AdaptiveAvgPool3d)  # fmt: skip
 _DROPOUTS: Final = (nn.Dropout, nn.Dropout1d, nn.Dropout2d, nn.Dropout3d)
@@ -36,27 +35,27 @@ def fold(model: nn.Module) -> nn.Module:
     Raises:
         ValueError: a switch has no adjacent linear map, or that map's weights are shared. Nothing is changed.
     """
-    behind = [(name, layer) for name, layer in model.named_modules() if attached(layer) is not None]
-    alone = {
+    switched = [(name, layer) for name, layer in model.named_modules() if attached_switch(layer) is not None]
+    standalone = {
         name: module
         for name, module in model.named_modules()
-        if isinstance(module, Switch) and not any(module is attached(layer) for _, layer in behind)
+        if isinstance(module, Switch) and not any(module is attached_switch(layer) for _, layer in switched)
     }
-    found = _neighbours(model, alone) if alone else {}
-    shared = _shared(model)
-    for name, layer in behind:
-        _check(name, layer, shared)
+    found = _find_fold_targets(model, standalone) if standalone else {}
+    shared = _shared_parameter_ids(model)
+    for name, layer in switched:
+        _check_foldable(name, layer, shared)
     for name, layers in found.items():
         for layer, _ in layers:
-            _check(name, layer, shared)
-    for _, layer in behind:
-        switch = attached(layer)
+            _check_foldable(name, layer, shared)
+    for _, layer in switched:
+        switch = attached_switch(layer)
         assert switch is not None
         scale_outputs(layer, switch.factor)
-        detach(layer)
+        detach_switch(layer)
     for name, layers in found.items():
         for layer, forward in layers:
-            (scale_inputs if forward else scale_outputs)(layer, alone[name].factor)
+            (scale_inputs if forward else scale_outputs)(layer, standalone[name].factor)
         parent, _, leaf = name.rpartition(".")
         setattr(model.get_submodule(parent), leaf, nn.Identity())
     return model
@@ -84,9 +83,9 @@ def scale_inputs(layer: nn.Module, factor: Tensor) -> None:
     layer.weight.mul_(columns.expand(-1, len(layer.weight) // groups, *[-1] * (columns.dim() - 2)).flatten(0, 1))
 
 
-def _neighbours(model: nn.Module, switches: dict[str, Switch]) -> dict[str, list[tuple[nn.Module, bool]]]:
+def _find_fold_targets(model: nn.Module, switches: dict[str, Switch]) -> dict[str, list[tuple[nn.Module, bool]]]:
     """Return, for each switch by name, the layers to fold it into, and for each layer whether into its inputs."""
-    graph = graph_of(model)
+    graph = trace_graph(model)
     if graph is None:
         raise ValueError(
             f"the switches {', '.join(switches)} stand by themselves in a network that has no graph (its forward pass "
@@ -100,7 +99,7 @@ def _neighbours(model: nn.Module, switches: dict[str, Switch]) -> dict[str, list
             continue
         before = node.args[0]
         layer = modules.get(str(before.target)) if before.op == "call_module" else None
-        if isinstance(layer, (*LINEAR, _BatchNorm)) and len(before.users) == 1:
+        if isinstance(layer, (*LINEAR_LAYERS, _BatchNorm)) and len(before.users) == 1:
             if switches[name].axis != (axis := -1 if isinstance(layer, nn.Linear) else 1):
                 raise ValueError(
                     f"the switch {name} has axis={switches[name].axis}, but stands behind {before.target}, a "
@@ -108,7 +107,7 @@ def _neighbours(model: nn.Module, switches: dict[str, Switch]) -> dict[str, list
                 )
             targets, found[name] = [before], [(layer, False)]
         else:
-            targets = list(_behind(node, modules, switches[name]))
+            targets = list(_downstream_layers(node, modules, switches[name]))
             found[name] = [(modules[str(target.target)], True) for target in targets]
         if calls[name] > 1 or any(calls[str(target.target)] > 1 for target in targets):
             raise ValueError(f"the switch {name} or a layer beside it is used more than once; it cannot be folded")
@@ -117,19 +116,21 @@ def _neighbours(model: nn.Module, switches: dict[str, Switch]) -> dict[str, list
     return found
 
 
-def _behind(node: fx.Node, modules: dict[str, nn.Module], switch: Switch, *, flat: bool = False) -> Iterator[fx.Node]:
+def _downstream_layers(
+    node: fx.Node, modules: dict[str, nn.Module], switch: Switch, *, flat: bool = False
+) -> Iterator[fx.Node]:
     """Yield the layers that a value reaches through channel-wise linear operations only.
 
     After a flatten (`flat`), each channel of axis 1 has become several adjacent features.
     """
     for user in node.users:
         module = modules.get(str(user.target)) if user.op == "call_module" else None
-        if isinstance(module, LINEAR) and _fits(module, switch, flat=flat):
+        if isinstance(module, LINEAR_LAYERS) and _inputs_match(module, switch, flat=flat):
             yield user
         elif isinstance(module, (nn.Identity, *_DROPOUTS)) or (switch.axis == 1 and isinstance(module, _POOLS)):
-            yield from _behind(user, modules, switch, flat=flat)
-        elif switch.axis == 1 and _flattens(user, module):
-            yield from _behind(user, modules, switch, flat=True)
+            yield from _downstream_layers(user, modules, switch, flat=flat)
+        elif switch.axis == 1 and _is_flatten(user, module):
+            yield from _downstream_layers(user, modules, switch, flat=True)
         else:
             raise ValueError(
                 f"a switch is followed by {user.name} ({type(module).__name__ if module else user.target}) and has no "
@@ -140,14 +141,14 @@ def _behind(node: fx.Node, modules: dict[str, nn.Module], switch: Switch, *, fla
         raise ValueError(f"nothing follows {node.name}; a switch needs a linear layer or convolution beside it")
 
 
-def _flattens(node: fx.Node, module: nn.Module | None) -> bool:
+def _is_flatten(node: fx.Node, module: nn.Module | None) -> bool:
     """Return whether a node flattens all axes from the channels' on."""
     if isinstance(module, nn.Flatten):
         return module.start_dim == 1 and module.end_dim == -1
     return node.target in {torch.flatten, "flatten"} and node.args[1:] == (1,) and not node.kwargs
 
 
-def _fits(layer: nn.Module, switch: Switch, *, flat: bool) -> bool:
+def _inputs_match(layer: nn.Module, switch: Switch, *, flat: bool) -> bool:
     """Return whether the switch's channels are the layer's inputs, each with the same number of columns."""
     channels = len(switch.theta)
     if isinstance(layer, nn.Linear):
@@ -155,16 +156,16 @@ def _fits(layer: nn.Module, switch: Switch, *, flat: bool) -> bool:
     return not flat and switch.axis == 1 and int(layer.in_channels) == channels  # type: ignore[arg-type]
 
 
-def _shared(model: nn.Module) -> set[int]:
+def _shared_parameter_ids(model: nn.Module) -> set[int]:
     """Return the ids of parameters that belong to more than one module."""
     count = Counter(id(parameter) for module in model.modules() for parameter in module.parameters(recurse=False))
     return {each for each, times in count.items() if times > 1}
 
 
-def _check(name: str, layer: nn.Module, shared: set[int]) -> None:
+def _check_foldable(name: str, layer: nn.Module, shared: set[int]) -> None:
     """Raise ValueError if a layer has no weights, or shares them with another."""
-    own = [parameter for parameter in (layer.weight, layer.bias) if parameter is not None]
+    parameters = [parameter for parameter in (layer.weight, layer.bias) if parameter is not None]
     if layer.weight is None:
         raise ValueError(f"{name}: this {type(layer).__name__} has no weights to fold a switch into (affine=False)")
-    if any(id(parameter) in shared for parameter in own):
+    if any(id(parameter) in shared for parameter in parameters):
         raise ValueError(f"{name}: its weights serve another layer, too, so no switch can be folded into them")

@@ -8,10 +8,10 @@ To combine it with other methods, or to train lottery tickets, pass `snip`, `obd
 from :mod:`structlearn.methods` to :func:`structlearn.prepare`.
 """
 
-from structlearn.sparse.alone import sparsify
+from structlearn.sparse.lottery_ticket import Ticket
 from structlearn.sparse.masks import Masks
-from structlearn.sparse.once import Given, Scored
+from structlearn.sparse.prune_at_init import Given, Scored
 from structlearn.sparse.sparsifier import Level, Sparsifier
-from structlearn.sparse.ticket import Ticket
+from structlearn.sparse.standalone import sparsify
 
 __all__ = ["Given", "Level", "Masks", "Scored", "Sparsifier", "Ticket", "sparsify"]

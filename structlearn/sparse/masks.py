@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from structlearn.sparse.layers import MASK
+from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from structlearn.sparse.layers import ByLayer, Layer
+    from structlearn.sparse.prunable_layers import ByLayer, PrunableLayer
     from structlearn.structure import Cut
 
 
@@ -31,13 +31,15 @@ class Masks:
         sizes: Number of weights in each layer before any unit was removed.
     """
 
-    def __init__(self, layers: Mapping[str, Layer]) -> None:
+    def __init__(self, layers: Mapping[str, PrunableLayer]) -> None:
         self.layers = dict(layers)
         self._shapes = {name: layer.shape for name, layer in layers.items()}
         self.sizes = {name: prod(shape) for name, shape in self._shapes.items()}
         self.kept: ByLayer = {name: torch.ones(shape, dtype=torch.bool) for name, shape in self._shapes.items()}
         self.whole = dict(self.kept)
-        self._places = {name: [_along(shape, axis) for axis in (0, 1)] for name, shape in self._shapes.items()}
+        self._original_indices = {
+            name: [_axis_indices(shape, axis) for axis in (0, 1)] for name, shape in self._shapes.items()
+        }
         """The original indices of the remaining rows and columns."""
         self._weights: list[Tensor] = []
         self._factors: list[Tensor] = []
@@ -46,18 +48,18 @@ class Masks:
         """Set the masks, given in the layers' current shapes. The weights are not changed."""
         whole = {name: torch.zeros(shape, dtype=torch.bool) for name, shape in self._shapes.items()}
         for name in self.layers:
-            whole[name][self._present(name)] = kept[name]
+            whole[name][self._remaining_index(name)] = kept[name]
         self.load(whole)
 
     def load(self, whole: Mapping[str, Tensor]) -> None:
         """Set the masks, given in the layers' original shapes. The weights are not changed."""
         self.whole = {name: whole[name].to("cpu", copy=True) for name in self.layers}
-        self.kept = {name: mask[self._present(name)] for name, mask in self.whole.items()}
+        self.kept = {name: mask[self._remaining_index(name)] for name, mask in self.whole.items()}
         self.attach()
 
-    def _present(self, name: str) -> tuple[Tensor, Tensor]:
+    def _remaining_index(self, name: str) -> tuple[Tensor, Tensor]:
         """Return the index of a layer's remaining weights within its original shape."""
-        rows, columns = self._places[name]
+        rows, columns = self._original_indices[name]
         return rows.view(-1, 1), columns.view(1, -1)
 
     def attach(self) -> None:
@@ -68,11 +70,11 @@ class Masks:
         """
         self._weights, self._factors = [], []
         for name, layer in self.layers.items():
-            vars(layer.module).pop(MASK, None)
+            vars(layer.module).pop(MASK_ATTRIBUTE, None)
             if not self.kept[name].all():
                 self._weights.append(layer.weight)
                 self._factors.append(torch.empty_like(layer.weight, requires_grad=False).copy_(self.kept[name]))
-                vars(layer.module)[MASK] = self._factors[-1]
+                vars(layer.module)[MASK_ATTRIBUTE] = self._factors[-1]
 
     def on_gradients(self) -> None:
         """Set the gradients of pruned weights to zero."""
@@ -94,7 +96,7 @@ class Masks:
         """Prune the masks as the model was pruned."""
         for name, layer in self.layers.items():
             self.kept[name] = layer.select(cut, self.kept[name])
-            self._places[name] = [layer.select(cut, each) for each in self._places[name]]
+            self._original_indices[name] = [layer.select(cut, each) for each in self._original_indices[name]]
         self.attach()
 
     def digest(self) -> int:
@@ -102,6 +104,6 @@ class Masks:
         return reduce(lambda found, mask: zlib.crc32(mask.contiguous().numpy().data, found), self.kept.values(), 0)
 
 
-def _along(shape: tuple[int, ...], axis: int) -> Tensor:
+def _axis_indices(shape: tuple[int, ...], axis: int) -> Tensor:
     """Return the indices along an axis, shaped to broadcast to `shape`."""
     return torch.arange(shape[axis]).view([-1 if each == axis else 1 for each in range(len(shape))])

@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from structlearn.acting import Acting
-from structlearn.learnt import has_learnt
-from structlearn.pruning.decision import Decision
-from structlearn.sparse.layers import MASK, layers_of
+from structlearn.is_pretrained import has_learnt
+from structlearn.pruning.cut_decision import Decision
+from structlearn.sparse.connectivity import Connectivity
+from structlearn.sparse.dead_unit_removal import decide_unit_removal
+from structlearn.sparse.mask_selection import MaskChoice, count_kept
 from structlearn.sparse.masks import Masks
-from structlearn.sparse.optimizers import keeps_zeros
-from structlearn.sparse.removal import removal
-from structlearn.sparse.selection import Choice, counted
-from structlearn.sparse.wiring import Wiring
-from structlearn.structure.example import arguments_of, moved
+from structlearn.sparse.optimizer_state import keeps_zeros
+from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE, prunable_layers
+from structlearn.step_hook import Acting
+from structlearn.torch_utils.example_inputs import arguments_to_device, example_arguments
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from torch import nn
     from torch.optim import Optimizer
 
-    from structlearn.processes import Processes
-    from structlearn.sparse.scores import Batches, Criterion
+    from structlearn.process_group import Collectives
+    from structlearn.sparse.weight_scores import Batches, Criterion
     from structlearn.structure import Cut, Example, Structure
 
 
@@ -95,14 +95,14 @@ class Sparsifier(Acting, ABC):
         remove_units: bool = True,
     ) -> None:
         self.structure, self.model = structure, structure.model
-        self.masks = Masks(layers_of(self.model, layers))
+        self.masks = Masks(prunable_layers(self.model, layers))
         self.levels: list[Level] = []
-        self._trusting = False
+        self._zeros_are_kept = False
         self._rescale, self._remove_units = not has_learnt(self.model) if rescale is None else rescale, remove_units
 
     # --- one pruning -----------------------------------------------------------------------------------
 
-    def choose(self, batches: Batches, criterion: Criterion, processes: Processes) -> Choice:
+    def choose(self, batches: Batches, criterion: Criterion, processes: Collectives) -> MaskChoice:
         """Return the masks for the current weights. Collective.
 
         Args:
@@ -115,14 +115,14 @@ class Sparsifier(Acting, ABC):
         """
         if not self.levels:
             processes.align(self.model)
-        return agreed(self._choose(batches, criterion, processes), processes)
+        return broadcast_choice(self._choose(batches, criterion, processes), processes)
 
     @abstractmethod
-    def _choose(self, batches: Batches, criterion: Criterion, processes: Processes) -> Choice:
+    def _choose(self, batches: Batches, criterion: Criterion, processes: Collectives) -> MaskChoice:
         """Return this process's choice."""
 
     @torch.no_grad()
-    def apply(self, choice: Choice, example: Example, processes: Processes) -> Decision:
+    def apply(self, choice: MaskChoice, example: Example, processes: Collectives) -> Decision:
         """Mask and rescale the weights, and return the cut of dead units for the caller to apply. Collective.
 
         Args:
@@ -130,31 +130,33 @@ class Sparsifier(Acting, ABC):
             example: A batch for the model. Removing the dead units must not change its output.
             processes: The processes that train the model.
         """
-        layers, before = self.masks.layers, self._start()
+        layers, before = self.masks.layers, self._reset_weights()
         self.masks.put(choice.masks)
         self.masks.on_weights()
         left = {name: layer.squares() for name, layer in layers.items()} if self._rescale else {}
         factors = processes.agree({name: sqrt(before[name] / left[name]) if left.get(name) else 1.0 for name in layers})
         for name, layer in layers.items():
             layer.weight.mul_(factors[name])
-        decision, note, wiring = Decision(), "", self._wiring()
+        decision, note, wiring = Decision(), "", self._connectivity()
         if self._remove_units:
-            arguments = moved(arguments_of(self.model, example), next(self.model.parameters()).device)
-            decision, note = removal(self.structure, wiring, choice.masks, arguments)
-        told, note = processes.agree([decision.as_dict(), note])
-        self.levels.append(Level(counted(choice.masks), wiring.live(choice.masks), choice.guarded, factors, note))
-        return Decision.from_dict(told)
+            arguments = arguments_to_device(
+                example_arguments(self.model, example), next(self.model.parameters()).device
+            )
+            decision, note = decide_unit_removal(self.structure, wiring, choice.masks, arguments)
+        shared, note = processes.agree([decision.as_dict(), note])
+        self.levels.append(Level(count_kept(choice.masks), wiring.live(choice.masks), choice.guarded, factors, note))
+        return Decision.from_dict(shared)
 
-    def _start(self) -> dict[str, float]:
+    def _reset_weights(self) -> dict[str, float]:
         """Load the weights that a level starts from, and return each layer's sum of squares before pruning."""
         return {name: layer.squares() for name, layer in self.masks.layers.items()}
 
-    def _wiring(self) -> Wiring:
-        return Wiring(self.structure, self.masks.layers)
+    def _connectivity(self) -> Connectivity:
+        return Connectivity(self.structure, self.masks.layers)
 
     # --- around the steps ------------------------------------------------------------------------------
 
-    def begin(self, beside: Iterable[Acting], processes: Processes) -> None:
+    def begin(self, beside: Iterable[Acting], processes: Collectives) -> None:
         """Prepare for steps on the model's current device. :meth:`regularise` must be called before each step.
 
         This package's methods never move a zero weight. If the optimizer does not either, masking the gradients is
@@ -168,7 +170,7 @@ class Sparsifier(Acting, ABC):
             ValueError: the masks differ from those of rank 0.
         """
         self.masks.attach()
-        self._trusting = all(type(each).__module__.startswith("structlearn.") for each in beside)
+        self._zeros_are_kept = all(type(each).__module__.startswith("structlearn.") for each in beside)
         if processes.agree(digest := self.masks.digest()) != digest:
             raise ValueError(
                 "this process has pruned other weights than rank 0; call prepare after init_process_group, or with the "
@@ -181,7 +183,7 @@ class Sparsifier(Acting, ABC):
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Set pruned weights to zero, unless nothing can have moved them."""
-        if not (self._trusting and keeps_zeros(optimizer)):
+        if not (self._zeros_are_kept and keeps_zeros(optimizer)):
             self.masks.on_weights()
 
     def follow(self, cut: Cut) -> None:
@@ -191,7 +193,7 @@ class Sparsifier(Acting, ABC):
     def answer(self, model: nn.Module) -> None:
         """Remove the masks from a copy of the model for export; its pruned weights stay zero."""
         for module in model.modules():
-            vars(module).pop(MASK, None)
+            vars(module).pop(MASK_ATTRIBUTE, None)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the masks and the levels."""
@@ -203,6 +205,8 @@ class Sparsifier(Acting, ABC):
         self.levels = [Level(**level) for level in state["levels"]]
 
 
-def agreed(choice: Choice, processes: Processes) -> Choice:
+def broadcast_choice(choice: MaskChoice, processes: Collectives) -> MaskChoice:
     """Return rank 0's choice. Collective."""
-    return Choice({name: processes.first(each) for name, each in choice.masks.items()}, processes.agree(choice.guarded))
+    return MaskChoice(
+        {name: processes.first(each) for name, each in choice.masks.items()}, processes.agree(choice.guarded)
+    )

@@ -7,7 +7,7 @@
 
 from structlearn.spectrum.denoising import autoencoder
 from structlearn.spectrum.estimates import ESTIMATORS, Spectrum, covariance, estimate
-from structlearn.spectrum.network import activations, gradients, layers
+from structlearn.spectrum.model_features import activations, gradients, layers
 from structlearn.spectrum.shrinkage import analytical, invariant
 
 __all__ = [

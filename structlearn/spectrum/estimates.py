@@ -9,15 +9,15 @@ import numpy as np
 
 from structlearn.checks import check_choice
 from structlearn.spectrum.denoising import autoencoder
-from structlearn.spectrum.sample import Data, Sample, decompose
+from structlearn.spectrum.eigenvalue_checks import Values, check_eigenvalues
+from structlearn.spectrum.sample_covariance import Data, SampleCovariance, decompose_covariance
 from structlearn.spectrum.shrinkage import analytical, invariant
-from structlearn.spectrum.values import Values, checked
 
 ESTIMATORS: Final = {"analytical": "oracle", "invariant": "oracle", "autoencoder": "population", "sample": "sample"}
 """What each estimator aims at: the true variances u'Cu along the sample's eigenvectors u, or the eigenvalues of C."""
-NEAR: Final = (0.8, 1.25)
+NEAR_SQUARE_RATIOS: Final = (0.8, 1.25)
 """Ratios p / n between which the smallest sample eigenvalues are too near 0 for the formula of the oracle."""
-UNEVEN: Final = 0.25
+MIN_EFFECTIVE_FRACTION: Final = 0.25
 """Fraction of effective samples below which the user is warned. Gaussian samples have about a third or more."""
 
 
@@ -66,10 +66,12 @@ def estimate(
         ValueError: the estimator is unknown, or the samples are too few, too many, or no finite numbers.
     """
     check_choice("estimator", estimator, ESTIMATORS)
-    sample = decompose(data, centre=centre, memory_gb=memory_gb)
+    sample = decompose_covariance(data, centre=centre, memory_gb=memory_gb)
     dead = len(sample.live) - len(sample.eigenvalues)
-    found, own = (np.pad(each, (0, dead)) for each in (cleaned(sample, estimator, seed), sample.eigenvalues))
-    return Spectrum(found, own, estimator, sample.samples, sample.effective_samples, dead, _warnings(sample, estimator))
+    found, own = (np.pad(each, (0, dead)) for each in (clean_eigenvalues(sample, estimator, seed), sample.eigenvalues))
+    return Spectrum(
+        found, own, estimator, sample.samples, sample.effective_samples, dead, _collect_warnings(sample, estimator)
+    )
 
 
 def covariance(
@@ -80,15 +82,15 @@ def covariance(
     Arguments and errors are those of :func:`estimate`.
     """
     check_choice("estimator", estimator, ESTIMATORS)
-    sample = decompose(data, centre=centre, vectors=True, memory_gb=memory_gb)
+    sample = decompose_covariance(data, centre=centre, vectors=True, memory_gb=memory_gb)
     assert sample.vectors is not None
-    root = sample.vectors * np.sqrt(levelled(cleaned(sample, estimator, seed), sample))
+    root = sample.vectors * np.sqrt(average_null_space(clean_eigenvalues(sample, estimator, seed), sample))
     matrix = np.zeros((len(sample.live),) * 2)
     matrix[np.ix_(sample.live, sample.live)] = root @ root.T
     return matrix
 
 
-def cleaned(sample: Sample, estimator: str, seed: int = 0) -> Values:
+def clean_eigenvalues(sample: SampleCovariance, estimator: str, seed: int = 0) -> Values:
     """Return the estimates for the live features."""
     if estimator == "sample" or not sample.eigenvalues.size:
         return sample.eigenvalues
@@ -97,17 +99,17 @@ def cleaned(sample: Sample, estimator: str, seed: int = 0) -> Values:
     return {"analytical": analytical, "invariant": invariant}[estimator](sample.eigenvalues, sample.n)
 
 
-def levelled(values: Values, sample: Sample) -> Values:
+def average_null_space(values: Values, sample: SampleCovariance) -> Values:
     """Average per-eigenvector values over the sample's null space, whose basis is arbitrary."""
     null = sample.eigenvalues == 0
     return np.where(null, values[null].mean(), values) if null.any() else values
 
 
-def _warnings(sample: Sample, estimator: str) -> tuple[str, ...]:
+def _collect_warnings(sample: SampleCovariance, estimator: str) -> tuple[str, ...]:
     if not sample.eigenvalues.any():
         return ("all samples are the same, so every eigenvalue is 0",)
-    found, (_, rank, p) = [], checked(sample.eigenvalues, sample.n)
-    if sample.effective_samples < UNEVEN * sample.samples:
+    found, (_, rank, p) = [], check_eigenvalues(sample.eigenvalues, sample.n)
+    if sample.effective_samples < MIN_EFFECTIVE_FRACTION * sample.samples:
         found.append(
             f"a few samples have most of the variance: the {sample.samples:,} count as "
             f"{sample.effective_samples:,.0f}. The estimators assume light tails, and correct too little here"
@@ -119,7 +121,7 @@ def _warnings(sample: Sample, estimator: str) -> tuple[str, ...]:
             f"the samples span {rank:,} directions where {sample.n:,} were possible, so all others are taken to have "
             f"no variance. That is wrong if samples repeat or vanish"
         )
-    elif ESTIMATORS[estimator] == "oracle" and NEAR[0] < p / sample.n < NEAR[1]:
+    elif ESTIMATORS[estimator] == "oracle" and NEAR_SQUARE_RATIOS[0] < p / sample.n < NEAR_SQUARE_RATIOS[1]:
         found.append(
             f"there are about as many samples ({sample.samples:,}) as directions ({p:,}), so the smallest estimates "
             f"are too low; take twice as many samples"

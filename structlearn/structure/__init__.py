@@ -9,12 +9,12 @@ indices. :class:`Structure` ties these together:
 3. ``cut.py`` turns a plan into indices, which ``surgery.py`` applies to parameters, buffers and optimizer state.
 """
 
-from structlearn.structure.copies import cut_copy
-from structlearn.structure.coupling import Coupled, Place
+from structlearn.structure.coupled_sets import Coupled, Place
 from structlearn.structure.cut import Cut
-from structlearn.structure.example import Example
+from structlearn.structure.cut_copies import cut_copy
 from structlearn.structure.plan import Plan
 from structlearn.structure.structure import Structure
 from structlearn.structure.verify import verify
+from structlearn.torch_utils.example_inputs import Example
 
 __all__ = ["Coupled", "Cut", "Example", "Place", "Plan", "Structure", "cut_copy", "verify"]

@@ -11,8 +11,8 @@ from torch import Tensor, nn
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from structlearn.structure.coupling import Axis
-    from structlearn.structure.labels import Labels
+    from structlearn.structure.coupled_sets import Axis
+    from structlearn.structure.label_union_find import Labels
     from structlearn.structure.plan import Plan
 
 
@@ -52,14 +52,14 @@ class Cut:
             source[start + len(units) : sets[name].stop] = -1
         number = np.cumsum(source >= 0) - 1  # the new index of each remaining position
         self._index: dict[str, dict[int, Tensor]] = {}
-        self._moved: dict[torch.device, dict[int, Tensor]] = {}
+        self._device_indices: dict[torch.device, dict[int, Tensor]] = {}
         self.units: list[Labels] = []
         """For each axis, the units of its entries after the cut."""
         seen: dict[bytes, tuple[Tensor | None, Labels]] = {}
         for each in axes:
             key = each.units.tobytes()
             if key not in seen:
-                seen[key] = _gathered(each.units, source, number)
+                seen[key] = _gather_index(each.units, source, number)
             index, now = seen[key]
             self.units.append(now)
             if index is not None:
@@ -80,7 +80,7 @@ class Cut:
         keeps = not value.is_contiguous() and value.is_contiguous(memory_format=last)
         indices = {axis: index for axis, index in self._index.get(name, {}).items() if value.shape[axis] > 1}
         for axis, index in sorted(indices.items(), key=lambda pair: len(pair[1]) / value.shape[pair[0]]):
-            value = value.index_select(axis, self._on(index, value.device))
+            value = value.index_select(axis, self._index_on_device(index, value.device))
         return value.contiguous(memory_format=last) if keeps and indices else value
 
     def carry(self, name: str, value: Tensor) -> Tensor:
@@ -93,16 +93,16 @@ class Cut:
         factor = self.factors.get(name)
         return selected if factor is None else selected * factor.to(selected)
 
-    def _on(self, index: Tensor, device: torch.device) -> Tensor:
+    def _index_on_device(self, index: Tensor, device: torch.device) -> Tensor:
         if device.type == "cpu":
             return index
-        there = self._moved.setdefault(device, {})
+        there = self._device_indices.setdefault(device, {})
         if id(index) not in there:
             there[id(index)] = index.to(device)
         return there[id(index)]
 
 
-def _gathered(units: Labels, source: Labels, number: Labels) -> tuple[Tensor | None, Labels]:
+def _gather_index(units: Labels, source: Labels, number: Labels) -> tuple[Tensor | None, Labels]:
     """Return the index of the entries kept on an axis, and their new units. The index is None if nothing changes.
 
     A unit may have several entries (a flattened channel; both halves after MaxMin). Each entry moves to the position of

@@ -29,7 +29,7 @@ class Plan:
     keep: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "keep", {name: _whole(name, units) for name, units in self.keep.items()})
+        object.__setattr__(self, "keep", {name: _as_int_tuple(name, units) for name, units in self.keep.items()})
 
     def __bool__(self) -> bool:
         return bool(self.keep)
@@ -59,10 +59,10 @@ class Plan:
         Raises:
             ValueError: units are not whole numbers.
         """
-        return Plan({name: _whole(name, units) for name, units in values.items()})
+        return Plan({name: _as_int_tuple(name, units) for name, units in values.items()})
 
 
-def _whole(name: str, units: Iterable[Any]) -> tuple[int, ...]:
+def _as_int_tuple(name: str, units: Iterable[Any]) -> tuple[int, ...]:
     """Return the units as a tuple of int. Raise ValueError unless they are Python or numpy integers."""
     if isinstance(units, tuple) and {int}.issuperset(map(type, units)):
         return units
@@ -73,7 +73,7 @@ def _whole(name: str, units: Iterable[Any]) -> tuple[int, ...]:
     return tuple(int(unit) for unit in given)
 
 
-def further(done: Plan, wanted: Plan) -> Plan:
+def plan_between(done: Plan, wanted: Plan) -> Plan:
     """Return the plan that turns a model pruned by `done` into one pruned by `wanted`.
 
     Raises:

@@ -10,23 +10,23 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.checks import check_choice
-from structlearn.structure.attributes import resize
-from structlearn.structure.coupling import Axis, Coupled, coupled, resolve
+from structlearn.structure.channel_tracing import trace_channels
+from structlearn.structure.coupled_sets import Axis, Coupled, build_coupled_sets, resolve_coupled_sets
 from structlearn.structure.cut import Cut
-from structlearn.structure.labels import FREE
+from structlearn.structure.label_union_find import FIRST_FREE_LABEL
+from structlearn.structure.layer_sizes import update_layer_sizes
 from structlearn.structure.plan import Plan
-from structlearn.structure.surgery import operate, states
-from structlearn.structure.trace import trace
-from structlearn.structure.wide import line, squares, wide
+from structlearn.structure.surgery import collect_optimizer_state, cut_tensors
+from structlearn.torch_utils.reductions import sum_except_axis, sum_squares_except_axis, upcast
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from torch.optim import Optimizer
 
-    from structlearn.structure.example import Example
-    from structlearn.structure.trace import Traced
-    from structlearn.structure.tracker import Role
+    from structlearn.structure.channel_tracing import TraceResult
+    from structlearn.structure.label_tracker import Role
+    from structlearn.torch_utils.example_inputs import Example
 
 
 class Structure:
@@ -53,26 +53,28 @@ class Structure:
 
     def __init__(self, model: nn.Module, example: Example) -> None:
         self.model = model
-        traced = trace(model, example)
-        self._axes, self._sets = resolve(traced)
-        self.fixed = _reasons(traced)
+        traced = trace_channels(model, example)
+        self._axes, self._sets = resolve_coupled_sets(traced)
+        self.fixed = _fixed_layer_reasons(traced)
         """Layers whose outputs are never pruned, each with the reason."""
         self.plan = Plan()
         """All cuts since the start, as one plan."""
         self.version = 0
         """Number of cuts so far."""
-        self._places: dict[str, Coupled] | None = None
+        self._cached_sets: dict[str, Coupled] | None = None
 
     @property
     def sets(self) -> dict[str, Coupled]:
         """The coupled sets by name, in the order of the forward pass."""
-        if self._places is None:
-            self._places = self.sets_on(next((each.device for each in self.model.parameters()), torch.device("cpu")))
-        return self._places
+        if self._cached_sets is None:
+            self._cached_sets = self.sets_on(
+                next((each.device for each in self.model.parameters()), torch.device("cpu"))
+            )
+        return self._cached_sets
 
     def sets_on(self, device: torch.device) -> dict[str, Coupled]:
         """Return the coupled sets with their index tensors on `device`, wherever the model is."""
-        return coupled(self._axes, self._sets, device)
+        return build_coupled_sets(self._axes, self._sets, device)
 
     @property
     def axes(self) -> list[Axis]:
@@ -103,17 +105,17 @@ class Structure:
         """
 
         def sums(name: str, tensor: Tensor, axis: int) -> Tensor:
-            return line(wide(of(name, wide(tensor))).expand(tensor.shape), axis)
+            return sum_except_axis(upcast(of(name, upcast(tensor))).expand(tensor.shape), axis)
 
-        return self._sums(role, sums)
+        return self._sum_by_unit(role, sums)
 
     @torch.no_grad()
     def norms(self, role: Role) -> dict[str, Tensor]:
         """Return the 2-norm of each unit's entries of one role: for each set [size], in float32 or wider."""
-        found = self._sums(role, lambda _, tensor, axis: squares(tensor, axis))
+        found = self._sum_by_unit(role, lambda _, tensor, axis: sum_squares_except_axis(tensor, axis))
         return {name: sums.sqrt() for name, sums in found.items()}
 
-    def _sums(self, role: Role, sums: Callable[[str, Tensor, int], Tensor]) -> dict[str, Tensor]:
+    def _sum_by_unit(self, role: Role, sums: Callable[[str, Tensor, int], Tensor]) -> dict[str, Tensor]:
         """Return the total of each unit over its places; `sums` gives a value for each entry of a tensor's axis."""
         named, widths = self.tensors(), list(self.widths.values())
         axes = [each for each in self._axes if each.role == role]
@@ -166,18 +168,18 @@ class Structure:
         """
         self.check(plan)
         parameters = dict(self.model.named_parameters())
-        state = states(optimizer, parameters)
+        state = collect_optimizer_state(optimizer, parameters)
         self.version += 1
         cut = Cut(plan, self.version, self._axes, self._sets, parameters)
         self.plan = self.plan.then(plan)
-        operate(self.model, cut, state)
-        resize(self.model, cut)
-        self._renumber(plan, cut)
+        cut_tensors(self.model, cut, state)
+        update_layer_sizes(self.model, cut)
+        self._renumber_units(plan, cut)
         if optimizer is not None and hasattr(optimizer, "restructure"):
             optimizer.restructure(cut)
         return cut
 
-    def _renumber(self, plan: Plan, cut: Cut) -> None:
+    def _renumber_units(self, plan: Plan, cut: Cut) -> None:
         self._axes = [
             Axis(each.tensor, each.axis, each.role, units) for each, units in zip(self._axes, cut.units, strict=True)
         ]
@@ -187,15 +189,15 @@ class Structure:
             sets[name] = range(start, start + size)
             start += size
         self._sets = sets
-        self._places = None
+        self._cached_sets = None
 
 
-def _reasons(traced: Traced) -> dict[str, str]:
+def _fixed_layer_reasons(traced: TraceResult) -> dict[str, str]:
     """Return the first recorded reason for each layer that has outputs which cannot be pruned."""
     found: dict[str, str] = {}
     for name, axes in traced.labels.items():
         for axis, labels in axes.items():
             classes = traced.same.find(labels)
-            if traced.roles.get((name, axis)) == "out" and len(fixed := classes[classes < FREE]):
+            if traced.roles.get((name, axis)) == "out" and len(fixed := classes[classes < FIRST_FREE_LABEL]):
                 found.setdefault(name.rpartition(".")[0] or name, traced.why[fixed.min()])
     return found

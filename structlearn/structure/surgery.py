@@ -14,13 +14,13 @@ if TYPE_CHECKING:
 
     from structlearn.structure.cut import Cut
 
-States = dict[str, dict[str, Any]]
+OptimizerStates = dict[str, dict[str, Any]]
 """The optimizer's state of each parameter, by the parameter's name."""
 
 
-def states(optimizer: Optimizer | None, parameters: Mapping[str, nn.Parameter]) -> States:
+def collect_optimizer_state(optimizer: Optimizer | None, parameters: Mapping[str, nn.Parameter]) -> OptimizerStates:
     """Return the optimizer state by parameter name. Raise ValueError if part of it cannot be pruned."""
-    found: States = {}
+    found: OptimizerStates = {}
     for name, parameter in parameters.items():
         if optimizer is None or (state := optimizer.state.get(parameter)) is None:
             continue
@@ -36,17 +36,17 @@ def states(optimizer: Optimizer | None, parameters: Mapping[str, nn.Parameter]) 
 
 
 @torch.no_grad()
-def operate(model: nn.Module, cut: Cut, state: States) -> None:
+def cut_tensors(model: nn.Module, cut: Cut, state: OptimizerStates) -> None:
     """Cut parameters, gradients, buffers and an optimizer's state in place; parameters stay the same objects."""
     parameters = dict(model.named_parameters())
-    buffers, owners = dict(model.named_buffers()), _owners(model)
+    buffers, owners = dict(model.named_buffers()), _buffer_owners(model)
     for name in cut.names:
         if (parameter := parameters.get(name)) is not None:
             gradient, parameter.grad = parameter.grad, None
             for key, value in state.get(name, {}).items():
                 if isinstance(value, Tensor) and value.shape == parameter.shape:
                     state[name][key] = cut.select(name, value)
-            _replace(parameter, cut.select(name, parameter.data))
+            _replace_data(parameter, cut.select(name, parameter.data))
             if gradient is not None:
                 parameter.grad = cut.select(name, gradient)
         else:
@@ -55,7 +55,7 @@ def operate(model: nn.Module, cut: Cut, state: States) -> None:
                 setattr(module, key, smaller)
 
 
-def _owners(model: nn.Module) -> dict[int, list[tuple[nn.Module, str]]]:
+def _buffer_owners(model: nn.Module) -> dict[int, list[tuple[nn.Module, str]]]:
     """Return, for each buffer's id, the modules that hold the buffer and its name in each."""
     found: dict[int, list[tuple[nn.Module, str]]] = {}
     for module in model.modules():
@@ -64,7 +64,7 @@ def _owners(model: nn.Module) -> dict[int, list[tuple[nn.Module, str]]]:
     return found
 
 
-def _replace(parameter: nn.Parameter, value: Tensor) -> None:
+def _replace_data(parameter: nn.Parameter, value: Tensor) -> None:
     """Replace a parameter's data by a tensor of another shape.
 
     Autograd caches the expected gradient shape while any graph is alive, such as that of the last loss. Changing the

@@ -8,18 +8,18 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from structlearn.structure.example import Example, arguments_of, call
-from structlearn.structure.factors import Factors
+from structlearn.structure.label_tracker import find_tensors
 from structlearn.structure.plan import Plan
-from structlearn.structure.precision import exact
+from structlearn.structure.scalar_factors import ScalarFactorMode
 from structlearn.structure.structure import Structure
-from structlearn.structure.tracker import tensors
-from structlearn.structure.trial import copied
+from structlearn.torch_utils.backend_precision import full_precision
+from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
+from structlearn.torch_utils.model_copy import copy_model
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-TOLERANCE = 1e-3
+OUTPUT_TOLERANCE = 1e-3
 """Largest change, relative to the largest output; float32 rounding in a deep model is a hundred times smaller."""
 
 
@@ -41,44 +41,44 @@ def verify(model: nn.Module, example: Example, seed: int = 0) -> None:
     Raises:
         ValueError: the model cannot be pruned.
     """
-    trial = copied(model)
-    arguments = arguments_of(model, example)
+    trial = copy_model(model)
+    arguments = example_arguments(model, example)
     structure = Structure(trial, arguments)
-    _stir(trial, seed)
-    with exact():
-        answers = _compare(structure, random_plan(structure, np.random.default_rng(seed)), arguments)
-        if not any(bool(each.any()) for each in answers):
+    _perturb_weights(trial, seed)
+    with full_precision():
+        outputs = _check_cut(structure, random_plan(structure, np.random.default_rng(seed)), arguments)
+        if not any(bool(each.any()) for each in outputs):
             raise ValueError(
                 "this network's answer to the example is 0 whatever its weights; give one that it answers to"
             )
-        _compare(structure, Plan(dict.fromkeys(structure.sets, (0,))), arguments)
+        _check_cut(structure, Plan(dict.fromkeys(structure.sets, (0,))), arguments)
 
 
 @torch.no_grad()
-def _compare(structure: Structure, plan: Plan, arguments: tuple[Any, ...]) -> list[Tensor]:
+def _check_cut(structure: Structure, plan: Plan, arguments: tuple[Any, ...]) -> list[Tensor]:
     """Zero the outgoing weights of the units that a plan removes, apply the plan, and return the output from before.
 
     Raises:
         ValueError: applying the plan changed the output.
     """
     trial = structure.model
-    silence(outgoing(structure, plan))
-    with Factors() as factors:
-        before = tensors(call(trial, arguments))
+    zero_entries(outgoing_entries(structure, plan))
+    with ScalarFactorMode() as factors:
+        before = find_tensors(call_with_arguments(trial, arguments))
     structure.apply(plan)
     try:
-        after = tensors(call(trial, arguments))
-        if difference(before, after):
-            with Factors(factors):
-                after = tensors(call(trial, arguments))
+        after = find_tensors(call_with_arguments(trial, arguments))
+        if describe_difference(before, after):
+            with ScalarFactorMode(factors):
+                after = find_tensors(call_with_arguments(trial, arguments))
     except Exception as error:
-        raise ValueError(_wrong(f"it fails when its layers are smaller ({error})")) from error
-    if told := difference(before, after):
-        raise ValueError(_wrong(told))
+        raise ValueError(_cannot_cut_message(f"it fails when its layers are smaller ({error})")) from error
+    if problem := describe_difference(before, after):
+        raise ValueError(_cannot_cut_message(problem))
     return before
 
 
-def difference(before: list[Tensor], after: list[Tensor]) -> str | None:
+def describe_difference(before: list[Tensor], after: list[Tensor]) -> str | None:
     """Describe how the output after a cut differs from that before; return None if they differ only by rounding."""
     for one, other in zip(before, after, strict=True):
         if one.shape != other.shape:
@@ -86,13 +86,13 @@ def difference(before: list[Tensor], after: list[Tensor]) -> str | None:
         if not one.is_floating_point() or not one.numel():
             continue
         scale = float(one.abs().max())
-        if not float((one - other).abs().max()) <= max(TOLERANCE, 32 * torch.finfo(one.dtype).eps) * scale:
+        if not float((one - other).abs().max()) <= max(OUTPUT_TOLERANCE, 32 * torch.finfo(one.dtype).eps) * scale:
             return "its answer changes when units are cut that do nothing"
     return None
 
 
 @torch.no_grad()
-def _stir(model: nn.Module, seed: int) -> None:
+def _perturb_weights(model: nn.Module, seed: int) -> None:
     """Add noise to all weights, since zero-initialized ones (an output layer, a branch's last scale) hide errors."""
     generator = torch.Generator().manual_seed(seed)
     for parameter in model.parameters():
@@ -114,7 +114,7 @@ def random_plan(structure: Structure, chance: np.random.Generator, *, every: flo
     return Plan(keep)
 
 
-def outgoing(structure: Structure, plan: Plan) -> list[tuple[Tensor, int, Tensor]]:
+def outgoing_entries(structure: Structure, plan: Plan) -> list[tuple[Tensor, int, Tensor]]:
     """Return (tensor, axis, entries) for all weights that use the output of units which a plan removes."""
     named = structure.tensors()
     found = []
@@ -130,13 +130,13 @@ def outgoing(structure: Structure, plan: Plan) -> list[tuple[Tensor, int, Tensor
 
 
 @torch.no_grad()
-def silence(entries: Sequence[tuple[Tensor, int, Tensor]]) -> None:
+def zero_entries(entries: Sequence[tuple[Tensor, int, Tensor]]) -> None:
     """Zero the entries that :func:`outgoing_entries` returned, so that no layer uses these units."""
     for tensor, axis, which in entries:
         tensor.index_fill_(axis, which, 0.0)
 
 
-def _wrong(what: str) -> str:
+def _cannot_cut_message(what: str) -> str:
     return (
         f"this network cannot be cut: {what}; its forward pass has a size of a hidden layer written down in it: take "
         f"sizes from tensors there (x.shape, x.flatten(1)), or train it without pruning"

@@ -1,6 +1,6 @@
 """`prepare` and `Training`: one interface that adds any methods to any training loop."""
 
-from structlearn.training.fit import UnfitError as UnfitError
+from structlearn.training.compatibility import IncompatibleMethodError as IncompatibleMethodError
 from structlearn.training.plain import plain as plain
 from structlearn.training.training import Epoch as Epoch
 from structlearn.training.training import Training as Training

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 from torch import Tensor
 
 from structlearn.alrao import Alrao
-from structlearn.equivalence import Reference
 from structlearn.initialisation import fold_residuals
+from structlearn.output_equivalence import ReferenceOutputs
 from structlearn.scala import Scaled, unscaled
 from structlearn.shrinknets import Switch, fold
-from structlearn.structure.example import Example, arguments_of, call
-from structlearn.structure.precision import exact
+from structlearn.torch_utils.backend_precision import full_precision
+from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
 
 if TYPE_CHECKING:
     from torch import nn
@@ -24,7 +24,7 @@ def plain(model: nn.Module) -> nn.Module:
     return fold_residuals(fold(unscaled(model.best() if isinstance(model, Alrao) else model)))
 
 
-def verified_plain(model: nn.Module, example: Example | None) -> nn.Module:
+def export_verified(model: nn.Module, example: Example | None) -> nn.Module:
     """Return :func:`plain` of a model in evaluation mode, after comparing the outputs of both.
 
     Args:
@@ -38,12 +38,12 @@ def verified_plain(model: nn.Module, example: Example | None) -> nn.Module:
     folded = plain(model)
     if example is None or not any(isinstance(each, Switch | Scaled) for each in model.modules()):
         return folded
-    with exact():
+    with full_precision():
         try:
             if isinstance(example, Tensor):
-                reference = Reference(model, _in_dtype_of(model, example))
+                reference = ReferenceOutputs(model, _in_dtype_of(model, example))
             else:
-                reference = Reference(model, arguments_of(model, example), call)
+                reference = ReferenceOutputs(model, example_arguments(model, example), call_with_arguments)
         except RuntimeError as error:  # it needs a GPU, or other dtypes of several arguments
             warnings.warn(f"the folded network is not checked: the model fails on the example ({error})", stacklevel=3)
             return folded

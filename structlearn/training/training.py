@@ -16,45 +16,45 @@ from torch.optim import SGD, Optimizer
 
 from structlearn.alrao import Alrao
 from structlearn.checks import check_choice
-from structlearn.decay import grouped, spared
 from structlearn.methods.alrao import AllRates
 from structlearn.methods.method import Method, Setting, Task
-from structlearn.methods.pruning import UnitPruning
 from structlearn.methods.sparsity import Sparsity
-from structlearn.processes import Processes
-from structlearn.pruning.decision import Decision, decide
+from structlearn.methods.unit_pruning import UnitPruning
+from structlearn.process_group import Collectives
+from structlearn.pruning.cut_decision import Decision, decide_cut
 from structlearn.regularizers import Regularizer, Regularizers
 from structlearn.seeding import seed_for
-from structlearn.sparse.optimizers import forget
-from structlearn.sparse.scores import checked_samples
+from structlearn.sparse.optimizer_state import reset_optimizer_state
+from structlearn.sparse.weight_scores import checked_samples
 from structlearn.structure import Plan, Structure, verify
-from structlearn.structure.copies import deep_copy
-from structlearn.structure.example import Example, arguments_of, moved
-from structlearn.structure.plan import further
-from structlearn.training.agreement import Evidence, agree
-from structlearn.training.bypass import UnseenSteps, await_optimizer, refuse_others
-from structlearn.training.copies import Copies
-from structlearn.training.fit import (
-    blaming,
+from structlearn.structure.cut_copies import deep_copy
+from structlearn.structure.plan import plan_between
+from structlearn.torch_utils.example_inputs import Example, arguments_to_device, example_arguments
+from structlearn.training.alrao_sync import EvidenceAllReduce, broadcast_value
+from structlearn.training.bypass_guard import ManualUpdateDetector, reserve_for_optimizer, reserve_until_optimizer
+from structlearn.training.compatibility import (
+    attribute_errors_to,
     check_methods,
     check_optimizer,
     check_options,
     is_scaled,
-    needing_optimizer,
+    methods_needing_optimizer,
 )
-from structlearn.training.losses import LOSSES, Criterion, UnstatedTask
-from structlearn.training.plain import verified_plain
-from structlearn.training.steps import Steps
+from structlearn.training.model_copies import ModelCopies
+from structlearn.training.optimizer_hooks import OptimizerHooks
+from structlearn.training.plain import export_verified
+from structlearn.training.task_losses import TASK_LOSSES, Criterion, InferredTaskLoss
+from structlearn.weight_decay import make_param_groups, no_decay_parameters
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
-    from structlearn.acting import Acting
-    from structlearn.decay import Decay
     from structlearn.pruning import Pruner
     from structlearn.sparse import Sparsifier
-    from structlearn.sparse.scores import Batches
+    from structlearn.sparse.weight_scores import Batches
+    from structlearn.step_hook import Acting
     from structlearn.structure import Cut
+    from structlearn.weight_decay import Decay
 
 
 class Epoch(NamedTuple):
@@ -120,7 +120,7 @@ def prepare(
         ValueError: a method is incompatible with the model, or with another method.
     """
     if task is not None:
-        check_choice("task", task, LOSSES)
+        check_choice("task", task, TASK_LOSSES)
     batches, example = checked_samples(batches, example)
     inputs = tuple(example) if isinstance(example, list) else example
     setting = Setting(
@@ -128,7 +128,7 @@ def prepare(
     )
     check_methods(methods, criterion=criterion is not None)
     check_options(methods, model, setting)
-    loss = UnstatedTask() if task is None and criterion is None else criterion
+    loss = InferredTaskLoss() if task is None and criterion is None else criterion
     run = Training(model if inplace else deep_copy(model, model), methods, setting, criterion=loss, seed=seed)
     if run.sparsifier is not None and not resuming:
         run.next_level(batches)
@@ -172,35 +172,35 @@ class Training:
         criterion: Criterion | None = None,
         seed: int | None = None,
     ) -> None:
-        self._custom_loss = criterion is not None and not isinstance(criterion, UnstatedTask)
+        self._custom_loss = criterion is not None and not isinstance(criterion, InferredTaskLoss)
         check_methods(methods, criterion=self._custom_loss)
         self.methods = sorted(methods, key=lambda each: each.last - each.first)
         self.setting, self._seed = setting, seed
-        self._criterion = criterion or LOSSES[setting.task]
+        self._criterion = criterion or TASK_LOSSES[setting.task]
         for each in self.methods:
-            with blaming(each), self._drawing(each, model):
+            with attribute_errors_to(each), self._fork_method_rng(each, model):
                 model = each.convert(model, setting)
         self.model = model
         self._has_forward = "forward" in vars(model)
-        self.regularizers = Regularizers([made for each in self.methods if (made := self._attached(each))])
+        self.regularizers = Regularizers([made for each in self.methods if (made := self._attach_regularizer(each))])
         self.acting: list[Acting] = []
-        self._copies = Copies(model)
+        self._copies = ModelCopies(model)
         self._optimizer: Optimizer | None = None
-        self._unseen = UnseenSteps(model, "")
-        self._last: weakref.ref[Tensor] | None = None
-        self._epochs, self._best = 0, -inf
-        self._first_rates: list[dict[str, Any]] = []
+        self._manual_updates = ManualUpdateDetector(model, "")
+        self._last_outputs: weakref.ref[Tensor] | None = None
+        self._epochs, self._best_score = 0, -inf
+        self._initial_lrs: list[dict[str, Any]] = []
         for each in (each for each in self.methods if isinstance(each, Sparsity)):
-            with blaming(each, model):
-                self.structure = Structure(model, self._example())
+            with attribute_errors_to(each, model):
+                self.structure = Structure(model, self._example_on_device())
                 self.sparsifier = each.sparsifier(self.structure, setting, seed)
 
-    def _attached(self, method: Method) -> Regularizer | None:
-        with blaming(method, self.model):
+    def _attach_regularizer(self, method: Method) -> Regularizer | None:
+        with attribute_errors_to(method, self.model):
             return method.attach(self.model, self.setting)
 
     @contextmanager
-    def _drawing(self, method: Method, model: nn.Module) -> Iterator[None]:
+    def _fork_method_rng(self, method: Method, model: nn.Module) -> Iterator[None]:
         """Seed torch's generator with the method's own stream within the block, if there is a seed."""
         if self._seed is None:
             yield
@@ -213,9 +213,9 @@ class Training:
 
     def refuse_bypass(self) -> None:
         """Make it an error to train the model without :meth:`optimizer` or :meth:`begin`, if methods need them."""
-        if methods := needing_optimizer(self.methods, self.regularizers):
-            await_optimizer(self.model, methods)
-            self._unseen = UnseenSteps(self.model, methods)
+        if methods := methods_needing_optimizer(self.methods, self.regularizers):
+            reserve_until_optimizer(self.model, methods)
+            self._manual_updates = ManualUpdateDetector(self.model, methods)
 
     def optimizer(
         self, make: Callable[..., Optimizer] | None = None, *, decay: Decay = "all", **options: Any
@@ -249,7 +249,7 @@ class Training:
             usual = {"lr": 1.0} if any(map(is_scaled, self.methods)) else {"lr": 0.02, "momentum": 0.9}
             options = usual | options
         trained = [each for each in self.model.parameters() if each.requires_grad]
-        return self.begin(make(grouped(trained, spared(self.model, decay)), **options))
+        return self.begin(make(make_param_groups(trained, no_decay_parameters(self.model, decay)), **options))
 
     def begin(self, optimizer: Optimizer, samples: Callable[[], Example] | None = None) -> Optimizer:
         """Register the methods' hooks on an optimizer that was created for :attr:`model`, and return it.
@@ -261,37 +261,41 @@ class Training:
         if self._optimizer is not None:
             raise ValueError("this training has an optimiser already; prepare the network again for another one")
         check_optimizer(optimizer, self.model, self.methods)
-        self._samples = samples or self._example
+        self._samples = samples or self._example_on_device
         for each in self.methods:
             if isinstance(each, UnitPruning):
-                with blaming(each, self.model):
-                    self.structure = Structure(self.model, self._example())
+                with attribute_errors_to(each, self.model):
+                    self.structure = Structure(self.model, self._example_on_device())
                     self.pruner = each.prune(self.structure, self.setting, optimizer)
                     typical = self._samples()
                     verify(self.model, typical[:2] if isinstance(typical, Tensor) else typical)
-        early: list[Acting] = [Evidence(self.model)] if isinstance(self.model, Alrao) else []
+        early: list[Acting] = [EvidenceAllReduce(self.model)] if isinstance(self.model, Alrao) else []
         late: list[Acting] = []
         for each in self.methods:
-            with blaming(each, self.model):
+            with attribute_errors_to(each, self.model):
                 if (made := each.act(self.model, self.setting)) is not None:
                     self.acting.append(made)
                     (late if each.last else early).append(made)
         if self.sparsifier is not None:  # masks hold for what penalties add, and for what is clipped and averaged
-            self.sparsifier.begin(early + late, Processes(self._here()))
+            self.sparsifier.begin(early + late, Collectives(self._model_device()))
             early.append(self.sparsifier)
         self._optimizer = optimizer
-        self._first_rates = [{"lr": copy.copy(each["lr"])} if "lr" in each else {} for each in optimizer.param_groups]
-        Steps(optimizer, self.regularizers, self.pruner, early + late)
-        optimizer.register_step_post_hook(self._unseen.stop)
-        refuse_others(optimizer)
+        self._initial_lrs = [{"lr": copy.copy(each["lr"])} if "lr" in each else {} for each in optimizer.param_groups]
+        OptimizerHooks(optimizer, self.regularizers, self.pruner, early + late)
+        optimizer.register_step_post_hook(self._manual_updates.stop)
+        reserve_for_optimizer(optimizer)
         return optimizer
 
-    def _here(self) -> torch.device:
+    def _model_device(self) -> torch.device:
         return next(self.model.parameters()).device
 
-    def _example(self) -> Example:
-        given, device = self.setting.example, self._here()
-        return given.to(device) if isinstance(given, Tensor) else moved(arguments_of(self.model, given), device)
+    def _example_on_device(self) -> Example:
+        given, device = self.setting.example, self._model_device()
+        return (
+            given.to(device)
+            if isinstance(given, Tensor)
+            else arguments_to_device(example_arguments(self.model, given), device)
+        )
 
     # --- one step --------------------------------------------------------------------------------------
 
@@ -315,15 +319,15 @@ class Training:
                     "the network is in evaluation mode, where methods do nothing; call run.model.train()"
                 )
             return self._criterion(outputs, targets)
-        self._check_begun()
+        self._check_ready()
         if isinstance(outputs, Tensor):
-            if self._last is not None and self._last() is outputs:
+            if self._last_outputs is not None and self._last_outputs() is outputs:
                 raise RuntimeError("loss was called twice for one answer of the network; keep its result")
-            self._last = weakref.ref(outputs)
+            self._last_outputs = weakref.ref(outputs)
         task: Criterion = self.model.loss if isinstance(self.model, Alrao) else self._criterion
-        if isinstance(task, UnstatedTask):  # by the targets as given, before they are smoothed
+        if isinstance(task, InferredTaskLoss):  # by the targets as given, before they are smoothed
             task = task.criterion(outputs, targets)
-        elif isinstance(self._criterion, UnstatedTask) and targets.is_floating_point():
+        elif isinstance(self._criterion, InferredTaskLoss) and targets.is_floating_point():
             self._criterion.criterion(targets, targets)  # refuses a regression; each of Alrao's heads has this shape
         targets, heard = self.regularizers.targets(targets), self.regularizers.heard
         loss = self.regularizers.added(task(outputs, targets), targets)
@@ -333,7 +337,7 @@ class Training:
             loss.register_hook(lambda _: setattr(self.regularizers, "heard", True))
         return loss
 
-    def _check_begun(self) -> None:
+    def _check_ready(self) -> None:
         """Raise RuntimeError if there are methods, and no optimizer that calls them."""
         if self.methods and self._optimizer is None:
             raise RuntimeError(
@@ -353,19 +357,19 @@ class Training:
         Args:
             score: Validation accuracy of the current model; for a regression, the negative loss.
         """
-        self._check_begun()
-        self._unseen.check()
+        self._check_ready()
+        self._manual_updates.check()
         if self.pruner is None:
-            score = agree(float(score), self._here())
-            best, self._best = score > self._best, max(self._best, score)
+            score = broadcast_value(float(score), self._model_device())
+            best, self._best_score = score > self._best_score, max(self._best_score, score)
             return Epoch(changed=False, best=best, phase="")
         self._epochs += 1
         method = next(each for each in self.methods if isinstance(each, UnitPruning))
         decision = Decision()
         if self.pruner.phase == "pruning" and self._epochs % method.every_epochs == 0:
-            decision, _ = decide(self.pruner, self._samples() if method.absorb else None)
-        told, score = agree([decision.as_dict(), float(score)], self._here())
-        decision = Decision.from_dict(told)
+            decision, _ = decide_cut(self.pruner, self._samples() if method.absorb else None)
+        message, score = broadcast_value([decision.as_dict(), float(score)], self._model_device())
+        decision = Decision.from_dict(message)
         if decision.plan:
             self.follow(decision)
         self.pruner.after_epoch(score)
@@ -389,10 +393,10 @@ class Training:
             raise ValueError("only a ticket has levels; prepare the network with methods.ticket()")
         if len(self.sparsifier.levels) == self.sparsifier.planned:
             return False
-        self._unseen.check()
-        processes = Processes(self._here())
+        self._manual_updates.check()
+        processes = Collectives(self._model_device())
         choice = self.sparsifier.choose(batches, self._criterion, processes)
-        self.follow(self.sparsifier.apply(choice, self._example(), processes))
+        self.follow(self.sparsifier.apply(choice, self._example_on_device(), processes))
         self.start_again()
         if self.sparsifier.levels[-1].emptied:
             remedy = ', or give scope="layer"' * any(getattr(each, "scope", "") == "global" for each in self.methods)
@@ -402,12 +406,12 @@ class Training:
     def start_again(self) -> None:
         """Reset the state of the optimizer and the methods, after the model was rewound to its initial weights."""
         if self._optimizer is not None:
-            forget(self._optimizer)
-            for group, rate in zip(self._optimizer.param_groups, self._first_rates, strict=False):
+            reset_optimizer_state(self._optimizer)
+            for group, rate in zip(self._optimizer.param_groups, self._initial_lrs, strict=False):
                 group.update(copy.deepcopy(rate))
         for each in self.acting:
             each.start_again()
-        self._best = -inf
+        self._best_score = -inf
 
     def add_copy(self, other: nn.Module) -> None:
         """Register a copy of :attr:`model`, such as torch's AveragedModel, to be pruned whenever the model is.
@@ -431,10 +435,10 @@ class Training:
         """
         if not isinstance(self.model, Alrao):
             raise ValueError("only alrao has several output layers; leave drop_heads out")  # noqa: TRY004
-        self._check_begun()
+        self._check_ready()
         if self.model.only is None:
             chosen = int(self.model.switch.posterior().argmax()) if best is None else best
-            self.follow(Decision(head=agree(chosen, self._here())))
+            self.follow(Decision(head=broadcast_value(chosen, self._model_device())))
 
     @property
     def head(self) -> int | None:
@@ -462,27 +466,27 @@ class Training:
     def followed(self, cut: Cut, shifts: Mapping[str, Tensor]) -> None:
         """Notify all methods except the pruner that the model was pruned, and of the bias shifts made before."""
         self.regularizers.restructured()
-        for each in self._following():
+        for each in self._cut_followers():
             each.absorb(shifts)
             each.follow(cut)
 
-    def _following(self) -> list[Acting]:
+    def _cut_followers(self) -> list[Acting]:
         return self.acting if self.sparsifier is None else [*self.acting, self.sparsifier]
 
     # --- results and state -----------------------------------------------------------------------------
 
     def plain(self) -> nn.Module:
         """Return the trained model as a copy of plain layers, in evaluation mode: averaged, folded, without Alrao."""
-        self._unseen.check()
+        self._manual_updates.check()
         model, regularizers = deep_copy((self.model, self.regularizers), self.model)
-        for each in self._following():
+        for each in self._cut_followers():
             each.answer(model)
         regularizers.remove()
         if not self._has_forward:  # accelerate has put one over it, which would still call the model itself
             vars(model).pop("forward", None)
         model.eval()
         try:
-            model = verified_plain(model, None if self.setting.inputs is None else self._example())
+            model = export_verified(model, None if self.setting.inputs is None else self._example_on_device())
         except ValueError as error:
             warnings.warn(f"{error}; they stay in the network that is returned", stacklevel=2)
             model = model.best() if isinstance(model, Alrao) else model
@@ -501,7 +505,7 @@ class Training:
             **({} if self.sparsifier is None else {"sparsity": self.sparsifier.state_dict()}),
             "acting": [each.state_dict() for each in self.acting],
             "epochs": self._epochs,
-            "best": self._best,
+            "best": self._best_score,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -518,10 +522,10 @@ class Training:
             )
         if (state["optimizer"] is None) != (self._optimizer is None):
             raise ValueError("this state needs an optimiser: call run.optimizer(...) as before, then load it")
-        if self.structure is not None and (plan := further(self.structure.plan, Plan.from_dict(state["plan"]))):
+        if self.structure is not None and (plan := plan_between(self.structure.plan, Plan.from_dict(state["plan"]))):
             self.follow(Decision(plan))
-        self._unseen.stop()
-        self._keep_as(state.get("head"))
+        self._manual_updates.stop()
+        self._restore_heads(state.get("head"))
         self.model.load_state_dict(state["model"])
         if self._optimizer is not None:
             self._optimizer.load_state_dict(state["optimizer"])
@@ -529,11 +533,11 @@ class Training:
             self.pruner.load_state_dict(state["pruner"])
         if self.sparsifier is not None:
             self.sparsifier.load_state_dict(state["sparsity"])
-        for each, own in zip(self.acting, state["acting"], strict=True):
-            each.load_state_dict(own)
-        self._epochs, self._best = int(state["epochs"]), float(state.get("best", -inf))
+        for each, hook_state in zip(self.acting, state["acting"], strict=True):
+            each.load_state_dict(hook_state)
+        self._epochs, self._best_score = int(state["epochs"]), float(state.get("best", -inf))
 
-    def _keep_as(self, head: int | None) -> None:
+    def _restore_heads(self, head: int | None) -> None:
         """Remove the heads that a saved state lacks. Raise ValueError if it has heads that are already gone."""
         if head == self.head:
             return

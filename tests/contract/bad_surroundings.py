@@ -82,11 +82,11 @@ DATA: Final = [
 
 MACHINE: Final = [
     command("more ranks than GPUs", f"{DIGITS} --ranks 4", "4 ranks on this machine, but 2 CUDA device(s)",
-            "compute.share_devices", patched={"structlearn.hpc.config.check.cuda_devices": lambda: 2},
+            "compute.share_devices", patched={"structlearn.hpc.config.checks.all_checks.count_cuda_devices": lambda: 2},
             given="a machine with 2 GPUs"),
     command("a GPU where there is none", f"{DIGITS} --compute.device cuda", "got cuda, but no CUDA device", "use cpu"),
     command("no mpiexec", f"{DIGITS} --ranks 2", "--ranks: no mpiexec", "pip install 'structlearn[mpich]'",
-            patched={"structlearn.jobs.ranks.launch.sys.prefix": "/nowhere"}, env={"PATH": "/nowhere"}),
+            patched={"structlearn.jobs.ranks.mpi_launch.sys.prefix": "/nowhere"}, env={"PATH": "/nowhere"}),
     command("no rank", f"{DIGITS} --ranks 0", "--ranks: got 0", "1 or more"),
     command("ranks that do not find each other", DIGITS, "PMI_SIZE=2: the launcher promised 2 rank(s), but MPI found 1",
             "mpiexec of the MPI library", "structlearn doctor", env={"PMI_SIZE": "2"}, apart=True),
@@ -97,7 +97,7 @@ MACHINE: Final = [
     command("a launcher's variable that is no number", DIGITS, "PMI_SIZE: got 'two'", "unset it",
             env={"PMI_SIZE": "two"}),
     command("training without torch", DIGITS, "training needs torch", "pip install", code=1,
-            patched={"structlearn.jobs.ranks.train.find_spec": lambda name: None if name == "torch" else name},
+            patched={"structlearn.jobs.ranks.start_training.find_spec": lambda name: None if name == "torch" else name},
             given="torch is not installed"),
 ]  # fmt: skip
 
@@ -110,14 +110,14 @@ FOLDER: Final = [
             prepare=make.text("run", "mine"), given="run is a file"),
     command("a folder that cannot be written", f"{DIGITS} --run_dir out/run", "out cannot be written to",
             "choose another run_dir", prepare=make.folder("out", 0o555), given="out is read-only",
-            patched={"structlearn.hpc.config.folder.os.access": nobody}),
+            patched={"structlearn.hpc.run_folder.os.access": nobody}),
     command("a name that no file system takes", f"{DIGITS} --run_dir {'x' * 300}", "run_dir: got 'xxx",
             "name too long"),
     command("a folder with a damaged configuration", TRAINED, "run/config.yaml: the folder's configuration cannot",
             "restore the file", prepare=make.text("run/config.yaml", "epochs: [2"), trained=True,
             given="run/config.yaml says epochs: [2"),
     command("a folder in which another process trains", f"{DIGITS} --run_dir run", "another process is training",
-            "wait for it", prepare=make.lock, patched={"structlearn.hpc.files.lock._lock.__defaults__": (0.1,)}, code=1,
+            "wait for it", prepare=make.lock, patched={"structlearn.hpc.files.run_lock._acquire_lock.__defaults__": (0.1,)}, code=1,
             given="another process holds run"),
 ]  # fmt: skip
 
@@ -202,7 +202,7 @@ EXPORT: Final = [
             trained=True),
     command("a place that nobody may write to", "export run --format safetensors --out net", "net cannot be written",
             "Permission denied", "choose another --out", code=1, trained=True,
-            patched={"structlearn.hpc.export_formats.write_atomically": refused}, given="the folder is read-only"),
+            patched={"structlearn.hpc.trained.export_formats.write_atomically": refused}, given="the folder is read-only"),
     command("a format without its packages", "export run --format onnx --out net.onnx", "needs onnx and onnxscript",
             "pip install 'structlearn[export]'", code=1, trained=True, given="neither onnx nor onnxscript is installed",
             patched={"structlearn.jobs.commands.export.find_spec": lambda name: name if name[:4] != "onnx" else None}),

@@ -9,14 +9,15 @@ import pytest
 torch = pytest.importorskip("torch", reason="torch is not installed")
 
 # ruff: noqa: E402 - what follows needs torch
-from structlearn.hpc.config import data, files, model, training
-from structlearn.hpc.config import penalties as penalties_config
-from structlearn.hpc.config import pruning as pruning_config
-from structlearn.hpc.config import regularizers as regularizers_config
-from structlearn.hpc.config.read import validate
-from structlearn.methods.pruning import UnitPruning
+from structlearn.hpc.config.data_files import locate
+from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.config.sections import data, model, optimizer
+from structlearn.hpc.config.sections import pruning as pruning_config
+from structlearn.hpc.config.sections import regularization as penalties_config
+from structlearn.hpc.config.sections import regularization as regularizers_config
+from structlearn.methods.unit_pruning import UnitPruning
 from structlearn.models import ACTIVATIONS, MODELS, Norm, build
-from structlearn.models.checks import Stem
+from structlearn.models.input_shapes import Stem
 from structlearn.models.pooling import Pooling
 
 
@@ -31,7 +32,7 @@ def sections(union: Any) -> dict[str, Any]:
     return found
 
 
-NETWORKS = {name: kind for name, kind in sections(model.ModelConfig).items() if kind is not model.Custom}
+NETWORKS = {name: kind for name, kind in sections(model.ModelConfig).items() if kind is not model.CustomModel}
 
 
 def test_every_network_can_be_chosen_and_nothing_else() -> None:
@@ -42,8 +43,8 @@ def test_every_network_can_be_chosen_and_nothing_else() -> None:
 def test_a_network_takes_the_options_of_its_section_with_the_same_defaults(name: str) -> None:
     parameters = [each for made in (MODELS[name], build) for each in inspect.signature(made).parameters.values()]
     built = {each.name: each.default for each in parameters if each.kind is each.KEYWORD_ONLY}
-    chosen = validate({"model": {"name": name}}).model
-    of_the_run = {"name", *model.OF_THE_RUN}
+    chosen = validate_config({"model": {"name": name}}).model
+    of_the_run = {"name", *model.NON_BUILDER_KEYS}
     given = {field.name: getattr(chosen, field.name) for field in fields(chosen) if field.name not in of_the_run}
     assert given == built
 
@@ -57,16 +58,16 @@ def test_names_of_activations_stems_and_poolings_are_those_of_the_networks() -> 
 
 def test_every_image_set_has_a_published_form() -> None:
     names = get_args(get_type_hints(data.ImageFiles)["name"])
-    assert set(names) == set(data.IMAGE_FILES) == set(files.PUBLISHED)
+    assert set(names) == set(data.IMAGE_FILES) == set(locate.PUBLISHED_DATASETS)
 
 
-@pytest.mark.parametrize("name", sorted(sections(training.OptimizerConfig)))
+@pytest.mark.parametrize("name", sorted(sections(optimizer.OptimizerConfig)))
 def test_every_optimizer_can_be_built(name: str) -> None:
-    from structlearn.hpc.methods import optimizer
+    from structlearn.hpc.methods import build_optimizer
 
     own = {} if name.startswith("alrao") else {"lr": 0.25}  # there it is a factor on all rates
-    chosen = validate({"optimizer": {"name": name, **own, "weight_decay": 0.125}}).optimizer
-    made = optimizer.build(chosen, torch.nn.Linear(3, 1))
+    chosen = validate_config({"optimizer": {"name": name, **own, "weight_decay": 0.125}}).optimizer
+    made = build_optimizer.build_optimizer(chosen, torch.nn.Linear(3, 1))
     (group,) = made.param_groups
     assert (group["lr"], group["weight_decay"]) == (own.get("lr", 1.0), 0.125)
     same = {field.name for field in fields(chosen)} & group.keys() - {"rates"}
@@ -74,25 +75,28 @@ def test_every_optimizer_can_be_built(name: str) -> None:
     assert all(group[key] == getattr(chosen, key) for key in same)
 
 
-@pytest.mark.parametrize("name", sorted(sections(training.ExchangeConfig)))
+@pytest.mark.parametrize("name", sorted(sections(optimizer.ExchangeConfig)))
 def test_every_exchange_can_be_built(name: str) -> None:
     from structlearn.hpc import exchange
-    from structlearn.hpc.comm.alone import Alone
+    from structlearn.hpc.comm.single_process import SingleProcess
 
     network = torch.nn.Linear(2, 2)
     stepper = torch.optim.SGD(network.parameters(), lr=0.1)
     needed = {"gossip": {"rho": 0.5}} | {key: {"tau": 4} for key in ("persyn", "easgd", "downpour")}
-    config = validate({"exchange": {"name": name, **needed.get(name, {})}})
-    assert exchange.build(config, Alone(), network, stepper, exchange.Agenda(1, None, 1)) is not None
+    config = validate_config({"exchange": {"name": name, **needed.get(name, {})}})
+    assert (
+        exchange.build_exchange(config, SingleProcess(), network, stepper, exchange.PauseSchedule(1, None, 1))
+        is not None
+    )
 
 
-@pytest.mark.parametrize("name", sorted(sections(training.ScheduleConfig)))
+@pytest.mark.parametrize("name", sorted(sections(optimizer.ScheduleConfig)))
 def test_every_schedule_gives_a_rate(name: str) -> None:
-    from structlearn.hpc.methods.schedule import Schedule
+    from structlearn.hpc.methods.lr_scheduler import LRSchedule
 
     needed = {"milestones": [1]} if name == "step" else {}
-    chosen = validate({"schedule": {"name": name, **needed}}).schedule
-    assert Schedule(chosen, 10, 5).factor(0, 0) == pytest.approx(1.0)
+    chosen = validate_config({"schedule": {"name": name, **needed}}).schedule
+    assert LRSchedule(chosen, 10, 5).factor(0, 0) == pytest.approx(1.0)
 
 
 METHODS = {
@@ -106,7 +110,7 @@ METHODS = {
 def test_every_pruning_can_be_built_with_the_defaults_of_its_method(name: str) -> None:
     from structlearn.training import prepare
 
-    config = validate({"pruning": {"name": name}}).pruning
+    config = validate_config({"pruning": {"name": name}}).pruning
     network = torch.nn.Sequential(
         torch.nn.Linear(3, 8), torch.nn.BatchNorm1d(8), torch.nn.ReLU(), torch.nn.Linear(8, 2)
     )
@@ -129,9 +133,9 @@ PENALTIES = sections(penalties_config.PenaltyConfig)
 
 
 def test_every_penalty_can_be_chosen_and_nothing_else() -> None:
-    from structlearn.penalties.network import NAMES
+    from structlearn.penalties.network_penalty import PENALTY_NAMES
 
-    assert set(PENALTIES) == set(NAMES)
+    assert set(PENALTIES) == set(PENALTY_NAMES)
 
 
 @pytest.mark.parametrize("name", sorted(PENALTIES))
@@ -140,7 +144,7 @@ def test_every_penalty_can_be_built_with_the_defaults_of_penalise(name: str) -> 
     from structlearn.training import prepare
 
     network = torch.nn.Sequential(torch.nn.Linear(3, 8), torch.nn.BatchNorm1d(8), torch.nn.Linear(8, 2))
-    chosen = validate({"penalties": [{"name": name}]}).penalties
+    chosen = validate_config({"penalties": [{"name": name}]}).penalties
     training = prepare(network, *chosen, samples=50)
     training.optimizer()
     (made,) = training.acting
@@ -159,7 +163,7 @@ def test_every_regularizer_can_be_built_with_the_defaults_of_its_method(name: st
     network = torch.nn.Sequential(
         torch.nn.Linear(3, 8), torch.nn.BatchNorm1d(8), torch.nn.ReLU(), torch.nn.Linear(8, 2)
     )
-    (config,) = validate({"regularizers": [{"name": name}]}).regularizers
+    (config,) = validate_config({"regularizers": [{"name": name}]}).regularizers
     training = prepare(network, config, example=torch.rand(4, 3), samples=50)
     (made,) = training.regularizers.each
     assert type(made).__name__.lower() == name.replace("_", "")

@@ -18,11 +18,11 @@ import pytest
 import yaml
 
 import structlearn
-from structlearn.hpc.config import yamls
-from structlearn.hpc.config.read import validate
-from structlearn.hpc.config.root import Config
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.config.run_config import Config
 from structlearn.jobs.sweep.expansion import Sweep
-from structlearn.jobs.sweep.expansion import read as read_sweep
+from structlearn.jobs.sweep.expansion import load_sweep as read_sweep
 from structlearn.jobs.sweep.resources import Resources
 
 ROOT = Path(__file__).parents[2]
@@ -83,7 +83,7 @@ def configurations() -> list[Any]:
     found = []
     for page in OURS:
         for number, text in enumerate(blocks(page, {"yaml", "yml"})):
-            values = yamls.parse(text, str(page))
+            values = yaml_io.parse_yaml(text, str(page))
             if isinstance(values, dict) and KEYS & values.keys():
                 found.append(pytest.param(values, id=f"{page.name}-{number}"))
     return found
@@ -92,10 +92,10 @@ def configurations() -> list[Any]:
 @pytest.mark.parametrize("values", configurations())
 def test_configurations_are_valid(values: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if "sweep" not in values:
-        validate(values)
+        validate_config(values)
         return
-    monkeypatch.setattr("structlearn.jobs.sweep.expansion.check", lambda *_: None)  # its data need not be here
-    (tmp_path / "sweep.yaml").write_text(yamls.dump(values))
+    monkeypatch.setattr("structlearn.jobs.sweep.expansion.check_config", lambda *_: None)  # its data need not be here
+    (tmp_path / "sweep.yaml").write_text(yaml_io.dump_yaml(values))
     assert len(read_sweep(tmp_path / "sweep.yaml").runs) > 1
 
 

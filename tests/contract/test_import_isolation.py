@@ -36,16 +36,18 @@ def methods(names: set[str]) -> set[str]:
 
 def test_the_command_line_loads_neither_torch_nor_mpi() -> None:
     names = modules_of("structlearn.jobs")
-    assert {"structlearn.jobs.cli", "structlearn.jobs.ranks.train", "structlearn.jobs.commands.doctor"} <= set(names)
+    assert {"structlearn.jobs.cli", "structlearn.jobs.ranks.start_training", "structlearn.jobs.commands.doctor"} <= set(
+        names
+    )
     loaded = loaded_by(*names)
-    assert "structlearn.hpc.config.read" in loaded
+    assert "structlearn.hpc.config.loading" in loaded
     assert not loaded & {"torch", "mpi4py", "h5py", "submitit", "structlearn.analysis", "pandas", "matplotlib"}
     assert not methods(loaded)
     assert not loaded & {
         "structlearn.hpc.rank",
         "structlearn.hpc.run",
         "structlearn.hpc.engine",
-        "structlearn.hpc.comm.world",
+        "structlearn.hpc.comm.connect",
     }
 
 
@@ -56,7 +58,7 @@ def test_the_configuration_loads_neither_torch_nor_mpi() -> None:
 
 def test_a_rank_loads_no_torch_before_it_has_met_the_others() -> None:
     loaded = loaded_by("structlearn.hpc.rank")
-    assert "structlearn.hpc.comm.world" in loaded
+    assert "structlearn.hpc.comm.connect" in loaded
     assert not loaded & {"torch", "mpi4py", "h5py", "structlearn.hpc.run"} | methods(loaded)
 
 
@@ -68,12 +70,12 @@ def test_hpc_itself_loads_nothing() -> None:
 
 def test_importing_all_of_hpc_starts_no_mpi() -> None:
     loaded = loaded_by(*modules_of("structlearn.hpc"))
-    assert {"torch", "structlearn.hpc.run", "structlearn.hpc.comm.world"} <= loaded
+    assert {"torch", "structlearn.hpc.run", "structlearn.hpc.comm.connect"} <= loaded
     assert not loaded & {"mpi4py", "mpi4py.MPI", "structlearn.jobs", "structlearn.analysis", "matplotlib"}
 
 
 def test_a_run_and_an_export_load_no_pandas_until_a_table_is_read() -> None:
-    assert "pandas" not in loaded_by("structlearn.hpc.run", "structlearn.hpc.export")
+    assert "pandas" not in loaded_by("structlearn.hpc.run", "structlearn.hpc.trained.export_model")
 
 
 def test_analysis_loads_nothing_of_training() -> None:
@@ -92,7 +94,7 @@ def test_structlearn_waits_with_torch_until_a_method_is_asked_for() -> None:
 def test_structlearn_loads_nothing_of_ours_beside_itself() -> None:
     loaded = loaded_by("structlearn", *methods(set(modules_of("structlearn"))))
     assert "torch" in loaded
-    assert {name for name in loaded if name.startswith("structlearn.")} == methods(loaded) | {"structlearn.acting"}
+    assert {name for name in loaded if name.startswith("structlearn.")} == methods(loaded) | {"structlearn.step_hook"}
     assert not loaded & {"mpi4py", "h5py", "pydantic", "yaml", "typer"}
 
 

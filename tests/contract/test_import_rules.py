@@ -21,64 +21,64 @@ PACKAGES = ("structlearn", "hpc", "jobs", "analysis")
 # What to add to which file, under the name of the contract that must notice.
 PLANTED = {
     "One way: jobs -> hpc -> the methods": [
-        ("hpc/comm/world.py", "import structlearn.jobs.ranks.launch"),
+        ("hpc/comm/connect.py", "import structlearn.jobs.ranks.mpi_launch"),
         ("structlearn/models/mlp.py", "import structlearn.hpc.errors"),
         ("structlearn/utils.py", ""),
     ],
-    "analysis starts from files: it runs on a laptop without torch or MPI": [
+    "analysis reads files only: it runs without torch or MPI": [
         ("analysis/style.py", "import torch"),
-        ("analysis/style.py", "import structlearn.hpc.config.read"),
+        ("analysis/style.py", "import structlearn.hpc.config.loading"),
     ],
-    "training never sees analysis; the command line is the one door": [
-        ("hpc/files/record.py", "import structlearn.analysis.schema"),
-        ("jobs/ranks/launch.py", "import pandas"),
+    "only the command line imports analysis": [
+        ("hpc/files/record.py", "import structlearn.analysis.records.record_schema"),
+        ("jobs/ranks/mpi_launch.py", "import pandas"),
     ],
     "the methods are torch and numpy only": [
         ("structlearn/models/base.py", "import h5py"),
-        ("structlearn/models/base.py", "import structlearn.analysis.schema"),
+        ("structlearn/models/base.py", "import structlearn.analysis.records.record_schema"),
     ],
-    "mpi4py has one door: structlearn.hpc.comm.world": [
+    "only hpc.comm.connect imports mpi4py": [
         ("hpc/engine.py", "from mpi4py import MPI"),
     ],
-    "submitit is behind structlearn.jobs.clusters.slurm": [
-        ("jobs/ranks/launch.py", "import submitit"),
+    "only jobs.clusters.slurm imports submitit": [
+        ("jobs/ranks/mpi_launch.py", "import submitit"),
     ],
-    "jobs runs on a login node: torch and mpi4py only behind hpc.rank and what uses trained networks": [
-        ("jobs/ranks/launch.py", "import torch"),
-        ("hpc/config/types.py", "import structlearn.hpc.comm.world"),
+    "jobs runs on a login node: only commands that compute load torch or mpi4py": [
+        ("jobs/ranks/mpi_launch.py", "import torch"),
+        ("hpc/config/sections/named_unions.py", "import structlearn.hpc.comm.connect"),
     ],
-    "jobs enters hpc through configuration, errors, output, signals, signs of life, files, images, rank and networks": [
-        ("jobs/ranks/launch.py", "import structlearn.hpc.files.heartbeat"),
+    "jobs imports only the listed modules of hpc": [
+        ("jobs/ranks/mpi_launch.py", "import structlearn.hpc.files.heartbeat"),
     ],
     "the configuration is checked without torch, MPI or HDF5": [
-        ("hpc/config/yamls.py", "import h5py"),
+        ("hpc/config/yaml_io.py", "import h5py"),
     ],
     "inside hpc": [
-        ("hpc/comm/world.py", "import structlearn.hpc.engine"),
+        ("hpc/comm/connect.py", "import structlearn.hpc.engine"),
         ("hpc/utils.py", ""),
     ],
-    "strategies of exchange do not know each other": [
-        ("hpc/exchange/sync.py", "import structlearn.hpc.exchange.persyn"),
+    "exchange strategies are independent": [
+        ("hpc/exchange/sync_ddp.py", "import structlearn.hpc.exchange.local_sgd"),
     ],
-    "networks do not know each other": [
+    "models are independent": [
         ("structlearn/models/mlp.py", "import structlearn.models.cnn"),
     ],
     "inside jobs": [
-        ("jobs/ranks/launch.py", "import structlearn.jobs.cli"),
+        ("jobs/ranks/mpi_launch.py", "import structlearn.jobs.cli"),
         ("jobs/utils.py", ""),
     ],
-    "no folder and no file is in a circle": [
-        ("hpc/config/types.py", "import structlearn.hpc.config.read"),
-        ("structlearn/alrao/switch.py", "import structlearn.alrao.network"),
+    "no import cycles between folders or files": [
+        ("hpc/config/sections/named_unions.py", "import structlearn.hpc.config.loading"),
+        ("structlearn/alrao/switch_posterior.py", "import structlearn.alrao.model_wrapper"),
         ("structlearn/regularizers/shade/variance.py", "import structlearn.regularizers.shade.shade"),
-        ("structlearn/maxmin/widen.py", "import structlearn.maxmin.conversion"),
-        ("structlearn/scala/layers.py", "import structlearn.scala.network"),
+        ("structlearn/maxmin/layer_widening.py", "import structlearn.maxmin.relu_conversion"),
+        ("structlearn/scala/scaled_layers.py", "import structlearn.scala.layer_conversion"),
         ("structlearn/structure/plan.py", "import structlearn.structure.cut"),
         ("structlearn/priors/quadrature.py", "import structlearn.priors.density"),
-        ("structlearn/pruning/weights.py", "import structlearn.pruning.norm"),
-        ("structlearn/penalties/base.py", "import structlearn.penalties.network"),
-        ("structlearn/shrinknets/switch.py", "import structlearn.shrinknets.killing"),
-        ("analysis/schema.py", "import structlearn.analysis.load"),
+        ("structlearn/pruning/unit_weight_groups.py", "import structlearn.pruning.norm_pruner"),
+        ("structlearn/penalties/penalty.py", "import structlearn.penalties.network_penalty"),
+        ("structlearn/shrinknets/switch_layer.py", "import structlearn.shrinknets.kill_rules"),
+        ("analysis/records/record_schema.py", "import structlearn.analysis.load"),
     ],
 }
 CASES = [(contract, file, line) for contract, plants in PLANTED.items() for file, line in plants]
@@ -141,7 +141,7 @@ def test_every_rule_is_tried(rules: dict[str, dict[str, Any]]) -> None:
 
 
 def test_rules_with_lists_name_all_that_there_are(rules: dict[str, dict[str, Any]]) -> None:
-    from structlearn.hpc.config.training import ExchangeConfig
+    from structlearn.hpc.config.sections.optimizer import ExchangeConfig
     from structlearn.models import MODELS
 
     ours = {
@@ -152,10 +152,11 @@ def test_rules_with_lists_name_all_that_there_are(rules: dict[str, dict[str, Any
         for path in ours
         if path.stem not in {"methods", "training"}  # options: pydantic
     }
-    assert set(rules["networks do not know each other"]["modules"]) == {build.__module__ for build in MODELS.values()}
+    assert set(rules["models are independent"]["modules"]) == {build.__module__ for build in MODELS.values()}
     strategies = [tagged.__metadata__[0].tag for tagged in get_args(get_args(ExchangeConfig)[0])]
-    assert set(rules["strategies of exchange do not know each other"]["modules"]) == {
-        f"structlearn.hpc.exchange.{name}" for name in strategies
+    files = {"none": "no_exchange", "persyn": "local_sgd", "sync": "sync_ddp"}
+    assert set(rules["exchange strategies are independent"]["modules"]) == {
+        f"structlearn.hpc.exchange.{files.get(name, name)}" for name in strategies
     }
 
 

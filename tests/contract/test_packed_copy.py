@@ -11,14 +11,14 @@ import pytest
 import torch
 
 from structlearn.analysis import RecordError, load
-from structlearn.analysis import packed as reader
-from structlearn.hpc.config.read import to_yaml, validate
-from structlearn.hpc.files import packed as writer
+from structlearn.analysis.records import storage as reader
+from structlearn.hpc.config.loading import config_to_yaml, validate_config
+from structlearn.hpc.files import record_packed_copy as writer
 from structlearn.hpc.files.record import COLUMNS, Record
-from structlearn.jobs.commands.collect import collect
-from structlearn.jobs.sweep.expansion import Run
-from structlearn.jobs.sweep.folder import SweepFolder
+from structlearn.jobs.commands.collect import collect_sweep
+from structlearn.jobs.sweep.expansion import SweepRun
 from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 
 def contents(seed=0, epochs=3, **attributes):
@@ -34,15 +34,15 @@ def contents(seed=0, epochs=3, **attributes):
         level = {key: {"größe": 9 - epoch, "b": epoch} for key in ("kept", "live", "guarded", "factors")}
         record.sparsity.append(epoch, {"größe": 9, "b": 4}, level)
         record.changes.append(epoch, 2**60 + 1, "epochs", "", "a\nb")
-    config = validate({"seed": seed, "run_dir": "1e-3", "penalties": [{"name": "l2", "strength": 1e-7}]})
-    usual = {"run_id": "abc", "config": to_yaml(config), "versions": "{}", "world_size": 2, "state": "running"}
+    config = validate_config({"seed": seed, "run_dir": "1e-3", "penalties": [{"name": "l2", "strength": 1e-7}]})
+    usual = {"run_id": "abc", "config": config_to_yaml(config), "versions": "{}", "world_size": 2, "state": "running"}
     return record.contents({**usual, "ended_by": "", **attributes})
 
 
 @pytest.fixture
 def sweep(tmp_path):
     folder = SweepFolder(tmp_path / "s")
-    folder.add([Run(name, name, validate({}), Resources()) for name in "abc"])
+    folder.add_runs([SweepRun(name, name, validate_config({}), Resources()) for name in "abc"])
     for seed, (name, epochs) in enumerate({"a": 3, "b": 1, "c": 0}.items()):
         folder.run_dir(name).mkdir(exist_ok=True)
         contents(seed, epochs).write(folder.run_dir(name) / "record.h5")
@@ -52,20 +52,20 @@ def sweep(tmp_path):
 
 
 def collected(sweep):
-    collect(sweep, None, as_json=True)
+    collect_sweep(sweep, None, as_json=True)
     return sweep.with_suffix(".h5")
 
 
 def by_hdf5(source):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(reader, "MARK", b"another")
-        patch.setattr("structlearn.analysis.stored.unpack", None)
+        patch.setattr(reader, "PACKED_MAGIC", b"another")
+        patch.setattr("structlearn.analysis.records.storage.unpack_entries", None)
         return load(source)
 
 
 def by_copy(source):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("structlearn.analysis.read.InHdf5", None)
+        patch.setattr("structlearn.analysis.records.reader.Hdf5Record", None)
         patch.setattr("yaml.load", None)
         return load(source)
 
@@ -87,7 +87,7 @@ def test_all_four_ways_give_the_same_frames(sweep):
 
 def test_collect_packs_records_that_have_no_copy(sweep):
     for file in sweep.glob("*/record.h5"):
-        file.write_bytes(file.read_bytes().partition(writer.MARK)[0])
+        file.write_bytes(file.read_bytes().partition(writer.PACKED_MAGIC)[0])
     assert_equal(by_copy(collected(sweep)), load(sweep))
 
 
@@ -97,7 +97,7 @@ def test_collect_packs_records_that_have_no_copy(sweep):
         {"structure/layers": ["of variable", "length"]},
         {"epochs/test_top5_accuracy": h5py.SoftLink("lr")},
         {"epochs/lr": np.array([1, 2, 3], ">f4")},
-        {"steps/step": np.arange(writer.MOST_BYTES // 16), "steps/loss": np.ones(writer.MOST_BYTES // 16)},
+        {"steps/step": np.arange(writer.MAX_PACKED_BYTES // 16), "steps/loss": np.ones(writer.MAX_PACKED_BYTES // 16)},
     ],
 )
 def test_unusual_records_are_collected_among_the_others(sweep, change):
@@ -118,7 +118,7 @@ def test_a_config_means_what_its_yaml_means(tmp_path, config):
 @pytest.mark.parametrize("collection", [False, True])
 def test_an_edit_is_seen_even_if_the_copy_stays(sweep, collection, keep):
     path, record = (collected(sweep), "a/record.h5") if collection else (sweep / "a/record.h5", "/")
-    before, mark, rest = path.read_bytes().partition(writer.MARK)
+    before, mark, rest = path.read_bytes().partition(writer.PACKED_MAGIC)
     with h5py.File(path, "r+") as file:
         file[record]["epochs/lr"][0] = 42
     if keep:
@@ -146,7 +146,7 @@ def test_an_edit_is_seen_even_if_the_copy_stays(sweep, collection, keep):
 def test_a_bad_record_gets_the_same_error_from_its_copy(tmp_path, spoil):
     spoil(record := contents())
     record.write(tmp_path / "record.h5")
-    assert writer.copy_in((tmp_path / "record.h5").read_bytes())
+    assert writer.extract_packed_copy((tmp_path / "record.h5").read_bytes())
     with pytest.raises(RecordError) as ours:
         load(tmp_path)
     with pytest.raises(RecordError) as theirs:
@@ -154,10 +154,12 @@ def test_a_bad_record_gets_the_same_error_from_its_copy(tmp_path, spoil):
     assert str(ours.value) == str(theirs.value)
 
 
-@pytest.mark.parametrize("copy_in", [writer.copy_in, lambda content: reader.copy_in(io.BytesIO(content))])
+@pytest.mark.parametrize(
+    "copy_in", [writer.extract_packed_copy, lambda content: reader.read_packed_copy(io.BytesIO(content))]
+)
 def test_no_changed_byte_leaves_the_copy_valid_and_a_cut_is_an_error(sweep, copy_in):
     content = (sweep / "c/record.h5").read_bytes()
-    end = content.index(writer.MARK)
+    end = content.index(writer.PACKED_MAGIC)
     assert copy_in(content) == content[end + 16 : -4]
     for place in {*range(len(content))} - {*range(end + 8, end + 16)}:  # another length may look like a cut
         damaged = bytearray(content)

@@ -6,18 +6,27 @@ from functools import cache
 import pytest
 import yaml
 
-from structlearn.analysis import load, schema
-from structlearn.analysis.configs import _as_before
-from structlearn.hpc.config.read import INSTEAD, NEWER, NEWER_IN_LISTS, identity, to_values, to_yaml, validate
-from structlearn.hpc.config.root import Config
+from structlearn.analysis import load
+from structlearn.analysis.records import record_schema
+from structlearn.analysis.records.config_columns import _as_before
+from structlearn.hpc.config.loading import (
+    INSTEAD,
+    NEWER,
+    NEWER_IN_LISTS,
+    config_to_dict,
+    config_to_yaml,
+    run_identity,
+    validate_config,
+)
+from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.files import record as written
 from structlearn.hpc.files.record import Record
 
 
 def test_both_know_the_settings_that_older_records_lack():
-    assert schema.NEWER == NEWER
-    assert schema.NEWER_IN_LISTS == NEWER_IN_LISTS
-    assert schema.INSTEAD == INSTEAD
+    assert record_schema.NEWER == NEWER
+    assert record_schema.NEWER_IN_LISTS == NEWER_IN_LISTS
+    assert record_schema.INSTEAD == INSTEAD
 
 
 def test_reports_compare_sections_in_lists_as_identities_do():
@@ -25,17 +34,17 @@ def test_reports_compare_sections_in_lists_as_identities_do():
         "penalties": [{"name": "l2", "strength": 1e-4}, {"name": "l1", "share": 0.5}, {"name": "l1", "share": 1.0}],
         "regularizers": [{"name": "shade"}, {"name": "shade", "logits": True}, {"name": "dropconnect"}],
     }
-    config = validate(sections)
-    for key, given in to_values(config).items():
+    config = validate_config(sections)
+    for key, given in config_to_dict(config).items():
         if key in sections:
-            assert _as_before(given) == identity(config)[key]
+            assert _as_before(given) == run_identity(config)[key]
 
 
 @pytest.fixture
 def run_dir(tmp_path):
     """A run of two ranks and three epochs that never trained."""
     record = Record()
-    record.answer_epoch = 2
+    record.selected_epoch = 2
     for epoch in (1, 2, 3):
         record["epochs"].append(
             epoch=epoch, step=10 * epoch, seconds=1.5 * epoch, train_loss=1 / epoch, valid_loss=2 / epoch,
@@ -51,12 +60,12 @@ def run_dir(tmp_path):
             rank=rank, sent=5, received=6, skipped=7, bytes_sent=2**40, mass=0.5, seconds_blocked=0.25
         )
     attributes = {
-        "run_id": "abc", "config": to_yaml(Config()), "versions": '{"python": "3"}', "world_size": 2,
+        "run_id": "abc", "config": config_to_yaml(Config()), "versions": '{"python": "3"}', "world_size": 2,
         "state": "done", "ended_by": "epochs",
     }  # fmt: skip
     folder = tmp_path / "run"
     folder.mkdir()
-    record.write(folder / schema.RECORD, attributes)
+    record.write(folder / record_schema.RECORD_FILE, attributes)
     return folder
 
 
@@ -93,16 +102,19 @@ def test_every_column_of_the_reader_is_one_of_the_writer_with_its_type():
     ours = {
         name: {column: kinds[kind] for column, kind in columns.items()} for name, columns in written.COLUMNS.items()
     }
-    required = {name: columns | schema.ADDED.get(name, {}) for name, columns in schema.REQUIRED.items()}
-    assert ours == required | {name: schema.OPTIONAL[name] for name in written.OPTIONAL}
-    assert set().union(*schema.ADDED.values()) == written.ADDED
+    required = {
+        name: columns | record_schema.OPTIONAL_COLUMNS.get(name, {})
+        for name, columns in record_schema.REQUIRED_GROUPS.items()
+    }
+    assert ours == required | {name: record_schema.OPTIONAL_GROUPS[name] for name in written.OPTIONAL_TABLES}
+    assert set().union(*record_schema.OPTIONAL_COLUMNS.values()) == written.ADDED_COLUMNS
 
 
 def test_version_and_name_of_the_file_agree():
-    from structlearn.hpc.config.folder import RECORD
+    from structlearn.hpc.run_folder import RECORD_FILE
 
-    assert written.SCHEMA_VERSION in schema.VERSIONS
-    assert RECORD == schema.RECORD
+    assert written.SCHEMA_VERSION in record_schema.SCHEMA_VERSIONS
+    assert RECORD_FILE == record_schema.RECORD_FILE
 
 
 def test_a_record_without_an_epoch_can_be_read(tmp_path):
@@ -110,10 +122,10 @@ def test_a_record_without_an_epoch_can_be_read(tmp_path):
     folder = tmp_path / "run"
     folder.mkdir()
     attributes = {
-        "run_id": "abc", "config": to_yaml(Config()), "versions": "{}", "world_size": 1,
+        "run_id": "abc", "config": config_to_yaml(Config()), "versions": "{}", "world_size": 1,
         "state": "stopped", "ended_by": "signal",
     }  # fmt: skip
-    Record().write(folder / schema.RECORD, attributes)
+    Record().write(folder / record_schema.RECORD_FILE, attributes)
     records = load(folder)
     assert len(records.epochs) == 0
     assert records.runs["state"].tolist() == ["stopped"]
@@ -121,7 +133,7 @@ def test_a_record_without_an_epoch_can_be_read(tmp_path):
 
 def test_a_damaged_record_is_refused_and_never_read_wrong(run_dir, monkeypatch):
     monkeypatch.setattr("yaml.safe_load", cache(yaml.safe_load))  # most texts are whole, and the same each time
-    file = run_dir / schema.RECORD
+    file = run_dir / record_schema.RECORD_FILE
     content, whole = file.read_bytes(), load(run_dir)
     refused = 0
     for place in range(0, len(content), 101):
@@ -130,7 +142,7 @@ def test_a_damaged_record_is_refused_and_never_read_wrong(run_dir, monkeypatch):
         file.write_bytes(damaged)
         try:
             found = load(run_dir)
-        except schema.RecordError:
+        except record_schema.RecordError:
             refused += 1
             continue
         for name in ("epochs", "exchange", "profile", "steps", "runs"):  # a byte that nothing hangs on
@@ -139,7 +151,7 @@ def test_a_damaged_record_is_refused_and_never_read_wrong(run_dir, monkeypatch):
 
 
 def test_analysis_takes_runs_that_differ_in_free_keys_for_repetitions():
-    from structlearn.analysis.groups import _OWN, SEED
-    from structlearn.hpc.config.read import NOT_IDENTITY
+    from structlearn.analysis.grouping import _PER_RUN_COLUMNS, SEED_COLUMN
+    from structlearn.hpc.config.loading import NON_IDENTITY_KEYS
 
-    assert {f"config.{key}" for key in NOT_IDENTITY} | {SEED} == _OWN
+    assert {f"config.{key}" for key in NON_IDENTITY_KEYS} | {SEED_COLUMN} == _PER_RUN_COLUMNS

@@ -12,34 +12,34 @@ import numpy as np
 import pytest
 import torch
 
-from structlearn.hpc.comm.alone import Alone
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.comm.world import connect
+from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.errors import RankTimeoutError
 
 
 def sum_is_over_all_ranks(comm: Communicator) -> None:
     for count in (1, 1000, 300_000):
         values = torch.arange(count, dtype=torch.float32) + comm.rank
-        comm.sum_(values, "test")
+        comm.all_reduce_(values, "test")
         ranks = comm.size * (comm.size - 1) / 2
         assert torch.equal(values, torch.arange(count, dtype=torch.float32) * comm.size + ranks)
 
 
 def more_than_mpi_can_count_arrives_whole(comm: Communicator) -> None:
     """With a small limit; ``large_messages.py`` has the real sizes."""
-    with patch("structlearn.hpc.comm.large.LIMIT", 999):
+    with patch("structlearn.hpc.comm.large_counts.MAX_COUNT", 999):
         for count in (999, 1000, 1998, 20_001):
             whole = torch.arange(count, dtype=torch.float32)
             summed, mean, told = (whole + 2 * comm.rank for _ in range(3))
-            comm.sum_(summed, "test")
+            comm.all_reduce_(summed, "test")
             comm.start_mean(mean, "test").wait()
             comm.broadcast_(told, "test")
             assert torch.equal(mean, whole + comm.size - 1)
             assert torch.equal(summed, mean * comm.size)
             assert torch.equal(told, whole)
             if comm.size > 1:
-                channel, room = comm.channel(), np.zeros(20_001, np.uint8)
+                channel, room = comm.open_channel(), np.zeros(20_001, np.uint8)
                 sent = np.random.default_rng(0).integers(1, 256, count, np.uint8)
                 flights = [channel.receive(room), channel.send(sent, (comm.rank + 1) % comm.size)]
                 while flights := [flight for flight in flights if not flight.done()]:
@@ -50,8 +50,8 @@ def more_than_mpi_can_count_arrives_whole(comm: Communicator) -> None:
 def sum_is_bit_identical_on_all_ranks(comm: Communicator) -> None:
     generator = torch.Generator().manual_seed(comm.rank)
     values = torch.randn(100_003, generator=generator)
-    comm.sum_(values, "test")
-    digests = comm.gather(values.view(torch.int32).sum(dtype=torch.int64).item(), "test")
+    comm.all_reduce_(values, "test")
+    digests = comm.all_gather(values.view(torch.int32).sum(dtype=torch.int64).item(), "test")
     assert len(set(digests)) == 1
 
 
@@ -64,7 +64,7 @@ def broadcast_comes_from_the_root(comm: Communicator) -> None:
 
 def gather_keeps_order_and_content(comm: Communicator) -> None:
     mine = {"rank": comm.rank, "text": "ä" * comm.rank, "none": None, "list": list(range(comm.rank))}
-    everyone = comm.gather(mine, "test")
+    everyone = comm.all_gather(mine, "test")
     assert [value["rank"] for value in everyone] == list(range(comm.size))
     assert everyone[comm.rank] == mine
 
@@ -75,19 +75,19 @@ def max_is_the_largest(comm: Communicator) -> None:
 
 
 def local_ranks_are_known(comm: Communicator) -> None:
-    everyone = comm.gather([comm.local_rank, comm.local_size], "test")
+    everyone = comm.all_gather([comm.local_rank, comm.local_size], "test")
     apart = os.environ.get("MPIR_CVAR_NOLOCAL") == "1" and comm.vendor.startswith("MPICH")  # told that no rank is near
     assert everyone == [[0, 1] if apart else [rank, comm.size] for rank in range(comm.size)]
 
 
 def what_mpi_cannot_name_is_a_rank_that_is_gone(comm: Communicator) -> None:
-    assert not comm.lost(ValueError("something else"))
+    assert not comm.is_rank_failure(ValueError("something else"))
     if comm.size > 1:
         from mpi4py import MPI
 
-        assert comm.lost(MPI.Exception(MPI.ERR_OTHER))
-        assert comm.lost(MPI.Exception(MPI.ERR_IN_STATUS))
-        assert not comm.lost(MPI.Exception(MPI.ERR_TRUNCATE))
+        assert comm.is_rank_failure(MPI.Exception(MPI.ERR_OTHER))
+        assert comm.is_rank_failure(MPI.Exception(MPI.ERR_IN_STATUS))
+        assert not comm.is_rank_failure(MPI.Exception(MPI.ERR_TRUNCATE))
 
 
 def a_rank_that_never_comes_is_an_error(comm: Communicator) -> None:
@@ -106,8 +106,8 @@ BODIES = [body for name, body in list(globals().items()) if getattr(body, "__mod
 
 if __name__ == "__main__":
     chosen = [body for body in BODIES if body.__name__ in sys.argv[1:]]
-    communicator = connect(deadline_s=300.0)
-    assert not isinstance(communicator, Alone)
+    communicator = connect_ranks(deadline_s=300.0)
+    assert not isinstance(communicator, SingleProcess)
     assert communicator._deadline_s == 300.0
     if "never" in sys.argv[1]:
         communicator._deadline_s = 1.0  # only now: the start of ranks is no part of it

@@ -9,13 +9,13 @@ import time
 import numpy as np
 import torch
 
-from structlearn.hpc.comm.world import connect
+from structlearn.hpc.comm.connect import connect_ranks
 
 SIZE = 2**31 + 2**20
 
 
 def message(comm):
-    channel = comm.channel()
+    channel = comm.open_channel()
     held = np.zeros(SIZE + 8, np.uint8) if comm.rank else np.full(SIZE, 7, np.uint8)
     flight = channel.receive(held) if comm.rank else channel.send(held, 1)
     until = time.monotonic() + 600
@@ -38,7 +38,7 @@ def mean(comm):
 
 
 if __name__ == "__main__":
-    communicator = connect(600)
+    communicator = connect_ranks(600)
     for body in (message, broadcast, mean):
         if body.__name__ in sys.argv[1:] or not sys.argv[1:]:
             body(communicator)

@@ -7,22 +7,28 @@ import numpy as np
 import torch
 from torch import nn
 
-from structlearn.hpc.comm.world import connect
-from structlearn.hpc.config.training import Gossip as Section
-from structlearn.hpc.exchange.gossip import Gossip
-from structlearn.hpc.exchange.messages.agenda import Agenda, Pause
-from structlearn.hpc.exchange.study.replay import EVENT, replay
+from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.hpc.config.sections.optimizer import Gossip as Section
+from structlearn.hpc.exchange.gossip import GossipStrategy
+from structlearn.hpc.exchange.messages.pause_schedule import Pause, PauseSchedule
+from structlearn.hpc.exchange.study.replay import EVENT_DTYPE, replay_schedule
 
 progress, seed = sys.argv[1], int(sys.argv[2])
-comm = connect(60.0)
+comm = connect_ranks(60.0)
 chance = np.random.default_rng([seed, comm.rank])
 model = nn.Linear(5, 2, bias=False).double()
 with torch.no_grad():
     model.weight.copy_(torch.from_numpy(chance.normal(size=(2, 5))))
 start = model.weight.detach().flatten().tolist()
 section = Section(rho=0.5, progress=progress, consensus_every=None)
-gossip = Gossip(
-    comm, model, torch.optim.SGD(model.parameters()), section, Agenda(40, 15, comm.size), seed=seed, deadline_s=300.0
+gossip = GossipStrategy(
+    comm,
+    model,
+    torch.optim.SGD(model.parameters()),
+    section,
+    PauseSchedule(40, 15, comm.size),
+    seed=seed,
+    deadline_s=300.0,
 )
 gossip.events, updates, step = [], [], 0
 why = None
@@ -37,14 +43,14 @@ while why is not Pause.EPOCH:
         updates.append(update.flatten().tolist())
         step += 1
         gossip.after_step(step)
-        why = gossip.pause(step, requested=False)
+        why = gossip.check_pause(step, requested=False)
     gossip.quiesce()
 gossip.close()
 ended = model.weight.detach().flatten().tolist()
-everyone = comm.gather([start, [list(map(int, event)) for event in gossip.events], updates, ended], "compare")
+everyone = comm.all_gather([start, [list(map(int, event)) for event in gossip.events], updates, ended], "compare")
 if comm.rank == 0:
     starts, logs, steps, ends = zip(*everyone, strict=True)
-    events = np.array([tuple(event) for log in logs for event in log], EVENT)
-    expected = replay(events, [np.array(rows) for rows in steps], np.array(starts))
+    events = np.array([tuple(event) for log in logs for event in log], EVENT_DTYPE)
+    expected = replay_schedule(events, [np.array(rows) for rows in steps], np.array(starts))
     messages = int((events["kind"] == 2).sum())
     print("messages", messages, "difference", np.abs(expected - np.array(ends)).max())

@@ -11,21 +11,21 @@ import torch
 from torch import nn
 
 from structlearn import models
-from structlearn.hpc.comm import mean, relay
-from structlearn.hpc.comm.alone import Alone
+from structlearn.hpc.comm import allreduce, allreduce_bruck
+from structlearn.hpc.comm.coalesce import MIN_DIRECT_BYTES_PER_RANK, CoalescedTensors
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.comm.flat import FlatBuffer
-from structlearn.hpc.comm.mpi import Mpi
-from structlearn.hpc.comm.parcels import LARGE, Parcels
-from structlearn.hpc.comm.world import connect
-from structlearn.hpc.config.training import Sync as SyncConfig
+from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.hpc.comm.flat_buffer import FlatBuffer
+from structlearn.hpc.comm.mpi_communicator import MpiCommunicator
+from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.sections.optimizer import Sync as SyncConfig
 from structlearn.hpc.errors import RankTimeoutError
-from structlearn.hpc.exchange.messages.agenda import Agenda
-from structlearn.hpc.exchange.sync import Sync
+from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
+from structlearn.hpc.exchange.sync_ddp import SyncStrategy
 
 
-def strategy(comm: Communicator, model: nn.Module, **keys: Any) -> Sync:
-    return Sync(comm, model, Agenda(1000, None, comm.size), SyncConfig(**keys))
+def strategy(comm: Communicator, model: nn.Module, **keys: Any) -> SyncStrategy:
+    return SyncStrategy(comm, model, PauseSchedule(1000, None, comm.size), SyncConfig(**keys))
 
 
 def net(kind: str = "mlp") -> nn.Module:
@@ -47,7 +47,7 @@ def checksum(tensors: list[torch.Tensor]) -> int:
     return digest
 
 
-def train(comm: Communicator, model: nn.Module, batches: list[Any], **keys: Any) -> Sync:
+def train(comm: Communicator, model: nn.Module, batches: list[Any], **keys: Any) -> SyncStrategy:
     sync = strategy(comm, model, **keys)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     for step, (inputs, targets) in enumerate(batches, 1):
@@ -83,8 +83,11 @@ def a_relay_changes_no_bit(comm: Communicator) -> None:
     direct = torch.randn(3, 1001, generator=torch.Generator().manual_seed(comm.rank))
     passed = direct.clone()
     with pytest.MonkeyPatch.context() as patch:
-        for values, fewest, kind in ((direct, comm.size + 1, mean.MpiMean), (passed, 2, relay.RelayedMean)):
-            patch.setattr(relay, "FEWEST_RANKS", fewest)
+        for values, fewest, kind in (
+            (direct, comm.size + 1, allreduce.PairwiseMean),
+            (passed, 2, allreduce_bruck.BruckMean),
+        ):
+            patch.setattr(allreduce_bruck, "MIN_RANKS", fewest)
             for each in [comm.start_mean(row, "test") for row in values]:
                 assert type(each) is kind
                 each.wait()
@@ -93,7 +96,7 @@ def a_relay_changes_no_bit(comm: Communicator) -> None:
 
 def large_tensors_are_averaged_in_place_with_the_bits_of_packed_ones(comm: Communicator) -> None:
     torch.manual_seed(comm.rank)
-    count = LARGE * comm.size // 4
+    count = MIN_DIRECT_BYTES_PER_RANK * comm.size // 4
     twice = torch.randn(count)
     images = torch.randn(count // 16, 4, 2, 2).contiguous(memory_format=torch.channels_last)
     values = [torch.randn(count), images, torch.randn(count, 2)[:, 0], twice, twice, torch.randn(count).double()]
@@ -102,7 +105,7 @@ def large_tensors_are_averaged_in_place_with_the_bits_of_packed_ones(comm: Commu
     whole = FlatBuffer(expected)
     comm.start_mean(whole.pack(expected), "test").wait()
     whole.unpack(expected)
-    parcels = Parcels(values, comm.size, direct=True)
+    parcels = CoalescedTensors(values, comm.size, direct=True)
     flats = parcels.pack(values)
     assert len(flats) == 4
     assert [flat.data_ptr() for flat in flats[:2]] == [value.data_ptr() for value in values[:2]]
@@ -115,21 +118,24 @@ def large_tensors_are_averaged_in_place_with_the_bits_of_packed_ones(comm: Commu
 
 def sums_go_the_way_of_means_where_they_must(comm: Communicator) -> None:
     """On a CUDA device they do."""
-    assert isinstance(comm, Mpi)
+    assert isinstance(comm, MpiCommunicator)
     for count in (0, 1, 7, 300_001):
         values = torch.arange(count, dtype=torch.float64) + comm.rank
-        comm._start(values, "test", 1).wait()
+        comm._start_reduction(values, "test", 1).wait()
         ranks = comm.size * (comm.size - 1) / 2
         assert torch.equal(values, torch.arange(count, dtype=torch.float64) * comm.size + ranks)
 
 
 def mpi_takes_tensors_themselves(comm: Communicator) -> None:
     """As those of a CUDA device are handed to it; on the CPU, that shows."""
-    before, mean._bytes = mean._bytes, lambda values: mean.pieces(values.view(torch.uint8))
+    before, allreduce._as_byte_chunks = (
+        allreduce._as_byte_chunks,
+        lambda values: allreduce.split_for_mpi(values.view(torch.uint8)),
+    )
     try:
         means_are_means_whatever_the_size_and_the_kind(comm)
     finally:
-        mean._bytes = before
+        allreduce._as_byte_chunks = before
 
 
 def mpi_is_found_and_asked_whether_it_takes_device_memory(comm: Communicator) -> None:
@@ -137,8 +143,8 @@ def mpi_is_found_and_asked_whether_it_takes_device_memory(comm: Communicator) ->
 
     assert ctypes.CDLL(MPI.__file__).MPI_Get_library_version
     assert isinstance(comm.cuda_aware(), bool)
-    assert comm.takes(torch.device("cpu"))
-    assert not comm.takes(torch.device("cuda"))  # nobody has tried
+    assert comm.supports_device(torch.device("cpu"))
+    assert not comm.supports_device(torch.device("cuda"))  # nobody has tried
 
 
 def ranks_follow_one_rank_with_the_whole_batch(comm: Communicator) -> None:
@@ -147,7 +153,7 @@ def ranks_follow_one_rank_with_the_whole_batch(comm: Communicator) -> None:
         mine = [tuple(part[comm.rank :: comm.size] for part in both) for both in batches]
         model, alone = net(), net()
         train(comm, model, mine, bucket_mb=bucket_mb)
-        train(Alone(), alone, batches)
+        train(SingleProcess(), alone, batches)
         for weight, other in zip(model.parameters(), alone.parameters(), strict=True):
             torch.testing.assert_close(weight, other, rtol=0, atol=1e-6)
 
@@ -158,7 +164,7 @@ def all_ranks_hold_the_same_bits(comm: Communicator) -> None:
             model = net(kind)
             mine = [batch(shape, 4, 100 * step + comm.rank) for step in range(5)]
             sync = train(comm, model, mine, payload=payload, bucket_mb=0.1)
-            assert len(set(comm.gather(checksum(list(model.parameters())), "test"))) == 1
+            assert len(set(comm.all_gather(checksum(list(model.parameters())), "test"))) == 1
             whole = sum(parameter.numel() for parameter in model.parameters())
             assert sync.counters.bytes_sent == 5 * whole * (4 if payload == "float32" else 2)
 
@@ -195,7 +201,7 @@ def what_float16_cannot_hold_is_nan_everywhere_and_so_is_the_next_loss(comm: Com
     sync.after_backward()
     optimizer.step()
     assert nn.functional.cross_entropy(model(inputs), targets).isnan()
-    assert len(set(comm.gather(checksum(list(model.parameters())), "test"))) == 1
+    assert len(set(comm.all_gather(checksum(list(model.parameters())), "test"))) == 1
 
 
 def what_comes_late_on_one_rank_is_averaged_too(comm: Communicator) -> None:
@@ -243,8 +249,8 @@ BODIES = [
 if __name__ == "__main__":
     torch.set_num_threads(1)
     chosen = [body for body in BODIES if body.__name__ in sys.argv[1:]]
-    communicator = connect(deadline_s=300.0)
-    assert not isinstance(communicator, Alone)
+    communicator = connect_ranks(deadline_s=300.0)
+    assert not isinstance(communicator, SingleProcess)
     assert communicator._deadline_s == 300.0
     if "never" in sys.argv[1]:
         communicator._deadline_s = 1.0  # only now: the start of ranks is no part of it

@@ -26,22 +26,22 @@ def test_three_ranks_keep_constants_and_spectral_norms_and_one_rank_resumes_with
 
 
 def restored(comm, run_dir, sections, epochs):
-    from structlearn.hpc.config.folder import freeze
-    from structlearn.hpc.config.read import validate
+    from structlearn.hpc.config.loading import validate_config
     from structlearn.hpc.engine import Engine
-    from structlearn.hpc.recovery.resume import restore
-    from structlearn.hpc.run import assemble
-    from structlearn.hpc.signals import StopRequest
+    from structlearn.hpc.recovery.resume import restore_checkpoint
+    from structlearn.hpc.run import build_components
+    from structlearn.hpc.run_folder import freeze_config
+    from structlearn.hpc.stop_signals import StopRequest
 
     data = {"name": "digits", "train_size": 384, "batch_size": 16}
     model = {"name": "buffered:Buffered"}
-    config = validate({"run_dir": str(run_dir), "epochs": epochs, "data": data, "model": model, **sections})
+    config = validate_config({"run_dir": str(run_dir), "epochs": epochs, "data": data, "model": model, **sections})
     if comm.rank == 0:
-        freeze(config)
+        freeze_config(config)
     comm.barrier("make the folder")
-    engine = Engine(assemble(config, comm, StopRequest(), print))
-    if (loaded := engine.parts.checkpoints.load()) is not None:
-        restore(engine, loaded)
+    engine = Engine(build_components(config, comm, StopRequest(), print))
+    if (loaded := engine.components.checkpoints.load()) is not None:
+        restore_checkpoint(engine, loaded)
     return engine
 
 
@@ -49,25 +49,25 @@ def live(folder):
     sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
     from buffered import assert_constants, assert_normalized
 
-    from structlearn.hpc.comm.alone import Alone
-    from structlearn.hpc.comm.world import connect
-    from structlearn.hpc.methods.average import result
-    from structlearn.hpc.reporting.progress import Silent
+    from structlearn.hpc.comm.connect import connect_ranks
+    from structlearn.hpc.comm.single_process import SingleProcess
+    from structlearn.hpc.methods.weight_averaging import use_evaluation_weights
+    from structlearn.hpc.reporting.progress_display import SilentDisplay
 
-    comm = connect(60.0)
+    comm = connect_ranks(60.0)
     for name, sections in CASES.items():
         engine = restored(comm, folder / name, sections, 1)
-        assert engine.run(Silent()) == "done"
+        assert engine.run(SilentDisplay()) == "done"
         assert engine.state.place.ended_by == "epochs", name
-        if engine.parts.exchange.trains:
+        if engine.parts.exchange.is_worker:
             assert_constants(engine.parts.model.state_dict())
         comm.barrier("end the run")
         if comm.rank == 0:
             assert_constants(engine.state.answer)
             assert_normalized(engine.state.answer)
-            alone = restored(Alone(), folder / name, sections | {"exchange": {"name": "sync"}}, 2).parts
+            alone = restored(SingleProcess(), folder / name, sections | {"exchange": {"name": "sync"}}, 2).parts
             assert_constants(alone.model.state_dict())
-            with result(alone.training, alone.exchange):
+            with use_evaluation_weights(alone.training, alone.exchange):
                 assert_constants(alone.model.state_dict())
                 if "swa" not in sections:  # its mean starts again for more epochs
                     assert_normalized(alone.model.state_dict())

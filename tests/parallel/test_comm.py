@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from structlearn.hpc.comm.alone import Alone
+from structlearn.hpc.comm.single_process import SingleProcess
 
 HERE = Path(__file__).parent
 
@@ -27,7 +27,7 @@ BODIES = {file: names_in(file) for file in ("bodies", "sync_bodies")}
 
 @pytest.mark.parametrize("name", BODIES["bodies"])
 def test_alone(name):
-    BODIES["bodies"][name](Alone())
+    BODIES["bodies"][name](SingleProcess())
 
 
 @pytest.mark.parallel
@@ -53,10 +53,10 @@ def test_a_rank_that_never_comes_is_an_error(file, number, ranks):
 LEAVE = """
 import os, signal, time
 from pathlib import Path
-from structlearn.hpc.comm import mpi
-from structlearn.hpc.comm.world import connect
+from structlearn.hpc.comm import mpi_communicator as mpi
+from structlearn.hpc.comm.connect import connect_ranks as connect
 
-mpi._LEAVING_S = 2
+mpi._MIN_EXIT_DEADLINE_S = 2
 comm = connect(60.0)
 comm._deadline_s = 1.0
 first, me = comm.gather(os.getpid(), "end the run")

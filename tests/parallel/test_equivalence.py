@@ -8,10 +8,10 @@ import pytest
 import torch
 
 from structlearn.hpc import data
-from structlearn.hpc.config.read import validate
-from structlearn.hpc.data import Feed
-from structlearn.hpc.methods import network, optimizer
-from structlearn.hpc.methods.objective import Objective
+from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.data import InMemoryLoader
+from structlearn.hpc.methods import build_model, build_optimizer
+from structlearn.hpc.task.objective import Objective
 
 MODEL = ("--model.name", "mlp", "--model.widths", "[32]", "--data.name", "digits", "--epochs", "2")
 CPU = torch.device("cpu")
@@ -189,16 +189,16 @@ def test_persyn_after_every_step_without_momentum_is_sync(train, tmp_path):
 
 def by_hand(values, ranks, tau):
     """Each rank in turn in one process, a plain loop; every tau steps all take the mean. Mean losses by step."""
-    config = validate(values)
-    dataset = data.load(config.data, config.seed)
+    config = validate_config(values)
+    dataset = data.load_dataset(config.data, config.seed)
     workers = []
     for rank in range(ranks):
-        model = network.build(config.model, dataset, config.seed)
-        feed = Feed(dataset, config.data, CPU, seed=config.seed, rank=rank, world_size=ranks)
-        workers.append((model, optimizer.build(config.optimizer, model), feed))
+        model = build_model.build_model(config.model, dataset, config.seed)
+        feed = InMemoryLoader(dataset, config.data, CPU, seed=config.seed, rank=rank, world_size=ranks)
+        workers.append((model, build_optimizer.build_optimizer(config.optimizer, model), feed))
     objective, seen, step = Objective(dataset.task, CPU, torch.float32), [], 0
     for epoch in range(config.epochs):
-        for batches in zip(*(feed.epoch(epoch) for _, _, feed in workers), strict=True):
+        for batches in zip(*(feed.epoch_batches(epoch) for _, _, feed in workers), strict=True):
             step += 1
             of_step = []
             for (model, stepper, _), (inputs, targets) in zip(workers, batches, strict=True):

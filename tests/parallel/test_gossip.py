@@ -16,8 +16,8 @@ import psutil
 import pytest
 import torch
 
-from structlearn.hpc.exchange import mass
-from structlearn.hpc.files import tensorfile
+from structlearn.hpc.exchange import push_sum
+from structlearn.hpc.files.checkpoints import tensorfile
 
 ROOT = Path(__file__).parents[2]
 CHAOS = ROOT / "experiments" / "gossip_chaos"
@@ -61,11 +61,11 @@ def written(run_dir):
     """The state of each rank in the last checkpoint."""
     folder = max((run_dir / "checkpoints").glob("step-*/manifest.json")).parent
     files = json.loads((folder / "manifest.json").read_text())["manifest"]["files"]
-    return [tensorfile.read(folder / name, files[name]) for name in sorted(files) if name.startswith("rank")]
+    return [tensorfile.read_state(folder / name, files[name]) for name in sorted(files) if name.startswith("rank")]
 
 
 def assert_whole(states):
-    assert sum(units for own in states for units in own["exchange"]["masses"]) == mass.UNITS * len(states)
+    assert sum(units for own in states for units in own["exchange"]["masses"]) == push_sum.INITIAL_WEIGHT * len(states)
     counters = [own["exchange"]["counters"] for own in states]
     assert sum(own["sent"] for own in counters) == sum(own["received"] for own in counters)
     assert sum(own["mass"] for own in counters) == 1.0
@@ -135,21 +135,26 @@ def show(run_dir):
     """Print what this rank holds after loading, as one line of JSON."""
     from dataclasses import replace
 
-    from structlearn.hpc.comm.world import connect
-    from structlearn.hpc.config.folder import frozen
+    from structlearn.hpc.comm.connect import connect_ranks
     from structlearn.hpc.engine import Engine
-    from structlearn.hpc.recovery.resume import restore
-    from structlearn.hpc.run import assemble
-    from structlearn.hpc.signals import StopRequest
+    from structlearn.hpc.recovery.resume import restore_checkpoint
+    from structlearn.hpc.run import build_components
+    from structlearn.hpc.run_folder import load_frozen_config
+    from structlearn.hpc.stop_signals import StopRequest
 
-    comm = connect(60.0)
-    config = frozen(run_dir)
-    parts = assemble(replace(config, run_dir=str(run_dir)), comm, StopRequest(), print)
+    comm = connect_ranks(60.0)
+    config = load_frozen_config(run_dir)
+    parts = build_components(replace(config, run_dir=str(run_dir)), comm, StopRequest(), print)
     engine = Engine(parts)
     loaded = parts.checkpoints.load()
-    restore(engine, loaded)
+    restore_checkpoint(engine, loaded)
     state = parts.exchange.state_dict()
-    told = {"rank": comm.rank, "taken": engine.state.taken, "masses": state["masses"], "counters": state["counters"]}
+    told = {
+        "rank": comm.rank,
+        "taken": engine.state.local_steps,
+        "masses": state["masses"],
+        "counters": state["counters"],
+    }
     told["parameters"] = digest({name: value.detach() for name, value in parts.model.named_parameters()})
     line = json.dumps(told)
     for rank in range(comm.size):  # one line at a time

@@ -10,11 +10,11 @@ from pathlib import Path
 import h5py
 import pytest
 
-from structlearn.hpc.config import yamls
-from structlearn.hpc.config.folder import complete, read_status
-from structlearn.jobs.clusters.cluster import states_of
-from structlearn.jobs.clusters.tokens import FOLDER
-from structlearn.jobs.sweep.folder import SweepFolder
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.run_folder import complete_checkpoints, read_status
+from structlearn.jobs.clusters.backends import query_run_states
+from structlearn.jobs.clusters.local_slots import FOLDER_VARIABLE
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 pytestmark = [pytest.mark.parallel, pytest.mark.slow]
 differences = runpy.run_path(str(Path(__file__).parents[1] / "support" / "identical.py"))["differences"]
@@ -30,12 +30,15 @@ RUN = {
 
 @pytest.fixture
 def structlearn(tmp_path, environment, monkeypatch):
-    monkeypatch.setenv(FOLDER, str(tmp_path / "machine"))
+    monkeypatch.setenv(FOLDER_VARIABLE, str(tmp_path / "machine"))
 
     def run(words: str, **sections) -> str:
         if sections:
-            (tmp_path / "s.yaml").write_text(yamls.dump(RUN | sections))
-        command, env = [sys.executable, "-m", "structlearn.jobs", *words.split()], {FOLDER: str(tmp_path / "machine")}
+            (tmp_path / "s.yaml").write_text(yaml_io.dump_yaml(RUN | sections))
+        command, env = (
+            [sys.executable, "-m", "structlearn.jobs", *words.split()],
+            {FOLDER_VARIABLE: str(tmp_path / "machine")},
+        )
         done = subprocess.run(command, env=environment | env, cwd=tmp_path, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
@@ -47,7 +50,7 @@ def test_paused_runs_lose_nothing_even_by_clean(structlearn, tmp_path) -> None:
     sweep = {"grid": {"optimizer.lr": [1e-5, 0.05, 1e30, 1e-6]}, "halving": {"factor": 3}}
     structlearn("submit s.yaml --cluster debug", sweep=sweep)
     halved, whole = tmp_path / "halved", tmp_path / "whole"
-    poor, best, diverged, poorer = states = states_of(SweepFolder(halved))
+    poor, best, diverged, poorer = states = query_run_states(SweepFolder(halved))
     assert [(each.kind, each.epoch) for each in states] == [("paused", 1), ("done", 5), ("done", 1), ("paused", 1)]
     assert (best.starts, best.stops, diverged.failed) == (3, 0, "diverged")
     with h5py.File(halved / poor.id / "record.h5") as record:
@@ -57,7 +60,7 @@ def test_paused_runs_lose_nothing_even_by_clean(structlearn, tmp_path) -> None:
 
     structlearn("collect halved")  # ends with 0: nothing is missing
     assert "2 paused run(s) keep" in structlearn("clean halved --all")
-    assert [len(list(complete(halved / each.id))) for each in states] == [1, 0, 0, 1]
+    assert [len(list(complete_checkpoints(halved / each.id))) for each in states] == [1, 0, 0, 1]
     assert "resumed at epoch 1" in structlearn(f"train halved/{poor.id}/config.yaml")
     assert "resumed at epoch 1" in structlearn("submit s.yaml --cluster debug --sweep.halving null")
     assert [differences(halved / each.id, whole / each.id) for each in (poor, poorer)] == [[], []]
@@ -78,8 +81,8 @@ def test_jobs_of_this_machine_promote_a_run_of_two_ranks(structlearn, tmp_path) 
     sweep = {"zip": {"optimizer.lr": [0.05, 1e-6], "resources.ranks": [2, 1]}, "halving": {"from_epochs": 2}}
     structlearn("submit s.yaml --cluster local", sweep=sweep, exchange={"name": "persyn", "tau": 3})
     folder, until = SweepFolder(tmp_path / "halved"), time.monotonic() + 300
-    while [each.kind for each in states_of(folder)] != ["done", "paused"]:
-        assert time.monotonic() < until, states_of(folder)
+    while [each.kind for each in query_run_states(folder)] != ["done", "paused"]:
+        assert time.monotonic() < until, query_run_states(folder)
         time.sleep(0.2)
     best, poor = folder.runs()
     assert "stopped at a rung" in structlearn(f"logs halved {poor} --follow")

@@ -7,10 +7,10 @@ import sys
 import numpy as np
 import pytest
 
-from structlearn.analysis import landscapes
-from structlearn.hpc.config.read import understood
-from structlearn.hpc.rank import take_part
-from structlearn.hpc.signals import StopRequest
+from structlearn.analysis.plots import landscapes
+from structlearn.hpc.config.loading import resolve_config
+from structlearn.hpc.rank import run_rank
+from structlearn.hpc.stop_signals import StopRequest
 
 pytestmark = [pytest.mark.parallel, pytest.mark.slow]
 
@@ -50,7 +50,7 @@ def folder(tmp_path_factory):
         patch.chdir(made)
         for seed, name in enumerate("ab"):
             own = {"seed": seed, "run_dir": name, "loss": {"name": "troubled_own:loss"}}
-            assert take_part(understood(values | own), StopRequest(), progress="none") == 0
+            assert run_rank(resolve_config(values | own), StopRequest(), progress="none") == 0
     return made
 
 
@@ -67,11 +67,16 @@ def command(folder, environment, monkeypatch):
 
 
 def whole(out, *runs, **options):
-    from structlearn.hpc.config.training import Compute
-    from structlearn.hpc.landscape import rank
-    from structlearn.hpc.landscape.request import Request
+    from structlearn.hpc.config.sections.optimizer import Compute
+    from structlearn.hpc.trained.landscape import landscape_rank
+    from structlearn.hpc.trained.landscape.request import LandscapeRequest
 
-    assert rank.take_part(Request(runs, **options), out, Compute(device="cpu", threads=1), StopRequest()) == 0
+    assert (
+        landscape_rank.run_landscape_rank(
+            LandscapeRequest(runs, **options), out, Compute(device="cpu", threads=1), StopRequest()
+        )
+        == 0
+    )
     return landscapes.read(out).loss
 
 

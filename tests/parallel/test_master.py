@@ -16,12 +16,12 @@ import numpy as np
 import pytest
 import torch
 
-from structlearn.hpc.comm.world import connect
-from structlearn.hpc.config.training import Downpour as DownpourConfig
-from structlearn.hpc.config.training import Easgd, workers
+from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.hpc.config.sections.optimizer import Downpour as DownpourConfig
+from structlearn.hpc.config.sections.optimizer import Easgd, count_workers
 from structlearn.hpc.exchange import easgd
-from structlearn.hpc.exchange.downpour import Downpour
-from structlearn.hpc.exchange.messages.agenda import Agenda
+from structlearn.hpc.exchange.downpour import DownpourStrategy
+from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 
 FILE = Path(__file__)
 SUPPORT = FILE.parent.parent / "support"
@@ -43,7 +43,7 @@ identical = _load("identical")
 def chaos(seed, name, master, progress):
     """Random speeds, pauses, sizes; all that workers did is in the centre and in the workers, once."""
     chance = np.random.default_rng(seed)
-    comm = connect(30.0)
+    comm = connect_ranks(30.0)
     tau, width = int(chance.integers(1, 6)), int(chance.choice([2, 1000, 200_000]))
     agenda_of = (int(chance.integers(20, 60)), int(chance.integers(3, 30)))
     slow = chance.uniform(0, 0.006, size=comm.size)[comm.rank]
@@ -54,25 +54,25 @@ def chaos(seed, name, master, progress):
             value.copy_(torch.randn(value.shape, generator=start))
     keys = {"tau": tau, "master": master, "progress": progress}
     config = Easgd(**keys) if name == "easgd" else DownpourConfig(**keys, updates="sum")
-    agenda = Agenda(*agenda_of, workers(config, comm.size))
-    make = easgd.build if name == "easgd" else Downpour
+    agenda = PauseSchedule(*agenda_of, count_workers(config, comm.size))
+    make = easgd.build_easgd if name == "easgd" else DownpourStrategy
     strategy = make(comm, model, config, agenda, seed=0, deadline_s=300.0)
 
     def together():
         """Of easgd, weights and centre; of downpour, the centre and what has not been sent yet."""
-        own = torch.from_numpy(masters.weights(model)) * strategy.trains
-        if name == "downpour" and strategy.trains:
+        own = torch.from_numpy(masters.weights(model)) * strategy.is_worker
+        if name == "downpour" and strategy.is_worker:
             own -= torch.from_numpy(bases[-1])
         if comm.rank == 0:
-            own += strategy._centre[: len(own)].double() if strategy._centre is not None else masters.weights(model)
-        comm.sum_(own, "add up")
+            own += strategy._center[: len(own)].double() if strategy._center is not None else masters.weights(model)
+        comm.all_reduce_(own, "add up")
         return own
 
     bases = [masters.weights(model)]
     before = together()
     ended = masters.train(strategy, model, epochs=2, scale=0.125, slow=slow)
-    steps = comm.gather(ended.steps, "count")
-    bases.append(strategy._bottom.double().numpy() if name == "downpour" and strategy.trains else bases[0])
+    steps = comm.all_gather(ended.steps, "count")
+    bases.append(strategy._base_weights.double().numpy() if name == "downpour" and strategy.is_worker else bases[0])
     done = sum(
         0.125 * masters.update(rank, step, len(before))
         for rank, last in enumerate(steps)
@@ -80,12 +80,12 @@ def chaos(seed, name, master, progress):
     )
     error = float((together() - before - done).abs().max()) / max(1.0, float(np.abs(done).max()))
     assert error < 1e-5, error
-    counters = comm.gather([strategy.counters.sent, strategy.counters.received, strategy.counters.mass], "count")
+    counters = comm.all_gather([strategy.counters.sent, strategy.counters.received, strategy.counters.mass], "count")
     sent, received, mass = (sum(column) for column in zip(*counters, strict=True))
     assert sent == received > 0
     assert mass == 1.0
     with strategy.consensus():
-        digests = comm.gather(zlib.crc32(masters.numbers(model).tobytes()), "compare")
+        digests = comm.all_gather(zlib.crc32(masters.numbers(model).tobytes()), "compare")
     assert len(set(digests)) == 1
     comm.barrier("end")
     print("passed", flush=True)

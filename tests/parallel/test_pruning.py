@@ -45,35 +45,35 @@ def live(name, method, run_dir):
     """
     import torch
 
-    from structlearn.hpc.comm.world import connect
-    from structlearn.hpc.config.folder import freeze
-    from structlearn.hpc.config.read import validate
+    from structlearn.hpc.comm.connect import connect_ranks
+    from structlearn.hpc.config.loading import validate_config
     from structlearn.hpc.engine import Engine
-    from structlearn.hpc.reporting.progress import Silent
-    from structlearn.hpc.run import assemble
-    from structlearn.hpc.signals import StopRequest
-    from structlearn.pruning.decision import Decision
+    from structlearn.hpc.reporting.progress_display import SilentDisplay
+    from structlearn.hpc.run import build_components
+    from structlearn.hpc.run_folder import freeze_config
+    from structlearn.hpc.stop_signals import StopRequest
+    from structlearn.pruning.cut_decision import Decision
     from structlearn.structure import Plan
 
-    comm = connect(60.0)
-    config = validate(
+    comm = connect_ranks(60.0)
+    config = validate_config(
         {
             "run_dir": run_dir, "epochs": 4, "data": {"name": "digits", "batch_size": 8},
             "model": {"name": "mlp", "widths": [32, 16]}, "exchange": EXCHANGES[name], **METHODS[method],
         }
     )  # fmt: skip
     if comm.rank == 0:
-        freeze(config)
+        freeze_config(config)
     comm.barrier("make the folder")
-    engine = Engine(assemble(config, comm, StopRequest(), print))
-    pruning, seen = engine.parts.pruning, []
-    follow = pruning.follow
+    engine = Engine(build_components(config, comm, StopRequest(), print))
+    pruning, seen = engine.components.pruning, []
+    follow = pruning.apply_decision
 
-    inputs = engine.parts.feed.some()
+    inputs = engine.components.feed.example_inputs()
 
     def stood_for(exchange):
         with exchange.consensus(), torch.no_grad():
-            return engine.parts.model(inputs)
+            return engine.components.model(inputs)
 
     def noted(decision, exchange, optimizer):
         follow(decision, exchange, optimizer)
@@ -82,19 +82,21 @@ def live(name, method, run_dir):
         places = Plan({name: tuple(reversed(range(width))) for name, width in structure.widths.items()})
         follow(Decision(places), exchange, optimizer)
         torch.testing.assert_close(stood_for(exchange), before, rtol=1e-4, atol=1e-4)
-        shapes = [list(parameter.shape) for parameter in engine.parts.model.parameters()]
+        shapes = [list(parameter.shape) for parameter in engine.components.model.parameters()]
         averages = [
             list(value.shape)
-            for parameter in engine.parts.model.parameters()
+            for parameter in engine.components.model.parameters()
             for value in optimizer.state.get(parameter, {}).values()
             if hasattr(value, "shape") and value.dim()
         ]
         assert all(shape in shapes for shape in averages)
-        seen.append([structure.plan.digest, structure.widths, shapes, decision.as_dict(), engine.state.place.epoch + 1])
+        seen.append(
+            [structure.plan.digest, structure.widths, shapes, decision.as_dict(), engine.state.progress.epoch + 1]
+        )
 
-    pruning.follow = noted
-    assert engine.run(Silent()) == "done"
-    everyone = comm.gather([seen, engine.parts.exchange.counters.mass], "tell")
+    pruning.apply_decision = noted
+    assert engine.run(SilentDisplay()) == "done"
+    everyone = comm.all_gather([seen, engine.components.exchange.counters.mass], "tell")
     if comm.rank == 0:
         print(json.dumps({"everyone": everyone, "epochs": engine.state.record["epochs"].columns}), flush=True)
 

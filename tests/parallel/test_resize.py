@@ -11,7 +11,7 @@ import h5py
 import pytest
 import torch
 
-from structlearn.hpc.files import tensorfile
+from structlearn.hpc.files.checkpoints import tensorfile
 
 FILE = Path(__file__)
 EPOCHS = 5
@@ -51,7 +51,7 @@ def newest(run_dir):
     """(the name, the shared state, the state of each rank) of the last checkpoint, by the documented names."""
     manifest = max((run_dir / "checkpoints").glob("step-*/manifest.json"))
     files = json.loads(manifest.read_text())["manifest"]["files"]
-    states = {name: tensorfile.read(manifest.with_name(name), files[name]) for name in sorted(files)}
+    states = {name: tensorfile.read_state(manifest.with_name(name), files[name]) for name in sorted(files)}
     return manifest.parent.name, states.pop("shared.h5"), list(states.values())
 
 
@@ -79,16 +79,16 @@ def stood_for(name, shared, states):
 
 def live(name, run_dir, steps):
     """Train from what is there to the end, or until a rank has made so many steps (not 0); say where it began."""
-    from structlearn.hpc.comm.world import connect
-    from structlearn.hpc.config.folder import freeze
-    from structlearn.hpc.config.read import validate
+    from structlearn.hpc.comm.connect import connect_ranks
+    from structlearn.hpc.config.loading import validate_config
     from structlearn.hpc.engine import Engine
-    from structlearn.hpc.recovery.resume import restore
-    from structlearn.hpc.reporting.progress import Silent
-    from structlearn.hpc.run import assemble
+    from structlearn.hpc.recovery.resume import restore_checkpoint
+    from structlearn.hpc.reporting.progress_display import SilentDisplay
+    from structlearn.hpc.run import build_components
+    from structlearn.hpc.run_folder import freeze_config
 
-    comm = connect(60.0)
-    config = validate(
+    comm = connect_ranks(60.0)
+    config = validate_config(
         {
             "run_dir": str(run_dir), "epochs": EPOCHS, "answer": "last", "data": {"name": "digits", "batch_size": 4},
             "model": {"name": "troubled:build"},
@@ -97,23 +97,25 @@ def live(name, run_dir, steps):
         }
     )  # fmt: skip
     if comm.rank == 0:
-        freeze(config)
+        freeze_config(config)
     comm.barrier("make the folder")
-    engine = Engine(assemble(config, comm, Impatient(steps if comm.rank == comm.size - 1 else 0), print))
-    loaded = engine.parts.checkpoints.load()
+    engine = Engine(build_components(config, comm, Impatient(steps if comm.rank == comm.size - 1 else 0), print))
+    loaded = engine.components.checkpoints.load()
     if loaded is not None:
         _, shared, states = newest(run_dir)
-        restore(engine, loaded)
-        network = {key: value for key, value in engine.parts.model.state_dict().items() if value.is_floating_point()}
+        restore_checkpoint(engine, loaded)
+        network = {
+            key: value for key, value in engine.components.model.state_dict().items() if value.is_floating_point()
+        }
         expected = stood_for(name, shared, states)
         assert network.keys() == expected.keys()
         for key, value in expected.items():
             torch.testing.assert_close(network[key], value.to(network[key].dtype), rtol=2e-7, atol=1e-12)
-    began = comm.gather(engine.state.taken, "tell")
-    each = engine.parts.feed.steps_per_epoch
-    at = engine.state.place
+    began = comm.all_gather(engine.state.local_steps, "tell")
+    each = engine.components.feed.steps_per_epoch
+    at = engine.state.progress
     place = {"taken": began, "epoch": at.epoch, "step": at.step, "steps_per_epoch": each}
-    state = engine.run(Silent())
+    state = engine.run(SilentDisplay())
     if comm.rank == 0:
         print(json.dumps({**place, "state": state}), flush=True)
 

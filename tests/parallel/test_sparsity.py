@@ -21,31 +21,31 @@ def live(sections, run_dir, steps):
     """Train, or stop at the first pause from so many steps on. Check masks and starts at each pause, and tell them."""
     import torch
 
-    from structlearn.hpc.comm.world import connect
-    from structlearn.hpc.config.folder import freeze
-    from structlearn.hpc.config.read import validate
+    from structlearn.hpc.comm.connect import connect_ranks
+    from structlearn.hpc.config.loading import validate_config
     from structlearn.hpc.engine import Engine
-    from structlearn.hpc.methods.state import checksum
-    from structlearn.hpc.recovery.resume import restore
-    from structlearn.hpc.reporting.progress import Silent
-    from structlearn.hpc.run import assemble
-    from structlearn.hpc.signals import StopRequest
+    from structlearn.hpc.methods.torch_state import state_checksum
+    from structlearn.hpc.recovery.resume import restore_checkpoint
+    from structlearn.hpc.reporting.progress_display import SilentDisplay
+    from structlearn.hpc.run import build_components
+    from structlearn.hpc.run_folder import freeze_config
+    from structlearn.hpc.stop_signals import StopRequest
 
-    comm = connect(60.0)
+    comm = connect_ranks(60.0)
     common = {"epochs": 2, "data": {"name": "digits", "batch_size": 16}, "model": {"name": "mlp", "widths": [32, 16]}}
-    config = validate({"run_dir": run_dir, **common, **sections})
+    config = validate_config({"run_dir": run_dir, **common, **sections})
     if comm.rank == 0:
-        freeze(config)
+        freeze_config(config)
     comm.barrier("make the folder")
-    engine = Engine(assemble(config, comm, StopRequest(), print))
-    if (loaded := engine.parts.checkpoints.load()) is not None:
-        restore(engine, loaded)
-    parts, seen, between, end = engine.parts, [], engine.between, engine._end_epoch
+    engine = Engine(build_components(config, comm, StopRequest(), print))
+    if (loaded := engine.components.checkpoints.load()) is not None:
+        restore_checkpoint(engine, loaded)
+    parts, seen, between, end = engine.components, [], engine.prepare_to_train, engine._end_epoch
     masks = parts.training.sparsifier.masks
 
     def begun():
         if begins := between():
-            seen.append([masks.digest(), checksum(each.detach() for each in parts.model.parameters())])
+            seen.append([masks.digest(), state_checksum(each.detach() for each in parts.model.parameters())])
             own = [each.detach().clone() for each in parts.model.parameters()]
             with parts.exchange.consensus():  # a centre has gone back, too
                 torch.testing.assert_close([each.detach() for each in parts.model.parameters()], own)
@@ -59,12 +59,12 @@ def live(sections, run_dir, steps):
         with parts.exchange.consensus():
             held()
         end()
-        if 0 < steps <= engine.state.place.step:
-            parts.rung = engine.state.place.epoch
+        if 0 < steps <= engine.state.progress.step:
+            parts.rung = engine.state.progress.epoch
 
-    engine.between, engine._end_epoch = begun, ended
-    how = engine.run(Silent())
-    everyone = comm.gather(seen, "tell")
+    engine.prepare_to_train, engine._end_epoch = begun, ended
+    how = engine.run(SilentDisplay())
+    everyone = comm.all_gather(seen, "tell")
     if comm.rank == 0:
         widths = sum(parts.training.structure.widths.values())
         print(json.dumps([how, everyone, widths, engine.state.record["epochs"].columns]), flush=True)

@@ -9,13 +9,13 @@ from pathlib import Path
 import psutil
 import pytest
 
-from structlearn.jobs.ranks.launch import command, find_mpiexec
+from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command
 
 SUPPORT = Path(__file__).parents[1] / "support"
 RUN = ("--epochs", "2", "--data.name", "digits", "--exchange.name", "persyn", "--exchange.tau", "7", "--ranks", "2")
 NEVER = """
 import time
-from structlearn.hpc.comm.world import connect
+from structlearn.hpc.comm.connect import connect_ranks as connect
 comm = connect(300.0)
 if comm.rank == 1:
     print("here", flush=True)
@@ -65,7 +65,7 @@ def test_a_run_that_starts_with_its_libraries_loaded_is_the_same_bit_for_bit(tra
 def test_of_ranks_that_hang_it_is_said_who_waits_for_what(environment, tmp_path):
     program = tmp_path / "never.py"
     program.write_text(NEVER)
-    line = command(find_mpiexec(), 2, [sys.executable, str(program)])
+    line = mpiexec_command(find_mpiexec(), 2, [sys.executable, str(program)])
     hanging = runpy.run_path(str(SUPPORT / "hanging.py"))
     before = psutil.pids()
     with subprocess.Popen(line, env=environment, stdout=subprocess.PIPE, text=True) as started:

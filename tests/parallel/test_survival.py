@@ -9,8 +9,8 @@ import h5py
 import psutil
 import pytest
 
-from structlearn.hpc.exchange import mass
-from structlearn.jobs.ranks.launch import find_mpiexec
+from structlearn.hpc.exchange import push_sum
+from structlearn.jobs.ranks.mpi_launch import find_mpiexec
 
 ROOT = Path(__file__).parents[2]
 MORTAL = ROOT / "tests" / "support" / "mortal.py"
@@ -57,7 +57,7 @@ def told(done, run_dir):
     assert summary["state"] == "done"
     assert tables["epochs"]["epoch"] == list(range(1, 7))
     assert tables["exchange"]["rank"] == list(range(summary["world_size"]))
-    whole = mass.UNITS * 2 * summary["world_size"]  # two slices
+    whole = push_sum.INITIAL_WEIGHT * 2 * summary["world_size"]  # two slices
     assert sum(round(part * whole) for part in tables["exchange"]["mass"]) == whole
     steps = tables["epochs"]["step"]
     assert steps == sorted(set(steps))
@@ -150,11 +150,11 @@ def test_another_library_is_refused_before_ranks_start(train, tmp_path):
 @needs_ulfm
 def test_the_best_network_outlives_the_rank_that_writes_it(ranks, tmp_path):
     """From the fourth epoch on the steps are so long that all units die, and in the fifth rank 0 does."""
-    from structlearn.hpc.comm.alone import Alone
-    from structlearn.hpc.config.read import validate
-    from structlearn.hpc.methods import answer
-    from structlearn.hpc.run import assemble
-    from structlearn.hpc.signals import StopRequest
+    from structlearn.hpc.comm.single_process import SingleProcess
+    from structlearn.hpc.config.loading import validate_config
+    from structlearn.hpc.methods import final_model
+    from structlearn.hpc.run import build_components
+    from structlearn.hpc.stop_signals import StopRequest
 
     config, run_dir = tmp_path / "small.yaml", tmp_path / "run"
     config.write_text(
@@ -167,8 +167,8 @@ def test_the_best_network_outlives_the_rank_that_writes_it(ranks, tmp_path):
     assert tables["lost"]["rank"] == [0]
     assert summary["answer_epoch"] <= 3 < summary["epochs"]
     alone = {"data": {"name": "digits", "batch_size": 32}, "run_dir": str(tmp_path)}
-    feed = assemble(validate(alone), Alone(), StopRequest(), print).feed
-    batches = list(feed.evaluation("test"))
-    model = answer.read(run_dir).model
+    feed = build_components(validate_config(alone), SingleProcess(), StopRequest(), print).feed
+    batches = list(feed.evaluation_batches("test"))
+    model = final_model.load_finished_run(run_dir).model
     hits = sum(int((model(inputs).argmax(1) == targets).sum()) for inputs, targets in batches)
     assert summary["test_accuracy"] == hits / sum(len(targets) for _, targets in batches) > 0.2

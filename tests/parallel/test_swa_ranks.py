@@ -32,14 +32,14 @@ class Stop:
 
 def train(comm, run_dir, exchange, stop_after=None):
     """Train for 20 steps a rank, from what is there; return the engine, and the first weights after each step."""
-    from structlearn.hpc.config.folder import freeze
-    from structlearn.hpc.config.read import validate
+    from structlearn.hpc.config.loading import validate_config
     from structlearn.hpc.engine import Engine
-    from structlearn.hpc.recovery.resume import restore
-    from structlearn.hpc.reporting.progress import Silent
-    from structlearn.hpc.run import assemble
+    from structlearn.hpc.recovery.resume import restore_checkpoint
+    from structlearn.hpc.reporting.progress_display import SilentDisplay
+    from structlearn.hpc.run import build_components
+    from structlearn.hpc.run_folder import freeze_config
 
-    config = validate(
+    config = validate_config(
         {
             "run_dir": str(run_dir), "epochs": 2, "answer": "last", "exchange": exchange, "swa": {"start": 0.25},
             "data": {"name": "digits", "train_size": 320, "batch_size": 16},
@@ -47,36 +47,36 @@ def train(comm, run_dir, exchange, stop_after=None):
         }
     )  # fmt: skip
     if comm.rank == 0:
-        freeze(config)
+        freeze_config(config)
     comm.barrier("make the folder")
     stop, seen = Stop(), []
-    engine = Engine(assemble(config, comm, stop, print))
-    if (loaded := engine.parts.checkpoints.load()) is not None:
-        restore(engine, loaded)
+    engine = Engine(build_components(config, comm, stop, print))
+    if (loaded := engine.components.checkpoints.load()) is not None:
+        restore_checkpoint(engine, loaded)
 
     def note(*_):
-        seen.append(engine.parts.model.features[1].weight.detach().clone())
+        seen.append(engine.components.model.features[1].weight.detach().clone())
         stop.requested = stop_after is not None and len(seen) >= stop_after
 
-    engine.parts.optimizer.register_step_post_hook(note)
-    assert engine.run(Silent()) == ("done" if stop_after is None else "stopped")
+    engine.components.optimizer.register_step_post_hook(note)
+    assert engine.run(SilentDisplay()) == ("done" if stop_after is None else "stopped")
     comm.barrier("end the run")
     return engine, seen
 
 
 def live(folder):
-    from structlearn.hpc.comm.alone import Alone
-    from structlearn.hpc.comm.ranks import Ranks
-    from structlearn.hpc.comm.world import connect
-    from structlearn.hpc.methods.answer import read
-    from structlearn.hpc.methods.average import average_of
+    from structlearn.hpc.comm.connect import connect_ranks
+    from structlearn.hpc.comm.processes_adapter import RankProcesses
+    from structlearn.hpc.comm.single_process import SingleProcess
+    from structlearn.hpc.methods.final_model import load_finished_run
+    from structlearn.hpc.methods.weight_averaging import find_weight_average
 
-    comm = connect(60.0)
-    total = Ranks(comm, "add").total
+    comm = connect_ranks(60.0)
+    total = RankProcesses(comm, "add").total
     for name, exchange in EXCHANGES.items():
         whole, broken, fewer = (folder / name / each for each in ("whole", "broken", "fewer"))
         engine, seen = train(comm, whole, exchange)
-        answer, feed, trains = read(whole).model, engine.parts.feed, engine.parts.exchange.trains
+        answer, feed, trains = load_finished_run(whole).model, engine.parts.feed, engine.parts.exchange.is_worker
         with torch.no_grad():  # the statistics are those of all ranks' batches, for the weights that the run ends with
             own = [answer.features[:2](x).var(0) for x, _ in (feed.epoch(0) if trains else ())]
         variance = total(sum(own, torch.zeros(16))) / total(torch.tensor([float(len(own))]))
@@ -87,15 +87,17 @@ def live(folder):
             torch.testing.assert_close(answer.features[1].weight, expected)
             train(comm, broken, exchange, stop_after=6)
             train(comm, broken, exchange)
-            torch.testing.assert_close(read(broken).model.state_dict(), answer.state_dict(), rtol=0, atol=0)
+            torch.testing.assert_close(
+                load_finished_run(broken).model.state_dict(), answer.state_dict(), rtol=0, atol=0
+            )
         else:
-            assert total(torch.tensor([average_of(engine.parts.training).steps])) > 0
+            assert total(torch.tensor([find_weight_average(engine.parts.training).steps])) > 0
         if name == "sync":  # one rank goes on with the mean of two
             _, before = train(comm, fewer, exchange, stop_after=6)
             if comm.rank == 0:
-                _, after = train(Alone(), fewer, exchange)
+                _, after = train(SingleProcess(), fewer, exchange)
                 expected = torch.stack(before[5:] + after).mean(0)
-                torch.testing.assert_close(read(fewer).model.features[1].weight, expected)
+                torch.testing.assert_close(load_finished_run(fewer).model.features[1].weight, expected)
         if comm.rank == 0:
             print(name)
 

@@ -20,8 +20,8 @@ from typing import Any
 
 import psutil
 
-from structlearn.hpc.config import yamls
-from structlearn.hpc.config.folder import read_status
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.run_folder import read_status
 
 ROOT = Path(__file__).parents[2]
 NODES = ("n1", "n2")
@@ -68,7 +68,7 @@ class Sweep:
         """Hand over what a sweep file says."""
         self.folder.parent.mkdir(parents=True, exist_ok=True)
         file = self.folder.parent / "sweep.yaml"
-        file.write_text(yamls.dump(values | {"run_dir": str(self.folder)}))
+        file.write_text(yaml_io.dump_yaml(values | {"run_dir": str(self.folder)}))
         self.structlearn("submit", str(file), "--cluster", "slurm")
         self.runs = {state["id"]: state for state in self.states()}
 

@@ -19,7 +19,7 @@ from submitit.core import plugins
 from submitit.core.submission import process_job
 
 from structlearn.jobs.clusters.slurmjob import SlurmJob
-from structlearn.jobs.sweep.origin import origin
+from structlearn.jobs.sweep.provenance import collect_provenance
 
 SETUP = """
 job={folder}/$$.$SLURM_JOB_ID
@@ -60,7 +60,7 @@ def make(shell: str, job: str, script: str) -> None:
 def serve(folder: Path) -> None:
     """Fork once for each job that asks."""
     SlurmJob.command = lambda _, run_dir: ["sh", "-c", RUN, str(run_dir), str(time.time())]
-    origin()
+    collect_provenance()
     plugins.get_job_environments()
     gc.freeze()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)

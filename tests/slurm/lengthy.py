@@ -6,7 +6,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from structlearn.jobs.sweep.attempts import cancelled, history
+from structlearn.jobs.sweep.attempts import is_cancelled, read_attempts
 
 
 class Lengthy(nn.Sequential):
@@ -18,7 +18,7 @@ class Lengthy(nn.Sequential):
         if self.training and torch.is_grad_enabled() and not self.stepped:
             self.stepped, until = True, time.monotonic() + 240
             Path("stepping").touch()
-            while time.monotonic() < until and not any(cancelled(history(run)) for run in Path().glob("*/*/")):
+            while time.monotonic() < until and not any(is_cancelled(read_attempts(run)) for run in Path().glob("*/*/")):
                 time.sleep(0.2)
             time.sleep(10)
         return super().forward(images)

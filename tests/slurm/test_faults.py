@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from structlearn.jobs.sweep.attempts import history
+from structlearn.jobs.sweep.attempts import read_attempts
 
 pytestmark = [pytest.mark.slurm, pytest.mark.slow, pytest.mark.timeout(1300)]  # its own waits say more
 faults = runpy.run_path(str(Path(__file__).parent / "faults.py"))
@@ -100,7 +100,7 @@ def test_a_run_that_is_disturbed_ends_with_the_same_bits(name, suffered, differe
     sweep, case = suffered[name].result(), CASES[name]
     *others, victim = sweep.ended
     assert victim["kind"] == "done"
-    past = history(sweep.folder / victim["id"])
+    past = read_attempts(sweep.folder / victim["id"])
     hows = [each.how for each in past]
     torn = case.torn and "process_vm_readv" in past[0].reason
     assert hows == [*(case.torn if torn else case.before), "done"], past

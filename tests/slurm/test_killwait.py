@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
-from structlearn.hpc.config import yamls
-from structlearn.jobs.sweep.attempts import history
-from structlearn.jobs.sweep.folder import SweepFolder
+from structlearn.hpc.config import yaml_io
+from structlearn.jobs.sweep.attempts import read_attempts
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 pytestmark = [pytest.mark.slurm, pytest.mark.slow]
 
@@ -22,7 +22,7 @@ SWEEP = {
 
 
 def test_ranks_write_their_checkpoint_before_their_job_ends(cluster, environment, tmp_path):
-    (tmp_path / "sweep.yaml").write_text(yamls.dump(SWEEP))
+    (tmp_path / "sweep.yaml").write_text(yaml_io.dump_yaml(SWEEP))
     with cluster(kill_wait_s=1) as slurm:
 
         def structlearn(*arguments: str) -> bytes:
@@ -35,7 +35,7 @@ def test_ranks_write_their_checkpoint_before_their_job_ends(cluster, environment
         ended = slurm.wait_for(training.partition("_")[0], "COMPLETED", "CANCELLED")
     assert {each["Restarts"] for each in ended} == {"0"}
     folder = SweepFolder(tmp_path / "sweep")
-    first, second = (history(folder.run_dir(run)) for run in folder.runs())
+    first, second = (read_attempts(folder.run_dir(run)) for run in folder.runs())
     assert [(each.how, each.code) for each in first] == [("cancelled", 0), ("stopped", 75)]
     assert first[-1].place.startswith("step-")
     assert [each.how for each in second] == ["cancelled"]

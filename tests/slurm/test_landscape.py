@@ -6,7 +6,7 @@ import sys
 import numpy as np
 import pytest
 
-from structlearn.analysis import landscapes
+from structlearn.analysis.plots import landscapes
 
 pytestmark = [pytest.mark.slurm, pytest.mark.slow]
 COMMAND = (sys.executable, "-m", "structlearn.jobs")

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from structlearn.jobs.sweep.attempts import history
+from structlearn.jobs.sweep.attempts import read_attempts
 
 pytestmark = [pytest.mark.slurm, pytest.mark.slow, pytest.mark.timeout(1300)]  # its own waits say more
 faults = runpy.run_path(str(Path(__file__).parent / "faults.py"))
@@ -28,8 +28,8 @@ def test_a_promoted_run_is_preempted_and_ends_with_the_same_bits(slurm, tmp_path
     faults["preempted"](sweep, [best])
     slurm.wait(lambda: sweep.done(best) and not sweep.ask("squeue", "-h"), "the run is not done", 600)
     assert [(each["kind"], each["epoch"]) for each in sweep.states()] == [("done", 30), ("paused", 1)]
-    first, *later = history(sweep.folder / best)
-    (other,) = history(sweep.folder / poor)
+    first, *later = read_attempts(sweep.folder / best)
+    (other,) = read_attempts(sweep.folder / poor)
     assert (first.how, other.how) == ("paused", "paused")
     assert [(each.job, each.how) for each in later] == [(other.job, "stopped"), (other.job, "done")]
     assert differences(sweep.folder / best) == []

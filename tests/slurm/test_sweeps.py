@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from structlearn.hpc.config import yamls
+from structlearn.hpc.config import yaml_io
 
 pytestmark = [pytest.mark.slurm, pytest.mark.slow, pytest.mark.timeout(1300)]  # its own waits say more
 
@@ -43,7 +43,7 @@ def sweep(tmp_path):
 
     def write(**sections) -> Path:
         folder = tmp_path / "sweep"
-        (tmp_path / "sweep.yaml").write_text(yamls.dump({**SWEEP, "run_dir": str(folder), **sections}))
+        (tmp_path / "sweep.yaml").write_text(yaml_io.dump_yaml({**SWEEP, "run_dir": str(folder), **sections}))
         return folder
 
     return write

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from structlearn.hpc.errors import RunError
-from structlearn.jobs.clusters.cluster import states_of, why_waiting
-from structlearn.jobs.commands.retry import cancel, logs, retry
-from structlearn.jobs.commands.submit import submit
-from structlearn.jobs.sweep.folder import SweepFolder
-from structlearn.jobs.sweep.jobname import split
+from structlearn.jobs.clusters.backends import query_pending_reasons, query_run_states
+from structlearn.jobs.commands.retry import cancel_sweep, print_logs, retry_runs
+from structlearn.jobs.commands.submit import submit_sweep
+from structlearn.jobs.sweep.job_names import split_job_name
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 pytestmark = [pytest.mark.slurm, pytest.mark.slow]
 
@@ -45,7 +45,9 @@ def send(home, other, folder, tmp_path, monkeypatch):
     monkeypatch.setenv("SLURM_CONF", str(home.conf))
     file = tmp_path / "sweep.yaml"
     file.write_text(json.dumps({"run_dir": str(folder.path), "epochs": 1, "resources": {"mpi": "pmi2"}}))
-    yield lambda seeds, *more: submit(file, ["--sweep.seeds", str(seeds), *more], "slurm", dry_run=False, as_json=False)
+    yield lambda seeds, *more: submit_sweep(
+        file, ["--sweep.seeds", str(seeds), *more], "slurm", dry_run=False, as_json=False
+    )
     for each in (home, other):
         each.run("scancel", "--user=root")
         each.wait(lambda each=each: not queue(each), "jobs do not end")
@@ -74,12 +76,12 @@ def test_jobs_of_one_number_on_two_clusters_are_told_apart(home, other, send, fo
         elsewhere.setenv("SLURM_CONF", str(other.conf))
         elsewhere.setenv("SLURM_CLUSTERS", f"{home.name},{other.name}")
         elsewhere.setenv("SQUEUE_PARTITION", "low")
-        runs = states_of(folder)
+        runs = query_run_states(folder)
         assert [run.kind for run in runs] == ["pending"] * 4
-        assert f"--clusters={home.name} release {first}" in why_waiting(folder, runs)[runs[0].id]
-    cancel(folder.path, [runs[3].id])
+        assert f"--clusters={home.name} release {first}" in query_pending_reasons(folder, runs)[runs[0].id]
+    cancel_sweep(folder.path, [runs[3].id])
     assert (queue(home), queue(other)) == ([first, second], [first])
-    retry(folder.path, None, failed=False)
+    retry_runs(folder.path, None, failed=False)
     assert (len(queue(home)), len(queue(other))) == (2, 2)
 
     for each in (home, other):
@@ -87,7 +89,7 @@ def test_jobs_of_one_number_on_two_clusters_are_told_apart(home, other, send, fo
     for each, run in ((home, runs[0]), (other, runs[2])):
         each.wait_for(first, "FAILED")
         capfd.readouterr()
-        logs(folder.path, run.id, follow=False)
+        print_logs(folder.path, run.id, follow=False)
         assert capfd.readouterr().out == f"on {each.name}\n"
 
 
@@ -104,8 +106,8 @@ def test_a_job_and_the_job_that_it_makes_go_where_sbatch_chooses(
     monkeypatch.setenv("SLURM_CLUSTERS", f"{home.name},{other.name}")
     send(1, "--resources.sbatch", "{mincpus: 3, no-requeue: true}")  # only the other has such nodes
     other.wait(lambda: not queue(other), "the jobs do not end", 350)
-    assert [split(job)[1] for each in folder.submissions() for job in each.jobs] == [other.name] * 2
-    assert [(run.kind, run.starts) for run in states_of(folder)] == [("done", 2)]
+    assert [split_job_name(job)[1] for each in folder.submissions() for job in each.jobs] == [other.name] * 2
+    assert [(run.kind, run.starts) for run in query_run_states(folder)] == [("done", 2)]
 
 
 def test_the_room_of_all_clusters_is_used_and_the_advice_fits(home, other, send, folder) -> None:
@@ -114,9 +116,9 @@ def test_the_room_of_all_clusters_is_used_and_the_advice_fits(home, other, send,
         with pytest.raises(RunError, match=r"QOSMaxSubmitJobPerUserLimit.*4 job.*5 run\(s\) are left.*pack 3$"):
             send(9, *both)
         assert (len(queue(home)), len(queue(other))) == (2, 2)
-        cancel(folder.path, [])
+        cancel_sweep(folder.path, [])
         send(9, *both, "--resources.pack", "3")
-    assert [run.kind for run in states_of(folder)] == ["pending"] * 9
+    assert [run.kind for run in query_run_states(folder)] == ["pending"] * 9
 
 
 def test_an_unknown_cluster_is_refused_with_those_that_there_are(other, send) -> None:

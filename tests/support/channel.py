@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from structlearn.hpc.comm.alone import Alone
+from structlearn.hpc.comm.single_process import SingleProcess
 
 PATIENCE_S = 120.0
 
@@ -184,17 +184,17 @@ class Channel:
 
         return self._alone(call)
 
-    def sum_(self, values: np.ndarray) -> Part:
+    def all_reduce_(self, values: np.ndarray) -> Part:
         return self._gather("sum", values, values)
 
-    def expect(self, sent: np.ndarray, expected: np.ndarray) -> Part:
+    def count_incoming(self, sent: np.ndarray, expected: np.ndarray) -> Part:
         return self._gather("expect", sent, expected)
 
     def barrier(self) -> Part:
         return self._gather("barrier", np.zeros(1), None)
 
 
-class Rank(Alone):
+class Rank(SingleProcess):
     """The communicator of one rank among several."""
 
     def __init__(self, world: World, rank: int) -> None:
@@ -209,16 +209,16 @@ class Rank(Alone):
         assert len({name for _, name in found}) == 1, found
         return [each for each, _ in found]
 
-    def sum_(self, values: torch.Tensor, what: str) -> None:
+    def all_reduce_(self, values: torch.Tensor, what: str) -> None:
         values.copy_(torch.stack(self._share(values.clone(), what)).sum(0))
 
-    def gather(self, value: Any, what: str) -> list[Any]:
+    def all_gather(self, value: Any, what: str) -> list[Any]:
         return self._share(value, what)
 
     def barrier(self, what: str) -> None:
         self._share(None, what)
 
-    def channel(self, *, threaded: bool = True) -> Any:
+    def open_channel(self, *, threaded: bool = True) -> Any:
         with self.world.lock:
             if self.channels == len(self.world.networks):
                 self.world.networks.append(Network(self.world))

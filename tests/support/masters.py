@@ -13,8 +13,8 @@ import numpy as np
 import torch
 from torch import nn
 
-from structlearn.hpc.exchange.messages.agenda import Agenda, Pause
-from structlearn.hpc.exchange.messages.contents import float_buffers
+from structlearn.hpc.exchange.messages.exchanged_tensors import float_buffers
+from structlearn.hpc.exchange.messages.pause_schedule import Pause, PauseSchedule
 
 _spec = importlib.util.spec_from_file_location("channel", Path(__file__).parent / "channel.py")
 assert _spec is not None
@@ -109,14 +109,14 @@ def train(
         strategy.resume(epoch, steps)
         pause = None
         while pause is None:
-            if getattr(strategy, "trains", True):
+            if getattr(strategy, "is_worker", True):
                 steps += 1
                 make_step(model, comm.rank, steps, scale)
                 measure(model, comm.rank)
                 time.sleep(float(chance.uniform(0, slow)))
                 strategy.after_step(steps)
             else:
-                strategy.attend()
+                strategy.serve()
             pause = strategy.pause(steps, requested=False)
         strategy.quiesce()
         pauses += 1
@@ -131,7 +131,7 @@ def many(size: int, build: Any, seed: int = 0, *, workers: int | None = None, ep
 
     def body(comm: Any) -> Ended:
         model = net(100 * seed + comm.rank)
-        strategy = build(speak(comm), model, Agenda(20, 7, workers or size))
+        strategy = build(speak(comm), model, PauseSchedule(20, 7, workers or size))
         strategy.events = []
         if comm.rank == 0:
             record_requests(strategy)
@@ -147,7 +147,7 @@ def record_requests(strategy: Any) -> None:
 
     def with_record() -> Any:
         star = opened()
-        star.desk.events = []
+        star.server.events = []
         return star
 
     strategy._open = with_record
@@ -200,12 +200,12 @@ class Replay:
             if what == "take":
                 self.take(worker, self._answers.pop(worker))
             else:
-                self._requests[worker] = self.ask(worker)
+                self._requests[worker] = self.send_request(worker)
                 if step == asked:
                     return
         assert asked is None, "the master answered what nobody asked"
 
-    def ask(self, worker: int) -> np.ndarray:
+    def send_request(self, worker: int) -> np.ndarray:
         raise NotImplementedError
 
     def answer(self, request: np.ndarray) -> np.ndarray:
@@ -221,7 +221,7 @@ def one_at_a_time(size: int, build: Any, schedule: list[int], *, own: bool = Fal
 
     def body(comm: Any) -> Ended:
         model = net(comm.rank)
-        strategy = build(speak(comm), model, Agenda(10**6, None, size - own))
+        strategy = build(speak(comm), model, PauseSchedule(10**6, None, size - own))
         strategy.resume(0, 0)
         steps = 0
         until = time.monotonic() + DEADLINE_S
@@ -230,13 +230,13 @@ def one_at_a_time(size: int, build: Any, schedule: list[int], *, own: bool = Fal
                 steps += 1
                 make_step(model, comm.rank, steps)
                 strategy.after_step(steps)
-                while not strategy._traffic.free():
-                    strategy._traffic.pump()
+                while not strategy._transport.free():
+                    strategy._transport.progress()
                     strategy._mix()
                     assert time.monotonic() < until
                 turn[0] = tick + 1
             while turn[0] <= tick:
-                strategy._traffic.pump()
+                strategy._transport.progress()
                 assert time.monotonic() < until, "the tick does not end"
         return Ended(model, strategy, steps, 0)
 

@@ -10,9 +10,9 @@ import signal
 import sys
 from pathlib import Path
 
-from structlearn.hpc.config.read import read
-from structlearn.hpc.rank import take_part
-from structlearn.hpc.signals import StopRequest
+from structlearn.hpc.config.loading import load_config
+from structlearn.hpc.rank import run_rank
+from structlearn.hpc.stop_signals import StopRequest
 
 RANK = int(os.environ["OMPI_COMM_WORLD_RANK"])
 
@@ -37,7 +37,7 @@ def mortal(kind, method, call, *, full):
 
 if __name__ == "__main__":
     from structlearn.hpc.engine import Engine
-    from structlearn.hpc.recovery.survive import Survival
+    from structlearn.hpc.recovery.fault_tolerance import FaultTolerantRun
     from structlearn.hpc.reporting.reporter import Reporter
 
     with StopRequest(last=True) as stop:
@@ -47,10 +47,10 @@ if __name__ == "__main__":
             kind, method = name.split(".")
             if int(who) == RANK:
                 mortal(
-                    {"Engine": Engine, "Reporter": Reporter, "Survival": Survival}[kind],
+                    {"Engine": Engine, "Reporter": Reporter, "Survival": FaultTolerantRun}[kind],
                     method,
                     int(call),
                     full="!" in word,
                 )
-        config = read(Path(sys.argv[1]), ["--run_dir", sys.argv[2]])
-        sys.exit(take_part(config, stop, progress="none", as_json=True))
+        config = load_config(Path(sys.argv[1]), ["--run_dir", sys.argv[2]])
+        sys.exit(run_rank(config, stop, progress="none", as_json=True))

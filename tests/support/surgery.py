@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from structlearn.structure import Structure
-from structlearn.structure.verify import outgoing, random_plan, silence
+from structlearn.structure.verify import outgoing_entries, random_plan, zero_entries
 
 
 def stir(model: nn.Module, seed: int = 0) -> nn.Module:
@@ -59,7 +59,7 @@ def cut_and_compare(model: nn.Module, example: Tensor | tuple[Any, ...], plans: 
             structure = again(whole)
             cut = structure.model
         plan = random_plan(structure, chance)
-        silence(outgoing(structure, plan))
+        zero_entries(outgoing_entries(structure, plan))
         before = cut(*arguments)
         structure.apply(plan)
         widths = structure.widths

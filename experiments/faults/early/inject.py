@@ -29,15 +29,15 @@ from typing import Any, Final
 
 KINDS: Final = {"SIGKILL": signal.SIGKILL, "SIGSTOP": signal.SIGSTOP, "SIGTERM": signal.SIGTERM, "exception": None}
 ENTERED_BY: Final = {
-    "training": (("structlearn.hpc.methods.objective", "Objective.__call__"), ("torch", "Tensor.backward")),
+    "training": (("structlearn.hpc.task.objective", "Objective.__call__"), ("torch", "Tensor.backward")),
     "mixing": (("structlearn.hpc.exchange.gossip", "Gossip.after_step"),),
     "checkpoint": (
-        ("structlearn.hpc.files.checkpoint", "Checkpoints.begin"),
-        ("structlearn.hpc.files.checkpoint", "Checkpoints.save"),
+        ("structlearn.hpc.files.checkpoints.manager", "Checkpoints.begin"),
+        ("structlearn.hpc.files.checkpoints.manager", "Checkpoints.save"),
     ),
     "writing": (
-        ("structlearn.hpc.files.checkpoint", "Checkpoints._write_all"),
-        ("structlearn.hpc.files.checkpoint", "Checkpoints._commit"),
+        ("structlearn.hpc.files.checkpoints.manager", "Checkpoints._write_all"),
+        ("structlearn.hpc.files.checkpoints.manager", "Checkpoints._commit"),
     ),
     "drain": (("structlearn.hpc.exchange.gossip", "Gossip.quiesce"),),
 }

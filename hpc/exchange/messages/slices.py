@@ -8,10 +8,10 @@ from types import MappingProxyType
 import torch
 
 
-def slices_of(
+def slice_views(
     values: Sequence[torch.Tensor],
     slices: int | Sequence[int],
-    beside: Mapping[int, Sequence[torch.Tensor]] = MappingProxyType({}),
+    companions: Mapping[int, Sequence[torch.Tensor]] = MappingProxyType({}),
 ) -> list[list[torch.Tensor]]:
     """Split the elements of many tensors into slices, each a list of flat views.
 
@@ -23,26 +23,26 @@ def slices_of(
             :func:`tensor_aligned_ends`).
         companions: by a tensor's ``data_ptr``, tensors of its shape to slice alike. They come last in each slice.
     """
-    seen = [value for value in values if value.numel()]
+    nonempty = [value for value in values if value.numel()]
     if isinstance(slices, int):
-        total = sum(value.numel() for value in seen)
-        edges = [total * place // slices for place in range(slices + 1)]
+        total = sum(value.numel() for value in nonempty)
+        edges = [total * index // slices for index in range(slices + 1)]
     else:
         edges = [0, *(sum(value.numel() for value in values[:border]) for border in slices)]
     parts: list[list[torch.Tensor]] = []
     for first, last in pairwise(edges):
         part, more, at = list[torch.Tensor](), list[torch.Tensor](), 0
-        for value in seen:
+        for value in nonempty:
             begin, end = max(first - at, 0), min(last - at, value.numel())
             if begin < end:
-                part.append(_flat(value)[begin:end])
-                more += [_flat(other)[begin:end] for other in beside.get(value.data_ptr(), ())]
+                part.append(_flat_view(value)[begin:end])
+                more += [_flat_view(other)[begin:end] for other in companions.get(value.data_ptr(), ())]
             at += value.numel()
         parts.append(part + more)
     return parts
 
 
-def borders(values: Sequence[torch.Tensor], slices: int) -> list[int]:
+def tensor_aligned_ends(values: Sequence[torch.Tensor], slices: int) -> list[int]:
     """Return slice ends, as tensor counts, that split no tensor and make the slices as equal as possible.
 
     A model that will be pruned is sliced this way. Whichever units are removed or permuted, each remaining element then
@@ -54,5 +54,5 @@ def borders(values: Sequence[torch.Tensor], slices: int) -> list[int]:
     return [bisect_left(middles, ends[-1] * (part + 1) / slices) for part in range(slices)]
 
 
-def _flat(value: torch.Tensor) -> torch.Tensor:
+def _flat_view(value: torch.Tensor) -> torch.Tensor:
     return torch.as_strided(value, (value.numel(),), (1,))

@@ -14,10 +14,10 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from structlearn.hpc.exchange.study.matrices import Floats
+from structlearn.hpc.exchange.study.mixing_matrices import Floats
 
 
-class Kind(IntEnum):
+class EventKind(IntEnum):
     """The kind of an event on a rank: the column ``kind`` of a schedule."""
 
     STEP = 0
@@ -25,7 +25,7 @@ class Kind(IntEnum):
     RECEIVE = 2
 
 
-EVENT: Final = np.dtype(
+EVENT_DTYPE: Final = np.dtype(
     [
         ("kind", np.int8),
         ("rank", np.int32),
@@ -37,7 +37,7 @@ EVENT: Final = np.dtype(
 """One row of a schedule; :func:`replay_schedule` says what the columns mean for each kind."""
 
 
-def replay(events: NDArray[np.void], updates: Sequence[Floats], start: Floats) -> Floats:
+def replay_schedule(events: NDArray[np.void], updates: Sequence[Floats], start: Floats) -> Floats:
     """Return the ranks' weights (ranks, dim) at the end of a recorded schedule, as the product of its matrices.
 
     =========  =========  =========  ====================================  =====================
@@ -70,25 +70,25 @@ def replay(events: NDArray[np.void], updates: Sequence[Floats], start: Floats) -
     state = np.array(start, np.float64)
     logs = [deque(events[events["rank"] == rank]) for rank in range(len(state))]
     steps = [deque(rows) for rows in updates]
-    under_way: dict[tuple[int, int], deque[tuple[int, Floats]]] = defaultdict(deque)
+    in_flight: dict[tuple[int, int], deque[tuple[int, Floats]]] = defaultdict(deque)
     moved = True
     while moved:  # run each rank until it blocks on a message or its log ends; repeat until none advances
         moved = False
         for rank, log in enumerate(logs):
             while log:
                 kind, peer, own, mass = (int(log[0][name]) for name in ("kind", "peer", "mass_own", "mass_received"))
-                if kind == Kind.RECEIVE and not under_way[peer, rank]:
+                if kind == EventKind.RECEIVE and not in_flight[peer, rank]:
                     break
                 log.popleft()
                 moved = True
-                if kind == Kind.STEP:
+                if kind == EventKind.STEP:
                     if not steps[rank]:
                         raise ValueError(f"rank {rank} has more steps than updates")
                     state[rank] += steps[rank].popleft()
-                elif kind == Kind.SEND:
-                    under_way[rank, peer].append((mass, state[rank].copy()))
+                elif kind == EventKind.SEND:
+                    in_flight[rank, peer].append((mass, state[rank].copy()))
                 else:
-                    sent, message = under_way[peer, rank].popleft()
+                    sent, message = in_flight[peer, rank].popleft()
                     if sent != mass:
                         raise ValueError(f"rank {rank} received mass {mass} from rank {peer}, which sent {sent}")
                     c = mass / (own + mass)
@@ -96,7 +96,7 @@ def replay(events: NDArray[np.void], updates: Sequence[Floats], start: Floats) -
     problems = [
         f"rank {rank} received from rank {log[0]['peer']} what was never sent" for rank, log in enumerate(logs) if log
     ]
-    problems += [f"rank {s} sent rank {r} what was never received" for (s, r), queue in under_way.items() if queue]
+    problems += [f"rank {s} sent rank {r} what was never received" for (s, r), queue in in_flight.items() if queue]
     problems += [f"rank {rank} has more updates than steps" for rank, rows in enumerate(steps) if rows]
     if problems:
         raise ValueError("; ".join(problems))

@@ -20,10 +20,12 @@ from itertools import islice
 
 import numpy as np
 
-from structlearn.hpc.exchange.study.matrices import Floats, Strategy, is_due
+from structlearn.hpc.exchange.study.mixing_matrices import Floats, MatrixStrategy, is_due
 
 
-def simulate(strategy: Strategy, steps: int, dim: int, variance: float, draw: np.random.Generator) -> Floats:
+def simulate_consensus_error(
+    strategy: MatrixStrategy, steps: int, dim: int, variance: float, draw: np.random.Generator
+) -> Floats:
     """Return the consensus error eps after each step, (steps, trials), for workers with equal initial weights."""
     state = np.zeros((strategy.trials * strategy.size, dim))
     errors = np.empty((steps, strategy.trials))
@@ -32,7 +34,7 @@ def simulate(strategy: Strategy, steps: int, dim: int, variance: float, draw: np
         for tick in islice(ticks, strategy.ticks_per_step):
             state[tick.awake] += np.sqrt(variance) * draw.standard_normal((tick.awake.size, dim))
             tick.mix_(state)
-        errors[step] = consensus_error(strategy.of_workers(state))
+        errors[step] = consensus_error(strategy.worker_rows(state))
     return errors
 
 
@@ -43,7 +45,7 @@ def consensus_error(weights: Floats) -> Floats:
     return np.asarray(np.einsum("...md,...md->...", apart, apart))
 
 
-def expected(strategy: Strategy, steps: int, variance: float) -> Floats:
+def expected_consensus_error(strategy: MatrixStrategy, steps: int, variance: float) -> Floats:
     """Return the mean of eps / dim after each step over all noise, given the strategy's schedules, (steps, trials)."""
     blocks, size = strategy.trials, strategy.size
     covariance = np.zeros((blocks, size, size))

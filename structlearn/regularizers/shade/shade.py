@@ -10,24 +10,24 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 from torch import Tensor, nn
 
+from structlearn.buffer_pool import BufferPool
 from structlearn.checks import check_positive
-from structlearn.memory import Room
-from structlearn.regularizers.output import output_layer
-from structlearn.regularizers.regularizer import Regularizer, unhook
-from structlearn.regularizers.shade.rectified import Functions, calls
+from structlearn.regularizers.output_layer import find_output_layer
+from structlearn.regularizers.regularizer import Regularizer, remove_hooks
+from structlearn.regularizers.shade.rectifiers import RectifierFunctionMode, find_rectifier_calls
 from structlearn.regularizers.shade.variance import Moments, latent_variance
-from structlearn.structure.wide import wide
+from structlearn.torch_utils.reductions import upcast
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from structlearn.regularizers.shade.rectified import Calls
-    from structlearn.structure.example import Example
+    from structlearn.regularizers.shade.rectifiers import RectifierCalls
+    from structlearn.torch_utils.example_inputs import Example
 
 NAME: Final = "shade"
 """Name of a rectifier's running averages: `features.1` has `features.1.shade.0.mean1`."""
 
-MEMORY: Final = 0.8
+EMA_DECAY: Final = 0.8
 """lambda of Blot 2018, algorithm 5: the fraction of a running average that is kept at each batch."""
 
 _TINY: Final = 1e-12
@@ -51,7 +51,7 @@ class Averages(nn.Module):
     def __init__(self, units: int, axis: int) -> None:
         super().__init__()
         self.axis = axis
-        self._room = Room()
+        self._room = BufferPool()
         self.register_buffer("present", torch.full((units,), 0.5))
         self.register_buffer("mean0", torch.full((units,), -1.0))
         self.register_buffer("mean1", torch.full((units,), 1.0))
@@ -60,7 +60,7 @@ class Averages(nn.Module):
         """Apply `fn` as every module does, but keep buffers in float32 at least: sums over a batch need it."""
         super()._apply(fn, recurse)  # type: ignore[no-untyped-call]
         for name, value in list(self.named_buffers()):
-            setattr(self, name, wide(value))
+            setattr(self, name, upcast(value))
         return self
 
     def forward(self, y: Tensor, strength: float, *, overwritten: bool) -> tuple[Tensor, Tensor]:
@@ -71,11 +71,11 @@ class Averages(nn.Module):
         seen = latent_variance(
             y, self.axis, self.mean0, self.mean1, scale=strength, overwritten=overwritten, room=self._room
         )
-        self._take(seen.moments, y.numel() / len(self.present))
+        self._update_averages(seen.moments, y.numel() / len(self.present))
         return seen.y, seen.loss
 
     @torch.no_grad()
-    def _take(self, sums: Moments, samples: float) -> None:
+    def _update_averages(self, sums: Moments, samples: float) -> None:
         """Update the averages (Blot 2018, algorithm 5).
 
         If a unit never finds its pattern, p^1 goes to 0, and so does mu^1, where 0 / 0 would be undefined. A unit whose
@@ -83,11 +83,11 @@ class Averages(nn.Module):
         """
         p0, p0_y, p1_y = (each / samples for each in sums)
         finite = (p0 + p0_y + p1_y).isfinite()
-        self.present.lerp_(torch.where(finite, 1 - p0, self.present), 1 - MEMORY)
+        self.present.lerp_(torch.where(finite, 1 - p0, self.present), 1 - EMA_DECAY)
         absent = p0_y / (1 - self.present).clamp(min=_TINY)
-        self.mean0.lerp_(torch.where(finite, absent, self.mean0), 1 - MEMORY)
+        self.mean0.lerp_(torch.where(finite, absent, self.mean0), 1 - EMA_DECAY)
         present = p1_y / self.present.clamp(min=_TINY)
-        self.mean1.lerp_(torch.where(finite, present, self.mean1), 1 - MEMORY)
+        self.mean1.lerp_(torch.where(finite, present, self.mean1), 1 - EMA_DECAY)
 
 
 class Sites(nn.ModuleList):
@@ -162,7 +162,7 @@ class Shade(Regularizer):
     def __init__(self, model: nn.Module, example: Example, *, strength: float, logits: bool = False) -> None:
         super().__init__(model)
         self._strength = check_positive("strength", strength, zero=True)
-        found = calls(model, example)
+        found = find_rectifier_calls(model, example)
         if not found.modules and not found.functions:
             raise ValueError(
                 "SHADE is for units before a ReLU (or a relative of it), and this network calls none; give the network "
@@ -170,7 +170,7 @@ class Shade(Regularizer):
             )
         if self.sites:
             raise ValueError("this network has SHADE already; attach it once")
-        watch = self._attach(found)
+        watch = self._register_hooks(found)
         if logits:
             self._attach_to_logits(watch)
 
@@ -204,32 +204,32 @@ class Shade(Regularizer):
         for name in self.sites:
             layer = self.model.get_submodule(name)
             delattr(layer, NAME)
-            unhook(layer, _look)
-            unhook(layer, _look_at_logits)
+            remove_hooks(layer, _input_hook)
+            remove_hooks(layer, _logits_hook)
         for module in self.model.modules():
-            unhook(module, _Watch)
+            remove_hooks(module, _ForwardHooks)
 
-    def _attach_to_logits(self, watch: _Watch) -> None:
-        output = output_layer(self.model)
+    def _attach_to_logits(self, watch: _ForwardHooks) -> None:
+        output = find_output_layer(self.model)
         if output.alrao is not None:
             raise ValueError("SHADE covers the logits of one output layer, and Alrao has several; leave logits out")
         weight = output.layer.weight
         sites = Sites([(output.classes, output.axis)], self.strength).to(weight.device, weight.dtype)
         output.layer.add_module(NAME, sites)
-        output.layer.register_forward_hook(_look_at_logits)
+        output.layer.register_forward_hook(_logits_hook)
         watch.sites.append(sites)
 
-    def _attach(self, found: Calls) -> _Watch:
+    def _register_hooks(self, found: RectifierCalls) -> _ForwardHooks:
         """Register hooks: each is a function, or a method of an object that is copied and pickled with the model."""
         like = next((each for each in self.model.parameters() if each.is_floating_point()), torch.zeros(()))
-        watch = _Watch()
+        watch = _ForwardHooks()
         for name, places in [*found.modules.items(), *([("", found.functions)] if found.functions else [])]:
             layer = self.model.get_submodule(name)
             sites = Sites(places, self.strength).to(like.device, like.dtype)
             layer.add_module(NAME, sites)
             watch.sites.append(sites)
             if name:
-                layer.register_forward_pre_hook(_look)
+                layer.register_forward_pre_hook(_input_hook)
         self.model.register_forward_pre_hook(watch.begin)
         if found.functions:
             self.model.register_forward_hook(watch.end, always_call=True)
@@ -240,7 +240,7 @@ class Shade(Regularizer):
         return watch
 
 
-def _look_at_logits(layer: nn.Module, _: Any, logits: Tensor) -> Tensor:
+def _logits_hook(layer: nn.Module, _: Any, logits: Tensor) -> Tensor:
     if not layer.training:
         return logits
     sites = layer.get_submodule(NAME)
@@ -248,7 +248,7 @@ def _look_at_logits(layer: nn.Module, _: Any, logits: Tensor) -> Tensor:
     return sites.see(logits, overwritten=False)
 
 
-def _look(layer: nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...]:
+def _input_hook(layer: nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...]:
     if not layer.training:
         return inputs
     sites = layer.get_submodule(NAME)
@@ -256,7 +256,7 @@ def _look(layer: nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...]:
     return sites.see(inputs[0], overwritten=getattr(layer, "inplace", False)), *inputs[1:]
 
 
-class _Watch:
+class _ForwardHooks:
     """Hooks that note the start of a forward pass, and pass the inputs of rectifying functions to the averages.
 
     Functions that a rectifying module calls are left out.
@@ -264,7 +264,7 @@ class _Watch:
 
     def __init__(self) -> None:
         self.sites: list[Sites] = []
-        self._mode: Functions | None = None
+        self._mode: RectifierFunctionMode | None = None
         self._inside = 0
 
     def begin(self, model: nn.Module, _: Any) -> None:
@@ -272,8 +272,10 @@ class _Watch:
         self._inside = 0
         for sites in self.sites:
             sites.begin()
-        if model.training and isinstance(own := getattr(model, NAME, None), Sites):
-            self._mode = Functions(lambda y, over: y if self._inside else own.see(y, overwritten=over))
+        if model.training and isinstance(model_sites := getattr(model, NAME, None), Sites):
+            self._mode = RectifierFunctionMode(
+                lambda y, over: y if self._inside else model_sites.see(y, overwritten=over)
+            )
             self._mode.__enter__()  # type: ignore[no-untyped-call]
 
     def end(self, *_: Any) -> None:

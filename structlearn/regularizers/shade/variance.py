@@ -15,16 +15,16 @@ import torch
 from torch import Tensor, library
 from torch.utils._python_dispatch import is_in_torch_dispatch_mode
 
-from structlearn.memory import Room, is_alone
-from structlearn.regularizers.shade import fused
-from structlearn.structure.table import handles
-from structlearn.structure.tracker import Axes, Call, Tracker
+from structlearn.buffer_pool import BufferPool, is_held_only_by_autograd
+from structlearn.regularizers.shade import fused_kernels
+from structlearn.structure.label_tracker import LabelTracker, OperatorCall, TensorAxes
+from structlearn.structure.operator_rules.rule_registry import register_rule
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from contextlib import AbstractContextManager
 
-CACHED: Final = 1 << 16
+CPU_CHUNK_SIZE: Final = 1 << 16
 """Number of values in a part for torch on a CPU, so that a dozen passes over a part stay in the cache. On one core,
 with 128 x 64 x 32 x 32 values, parts are 2.5 times as fast as all values at once."""
 
@@ -42,7 +42,7 @@ class Moments(NamedTuple):
     """Sums of (1 - p0) y."""
 
 
-class Seen(NamedTuple):
+class LatentVarianceResult(NamedTuple):
     """The result of `latent_variance`."""
 
     y: Tensor
@@ -59,8 +59,8 @@ def latent_variance(
     *,
     scale: float = 1.0,
     overwritten: bool = False,
-    room: Room | None = None,
-) -> Seen:
+    room: BufferPool | None = None,
+) -> LatentVarianceResult:
     """Return `scale` times the sum over units of the mean over samples of sum_b p_b(y) (y - mean_b)^2.
 
     Here p1 = 1 - exp(-relu(y)) and p0 = exp(-relu(y)). Samples are all entries of a unit: examples, and the positions
@@ -87,18 +87,20 @@ def latent_variance(
         overwritten: Whether the next operation changes y in place. Then a copy of y is kept for the backward pass.
         room: Pool for the gradient's memory: on a CPU, allocating it costs as much as everything else here.
     """
-    found = _LatentVariance.apply(y, axis % y.dim(), mean0, mean1, scale, overwritten, room or Room())  # type: ignore[no-untyped-call]
+    found = _LatentVariance.apply(y, axis % y.dim(), mean0, mean1, scale, overwritten, room or BufferPool())  # type: ignore[no-untyped-call]
     loss, p0, p0_y, p1_y = found[:4]
-    return Seen(y if overwritten else found[4], loss, Moments(p0, p0_y, p1_y))
+    return LatentVarianceResult(y if overwritten else found[4], loss, Moments(p0, p0_y, p1_y))
 
 
 class _LatentVariance(torch.autograd.Function):
     @staticmethod
     def forward(
-        ctx: Any, y: Tensor, axis: int, mean0: Tensor, mean1: Tensor, scale: float, overwritten: bool, room: Room
+        ctx: Any, y: Tensor, axis: int, mean0: Tensor, mean1: Tensor, scale: float, overwritten: bool, room: BufferPool
     ) -> tuple[Tensor, ...]:
         ctx.axis, ctx.room, ctx.factor = axis, room, scale * y.shape[axis] / max(1, y.numel())
-        loss, p0, p0_y, p1_y, *means = (_latent_variance if _needs_operator(y) else _variance)(y, axis, mean0, mean1)
+        loss, p0, p0_y, p1_y, *means = (_latent_variance if _needs_operator(y) else _variance_and_moments)(
+            y, axis, mean0, mean1
+        )
         moments = p0, p0_y, p1_y
         if ctx.needs_input_grad[0]:
             ctx.save_for_backward(room.take(y).copy_(y) if overwritten else y)
@@ -109,7 +111,7 @@ class _LatentVariance(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor | None) -> tuple[Tensor | None, ...]:
-        alone = is_alone(gradients, 4)
+        alone = is_held_only_by_autograd(gradients, 4)
         upstream = gradients[4] if len(gradients) > 4 else None
         if gradients[0] is None:
             return upstream, None, None, None, None, None, None
@@ -129,7 +131,7 @@ class _LatentVariance(torch.autograd.Function):
         out: Tensor = upstream if ours and upstream is not None else ctx.room.take(y)
         mean0, mean1 = ctx.means
         followed = type(y) is not Tensor or torch.compiler.is_compiling()  # by a compiler, which needs an operator
-        add = _latent_slope if followed else _slope_into
+        add = _latent_slope if followed else _write_gradient
         add(y, ctx.axis, mean0, mean1, gradients[0] * ctx.factor, upstream, out)
         return out, None, None, None, None, None, None
 
@@ -145,7 +147,7 @@ def _needs_operator(y: Tensor) -> bool:
     )
 
 
-def _variance(
+def _variance_and_moments(
     y: Tensor, axis: int, mean0: Tensor, mean1: Tensor
 ) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor, Tensor]:
     """Return the sum over units and samples, three moments, and copies of the means for the backward pass.
@@ -154,72 +156,74 @@ def _variance(
     backward pass. They are made here because a compiled model would repeat copies from outside in the backward pass,
     when it is too late.
     """
-    if (found := fused.moments(y, axis, mean0, mean1)) is not None:
+    if (found := fused_kernels.fused_moments(y, axis, mean0, mean1)) is not None:
         return *found, mean0.clone(), mean1.clone()
     samples = y.numel() / y.shape[axis]
-    total, squares, p0_sum, above_sum, p0_above = _sums(y, axis, mean0.dtype)
+    total, squares, p0_sum, above_sum, p0_above = _torch_sums(y, axis, mean0.dtype)
     p0_y = total - above_sum + p0_above
     spread = squares - mean1 * (2 * total - samples * mean1)
     spread = spread + (mean1 - mean0) * (2 * p0_y - (mean0 + mean1) * p0_sum)
     return spread.sum(), p0_sum.clone(), p0_y, above_sum - p0_above, mean0.clone(), mean1.clone()
 
 
-_latent_variance = library.custom_op("structlearn::latent_variance", mutates_args=())(_variance)
+_latent_variance = library.custom_op("structlearn::latent_variance", mutates_args=())(_variance_and_moments)
 
 
 @_latent_variance.register_fake
-def _shapes(_y: Tensor, _axis: int, mean0: Tensor, _mean1: Tensor) -> tuple[Tensor, ...]:
+def _fake_variance(_y: Tensor, _axis: int, mean0: Tensor, _mean1: Tensor) -> tuple[Tensor, ...]:
     return mean0.new_empty(()), *(torch.empty_like(mean0) for _ in range(5))
 
 
-def _slope_into(
+def _write_gradient(
     y: Tensor, axis: int, mean0: Tensor, mean1: Tensor, factor: Tensor, upstream: Tensor | None, out: Tensor
 ) -> None:
     """Write the gradient of `factor` times the sum, plus the gradient from upstream, to `out`."""
-    if fused.slopes(y, axis, mean0, mean1, factor, upstream, out):
+    if fused_kernels.fused_gradient(y, axis, mean0, mean1, factor, upstream, out):
         return
-    shape = [-1 if place == axis else 1 for place in range(y.dim())]
-    add = _at_once(_add_slope) if y.is_cuda else _add_slope
-    others = repeat(None) if upstream is None else _parts(upstream)
-    for part, given, own in zip(_parts(y), others, _parts(out)):  # noqa: B905  `repeat` has no end
-        add(part, mean0.view(shape), mean1.view(shape), factor, given, own)
+    shape = [-1 if dim == axis else 1 for dim in range(y.dim())]
+    add = _compile_or_eager(_add_gradient) if y.is_cuda else _add_gradient
+    others = repeat(None) if upstream is None else _split_chunks(upstream)
+    for part, given, target in zip(_split_chunks(y), others, _split_chunks(out)):  # noqa: B905  `repeat` has no end
+        add(part, mean0.view(shape), mean1.view(shape), factor, given, target)
 
 
-_latent_slope = library.custom_op("structlearn::latent_slope", mutates_args=("out",))(_slope_into)
+_latent_slope = library.custom_op("structlearn::latent_slope", mutates_args=("out",))(_write_gradient)
 
 
-def _sums(y: Tensor, axis: int, dtype: torch.dtype) -> Tensor:
+def _torch_sums(y: Tensor, axis: int, dtype: torch.dtype) -> Tensor:
     """Return the sums [5, C] that `fused_sums` describes, for any tensor."""
     outer, inner = math.prod(y.shape[:axis]), math.prod(y.shape[axis + 1 :])
     flat = y.reshape(outer, y.shape[axis], inner)
-    sums = _at_once(_five) if y.is_cuda else _five
-    return torch.stack([sums(part, dtype) for part in _parts(flat)]).sum(0)
+    sums = _compile_or_eager(_five_sums) if y.is_cuda else _five_sums
+    return torch.stack([sums(part, dtype) for part in _split_chunks(flat)]).sum(0)
 
 
-def _five(y: Tensor, dtype: torch.dtype) -> Tensor:
+def _five_sums(y: Tensor, dtype: torch.dtype) -> Tensor:
     y = y.to(dtype)
     above = y.clamp(min=0)
     p0 = (-above).exp()
     return torch.stack([each.sum((0, 2)) for each in (y, y * y, p0, above, p0 * above)])
 
 
-def _add_slope(y: Tensor, mean0: Tensor, mean1: Tensor, factor: Tensor, upstream: Tensor | None, out: Tensor) -> Tensor:
+def _add_gradient(
+    y: Tensor, mean0: Tensor, mean1: Tensor, factor: Tensor, upstream: Tensor | None, out: Tensor
+) -> Tensor:
     y = y.to(mean0.dtype)  # in half precision the factor would make it 0
     p0 = (-y.clamp(min=0)).exp()
     slope = 2 * (y - mean1) + (mean1 - mean0) * p0 * torch.where(y > 0, mean0 + mean1 + 2 - 2 * y, 2.0)
     return out.copy_(slope * factor if upstream is None else slope * factor + upstream)
 
 
-def _parts(y: Tensor) -> Sequence[Tensor]:
+def _split_chunks(y: Tensor) -> Sequence[Tensor]:
     """Split a tensor along the batch; on a CPU, into parts that stay in the cache."""
-    if y.device.type != "cpu" or y.numel() <= CACHED:
+    if y.device.type != "cpu" or y.numel() <= CPU_CHUNK_SIZE:
         return [y]
-    parts: Sequence[Tensor] = y.split(max(1, CACHED * len(y) // y.numel()))
+    parts: Sequence[Tensor] = y.split(max(1, CPU_CHUNK_SIZE * len(y) // y.numel()))
     return parts
 
 
 @functools.cache
-def _at_once(function: Callable[..., Tensor]) -> Callable[..., Tensor]:
+def _compile_or_eager(function: Callable[..., Tensor]) -> Callable[..., Tensor]:
     """Return the function compiled to one kernel; if torch cannot compile it, log this once and run it uncompiled."""
     made: Callable[..., Tensor] | None = None
 
@@ -227,7 +231,7 @@ def _at_once(function: Callable[..., Tensor]) -> Callable[..., Tensor]:
         nonlocal made
         try:
             made = made or torch.compile(function, dynamic=True)
-            with _in_this_process():
+            with _compile_in_process():
                 return made(*arguments)
         except Exception as error:
             if made is function or isinstance(error, torch.cuda.OutOfMemoryError):
@@ -239,7 +243,7 @@ def _at_once(function: Callable[..., Tensor]) -> Callable[..., Tensor]:
     return call
 
 
-def _in_this_process() -> AbstractContextManager[None]:
+def _compile_in_process() -> AbstractContextManager[None]:
     """Return a context in which torch compiles here: for two kernels, each rank would start a pool of processes."""
     from torch._inductor import config
 
@@ -247,12 +251,12 @@ def _in_this_process() -> AbstractContextManager[None]:
     return here
 
 
-@handles("structlearn.latent_variance")
-def _rule(tracker: Tracker, call: Call) -> list[Axes]:
+@register_rule("structlearn.latent_variance")
+def _structure_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     """Handle the averages like BatchNorm's: they belong to the input's units."""
     given, axis = tracker.get(call.args[0]), call.args[1]
     beside = [tracker.get(each) for each in call.args[2:4]]
     for axes in beside:
         tracker.mark(axes.labels[0], "along")
     units = tracker.meet([(given, axis), *[(axes, 0) for axes in beside]], "they are the input's channels")
-    return [Axes([], data=True), *[Axes([units], data=True) for _ in range(5)]]
+    return [TensorAxes([], data=True), *[TensorAxes([units], data=True) for _ in range(5)]]

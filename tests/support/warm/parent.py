@@ -32,7 +32,7 @@ from between import stand_between
 from shown import COMMAND, ENVIRONMENT, TAKEN, address, show
 
 LIBRARIES = ("torch._dynamo", "torch.export", "sklearn.datasets", "mpi4py")
-OURS = ("structlearn.jobs.cli", "structlearn.jobs.ranks.train", "structlearn.hpc.run")
+OURS = ("structlearn.jobs.cli", "structlearn.jobs.ranks.start_training", "structlearn.hpc.run")
 _READ = ("HDF5_", "KMP_", "MKL_", "OMP_", "OPENBLAS_", "PYTHON", "TORCH")
 """How variables begin that Python and its libraries read when they are loaded."""
 _ASKED_BY = "PYTEST_WARM_ASKED_BY"
@@ -191,7 +191,7 @@ def become(request):
     show(COMMAND, request["argv"])
     show(ENVIRONMENT, [f"{key}={value}" for key, value in {**request["environ"], _ASKED_BY: request["pid"]}.items()])
     # The command looks which ranks it has started itself: for those that were forked here, look at who asked for them.
-    watch = sys.modules["structlearn.jobs.ranks.watch"]
+    watch = sys.modules["structlearn.jobs.ranks.rank_monitor"]
     started_here = watch._started_here
     watch._started_here = lambda pid: started_here(_started_by(pid))
 
@@ -244,7 +244,7 @@ def main():
     parent = Parent(sys.argv[1], int(sys.argv[2]))
     if os.fork():  # whoever has started it need not wait: it can be asked
         os._exit(0)
-    importlib.import_module("structlearn.hpc.process").set_up()  # as a rank does, which here finds torch loaded
+    importlib.import_module("structlearn.hpc.process_setup").set_up()  # as a rank does, which here finds torch loaded
     for name in (*LIBRARIES, *OURS):
         importlib.import_module(name)
     for each in weakref.finalize._registry:  # what is loaded here is not taken down in each child

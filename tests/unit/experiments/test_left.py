@@ -44,7 +44,7 @@ def test_what_outlives_a_command_is_counted_and_killed(left, tmp_path, by):
     orphan = start("-c", SLEEP, *words, **({"RUN": str(tmp_path)} if by == "environment" else {}))
     other = start("-c", SLEEP, f"{tmp_path}0", RUN=f"{tmp_path}0")
     try:
-        assert [process.pid for process in left.named(tmp_path, "RUN")] == [orphan.pid]
+        assert [process.pid for process in left.unflatten(tmp_path, "RUN")] == [orphan.pid]
         end = left.wait(start("-c", ""), tmp_path, 60.0, "RUN")
         assert (end.hang, end.orphans) == (False, 1)
         assert orphan.wait(10) == -9

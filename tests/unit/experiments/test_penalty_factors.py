@@ -23,10 +23,10 @@ def parts():
 
 def test_a_plan_is_all_penalties_with_both_kinds_of_factors(parts):
     run, _ = parts
-    from structlearn.hpc.config import yamls
+    from structlearn.hpc.config import yaml_io
 
-    plan = yamls.load(HERE / "small.yaml")
-    assert yamls.load(HERE / "full.yaml").keys() == plan.keys()
+    plan = yaml_io.load_yaml(HERE / "small.yaml")
+    assert yaml_io.load_yaml(HERE / "full.yaml").keys() == plan.keys()
     found = list(run.runs(plan, 2))
     assert len(set(found)) == len(found)
     for penalty in ("l2", "l1", "group_lasso", "reversed_group_lasso"):
@@ -66,16 +66,18 @@ def test_a_run_has_the_strength_of_its_side(parts, factors, exponent, strength):
     run, _ = parts
     import torch
 
-    from structlearn.hpc.config.read import validate
-    from structlearn.hpc.data import Feed
-    from structlearn.hpc.data.dataset import DataSet, Part
+    from structlearn.hpc.config.loading import validate_config
+    from structlearn.hpc.data import InMemoryLoader
+    from structlearn.hpc.data.dataset import DataSet, TensorSamples
 
     torch.manual_seed(0)
-    part = Part(torch.randint(256, (40, 1, 16, 16), dtype=torch.uint8), torch.randint(10, (40,)))
+    part = TensorSamples(torch.randint(256, (40, 1, 16, 16), dtype=torch.uint8), torch.randint(10, (40,)))
     dataset = DataSet(
         "own", "classification", part, part, part, (1, 16, 16), 10, torch.zeros(1, 1, 1), torch.ones(1, 1, 1), ()
     )
-    feed = Feed(dataset, validate({"data": {"batch_size": 8}}).data, torch.device("cpu"), seed=0, rank=0, world_size=1)
+    feed = InMemoryLoader(
+        dataset, validate_config({"data": {"batch_size": 8}}).data, torch.device("cpu"), seed=0, rank=0, world_size=1
+    )
     plan = {"width": 0.05, "threshold": 0.001, "momentum": 0.9, "patience": 2}
     training = run.Training(
         plan, run.Run("0", "" if factors == "none" else "l1", factors, exponent, "0.01"), dataset, feed

@@ -11,15 +11,15 @@ import h5py
 import pytest
 import yaml
 
-from structlearn.hpc.config import yamls
-from structlearn.hpc.config.read import flatten, from_folder, read, to_values
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.loading import config_from_stored, config_to_dict, flatten_keys, load_config
 
 EXPERIMENTS = Path(__file__).parents[3] / "experiments"
 TRAINING = ("answer", "epochs", "exchange", "optimizer", "penalties", "pruning", "regularizers", "schedule")
 
 
 def training_settings(config):
-    return {key: value for key, value in flatten(to_values(config)).items() if key.split(".")[0] in TRAINING}
+    return {key: value for key, value in flatten_keys(config_to_dict(config)).items() if key.split(".")[0] in TRAINING}
 
 
 @pytest.mark.parametrize(
@@ -35,12 +35,16 @@ def training_settings(config):
 )
 def test_a_file_gives_the_training_settings_of_its_records(file, tmp_path):
     path, base = EXPERIMENTS / file, tmp_path / "base.yaml"
-    values = yamls.load(path)
-    base.write_text(yamls.dump({key: value for key, value in values.items() if key not in {"sweep", "resources"}}))
+    values = yaml_io.load_yaml(path)
+    base.write_text(
+        yaml_io.dump_yaml({key: value for key, value in values.items() if key not in {"sweep", "resources"}})
+    )
     for name, _, overrides in runpy.run_path(str(EXPERIMENTS / "run.py"))["expand"](values, path.stem):
-        today = read(base, [word for key, value in overrides.items() for word in (f"--{key}", json.dumps(value))])
+        today = load_config(
+            base, [word for key, value in overrides.items() for word in (f"--{key}", json.dumps(value))]
+        )
         with h5py.File(path.parent / "results" / name / "record.h5") as record:
-            stored = from_folder(yaml.safe_load(record.attrs["config"]))
+            stored = config_from_stored(yaml.safe_load(record.attrs["config"]))
         assert training_settings(today) == training_settings(stored), name
 
 

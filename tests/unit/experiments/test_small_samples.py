@@ -26,9 +26,9 @@ def parts():
 
 @pytest.fixture
 def small():
-    from structlearn.hpc.config import yamls
+    from structlearn.hpc.config import yaml_io
 
-    return yamls.load(HERE / "small.yaml")
+    return yaml_io.load_yaml(HERE / "small.yaml")
 
 
 def own(monkeypatch, run, count=80, side=16, seed=0):
@@ -36,16 +36,16 @@ def own(monkeypatch, run, count=80, side=16, seed=0):
     import torch
 
     from structlearn.hpc import data
-    from structlearn.hpc.data.dataset import Part, Source
+    from structlearn.hpc.data.dataset import RawDataset, TensorSamples
 
     generator = torch.Generator().manual_seed(seed)
 
     def part(samples):
         pixels = torch.randint(256, (samples, 1, side, side), dtype=torch.uint8, generator=generator)
-        return Part(pixels, torch.arange(samples) % 10)
+        return TensorSamples(pixels, torch.arange(samples) % 10)
 
-    source = Source(part(count), None, part(40), tuple("abcdefghij"))
-    monkeypatch.setattr(data, "read", lambda *_, **_more: source)
+    source = RawDataset(part(count), None, part(40), tuple("abcdefghij"))
+    monkeypatch.setattr(data, "read_dataset", lambda *_, **_more: source)
     run.images.cache_clear()
 
 
@@ -77,17 +77,17 @@ def test_the_best_mean_on_validation_chooses_and_of_equal_ones_the_least(parts):
     ]
     reported = {**rows[2], "strength": "0.1", "seed": "0", "valid_accuracy": "1"}
     elsewhere = {**rows[2], "samples": "250", "valid_accuracy": "1"}
-    best = run.chosen([reported, elsewhere, *rows], plan, 100)
+    best = run.indexed_batches([reported, elsewhere, *rows], plan, 100)
     assert best == {"none": "0", "shade": "0.01", "reve": "0.01"}
 
 
 @pytest.mark.parametrize("clutter", [False, True])
 def test_images_of_a_smaller_number_are_among_those_of_a_larger_and_as_many_of_each_class(parts, monkeypatch, clutter):
     run, _ = parts
-    from structlearn.hpc.config import yamls
+    from structlearn.hpc.config import yaml_io
 
     own(monkeypatch, run, count=200)
-    settings = yamls.dump({"name": "fashion-mnist", "validation": 0.25, "batch_size": 10, "normalize": "none"})
+    settings = yaml_io.dump_yaml({"name": "fashion-mnist", "validation": 0.25, "batch_size": 10, "normalize": "none"})
     few, some, other = (
         run.images(settings, count, seed, "cpu", clutter=clutter)[0] for count, seed in ((20, 3), (50, 3), (20, 4))
     )
@@ -101,10 +101,10 @@ def test_images_of_a_smaller_number_are_among_those_of_a_larger_and_as_many_of_e
 
 def test_inputs_go_from_minus_one_to_one(parts, monkeypatch):
     run, _ = parts
-    from structlearn.hpc.config import yamls
+    from structlearn.hpc.config import yaml_io
 
     own(monkeypatch, run)
-    settings = yamls.dump({"name": "fashion-mnist", "validation": 0.25, "batch_size": 20, "normalize": "none"})
+    settings = yaml_io.dump_yaml({"name": "fashion-mnist", "validation": 0.25, "batch_size": 20, "normalize": "none"})
     _, feed = run.images(settings, 60, 0, "cpu", clutter=False)
     inputs = next(iter(feed.evaluation("test")))[0]
     assert (inputs.min().item(), inputs.max().item()) == (-1.0, 1.0)
@@ -114,20 +114,20 @@ def test_a_black_image_becomes_a_texture_of_its_own_and_a_white_one_its_negative
     run, _ = parts
     import torch
 
-    from structlearn.hpc.data.dataset import Part
+    from structlearn.hpc.data.dataset import TensorSamples
 
     black = torch.zeros(2, 1, 14, 14, dtype=torch.uint8)
     black[1, 0, 0, 0] = 1  # another image
-    texture = run.cluttered(Part(black, torch.arange(2)), 3).inputs.float()
+    texture = run.cluttered(TensorSamples(black, torch.arange(2)), 3).inputs.float()
     assert texture.std() > 20
     assert (texture[0] - texture[1]).abs().mean() > 20
-    again = run.cluttered(Part(black[1:], torch.arange(1)), 3).inputs
+    again = run.cluttered(TensorSamples(black[1:], torch.arange(1)), 3).inputs
     assert again.equal(texture[1:].byte())
-    assert not run.cluttered(Part(black[1:], torch.arange(1)), 4).inputs.equal(again)
+    assert not run.cluttered(TensorSamples(black[1:], torch.arange(1)), 4).inputs.equal(again)
     rough = (texture[:, :, 1:] - texture[:, :, :-1]).abs().mean()
     assert rough < texture.std()  # neighbours are alike
 
-    white = Part(torch.full((1, 1, 14, 14), 255, dtype=torch.uint8), torch.zeros(1, dtype=torch.int64))
+    white = TensorSamples(torch.full((1, 1, 14, 14), 255, dtype=torch.uint8), torch.zeros(1, dtype=torch.int64))
     shown = run.cluttered(white, 3).inputs[0].float()
     coarse = np.random.default_rng([3, zlib.crc32(white.inputs[0].numpy())]).random((1, 1, 7, 7))
     smooth = torch.nn.functional.interpolate(torch.from_numpy(coarse).float(), size=(14, 14), mode="bilinear")
@@ -138,9 +138,9 @@ def test_the_network_is_that_of_the_source(parts):
     run, _ = parts
     import torch
 
-    from structlearn.hpc.data.dataset import DataSet, Part
+    from structlearn.hpc.data.dataset import DataSet, TensorSamples
 
-    part = Part(torch.zeros(1, 1, 32, 32, dtype=torch.uint8), torch.zeros(1, dtype=torch.int64))
+    part = TensorSamples(torch.zeros(1, 1, 32, 32, dtype=torch.uint8), torch.zeros(1, dtype=torch.int64))
     dataset = DataSet("own", "classification", part, part, part, (3, 32, 32), 10, torch.zeros(1), torch.ones(1), ())
     network = run.build(dataset, 64)
     assert network.head.in_features == 1024  # Blot 2018, section 4.4.3.1, at MNIST-M's 32 x 32 pixels
@@ -197,14 +197,14 @@ def test_strengths_on_show_are_those_that_were_chosen(parts):
 @pytest.mark.parametrize("folder", ["", "cluttered", "longer", "stronger"])
 def test_what_is_kept_is_what_the_plan_says(parts, folder):
     run, figure = parts
-    from structlearn.hpc.config import yamls
+    from structlearn.hpc.config import yaml_io
 
-    plan = yamls.load(HERE / f"{folder or 'small'}.yaml")
+    plan = yaml_io.load_yaml(HERE / f"{folder or 'small'}.yaml")
     kept = pd.read_csv(HERE / "results" / folder / "runs.csv", dtype=str).to_dict("records")
     planned = set()
     for samples, _ in plan["sizes"]:
         planned |= set(run.choices(plan, samples))
-        for method, strength in run.chosen(kept, plan, samples).items():
+        for method, strength in run.indexed_batches(kept, plan, samples).items():
             planned |= {run.Run(str(samples), method, strength, str(seed)) for seed in range(plan["seeds"])}
     assert {run.Run(*(row[name] for name in run.Run._fields)) for row in kept} == planned
     steps = dict(plan["sizes"])

@@ -11,11 +11,11 @@ import numpy as np
 import pytest
 import torch
 
-from structlearn.hpc.config.read import validate
+from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.errors import RunError
-from structlearn.hpc.resource_errors import explain_disk, explain_memory
+from structlearn.hpc.resource_errors import explain_disk_error, explain_memory_error
 from structlearn.jobs import cli
-from structlearn.jobs.ranks.controller import outcome
+from structlearn.jobs.ranks.job_controller import classify_attempt
 
 SUPPORT = Path(__file__).parents[2] / "support"
 RUN = ("--run_dir", "run", "--epochs", "1", "--progress", "none")
@@ -62,19 +62,22 @@ def failure(allocate):
     ],
 )
 def test_each_allocator_is_recognized(error, words):
-    message = str(explain_memory(error(), validate({"model": {"name": "mlp", "widths": [7, 9]}})))
+    message = str(explain_memory_error(error(), validate_config({"model": {"name": "mlp", "widths": [7, 9]}})))
     assert words in message
     assert "model.widths: [7, 9]" in message
 
 
 @pytest.mark.parametrize("error", [RuntimeError("shapes differ"), RunError("out of memory"), OSError(errno.EIO, "I/O")])
 def test_other_errors_are_left_alone(error):
-    assert (explain_memory(error), explain_disk(error, "run")) == (None, None)
+    assert (explain_memory_error(error), explain_disk_error(error, "run")) == (None, None)
 
 
 def test_a_killed_run_of_a_sweep_gets_advice_on_memory(tmp_path):
-    assert "resources.mem_gb" in outcome(tmp_path, 1e12, 137, asked=False)[1]
-    assert "resources.mem_gb" not in outcome(tmp_path, 1e12, 1, asked=False, said="no such file")[1]
+    assert "resources.mem_gb" in classify_attempt(tmp_path, 1e12, 137, stop_requested=False)[1]
+    assert (
+        "resources.mem_gb"
+        not in classify_attempt(tmp_path, 1e12, 1, stop_requested=False, last_output="no such file")[1]
+    )
 
 
 @pytest.mark.parametrize(
@@ -92,7 +95,7 @@ def test_any_command_ends_with_one_message(error, message, monkeypatch, capsys):
         raise error
 
     monkeypatch.setattr(cli, "app", command)
-    monkeypatch.setattr(cli, "lead_nowhere", lambda _: None)
+    monkeypatch.setattr(cli, "redirect_to_devnull", lambda _: None)
     monkeypatch.setattr(sys, "argv", ["structlearn", "predict"])
     with pytest.raises(SystemExit, match="1"):
         cli.main()

@@ -11,14 +11,14 @@ import numpy as np
 import pytest
 import torch
 
-from structlearn.hpc.comm.alone import Alone
-from structlearn.hpc.config.folder import freeze
-from structlearn.hpc.config.read import validate
+from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.rank import take_part as run
-from structlearn.hpc.recovery.resume import restore
-from structlearn.hpc.run import assemble
-from structlearn.hpc.signals import StopRequest
+from structlearn.hpc.rank import run_rank as run
+from structlearn.hpc.recovery.resume import restore_checkpoint
+from structlearn.hpc.run import build_components
+from structlearn.hpc.run_folder import freeze_config
+from structlearn.hpc.stop_signals import StopRequest
 
 DIGITS = {"epochs": 2, "model": {"name": "mlp", "widths": [64]}, "data": {"name": "digits"}}
 
@@ -34,7 +34,7 @@ def _torch_as_before():
 
 def train(tmp_path, capsys, **sections):
     """Train digits with some sections replaced; (the JSON summary, the columns of /epochs)."""
-    config = validate({**DIGITS, **sections, "run_dir": str(tmp_path / "run")})
+    config = validate_config({**DIGITS, **sections, "run_dir": str(tmp_path / "run")})
     assert run(config, StopRequest(), progress="none", as_json=True) == 0
     summary = json.loads(capsys.readouterr().out.splitlines()[-1])
     with h5py.File(tmp_path / "run" / "record.h5") as file:
@@ -118,7 +118,7 @@ def failed_in(folder):
 
 
 def test_a_run_that_learns_nothing_is_done_and_says_so(tmp_path, capsys):
-    config = validate({**DIGITS, "run_dir": str(tmp_path / "still"), "optimizer": {"name": "sgd", "lr": 0.0}})
+    config = validate_config({**DIGITS, "run_dir": str(tmp_path / "still"), "optimizer": {"name": "sgd", "lr": 0.0}})
     assert run(config, StopRequest(), progress="plain", as_json=True) == 0
     said = capsys.readouterr()
     summary = json.loads(said.out.splitlines()[-1])
@@ -170,41 +170,43 @@ def test_a_character_model_learns_a_pattern(tmp_path, capsys):
 @pytest.mark.parametrize("channels_last", [False, True])
 def test_a_restored_engine_steps_as_the_one_that_went_on(name, channels_last, tmp_path):
     """Also where the memory's order is not the file's: fused kernels go by memory."""
-    config = validate({
+    config = validate_config({
         **DIGITS, "run_dir": str(tmp_path), "model": {"name": "cnn", "width": 0.25}, "optimizer": {"name": name},
         "compute": {"channels_last": channels_last},
     })  # fmt: skip
-    freeze(config)
-    went_on, restored = (Engine(assemble(config, Alone(), SimpleNamespace(requested=False), print)) for _ in range(2))
+    freeze_config(config)
+    went_on, restored = (
+        Engine(build_components(config, SingleProcess(), SimpleNamespace(requested=False), print)) for _ in range(2)
+    )
     went_on._train_epoch()
-    went_on._save()
-    loaded = restored.parts.checkpoints.load()
+    went_on._save_checkpoint()
+    loaded = restored.components.checkpoints.load()
     assert loaded is not None
-    restore(restored, loaded)
+    restore_checkpoint(restored, loaded)
     for engine in (went_on, restored):
-        engine.state.place.epoch = 1
+        engine.state.progress.epoch = 1
         engine._train_epoch()
-    for one, other in zip(went_on.parts.model.parameters(), restored.parts.model.parameters(), strict=True):
+    for one, other in zip(went_on.components.model.parameters(), restored.components.model.parameters(), strict=True):
         assert torch.equal(one, other)
 
 
 def test_the_last_checkpoint_holds_the_network_that_the_run_ends_with(tmp_path):
-    config = validate({**DIGITS, "answer": "last", "run_dir": str(tmp_path / "run")})
+    config = validate_config({**DIGITS, "answer": "last", "run_dir": str(tmp_path / "run")})
     assert run(config, StopRequest(), progress="none") == 0
-    parts = assemble(config, Alone(), StopRequest(), print)
+    parts = build_components(config, SingleProcess(), StopRequest(), print)
     loaded = parts.checkpoints.load()
     engine = Engine(parts)
-    restore(engine, loaded)
+    restore_checkpoint(engine, loaded)
     expected = parts.model.state_dict()
     assert loaded.shared["answer"].keys() == expected.keys()
     assert all(torch.equal(loaded.shared["answer"][name], value) for name, value in expected.items())
 
 
 def test_a_folder_that_was_moved_goes_on(tmp_path, capsys):
-    config = validate({**DIGITS, "run_dir": str(tmp_path / "before")})
+    config = validate_config({**DIGITS, "run_dir": str(tmp_path / "before")})
     assert run(config, StopRequest(), progress="none") == 0
     (tmp_path / "before").rename(tmp_path / "after")
-    moved = validate({**DIGITS, "run_dir": str(tmp_path / "after")})
+    moved = validate_config({**DIGITS, "run_dir": str(tmp_path / "after")})
     assert run(moved, StopRequest(), progress="none", as_json=True) == 0
     assert json.loads(capsys.readouterr().out.splitlines()[-1])["run_dir"] == str(Path(tmp_path / "after"))
 
@@ -216,7 +218,7 @@ def test_a_top_5_accuracy_is_shown_where_there_are_many_classes(classes, tmp_pat
     for name in ("train", "test"):
         (tmp_path / f"{name}.csv").write_text("\n".join(["a,b,y", *rows]))
     data = {"name": "tabular", "root": str(tmp_path), "target": "y"}
-    config = validate({**DIGITS, "data": data, "run_dir": str(tmp_path / "run")})
+    config = validate_config({**DIGITS, "data": data, "run_dir": str(tmp_path / "run")})
     assert run(config, StopRequest(), progress="plain", as_json=False) == 0
     said = capsys.readouterr()
     with h5py.File(tmp_path / "run" / "record.h5") as file:
@@ -249,17 +251,19 @@ def test_a_run_that_diverges_is_evaluated_at_its_end(tmp_path, capsys):
 
 
 def test_an_evaluation_takes_the_chosen_samples_in_batches_of_the_chosen_size(tmp_path):
-    config = validate({**DIGITS, "evaluation": {"samples": 50, "batch_size": 20}, "run_dir": str(tmp_path)})
+    config = validate_config({**DIGITS, "evaluation": {"samples": 50, "batch_size": 20}, "run_dir": str(tmp_path)})
     told, sizes = [], []
-    parts = assemble(config, Alone(), StopRequest(), told.append)
+    parts = build_components(config, SingleProcess(), StopRequest(), told.append)
     parts.model.register_forward_pre_hook(lambda _, given: sizes.append(len(given[0])))
     for part in ("valid", "test"):
         Engine(parts)._evaluate(part)
-        assert next(parts.feed.evaluation(part))[1].bincount().tolist() == [5] * 10
+        assert next(parts.feed.evaluation_batches(part))[1].bincount().tolist() == [5] * 10
         assert parts.data["constant"][part]["samples"] == 50
     assert sizes == [20, 20, 10] * 2
     assert sum(text.startswith("scores are of 50 of the ") for text in told) == 2
-    whole = assemble(validate({**DIGITS, "run_dir": str(tmp_path)}), Alone(), StopRequest(), print)
+    whole = build_components(
+        validate_config({**DIGITS, "run_dir": str(tmp_path)}), SingleProcess(), StopRequest(), print
+    )
     assert parts.fingerprint == whole.fingerprint  # by which structlearn evaluate knows the run's data
 
 
@@ -270,6 +274,6 @@ def test_a_run_goes_on_with_the_same_scored_samples_and_with_no_others(tmp_path,
     _, resumed = train(tmp_path, capsys, evaluation={"samples": 50, "batch_size": 64})
     assert list(resumed["train_loss"]) == list(whole["train_loss"])
     assert list(resumed["valid_loss"]) == list(straight["valid_loss"]) != list(whole["valid_loss"])
-    other = validate({**DIGITS, "epochs": 3, "evaluation": {"samples": 60}, "run_dir": str(tmp_path / "run")})
+    other = validate_config({**DIGITS, "epochs": 3, "evaluation": {"samples": 60}, "run_dir": str(tmp_path / "run")})
     assert run(other, StopRequest(), progress="none") == 2
     assert "evaluation.samples: 50 in the folder, 60 given" in capsys.readouterr().err

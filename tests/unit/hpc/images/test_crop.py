@@ -4,12 +4,12 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from structlearn.hpc.images.crop import CROP, centre_box, random_box
+from structlearn.hpc.images.crop import CROP_DRAWS, center_box, random_box
 
 SIDES = st.integers(1, 3000)
 
 
-@given(SIDES, SIDES, st.floats(0.01, 1), st.lists(st.floats(0, 0.999999), min_size=CROP, max_size=CROP))
+@given(SIDES, SIDES, st.floats(0.01, 1), st.lists(st.floats(0, 0.999999), min_size=CROP_DRAWS, max_size=CROP_DRAWS))
 def test_a_random_crop_lies_in_the_image(height, width, smallest, draws):
     top, left, rows, columns = random_box(height, width, smallest, draws)
     assert rows > 0
@@ -19,7 +19,7 @@ def test_a_random_crop_lies_in_the_image(height, width, smallest, draws):
 
 
 def test_random_crops_have_the_areas_and_ratios_of_the_publication():
-    draws = np.random.default_rng(0).random((20000, CROP)).tolist()
+    draws = np.random.default_rng(0).random((20000, CROP_DRAWS)).tolist()
     boxes = np.array([random_box(1000, 1000, 0.08, row) for row in draws])
     area, ratio = boxes[:, 2] * boxes[:, 3] / 1e6, boxes[:, 3] / boxes[:, 2]
     assert 0.079 < area.min() < 0.085
@@ -35,10 +35,10 @@ def test_random_crops_have_the_areas_and_ratios_of_the_publication():
 
 
 def test_an_image_that_is_far_too_long_is_cut_in_the_middle():
-    assert random_box(100, 10000, 1.0, [0.5] * CROP) == (0, (10000 - 133) // 2, 100, 133)
-    assert random_box(10000, 100, 1.0, [0.5] * CROP) == ((10000 - 133) // 2, 0, 133, 100)
+    assert random_box(100, 10000, 1.0, [0.5] * CROP_DRAWS) == (0, (10000 - 133) // 2, 100, 133)
+    assert random_box(10000, 100, 1.0, [0.5] * CROP_DRAWS) == ((10000 - 133) // 2, 0, 133, 100)
 
 
 def test_the_crop_in_the_middle():
-    assert centre_box(256, 300, 0.875) == (16, 38, 224, 224)
-    assert centre_box(1, 1, 0.1) == (0, 0, 1, 1)
+    assert center_box(256, 300, 0.875) == (16, 38, 224, 224)
+    assert center_box(1, 1, 0.1) == (0, 0, 1, 1)

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from PIL import Image, ImageCms, ImageOps
 
-from structlearn.hpc.images.decode import Box, ImageError, damage, decode, decode_box, kind_of
+from structlearn.hpc.images.decode import Box, ImageError, decode_box, decode_image, image_format, obvious_damage
 
 CHANCE = np.random.default_rng(0)
 
@@ -58,7 +58,7 @@ KINDS = {
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_kind_looks_as_in_pillow(kind):
-    found = decode(KINDS[kind])
+    found = decode_image(KINDS[kind])
     assert found.shape == (90, 120, 3)
     assert found.dtype == np.uint8
     assert np.abs(found - as_pillow(KINDS[kind])).max() <= (3 if "cmyk" in kind else 0)
@@ -71,7 +71,7 @@ def test_a_turned_image_comes_out_upright(kind, turn):
     exif[0x0112] = turn
     data = saved(smooth(), kind, exif=exif)
     want = as_pillow(data)
-    assert (decode(data) == want).all()
+    assert (decode_image(data) == want).all()
     out = np.empty((20, 30, 3), np.uint8)
     decode_box(data, lambda height, width: Box(10, 20, height - 30, width - 50), out)
     near = Image.fromarray(want[10:-20, 20:-30].astype(np.uint8)).resize((30, 20), Image.Resampling.BILINEAR)
@@ -83,30 +83,30 @@ def test_the_orientation_is_found_behind_long_metadata():
     exif[0x0112] = 6
     data = saved(smooth(), "JPEG", exif=exif)
     comment = b"\xff\xfe" + (60_002).to_bytes(2) + b"c" * 60_000
-    assert np.array_equal(decode(data[:2] + 2 * comment + data[2:]), as_pillow(data))
+    assert np.array_equal(decode_image(data[:2] + 2 * comment + data[2:]), as_pillow(data))
 
 
 def test_stray_bytes_in_the_header_of_a_jpeg_are_passed_over():
     data = KINDS["jpeg"]
-    assert np.array_equal(decode(data.replace(b"\xff\xdb", b"\0\0\0\xff\xdb", 1)), as_pillow(data))
+    assert np.array_equal(decode_image(data.replace(b"\xff\xdb", b"\0\0\0\xff\xdb", 1)), as_pillow(data))
 
 
 def test_transparency_is_shown_on_white():
     pixels = np.dstack([smooth(), np.full((90, 120), 255, np.uint8)])
     pixels[:45, :, 3] = 0
-    found = decode(saved(pixels, "PNG"))
+    found = decode_image(saved(pixels, "PNG"))
     assert (found[:45] == 255).all()
     assert (found[45:] == smooth()[45:]).all()
     palette = Image.fromarray(smooth()).convert("P")
     data = saved(palette, "PNG", transparency=palette.getpixel((0, 0)))
-    assert (decode(data)[0, 0] == 255).all()
+    assert (decode_image(data)[0, 0] == 255).all()
     half = np.dstack([np.zeros((4, 4, 3), np.uint8), np.full((4, 4), 128, np.uint8)])
-    assert (decode(saved(half, "WEBP", lossless=True)) == 127).all()
+    assert (decode_image(saved(half, "WEBP", lossless=True)) == 127).all()
 
 
 def test_sixteen_bits_become_eight():
     grey = (np.arange(256, dtype=np.uint16) * 257).reshape(16, 16)
-    assert (decode(saved(grey, "PNG"))[:, :, 0].ravel() == np.arange(256)).all()
+    assert (decode_image(saved(grey, "PNG"))[:, :, 0].ravel() == np.arange(256)).all()
 
 
 def test_a_large_jpeg_gives_the_same_crop_as_a_lossless_copy():
@@ -142,25 +142,25 @@ def test_a_small_image_is_made_larger():
 )
 def test_what_cannot_be_decoded_is_said(data, message):
     with pytest.raises(ImageError, match=message):
-        decode(data)
+        decode_image(data)
 
 
 def test_bytes_that_do_not_belong_into_a_jpeg_are_passed_over():
     strange = KINDS["jpeg"][:-2] + b"\0\1\2\3" + KINDS["jpeg"][-2:]
-    assert (decode(strange) == decode(KINDS["jpeg"])).all()
-    assert (decode(KINDS["jpeg"] + bytes(100)) == decode(KINDS["jpeg"])).all()
+    assert (decode_image(strange) == decode_image(KINDS["jpeg"])).all()
+    assert (decode_image(KINDS["jpeg"] + bytes(100)) == decode_image(KINDS["jpeg"])).all()
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_whole_file_is_not_called_damaged(kind):
     data = KINDS[kind]
-    assert kind_of(data)
-    assert damage(data[:32], data[-32:], len(data)) is None
+    assert image_format(data)
+    assert obvious_damage(data[:32], data[-32:], len(data)) is None
 
 
 def test_plain_damage_is_seen_without_decoding():
-    assert damage(b"", b"", 0) == "is empty"
-    assert "is no image" in damage(b"<html>", b"<html>", 6)
+    assert obvious_damage(b"", b"", 0) == "is empty"
+    assert "is no image" in obvious_damage(b"<html>", b"<html>", 6)
     for kind in ("PNG", "WEBP"):
         cut = saved(NOISE, kind)[:-60]
-        assert damage(cut[:32], cut[-32:], len(cut)) == "is cut off"
+        assert obvious_damage(cut[:32], cut[-32:], len(cut)) == "is cut off"

@@ -7,7 +7,7 @@ import pytest
 
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.images.imagenet import GROUND_TRUTH, KAGGLE
-from structlearn.hpc.images.listing import open_images
+from structlearn.hpc.images.open_dataset import open_images
 
 IDS = ["n01440764", "n01443537", "n02102040"]
 TRUTH = [3, 1, 2, 1, 3]

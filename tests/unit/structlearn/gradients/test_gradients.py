@@ -11,7 +11,7 @@ from torch.nn.functional import cross_entropy, mse_loss
 
 from structlearn import sparse
 from structlearn.gradients import sample_variance, smoothness
-from structlearn.gradients.smoothness import FACTORS
+from structlearn.gradients.smoothness import LR_MULTIPLES
 
 
 def flat_gradient(model, loss):
@@ -56,7 +56,7 @@ def test_the_smoothness_of_a_quadratic_is_that_of_its_hessian_along_the_gradient
     model = nn.ParameterList([w.clone()])
     found = smoothness(model, lambda: model[0] @ hessian @ model[0] / 2, lr)
     g = hessian @ w
-    losses = torch.stack([(w - f * lr * g) @ hessian @ (w - f * lr * g) / 2 for f in FACTORS])
+    losses = torch.stack([(w - f * lr * g) @ hessian @ (w - f * lr * g) / 2 for f in LR_MULTIPLES])
     bent = (hessian @ g).norm()
     wanted = (w @ g / 2, losses.min(), losses.max(), 0.5 * lr * bent, 4 * lr * bent, bent / g.norm())
     torch.testing.assert_close(tuple(found), wanted)
@@ -118,7 +118,7 @@ def test_pruned_weights_neither_move_nor_count():
     torch.manual_seed(0)
     model, x, y = nn.Sequential(nn.Linear(6, 1, bias=False)).double(), torch.randn(9, 6).double(), torch.randn(9, 1)
     kept = torch.tensor([True, False, True, True, False, False])
-    masks = sparse.masks.Masks(sparse.layers.layers_of(model))
+    masks = sparse.masks.Masks(sparse.layers.prunable_layers(model))
     masks.put({"0": kept[None]})
     masks.on_weights()
     small = nn.Linear(3, 1, bias=False).double()

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from structlearn.penalties import L1, L2, Entries, GroupLasso, Groups, SparseGroupLasso
-from structlearn.pruning.weights import groups_of, weights_of
+from structlearn.pruning.unit_weight_groups import group_by_unit, penalized_weights
 from structlearn.structure import Structure
 
 support = runpy.run_path(str(Path(__file__).parents[3] / "support" / "prunable.py"))
@@ -23,13 +23,13 @@ def penalised(name, kind):
     """(penalty, weights) of a network."""
     model, batch = network(name)
     structure = Structure(model, batch[:2])
-    weights = weights_of(structure)
+    weights = penalized_weights(structure)
     tensors = [weight.tensor for weight in weights]
     if kind == "l2":
         return L2(tensors), tensors
     if kind == "l1":
         return L1(tensors), tensors
-    groups = groups_of(structure, weights, "in" if kind == "outgoing" else "out")
+    groups = group_by_unit(structure, weights, "in" if kind == "outgoing" else "out")
     lasso = GroupLasso(tensors, groups, None if kind == "outgoing" else groups.sizes.sqrt())
     return (SparseGroupLasso(L1(tensors), lasso, 0.3) if kind == "sparse" else lasso), tensors
 
@@ -95,9 +95,9 @@ def test_values_are_the_sums_of_the_source():
     one, two, three = (model.get_parameter(name).detach() for name in ("0.weight", "3.weight", "6.weight"))
     every = (one, two, three)
     structure = Structure(model, batch[:2])
-    weights = weights_of(structure)
+    weights = penalized_weights(structure)
     tensors = [weight.tensor for weight in weights]
-    incoming, outgoing = (groups_of(structure, weights, side) for side in ("out", "in"))
+    incoming, outgoing = (group_by_unit(structure, weights, side) for side in ("out", "in"))
     l1 = sum(float(w.abs().sum()) for w in every)
     rows = sum(math.sqrt(w.shape[1]) * math.sqrt(sum(x * x for x in row)) for w in every for row in w.tolist())
     columns = sum(math.sqrt(sum(x * x for x in column)) for w in every for column in w.T.tolist())
@@ -113,11 +113,11 @@ def test_values_are_the_sums_of_the_source():
 def test_a_coupled_units_weights_are_under_one_root(name):
     model, batch = network(name)
     structure = Structure(model, batch[:2])
-    weights = weights_of(structure)
+    weights = penalized_weights(structure)
     sets = structure.reduce("out", lambda _, tensor: tensor.square() if tensor.dim() > 1 else torch.zeros_like(tensor))
     wanted = sum(each.sqrt().sum().item() for each in sets.values())
     wanted += weights[-1].tensor.square().sum(1).sqrt().sum().item()  # the answer's units, which are in no set
-    found = GroupLasso([weight.tensor for weight in weights], groups_of(structure, weights, "out")).value()
+    found = GroupLasso([weight.tensor for weight in weights], group_by_unit(structure, weights, "out")).value()
     assert found.item() == pytest.approx(wanted)
 
 

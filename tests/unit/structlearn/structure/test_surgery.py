@@ -19,7 +19,7 @@ from torch.nn.utils import prune
 from structlearn import scala, shrinknets
 from structlearn.models import build
 from structlearn.structure import Plan, Structure, verify
-from structlearn.structure.verify import outgoing, random_plan, silence
+from structlearn.structure.verify import outgoing_entries, random_plan, zero_entries
 
 support = runpy.run_path(str(Path(__file__).parents[3] / "support" / "surgery.py"))
 stir, assert_equal, cut_and_compare = (support[name] for name in ("stir", "assert_equal", "cut_and_compare"))
@@ -278,7 +278,7 @@ def test_random_networks(seed: int, draw: int) -> None:
     example = torch.randn(3, 4, dtype=torch.float64)
     structure = Structure(model, example)
     plan = random_plan(structure, np.random.default_rng(draw))
-    silence(outgoing(structure, plan))
+    zero_entries(outgoing_entries(structure, plan))
     before = model(example)
     structure.apply(plan)
     assert_equal(model(example), before)
@@ -448,7 +448,7 @@ def test_what_is_used_in_training_only_is_cut_too() -> None:
     assert {place.tensor for place in structure.sets["first"].places} >= {"aside.weight", "centre"}
     plan = Plan({"first": (6, 0, 2)})
     model.train()
-    silence(outgoing(structure, plan))
+    zero_entries(outgoing_entries(structure, plan))
     before = model(example)
     structure.apply(plan)
     for one, other in zip(model(example), before, strict=True):

@@ -1,0 +1,99 @@
+"""Split runs into tasks: sets of runs on one dataset, whose scores can be compared."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import PurePath
+from typing import TYPE_CHECKING, Final
+
+import pandas as pd
+
+from structlearn.analysis import grouping, tables
+
+if TYPE_CHECKING:
+    from structlearn.analysis.setting_labels import SettingLabels
+
+_USER_FILE_DATASETS: Final = ("images", "tabular", "text")  # of other data sets, the root is only where a copy lies
+_DATA_COLUMNS: Final = tuple(f"config.data.{key}" for key in ("name", "root", "task", "target", "options"))
+
+
+@dataclass(frozen=True)
+class ComparableRuns:
+    """A task: the runs on one dataset, from `group_runs`, and its name."""
+
+    name: str
+    runs: pd.DataFrame
+
+    @cached_property
+    def settings(self) -> pd.DataFrame:
+        """The `group_table` of the runs, with the name of each setting as index."""
+        return tables.group_table(self.runs).set_axis(list(self.runs["group"].unique()))
+
+    @cached_property
+    def ranked(self) -> pd.DataFrame:
+        """The rows of `settings` that have a score, the best first."""
+        return self.settings.iloc[tables.rank_settings(self.settings)].dropna(subset=self.chosen_by)
+
+    @cached_property
+    def chosen_by(self) -> str:
+        """The selection metric: validation accuracy or loss, or the test score if there is no validation split."""
+        scores = self.runs[tables.score_columns(self.runs)]
+        return tables.selection_metric(self.settings) or tables.selection_metric(scores) or "valid_loss"
+
+    @property
+    def tested(self) -> str:
+        """The same metric on the test split, if there is one."""
+        name = self.chosen_by.replace("valid", "test")
+        return name if name in self.settings and self.settings[name].notna().any() else self.chosen_by
+
+    @property
+    def high(self) -> bool:
+        """Whether a higher score is better."""
+        return self.chosen_by in tables.HIGHER_IS_BETTER
+
+
+def split_by_task(runs: pd.DataFrame, names: SettingLabels) -> list[ComparableRuns]:
+    """Split runs from `group_runs` by dataset; regressions also by loss, unless all have a mean squared error."""
+    data = runs[
+        [*(name for name in runs.columns if name.startswith(_DATA_COLUMNS)), *grouping.loss_columns(runs)]
+    ].copy()
+    if "config.data.name" not in data:
+        return [ComparableRuns("all runs", runs)]
+    kind = data["config.data.name"].astype(str)
+    classes = runs[list(tables.HIGHER_IS_BETTER)].notna().any(axis=1).groupby(kind).transform("any")
+    scored = runs[["valid_loss", "test_loss"]].notna().any(axis=1) & (runs["failed"] != "diverged")
+    has_common = runs.filter(["valid_task_loss", "test_task_loss"]).notna().any(axis=1)
+    comparable = classes | (has_common | ~scored).groupby(kind).transform("all")
+    for name in data.columns:
+        if name == "config.data.root":
+            data.loc[~kind.isin(_USER_FILE_DATASETS), name] = float("nan")
+        elif not name.startswith(_DATA_COLUMNS):
+            data[name] = data[name].astype(object).mask(comparable)
+    within, whole = ["config.data.name"], data.copy()
+    if "config.data.root" in data:  # as in the identity of a run: the same file may lie elsewhere, or be packed
+        data["config.data.root"] = data["config.data.root"].map(_file_name, na_action="ignore")
+    apart = within + [
+        name
+        for name in data.columns
+        if grouping.varies_within(data, name, within) and not _is_searched_option(runs, name)
+    ]
+    codes = pd.factorize(pd.Series(grouping.row_identities(data, apart)))[0]
+    masks = [codes == code for code in range(codes.max() + 1)]
+    titles = names.settings([{name: data[name].iloc[mask.argmax()] for name in apart} for mask in masks])
+    mixed = [
+        [names.key(name) for name in whole.columns if grouping.varies_within(whole[mask], name, [])] for mask in masks
+    ]
+    return [
+        ComparableRuns(title + "".join(f" ({key} varies)" for key in keys), runs[mask])
+        for title, keys, mask in zip(titles, mixed, masks, strict=True)
+    ]
+
+
+def _file_name(root: object) -> str:
+    return PurePath(str(root)).name.removesuffix(".h5")
+
+
+def _is_searched_option(runs: pd.DataFrame, name: str) -> bool:
+    """Return whether a column is an option of a custom dataset with a value that only one setting has."""
+    return name.startswith("config.data.options") and runs.groupby(runs[name].map(repr))["group"].nunique().min() < 2

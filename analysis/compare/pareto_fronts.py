@@ -1,0 +1,116 @@
+"""Scores of settings against model size or inference time, with the Pareto front chosen by validation."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from structlearn.analysis import formatting
+from structlearn.analysis.grouping import is_averaged, value_text
+from structlearn.analysis.plots.drawing import METRIC_TITLES, draw_legend, metric_name
+from structlearn.analysis.plots.mean_curves import MAX_DISTINCT_STYLES, LegendStyles
+from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
+from structlearn.analysis.plots.pareto import draw_points, draw_staircase, format_cost_axis, front
+from structlearn.analysis.style import GREY, PAGE_WIDTH, LineStyle, figure_style, line_style
+
+if TYPE_CHECKING:
+    import pandas as pd
+    from matplotlib.figure import Figure
+
+    from structlearn.analysis.compare.comparable_runs import ComparableRuns
+    from structlearn.analysis.setting_labels import SettingLabels
+
+
+def front_table(task: ComparableRuns, cost: str) -> pd.DataFrame:
+    """Return one row for each setting: the means of a cost and the scores, and whether it is on the `front`."""
+    runs, measures = task.runs, list(dict.fromkeys([cost, task.chosen_by, task.tested]))
+    counted = runs[is_averaged(runs) & np.isfinite(runs[cost]) & np.isfinite(runs[task.chosen_by])]
+    settings = counted.groupby("group", sort=False)
+    table: pd.DataFrame = settings["seed"].nunique(dropna=False).to_frame("seeds")
+    for name in measures:
+        table[name], table[f"{name}_std"] = settings[name].mean(), settings[name].std()
+    return table.assign(front=front(table[cost], table[task.chosen_by], high=task.high)).reset_index()
+
+
+def front_figure(
+    task: ComparableRuns, cost: str, names: SettingLabels, title: str, axis: str, width: float = PAGE_WIDTH
+) -> Figure:
+    """Plot validation and test score against a cost. With many settings, each method gets its own front.
+
+    Args:
+        task: The runs.
+        cost: The column of the runs to use as the cost.
+        names: Display labels. The methods are the values of its first differing key, if there are few of them.
+        title: The text above the panels.
+        axis: The label of the cost axis.
+        width: Figure width in inches.
+    """
+    table = front_table(task, cost)
+    methods = _method_labels(task, table, names)
+    if methods:
+        table["entry"] = methods
+        for _, rows in table.groupby("entry"):
+            table.loc[rows.index, "front"] = front(rows[cost], rows[task.chosen_by], high=task.high)
+    elif len(table) <= MAX_DISTINCT_STYLES:
+        table["entry"] = table["group"]
+    else:
+        table = table.sort_values(["front", cost], ascending=[False, True], kind="stable")
+        # Of a long front, some settings along it are named.
+        named = np.linspace(0, table["front"].sum() - 1, MAX_DISTINCT_STYLES - 1).round()
+        table["entry"] = table["group"].where(np.isin(np.arange(len(table)), named), "")
+    looks = {
+        entry: line_style(index) if methods else replace(line_style(index), dash="none")
+        for index, entry in enumerate(filter(None, table["entry"].unique()))
+    }
+    measures, scale = list(dict.fromkeys([task.chosen_by, task.tested])), 100 if task.high else 1
+    far = _is_far_worse(table, task)
+    note = f"filled: {'each' if methods else 'the'} Pareto front, by {metric_name(task.chosen_by)}"
+    note += f"; {formatting.describe_spread(table['seeds'])}" + (
+        f"; {far.sum()} far worse not shown" if far.any() else ""
+    )
+    table = table[~far]
+    with figure_style():
+        figure = make_figure(width if len(measures) > 1 else min(width, 4.2), 0, title, note)
+        cells = [axes for row in add_panel_grid(figure, len(measures), 2 if width > 5 else 1, 2.2) for axes in row]
+        for axes, measure in zip(cells, measures, strict=True):
+            for entry, rows in table.groupby("entry"):
+                entry_style, best = looks.get(entry, LineStyle(GREY)), rows[rows["front"]]
+                draw_points(axes, rows[cost], scale * rows[measure], rows["front"], entry_style)
+                spread = scale * best[f"{measure}_std"].fillna(0), best[f"{cost}_std"].fillna(0)
+                axes.errorbar(
+                    best[cost], scale * best[measure], *spread, "none", ecolor=entry_style.colour, elinewidth=0.7
+                )
+                if methods:
+                    draw_staircase(axes, best[cost], scale * best[measure], entry_style)
+            if not methods:
+                best = table[table["front"]]
+                draw_staircase(axes, best[cost], scale * best[measure], LineStyle(GREY))
+            axes.set_ylabel(METRIC_TITLES[measure])
+            format_cost_axis(axes, axis)
+        draw_legend(figure, None, LegendStyles({}, list(looks.items())), cells)
+        return figure
+
+
+def _method_labels(task: ComparableRuns, table: pd.DataFrame, names: SettingLabels) -> list[str]:
+    """Return the method of each setting; empty if there are few settings or too many methods."""
+    first = task.runs.drop_duplicates("group").set_index("group").loc[table["group"]]
+    for name in names.keys:
+        if (count := first[name].map(value_text).nunique()) > 1:
+            return (
+                [names.phrase(name, value) for value in first[name].tolist()]
+                if count <= MAX_DISTINCT_STYLES < len(table)
+                else []
+            )
+    return []
+
+
+def _is_far_worse(table: pd.DataFrame, task: ComparableRuns) -> pd.Series[bool]:
+    """Return which of many settings are so much worse than the front and the median that they would flatten both."""
+    gains = table[task.chosen_by] * (1 if task.high else -1)
+    least = min(gains[table["front"]].min(), gains.median())
+    far: pd.Series[bool] = (gains < least - 2 * (gains.max() - least)) & (
+        len(table) > MAX_DISTINCT_STYLES and least < gains.max()
+    )
+    return far

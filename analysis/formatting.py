@@ -1,0 +1,201 @@
+"""Column headings and number formats for the HTML report, Markdown and TeX."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import pandas as pd
+
+from structlearn.analysis.grouping import column_title, value_text
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from structlearn.analysis.setting_labels import SettingLabels
+
+MISSING = "–"
+
+
+def format_loss(value: float) -> str:
+    """Format a loss with four decimals, or in scientific notation if it is very small or very large."""
+    return f"{value:.4f}" if value == 0 or 1e-3 <= abs(value) < 1e4 else f"{value:.2e}"
+
+
+def format_percent(value: float) -> str:
+    """Format a fraction as a percentage with two decimals; the percent sign is in the heading."""
+    return f"{100 * value:.2f}"
+
+
+def format_count(value: float) -> str:
+    """Format an integer with thousands separators."""
+    return f"{value:,.0f}"
+
+
+def format_duration(seconds: float) -> str:
+    """Format seconds in readable units."""
+    if seconds < 59.95:
+        return f"{seconds:.1f} s" if seconds >= 10 else f"{seconds:.2f} s"
+    minutes, rest = divmod(round(seconds), 60)
+    if minutes < 60:
+        return f"{minutes} min {rest:02d} s"
+    hours, minutes = divmod(round(seconds / 60), 60)
+    if hours < 24:
+        return f"{hours} h {minutes:02d} min"
+    return f"{hours // 24} d {hours % 24:02d} h"
+
+
+def format_bytes(value: float) -> str:
+    """Format bytes in decimal units."""
+    for unit in ("B", "kB", "MB", "GB"):
+        if abs(value) < 999.5:
+            return f"{value:.0f} B" if unit == "B" else f"{value:.3g} {unit}"
+        value /= 1000
+    return f"{value:,.3g} TB"
+
+
+def format_number(value: float) -> str:
+    """Format a number of unknown meaning."""
+    return f"{value:.4g}"
+
+
+def describe_seeds(counts: pd.Series[int]) -> str:
+    """Describe the number of seeds of some settings: "3 seeds", "2 to 5 seeds"."""
+    least, most = counts.min(), counts.max()
+    return f"{least} to {most} seeds" if least < most else f"{most} seed{'s' * int(most != 1)}"
+
+
+def describe_spread(counts: pd.Series[int]) -> str:
+    """Describe what ±, bands and error bars mean, in the same words for all tables and figures."""
+    return (
+        f"mean ± standard deviation over {describe_seeds(counts[counts > 0])}" if (counts > 1).any() else "1 seed each"
+    )
+
+
+@dataclass(frozen=True)
+class ColumnFormat:
+    """The heading and the format of one column."""
+
+    heading: str
+    write: Callable[[float], str] | None = None  # None: text, set to the left
+
+
+_COLUMN_FORMATS = {
+    "run": ColumnFormat("run"),
+    "state": ColumnFormat("state"),
+    "ended_by": ColumnFormat("ended by"),
+    "group": ColumnFormat("setting"),
+    "seed": ColumnFormat("seed", format_number),
+    "runs": ColumnFormat("runs", format_count),
+    "finished": ColumnFormat("finished", format_count),
+    "left_out": ColumnFormat("left out"),
+    "failed": ColumnFormat("failed to learn"),
+    "world_size": ColumnFormat("world", format_count),
+    "epochs": ColumnFormat("epochs", format_count),
+    "steps": ColumnFormat("steps", format_count),
+    "parameters": ColumnFormat("parameters", format_count),
+    "train_loss": ColumnFormat("train loss", format_loss),
+    "valid_loss": ColumnFormat("valid loss", format_loss),
+    "test_loss": ColumnFormat("test loss", format_loss),
+    "valid_task_loss": ColumnFormat("valid task loss", format_loss),
+    "test_task_loss": ColumnFormat("test task loss", format_loss),
+    "valid_accuracy": ColumnFormat("valid acc. (%)", format_percent),
+    "test_accuracy": ColumnFormat("test acc. (%)", format_percent),
+    "valid_top5_accuracy": ColumnFormat("valid top-5 acc. (%)", format_percent),
+    "test_top5_accuracy": ColumnFormat("test top-5 acc. (%)", format_percent),
+    "best_epoch": ColumnFormat("best epoch", format_count),
+    "test_epoch": ColumnFormat("tested at epoch", format_count),
+    "seconds": ColumnFormat("time", format_duration),
+    "samples_per_second": ColumnFormat("samples/s", format_count),
+    "rank": ColumnFormat("rank", format_count),
+    "sent": ColumnFormat("sent", format_count),
+    "received": ColumnFormat("received", format_count),
+    "skipped": ColumnFormat("skipped", format_count),
+    "bytes_sent": ColumnFormat("data sent", format_bytes),
+    "mass": ColumnFormat("mass", format_number),
+    "seconds_blocked": ColumnFormat("blocked", format_duration),
+    **{
+        phase: ColumnFormat(phase, format_duration)
+        for phase in ("data", "forward", "backward", "optimizer", "exchange", "evaluate", "checkpoint")
+    },
+    "total": ColumnFormat("total", format_duration),
+    "key": ColumnFormat("key"),
+    "value": ColumnFormat("value"),
+}
+_REPORT_COLUMN_FORMATS = {  # only in tables with names: in a table of the user's own, these words may mean something else
+    "seeds": ColumnFormat("seeds", format_count),
+    "inference_ms": ColumnFormat("one sample (ms)", "{:.3g}".format),
+    "inference_batch_ms": ColumnFormat("batch (ms)", "{:.3g}".format),
+    "line": ColumnFormat("setting"),
+    "kept": ColumnFormat("weights kept (%)", lambda share: f"{100 * share:.3g}"),
+    "step": ColumnFormat("at step", format_count),
+    "measurements": ColumnFormat("measurements", format_count),
+    "global_batch": ColumnFormat("global batch", format_count),
+    "noise_scale": ColumnFormat("noise scale (samples)", format_number),
+    "paying_ranks": ColumnFormat("ranks that pay", format_number),
+    "pairs": ColumnFormat("paired seeds", format_count),
+    "paired": ColumnFormat("difference", format_number),
+    "explained": ColumnFormat("share (%)", format_number),
+    "between": ColumnFormat("95 % interval", format_number),
+}
+KNOWN_COLUMNS = (*_COLUMN_FORMATS, *_REPORT_COLUMN_FORMATS)
+
+
+def column_format(name: str, names: SettingLabels | None = None) -> ColumnFormat:
+    """Return the format of a column. Config columns are text, with their key as the heading."""
+    if names and names.headings.get(name):
+        return ColumnFormat(names.headings[name], column_format(name).write)
+    if names and name in _REPORT_COLUMN_FORMATS:
+        return _REPORT_COLUMN_FORMATS[name]
+    if name in _COLUMN_FORMATS:
+        return _COLUMN_FORMATS[name]
+    # The key `epochs` is the number that a run was asked for, the column `epochs` the number that it made.
+    heading = column_title(name)
+    return ColumnFormat(f"{heading} (config)" if heading in _COLUMN_FORMATS else heading)
+
+
+def format_cell(name: str, value: Any, names: SettingLabels | None = None) -> str:
+    """Format one value of a column."""
+    write = column_format(name, names).write
+    if write is None:
+        return (
+            (names.value(name, value) if names and name in names.keys else value_text(value))
+            if value != ""
+            else MISSING
+        )
+    if value is None or value is pd.NA or (isinstance(value, float) and math.isnan(value)):
+        return MISSING
+    if isinstance(value, str):
+        return value
+    return ("∞" if value > 0 else "−∞") if math.isinf(value) else write(float(value))
+
+
+def format_frame(frame: pd.DataFrame, names: SettingLabels | None = None) -> pd.DataFrame:
+    """Format a frame as text with display headings; a column `X_std` is merged into `X` as `mean ± std`.
+
+    Numeric columns that are missing in every row are dropped: a regression has no accuracy.
+    """
+    shown: dict[str, list[str]] = {}
+    for name in map(str, frame.columns):
+        how = column_format(name, names)
+        if (name.endswith("_std") and not name.startswith("config.")) or (
+            how.write is not None and len(frame) and frame[name].isna().all()
+        ):
+            continue
+        stds = frame[f"{name}_std"] if f"{name}_std" in frame else [math.nan] * len(frame)
+        shown[how.heading] = [
+            format_cell(name, value, names) + _format_spread(name, value, std, names)
+            for value, std in zip(frame[name], stds, strict=True)
+        ]
+    return pd.DataFrame(shown, dtype="object", index=frame.index)
+
+
+def _format_spread(name: str, value: Any, std: float, names: SettingLabels | None) -> str:
+    """Format the standard deviation with the mean's decimals; empty if undefined, or if all runs must agree."""
+    if math.isnan(std) or format_cell(name, value) == MISSING or (std == 0 and name in ("parameters", "epochs")):
+        return ""
+    text = format_cell(name, value)
+    if name.endswith("_loss") and "e" not in text:
+        return f" ± {std:.4f}"
+    return f" ± {format_cell(name, std, names)}"

@@ -1,0 +1,255 @@
+"""Group runs that differ only in the seed into settings, and find the config keys that distinguish the settings."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from structlearn.analysis.records.discovery import natural_sort_key
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+    import pandas as pd
+
+SEED_COLUMN = "config.seed"
+ARRANGED_COLUMN = "arranged"
+"""Marker column of runs whose labels and order are final, so that they stay the same in any subset of the frame."""
+OUTCOMES = ("done", "paused", "running", "stopped", "failed", "diverged", "at chance")
+MODEL_AND_DATA_COLUMNS = ("config.model.name", "config.data.name")
+_STANDARDIZE_COLUMN = "config.data.standardize_targets"
+_PER_RUN_COLUMNS = {  # keys that may differ within a setting: the seed, and those without effect on training
+    SEED_COLUMN,
+    *(f"config.{key}" for key in ("run_dir", "answer")),
+    *(f"config.data.{key}" for key in ("legacy_reader", "placement", "prefetch", "stage", "threads")),
+    *(f"config.checkpoint.{key}" for key in ("every_epochs", "every_steps", "keep")),
+    *(f"config.compute.{key}" for key in ("share_devices", "deadline_s", "device_pointers")),
+}
+
+
+def setting_columns(runs: pd.DataFrame) -> list[str]:
+    """Return the columns of `runs` that define a setting: the config without per-run keys such as seed and folder."""
+    config = [str(name) for name in runs.columns if str(name).startswith("config.") and name not in _PER_RUN_COLUMNS]
+    return [*config, "world_size"]
+
+
+def differing_columns(runs: pd.DataFrame) -> list[str]:
+    """Return the setting columns whose values are not the same in all runs."""
+    return [name for name in setting_columns(runs) if _has_different_values(runs[name].tolist())]
+
+
+def distinguishing_columns(runs: pd.DataFrame) -> list[str]:
+    """Greedily choose the fewest columns that distinguish all settings.
+
+    Keys that end in `.name` come first, then the number of ranks, then the rest in config order. For example, two
+    optimizers with one learning rate each are distinguished by the optimizer alone.
+    """
+
+    def priority(name: str) -> int:
+        return 0 if name.endswith(".name") else 1 if name == "world_size" else 2
+
+    chosen: list[str] = []
+    parts = 1
+    for name in sorted(differing_columns(runs), key=priority):
+        more = len(set(row_identities(runs, [*chosen, name])))
+        if more > parts:
+            chosen, parts = [*chosen, name], more
+        if parts == len(runs):
+            break
+    return chosen
+
+
+def varied_columns(runs: pd.DataFrame) -> list[str]:
+    """Return the `distinguishing_columns`, and all other columns that differ between runs of the same methods.
+
+    In a random search, one sampled key already distinguishes all runs, but the reader needs the others too.
+    """
+    chosen = distinguishing_columns(runs)
+    methods = [name for name in chosen if name.endswith(".name")]
+    apart = [name for name in differing_columns(runs) if name in chosen or not name.startswith("config.record.")]
+    others = [name for name in apart if name in chosen or varies_within(runs, name, methods)]
+    # Each method is followed by its own keys.
+    method_keys = [
+        name for method in methods for name in (method, *others) if name.startswith(method.removesuffix("name"))
+    ]
+    return list(dict.fromkeys([*method_keys, *(name for name in chosen if name == "world_size"), *others]))
+
+
+def varies_within(runs: pd.DataFrame, name: str, within: Sequence[str]) -> bool:
+    """Return whether a column differs between runs that agree in other columns."""
+    return len(set(row_identities(runs, [*within, name]))) > max(1, len(set(row_identities(runs, within))))
+
+
+def group_runs(runs: pd.DataFrame, groups: Sequence[str] | None = None) -> pd.DataFrame:
+    """Return the runs sorted by setting and seed, with the added columns `group`, `seed` and `label`.
+
+    Runs of one `group` differ only in the seed. Each `label` is unique.
+
+    Args:
+        runs: `Records.runs`.
+        groups: The name of each run's setting; by default its `distinguishing_columns` with their values.
+    """
+    if ARRANGED_COLUMN in runs:
+        return runs.reset_index(drop=True)
+    chosen = distinguishing_columns(runs)
+    frame = runs.copy()
+    frame["group"] = groups or [
+        _setting_label(row, chosen) for row in _iter_rows(runs, chosen or ["run", *MODEL_AND_DATA_COLUMNS])
+    ]
+    frame["seed"] = runs.get(SEED_COLUMN, math.nan)
+    sort_keys = [list(map(_value_order, row.values())) for row in _iter_rows(frame, [*chosen, "seed", "run"])]
+    frame = frame.iloc[sorted(range(len(frame)), key=sort_keys.__getitem__)].reset_index(drop=True)
+    frame["label"] = _unique_labels(frame)
+    return frame
+
+
+def positions_by_value(column: pd.Series[str]) -> dict[str, np.ndarray]:
+    """Return the row positions of each value of a column, in order of first occurrence."""
+    found = column.groupby(column.to_numpy(), sort=False).indices
+    return {value: np.asarray(found[value]) for value in column.unique()}
+
+
+def is_averaged(runs: pd.DataFrame) -> pd.Series[bool]:
+    """Return a mask of the runs that enter averages: those that are done, unless they failed to learn."""
+    return (runs["state"] == "done") & runs["averaged"]
+
+
+def has_failed(runs: pd.DataFrame) -> pd.Series[bool]:
+    """Return a mask of the runs that crashed or failed to learn."""
+    return (runs["state"] == "failed") | (runs["failed"] != "")
+
+
+def is_excluded(runs: pd.DataFrame) -> pd.Series[bool]:
+    """Return a mask of the runs that are excluded from averages because they failed to learn."""
+    return (runs["failed"] != "") & ~runs["averaged"]
+
+
+def is_paused_at_rung(runs: pd.DataFrame) -> pd.Series[bool]:
+    """Return a mask of the runs that successive halving has paused at a rung."""
+    return (runs["state"] == "stopped") & (runs["ended_by"] == "rung")
+
+
+def rung_epochs(runs: pd.DataFrame) -> list[int]:
+    """Return the epochs at which runs are paused."""
+    return sorted(set(runs.loc[is_paused_at_rung(runs), "epochs"].tolist()))
+
+
+def run_outcomes(runs: pd.DataFrame) -> pd.Series[str]:
+    """Return each run's outcome or current state: one of `OUTCOMES`."""
+    states = runs["state"].mask(is_paused_at_rung(runs), "paused")
+    return states.where(runs["failed"] == "", runs["failed"].replace("chance", "at chance"))
+
+
+def compact_labels(runs: pd.DataFrame) -> tuple[str, list[str]]:
+    """Return a heading with the distinguishing keys, and each run's values. `runs` comes from `group_runs`."""
+    names = [*distinguishing_columns(runs), *(["seed"] if runs["group"].duplicated().any() else [])]
+    values = [", ".join(value_text(run[name]) for name in names) for _, run in runs.iterrows()]
+    return ", ".join(column_title(name) for name in names), values
+
+
+def column_title(name: str) -> str:
+    """Return the name of a column of `runs` for display: `config.model.name` becomes `model.name`."""
+    return {"world_size": "world"}.get(name, name.removeprefix("config."))
+
+
+def value_text(value: Any) -> str:
+    """Format a config value as short text; a missing key is a dash."""
+    if value is None:
+        return "null"
+    if is_missing(value):
+        return "–"
+    if isinstance(value, bool):
+        return str(value).lower()
+    return f"{value:g}" if isinstance(value, float) else str(value)
+
+
+def sorted_unique(values: Iterable[Any]) -> list[Any]:
+    """Return the distinct values: numbers by size, then texts in natural order, then missing values."""
+    distinct = {_value_token(value): value for value in values}
+    return sorted(distinct.values(), key=_value_order)
+
+
+def row_identities(runs: pd.DataFrame, names: Sequence[str]) -> list[tuple[str, ...]]:
+    """Return a hashable tuple per run that is equal exactly for runs with equal values in these columns."""
+    return list(zip(*(map(_value_token, runs[name].tolist()) for name in names), strict=True))
+
+
+def loss_columns(runs: pd.DataFrame) -> list[str]:
+    """Return the columns that determine what the loss measures: the `loss` section, and the units of its targets."""
+    names = [str(name) for name in runs.columns if str(name).split(".")[:2] == ["config", "loss"]]
+    if "config.loss.name" in runs and _STANDARDIZE_COLUMN in runs:
+        custom = runs[runs["config.loss.name"].notna()]  # the task's own loss is always in the targets' units
+        names += [_STANDARDIZE_COLUMN] * varies_within(custom, _STANDARDIZE_COLUMN, names)
+    return names
+
+
+def loss_identities(runs: pd.DataFrame) -> list[tuple[str, ...]]:
+    """Return a tuple per run that is equal for runs with comparable losses; empty if no column describes the loss."""
+    return row_identities(runs, loss_columns(runs))
+
+
+def is_missing(value: Any) -> bool:
+    """Return whether a value stands for a key that a run does not have."""
+    return isinstance(value, float) and math.isnan(value)
+
+
+def is_number(value: Any) -> bool:
+    """Return whether a config's value is a finite number."""
+    return isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value)
+
+
+def _iter_rows(runs: pd.DataFrame, names: Sequence[str]) -> Iterator[dict[str, Any]]:
+    """Yield each run's values in these columns, skipping columns that the frame lacks."""
+    there = [name for name in names if name in runs]
+    for values in zip(*(runs[name].tolist() for name in there), strict=True):
+        yield dict(zip(there, values, strict=True))
+
+
+def _has_different_values(values: Sequence[Any]) -> bool:
+    """Return whether the values differ. Duplicates are dropped first, which is faster than `_value_token`."""
+    distinct = dict(zip(map(repr, values), values, strict=True))
+    return len(set(map(_value_token, distinct.values()))) > 1
+
+
+def _value_token(value: Any) -> str:
+    """Return a string that is equal only for equal values: 1 and True differ, and NaN equals NaN."""
+    if is_missing(value):
+        return ""
+    value = value.item() if hasattr(value, "item") else value
+    return repr(value) if type(value) in {int, float, str, bool} else json.dumps(value, default=str)
+
+
+def _unique_labels(frame: pd.DataFrame) -> list[str]:
+    """Return a unique label for each run: its setting and, if needed, its seed and its name."""
+    groups = Counter(frame["group"])
+    labels = [
+        f"{group}, seed {value_text(seed)}" if groups[group] > 1 else str(group)
+        for group, seed in zip(frame["group"], frame["seed"], strict=True)
+    ]
+    times = Counter(labels)
+    return [f"{label} ({run})" if times[label] > 1 else label for label, run in zip(labels, frame["run"], strict=True)]
+
+
+def _setting_label(run: Mapping[str, Any], chosen: Sequence[str]) -> str:
+    """Return the chosen settings of a run as text."""
+    if not chosen:
+        names = map(run.get, MODEL_AND_DATA_COLUMNS)
+        return " on ".join(str(name) for name in names if isinstance(name, str)) or "all runs"
+    present = [name for name in chosen if not is_missing(run[name])]
+    if not present:
+        return ", ".join(f"no {column_title(name)}" for name in chosen)
+    return ", ".join(
+        f"{column_title(name)}{' ' if name == 'world_size' else '='}{value_text(run[name])}" for name in present
+    )
+
+
+def _value_order(value: Any) -> tuple[int, float, list[tuple[int, int, str]]]:
+    if value is None or is_missing(value):
+        return (2, 0.0, [])
+    if isinstance(value, int | float) or hasattr(value, "item"):
+        return (0, float(value), [])
+    return (1, 0.0, natural_sort_key(value))

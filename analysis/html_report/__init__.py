@@ -1,0 +1,1 @@
+"""The parts of the page that `analysis.report` writes: options, run selection, sections and template."""

@@ -1,0 +1,342 @@
+"""Build the report's sections with figures. A section appears only if the runs have data for it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Final
+
+from structlearn.analysis import formatting, grouping
+from structlearn.analysis.compare import noise_scale, paired_differences
+from structlearn.analysis.compare.comparable_runs import ComparableRuns, split_by_task
+from structlearn.analysis.compare.importance import MIN_SPARE_SETTINGS, is_continuous
+from structlearn.analysis.compare.pareto_fronts import front_figure, front_table
+from structlearn.analysis.compare.rung_scores import format_rung_table, rung_table
+from structlearn.analysis.compare.search_results import SearchResults, collect_search_results, effect_figure
+from structlearn.analysis.html_report.report_options import FIGURE_NAMES, OptionError, unknown_value_error
+from structlearn.analysis.html_report.run_selection import match_conditions
+from structlearn.analysis.plots.drawing import metric_name
+from structlearn.analysis.plots.layer_widths import MAX_PANELS, layer_widths
+from structlearn.analysis.plots.learning_curves import folds, learning_curves, measured, time_profile
+from structlearn.analysis.plots.smoothness_bands import MAX_BANDS, smoothness_figure
+from structlearn.analysis.plots.sparsity_levels import MAX_LINES, level_figure, level_table
+from structlearn.analysis.style import PAGE_WIDTH
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    import pandas as pd
+    from matplotlib.figure import Figure
+
+    from structlearn.analysis.html_report.report_options import ReportOptions
+    from structlearn.analysis.load import Records
+    from structlearn.analysis.setting_labels import SettingLabels
+
+_MAX_FIGURES_PER_KIND: Final = 8  # figures of one kind; further data sets and devices have only their tables
+
+
+@dataclass(frozen=True)
+class Section:
+    """A figure, a table, or both.
+
+    Attributes:
+        title: The heading.
+        caption: How to read the section.
+        draw: Creates the figure.
+        numbers: The table as written to its CSV file.
+        shown: The table formatted for display.
+    """
+
+    title: str
+    caption: str
+    draw: Callable[[], Figure] | None = None
+    numbers: pd.DataFrame | None = None
+    shown: pd.DataFrame | None = None
+
+
+@dataclass(frozen=True)
+class ReportData:
+    """The records and labels from `arrange_records`, and the options that produced them."""
+
+    records: Records
+    names: SettingLabels
+    options: ReportOptions
+
+    @cached_property
+    def tasks(self) -> list[ComparableRuns]:
+        """The runs of each data set."""
+        return split_by_task(self.records.runs, self.names)
+
+    @cached_property
+    def searches(self) -> dict[str, SearchResults]:
+        """The settings and scores of each task, by its name."""
+        return {task.name: collect_search_results(task, self.records.epochs, self.names) for task in self.tasks}
+
+    @property
+    def width(self) -> float:
+        """The width of figures in inches."""
+        return self.options.width / 2.54 if self.options.width else PAGE_WIDTH
+
+
+def build_sections(study: ReportData) -> dict[str, Section]:
+    """Return the sections in order, keyed by their file names. Figures that were not requested are not drawn.
+
+    Raises:
+        OptionError: If a requested figure, panel or baseline is not available for these runs.
+    """
+    options = study.options
+    known = measured(study.records.epochs)
+    for panel in options.panel:
+        if panel not in known:
+            raise unknown_value_error(
+                "--panel: nothing to draw for these runs", panel, known or ["none, before the first epoch"]
+            )
+    found = {}
+    for kind in dict.fromkeys([*options.figure, "rungs", *FIGURE_NAMES, "noise"]):
+        make, needs = _SECTION_BUILDERS[kind]
+        made = [section for task in study.tasks for section in make(study, task)]
+        if kind in options.figure and not any(section.draw for section in made):
+            raise OptionError(f"--figure {kind}: nothing to draw; it needs {needs}")
+        if kind == "differences" and options.baseline and all(section.numbers is None for section in made):
+            raise OptionError("--baseline: no other setting has finished with the same seed and data; choose another")
+        for index, section in enumerate(made, 1):
+            wanted = kind in (options.figure or FIGURE_NAMES) and index <= _MAX_FIGURES_PER_KIND
+            if wanted or section.numbers is not None:
+                found[kind if index == 1 else f"{kind}_{index}"] = section if wanted else replace(section, draw=None)
+    return found
+
+
+def _rung_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+    if grouping.rung_epochs(task.runs) and len(table := rung_table(task, study.records.epochs)):
+        caption = (
+            f"{metric_name(task.chosen_by).capitalize()}{' (%)' * task.high} after the same number of epochs;"
+            f" {formatting.describe_spread(table['runs'])}. Halving has paused {grouping.is_paused_at_rung(task.runs).sum()} of"
+            f" {len(task.runs)} runs. They are in no final result, difference or front."
+        )
+        yield Section(
+            f"{task.name}: at the rungs of halving", caption, None, table, format_rung_table(table, task.chosen_by)
+        )
+
+
+def _difference_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+    runs, asked = study.records.runs, study.options.baseline
+    candidates = task.ranked.index[task.ranked.index.isin(runs["group"][match_conditions(runs, asked, "--baseline")])]
+    if not len(candidates):
+        if asked:
+            yield Section(f"{task.name}: differences", f"No finished setting has {' and '.join(asked)}.")
+        return
+    baseline = candidates[0]
+    table = paired_differences.paired_differences(task.runs, baseline, task.tested)
+    if not (table["pairs"] > (0 if asked else 1)).any():
+        return
+    why = f", the best of {len(candidates)} by {metric_name(task.chosen_by)}" if len(candidates) > 1 else ""
+    caption = (
+        f"{metric_name(task.tested).capitalize()}{' in percentage points' * task.high}, each setting minus the baseline"
+        f" ({baseline}{why}), paired by seed: mean and Student's 95 % interval, not corrected for the number of"
+        " settings. Unclear does not mean equal."
+    )
+    title = f"{task.name}: difference from {baseline}"
+    best = task.ranked.index[task.ranked.index.isin(table["group"])][: paired_differences.MAX_ROWS]
+    heading = title + (f"; the {len(best)} best of {len(table)} settings" if len(best) < len(table) else "")
+    draw = partial(paired_differences.difference_figure, table[table["group"].isin(best)], heading, study.width)
+    yield Section(title, caption, draw if len(best) else None, table, paired_differences.format_differences(table))
+
+
+def _importance_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+    found, title = study.searches[task.name], f"{task.name}: which key matters"
+    count, many = len(found.scores), [name for name in found.settings if is_continuous(found.settings[name].tolist())]
+    table = found.effects
+    expected = len(many) > 1 or "effects" in study.options.figure  # two drawn numbers: a random search
+    if not expected and not (table["verdict"] == "matters").any():
+        return
+    if table["share"].isna().all():
+        yield Section(title, f"{count} settings are too few, or too alike, to tell. It takes {_NEEDS_ENOUGH_SETTINGS}.")
+        return
+    basis = f"{count} settings, ranked by {metric_name(found.measure)}" + (
+        f" at epoch {found.epoch}" if found.epoch else ""
+    )
+    caption = (
+        f"{basis}. A key's share is the part of the variance of the ranks that it explains by itself, within the range"
+        " that was searched. The rest is due to keys that act together, and to chance. Runs that failed to learn count."
+        " Shares are estimates without an interval; with a few dozen settings they can be off by 20 points or more."
+    )
+    percent = (100 * table["share"]).map("{:.0f}".format).where(table["share"].notna(), formatting.MISSING)
+    shown = table[["key"]].assign(explained=percent, verdict=table["verdict"])
+    yield Section(title, caption, partial(effect_figure, found, f"{title}; {basis}", study.width), table, shown)
+
+
+def _pareto_sections(
+    study: ReportData, task: ComparableRuns, cost: str, what: str, axis: str, note: str = ""
+) -> Iterator[Section]:
+    table = front_table(task, cost)
+    if table[cost].nunique() < 2:
+        return
+    title = f"{task.name}: {'accuracy' if task.high else 'loss'} against {what}"
+    caption = (
+        f"The table has the Pareto front of {len(table)} settings: no other is as cheap and has a better"
+        f" {metric_name(task.chosen_by)}; {formatting.describe_spread(table['seeds'])}.{note}"
+    )
+    shown = table[table["front"]].drop(columns="front").sort_values(cost, kind="stable")
+    draw = partial(front_figure, task, cost, _labels_in_color_order(study, task), title, axis, study.width)
+    yield Section(title, caption, draw, table, shown)
+
+
+def _latency_sections(study: ReportData, task: ComparableRuns, cost: str) -> Iterator[Section]:
+    """Yield a front for each device and batch size."""
+    runs = task.runs[grouping.is_averaged(task.runs)]
+    timed = runs[runs[cost].notna()]
+    batches = timed["inference_batch"] if cost == "inference_batch_ms" else timed[cost] * 0 + 1
+    for (device, batch), device_runs in timed.groupby(["inference_device", batches]):
+        if device_runs["parameters"].nunique() < 2 and not any(
+            key.startswith("config.model.") for key in grouping.differing_columns(device_runs)
+        ):
+            continue  # one network, whose times differ by chance
+        samples = "one sample" if batch == 1 else f"{batch:.0f} samples"
+        absent = f" {len(runs) - len(device_runs)} of {len(runs)} finished runs have no such time." * (
+            len(device_runs) < len(runs)
+        )
+        what, axis = f"time for {samples} on {device}", f"inference time for {samples} (ms)"
+        yield from _pareto_sections(study, ComparableRuns(task.name, device_runs), cost, what, axis, absent)
+
+
+def _curve_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+    epochs = _rows_of_task(study.records.epochs, task)
+    panels = [name for name in study.options.panel or measured(epochs) if name in measured(epochs)]
+    if not panels:
+        return
+    title, ranked = f"{task.name}: learning curves", list(task.ranked.index)
+    names = _labels_in_color_order(study, task)
+    draw = partial(
+        learning_curves,
+        epochs,
+        task.runs,
+        names=names,
+        panels=panels,
+        ranked=ranked,
+        title=title,
+        width=study.width,
+    )
+    yield Section(title, curves_caption(task.runs), draw)
+
+
+def _labels_in_color_order(study: ReportData, task: ComparableRuns) -> SettingLabels:
+    """Return the labels with their keys in order of priority for coloring: methods first, then by importance."""
+    names, shares = study.names, study.searches[task.name].effects.set_index("key")["share"].dropna()
+    if set(study.options.order) - {"best"}:
+        return names
+    keys = sorted(names.keys, key=lambda key: (not key.endswith(".name"), -shares.get(names.key(key), 0)))
+    return replace(names, keys=keys)
+
+
+def curves_caption(runs: pd.DataFrame) -> str:
+    """Return the caption for the learning curves of these runs."""
+    text = "Values after each epoch."
+    frame = grouping.group_runs(runs)
+    if frame.loc[grouping.is_averaged(frame), "group"].duplicated().any():
+        text += " Finished runs that differ in the seed only are averaged; other runs are thin lines of their own."
+    if grouping.is_paused_at_rung(runs).any():
+        text += " A ring marks a run that halving has paused."
+    if grouping.has_failed(runs).any():
+        text += " A cross marks the end of a run that failed, diverged or stayed at chance."
+    return text
+
+
+def _width_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+    structure = _rows_of_task(study.records.structure, task)
+    cut = structure.loc[structure.groupby(["run", "layer"])["width"].diff().abs() > 0, "run"]
+    changing = set(task.runs.loc[task.runs["run"].isin(cut), "group"])
+    if not changing:
+        return
+    best = [group for group in dict.fromkeys([*task.ranked.index, *task.settings.index]) if group in changing]
+    best = best[: MAX_PANELS if study.width > 5 else MAX_PANELS // 2]
+    title = f"{task.name}: units of each layer"
+    heading = title + (f"; the {len(best)} best of {len(changing)} settings" if len(best) < len(changing) else "")
+    caption = (
+        "Settings whose widths change: the mean over the finished runs, or one run where fewer than two have finished."
+        " Layers that are cut together are one line, with the name of the first."
+    )
+    runs = task.runs[task.runs["group"].isin(best)]
+    yield Section(title, caption, partial(layer_widths, structure, runs, title=heading, width=study.width))
+
+
+def _sparsity_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+    if not task.runs.loc[task.runs["state"] == "done", "run"].isin(study.records.sparsity["run"]).any():
+        return
+    tested = task.tested.replace("task_", "")  # each line shows the loss of its own runs
+    table = level_table(study.records, task.runs, study.names, tested)
+    title, lines = (
+        f"{task.name}: {'accuracy' if task.high else 'loss'} against the weights kept",
+        table["line"].nunique(),
+    )
+    caption = (
+        f"{metric_name(tested).capitalize()} at the epoch of the lowest validation loss, in each level of a sparse run;"
+        f" the mean over {formatting.describe_seeds(table['seeds'])}. Runs that failed to learn count."
+        " Shares are estimates without an interval; with a few dozen settings they can be off by 20 points or more."
+    )
+    heading = title + (f"; the first {MAX_LINES} of {lines} settings" if lines > MAX_LINES else "")
+    draw = (
+        partial(level_figure, table, tested, heading, study.width)
+        if table["kept"].min() < table["kept"].max()
+        else None
+    )
+    yield Section(title, caption, draw, table, table[["line", "kept", "seeds", "parameters", tested, "step"]])
+
+
+def _smoothness_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+    if len(rows := task.runs[["run", "group"]].merge(_rows_of_task(study.records.smoothness, task))):
+        title, count = f"{task.name}: smoothness along the gradient", rows["group"].nunique()
+        caption = (
+            "The loss of a step's batch, and the distance of its gradient from the step's own, after a step along that"
+            " gradient; the median over the seeds. Narrow bands and a low third panel mean a smooth loss."
+        )
+        heading = title + (f"; the first {MAX_BANDS} of {count} settings" if count > MAX_BANDS else "")
+        yield Section(title, caption, partial(smoothness_figure, rows, heading, study.width))
+
+
+def _noise_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+    if len(table := noise_scale.noise_table(study.records.noise, task.runs[~grouping.has_failed(task.runs)])):
+        caption = (
+            "The noise scale of the gradient over the whole training, with a nominal 95 % interval."
+            " Below it, twice the ranks"
+            " nearly halve the steps, if the learning rate follows the batch; at it, they save a quarter in theory."
+            " Ranks that pay: the noise scale over the batch of one rank. It is a cautious estimate: with momentum,"
+            " several times as many may pay."
+        )
+        yield Section(f"{task.name}: how many ranks pay", caption, None, table, noise_scale.format_noise_table(table))
+
+
+def _profile_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+    if len(profile := _rows_of_task(study.records.profile, task)):
+        caption = "Time in each phase on rank 0, over all epochs."
+        if folds(task.runs[task.runs["run"].isin(profile["run"])]):
+            caption += " Each bar is the mean over the finished runs of a setting."
+        title = f"{task.name}: where the time went"
+        yield Section(title, caption, partial(time_profile, profile, task.runs, title=title, width=study.width))
+
+
+def _rows_of_task(frame: pd.DataFrame, task: ComparableRuns) -> pd.DataFrame:
+    return frame[frame["run"].isin(task.runs["run"])]
+
+
+_NEEDS_ENOUGH_SETTINGS: Final = (
+    f"at least {MIN_SPARE_SETTINGS + 1} settings with different scores, and about two more for each key that varies"
+)
+_NEEDS_TIMED_RUNS: Final = "finished runs of two different networks, timed on one device by structlearn evaluate"
+_SECTION_BUILDERS: Final[dict[str, tuple[Callable[[ReportData, ComparableRuns], Iterator[Section]], str]]] = {
+    "rungs": (_rung_sections, "paused runs"),
+    "differences": (_difference_sections, "two settings that have finished with the same two seeds, or --baseline"),
+    "effects": (_importance_sections, _NEEDS_ENOUGH_SETTINGS),
+    "pareto_size": (
+        partial(_pareto_sections, cost="parameters", what="size", axis="parameters"),
+        "finished settings of different size",
+    ),
+    "pareto_time": (partial(_latency_sections, cost="inference_ms"), _NEEDS_TIMED_RUNS),
+    "pareto_batch": (partial(_latency_sections, cost="inference_batch_ms"), _NEEDS_TIMED_RUNS),
+    "sparsity": (_sparsity_sections, "sparse runs that are done, with different numbers of weights"),
+    "learning_curves": (_curve_sections, "a finished epoch"),
+    "layer_widths": (_width_sections, "a run whose widths change from one epoch to another"),
+    "smoothness": (_smoothness_sections, "a run with record.smoothness_every"),
+    "time_profile": (_profile_sections, "a finished epoch"),
+    "noise": (_noise_sections, "a run with exchange.name: sync"),
+}
+"""The builder of each kind of section, and a description of the data that it needs."""

@@ -1,0 +1,248 @@
+"""Build the content of the report's page as plain data for the template. Nothing here draws or writes files."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+import pandas as pd
+
+from structlearn.analysis import formatting, tables
+from structlearn.analysis.compare.comparable_runs import split_by_task
+from structlearn.analysis.grouping import (
+    OUTCOMES,
+    group_runs,
+    is_averaged,
+    is_paused_at_rung,
+    loss_identities,
+    run_outcomes,
+)
+from structlearn.analysis.html_report.provenance import tool_versions
+from structlearn.analysis.plots.drawing import metric_name
+from structlearn.analysis.setting_labels import SettingLabels
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from structlearn.analysis.compare.comparable_runs import ComparableRuns
+    from structlearn.analysis.load import Records
+
+_MAX_UNFOLDED_ROWS = 24  # tables with more rows are folded
+_PREVIEW_ROWS = 10  # rows of a folded table that are shown above it
+
+
+@dataclass(frozen=True, slots=True)
+class PageCell:
+    """A table cell: its text and its CSS class."""
+
+    text: str
+    kind: str = ""
+
+    @property
+    def badge(self) -> str:
+        """The CSS class of a state: done, diverged, chance, failed, paused, stopped or running."""
+        return self.text.removeprefix("at ").split(" ")[0]
+
+
+@dataclass(frozen=True)
+class PageTable:
+    """A table as the template prints it."""
+
+    name: str
+    heads: list[PageCell]
+    rows: list[list[PageCell]]
+    caption: str = ""
+
+    @property
+    def long(self) -> bool:
+        """Whether the table is collapsed on the page."""
+        return len(self.rows) > _MAX_UNFOLDED_ROWS
+
+    @property
+    def top(self) -> PageTable:
+        """The first rows."""
+        return replace(self, rows=self.rows[:_PREVIEW_ROWS])
+
+
+def make_page_table(
+    frame: pd.DataFrame,
+    name: str,
+    caption: str = "",
+    *,
+    best: int | Collection[int] | None = None,
+    names: SettingLabels | None = None,
+) -> PageTable:
+    """Format a frame as a table of text, with numbers right-aligned and the `best` row or rows marked."""
+    shown = formatting.format_frame(frame, names)
+    marked = [best] if isinstance(best, int) else best or ()
+    kinds = {formatting.column_format(str(n), names).heading: _css_class(str(n), names) for n in frame.columns}
+    heads = [PageCell(str(head), kinds[str(head)]) for head in shown.columns]
+    rows = [
+        [
+            PageCell(str(text), f"{head.kind} best" if row in marked else head.kind)
+            for head, text in zip(heads, cells, strict=True)
+        ]
+        for row, cells in enumerate(shown.to_numpy())
+    ]
+    return PageTable(name, heads, rows, caption)
+
+
+def _css_class(name: str, names: SettingLabels | None) -> str:
+    """Return the CSS class of a column's cells."""
+    if name in ("run", "state", "key", "value"):
+        return name
+    return "" if formatting.column_format(name, names).write is None else "number"
+
+
+def _drop_wide_columns(settings: pd.DataFrame) -> pd.DataFrame:
+    """Drop columns of the settings table until it fits the page; the table's files keep all columns."""
+    dropped = ["runs", "finished", "epochs", "epochs_std"]
+    if settings["valid_accuracy"].notna().any():
+        dropped += ["valid_loss", "valid_loss_std"]
+    if (settings["left_out"] == "").all():
+        dropped.append("left_out")
+    return settings.drop(columns=dropped)
+
+
+def best_rows_and_note(runs: pd.DataFrame, found: Sequence[ComparableRuns]) -> tuple[list[int], str]:
+    """Return the rows of the settings table that are best on their dataset, and the table's note."""
+    groups = list(group_runs(runs)["group"].unique())
+    contested = [task for task in found if len(task.ranked) and len(task.settings) > 1]
+    counts = pd.concat([task.settings["seeds"] for task in found])
+    note = f"{formatting.describe_spread(counts).capitalize()}; finished runs only."
+    if contested:
+        measures = " or ".join(dict.fromkeys(metric_name(task.chosen_by) for task in contested))
+        note += f" Bold: the best setting by {measures}{' on each data set' * (len(found) > 1)}."
+    return [groups.index(task.ranked.index[0]) for task in contested], note
+
+
+def _settings_tables(
+    runs: pd.DataFrame, found: Sequence[ComparableRuns], names: SettingLabels
+) -> dict[str, PageTable | None]:
+    """Return the settings table and, if it is collapsed, a table of the best settings on each dataset."""
+    settings = tables.group_table(runs).set_axis(list(runs["group"].unique()))
+    bold, note = best_rows_and_note(runs, found)
+    whole = make_page_table(_drop_wide_columns(settings), "settings", note, best=bold, names=names)
+    best = [group for task in found for group in task.ranked.index[: max(1, _PREVIEW_ROWS // len(found))]]
+    indices = [best.index(settings.index[index]) for index in bold]
+    top = make_page_table(_drop_wide_columns(settings.loc[best]), "settings", best=indices, names=names)
+    return {"settings": whole if len(runs) > 1 else None, "top": top if whole.long and best else None}
+
+
+def _differing_settings(runs: pd.DataFrame) -> pd.DataFrame:
+    """Return the config keys that differ; a long list of values is cut to its first and last."""
+    frame = tables.differing_table(runs)
+    values = [text.split("), ") for text in frame["value"]]
+    return frame.assign(
+        value=[
+            f"{len(each)} values: {each[0]}) … {each[-1]}" if len(each) > _PREVIEW_ROWS else "), ".join(each)
+            for each in values
+        ]
+    )
+
+
+def template_context(records: Records, names: SettingLabels | None = None) -> dict[str, Any]:
+    """Return everything that the template needs, except the sections with figures."""
+    runs, names = group_runs(records.runs), names or SettingLabels()
+    found = split_by_task(runs, names)
+    exchange = tables.exchange_table(records.exchange, runs)
+    has_sent = exchange["run"].map(exchange.groupby("run")["sent"].sum()) > 0
+    exchange = exchange[has_sent]
+    return {
+        "name": records.name,
+        "summary": summary_line(records, names),
+        "runs": make_page_table(_merge_state_columns(tables.run_table(runs)), "runs", names=names),
+        **_settings_tables(runs, found, names),
+        "failed": sorted(set(runs["failed"]) - {""}),
+        "all_averaged": bool(runs.loc[runs["failed"] != "", "averaged"].all()),
+        "exchange": make_page_table(exchange, "exchange"),
+        "sums": make_page_table(tables.exchange_sums(exchange, runs), "exchange_sums"),
+        "profile": make_page_table(tables.profile_table(records.profile, runs), "profile"),
+        "shared": group_shared_settings(tables.shared_table(runs)),
+        "differing": make_page_table(_differing_settings(runs), "config_differing"),
+        "errors": runs.loc[runs["error"] != "", ["run", "error"]].to_numpy().tolist(),
+        "problems": [(str(p.path), p.got, p.allowed, p.advice) for p in records.problems],
+        "tools": ", ".join(f"{name} {version}" for name, version in tool_versions().items()),
+        "sources": [
+            {"run": run, "run_id": run_id, "sha256": sha, "writers": format_writer_versions(versions)}
+            for run, run_id, sha, versions in records.sources[["run", "run_id", "sha256", "versions"]].itertuples(
+                index=False
+            )
+        ],
+    }
+
+
+def group_shared_settings(shared: pd.DataFrame) -> list[tuple[str, list[tuple[str, str]]]]:
+    """Group the shared settings by the first part of their key, so that they fill lines and not a page."""
+    found: dict[str, list[tuple[str, str]]] = {}
+    for key, value in shared[["key", "value"]].itertuples(index=False):
+        first, _, rest = str(key).partition(".")
+        found.setdefault(first if rest else "run", []).append((rest or first, str(value)))
+    return list(found.items())
+
+
+def format_writer_versions(versions: str) -> str:
+    """Return the versions that a run was written with, on one line."""
+    return ", ".join(f"{name} {version}" for name, version in json.loads(versions).items())
+
+
+def _merge_state_columns(frame: pd.DataFrame) -> pd.DataFrame:
+    """Merge how each run ended into the cell of its state."""
+    ended = frame["ended_by"].replace({"epochs": "", "early_stopping": "stopped early"})
+    state = frame["state"].where(ended == "", frame["state"] + " · " + ended).mask(is_paused_at_rung(frame), "paused")
+    if "failed" in frame:
+        state = state.where(frame["failed"] == "", run_outcomes(frame))
+    return frame.assign(state=state).drop(columns=["ended_by", "failed"], errors="ignore")
+
+
+def summary_line(records: Records, names: SettingLabels | None = None) -> str:
+    """Return the line below the title: the number of runs, model and data, how the runs ended, and the best result."""
+    runs, names = group_runs(records.runs), names or SettingLabels()
+    many = runs["group"].nunique()
+    states = run_outcomes(runs).value_counts()
+    ended = ", ".join(f"{states[state]} {state}" for state in OUTCOMES if state in states)
+    text = f"{len(runs)} run{'s' * (len(runs) != 1)}"
+    if many > 1 or len(runs) > 1:
+        text += f" of {many} setting{'s' * (many != 1)}"
+    text += f"{_describe_model_and_data(runs, names)}: {ended if len(runs) > 1 else states.index[0]}."
+    if records.problems:
+        text += f" {len(records.problems)} more could not be read."
+    others = records.changes[records.changes["key"] != "epochs"]
+    changed = others["run"].nunique()
+    if changed:
+        text += f" {changed} run{'s' * (changed != 1)} went on with other settings on the way; the last ones are shown."
+    found = split_by_task(runs, names)
+    scored = [task for task in found if len(task.ranked)]
+    if len(set(loss_identities(runs))) > 1 and not all(task.high for task in scored):
+        text += " The runs minimize different losses, whose values cannot be compared."
+    return text + "".join(
+        f" On {task.name}:" * (len(found) > 1) + _describe_best_setting(task) for task in scored[:_PREVIEW_ROWS]
+    )
+
+
+def _describe_model_and_data(runs: pd.DataFrame, names: SettingLabels) -> str:
+    """Return the model and the data, if all runs share them."""
+    parts = []
+    for word, name in (("of", "config.model.name"), ("on", "config.data.name")):
+        values = set(map(str, runs[name])) if name in runs else set()
+        if len(values) == 1 and isinstance(runs[name].iloc[0], str):
+            parts.append(f"{word} {names.value(name, values.pop())}")
+    return f" ({' '.join(parts).removeprefix('of ')})" if parts else ""
+
+
+def _describe_best_setting(task: ComparableRuns) -> str:
+    """Describe the best setting, chosen by validation if available, and its test score."""
+    best, chosen_by = task.ranked.iloc[:1], task.chosen_by
+    tested = task.tested if best[task.tested].notna().all() else chosen_by
+    cells = formatting.format_frame(best).iloc[0]
+    values = {name: cells[formatting.column_format(name).heading] + " %" * task.high for name in (tested, chosen_by)}
+    if len(task.settings) == 1:
+        return f" {metric_name(tested).capitalize()}: {values[tested]}."
+    text = f" Best {metric_name(chosen_by)}: {values[chosen_by]} ({best.index[0]}; {formatting.describe_seeds(best['seeds'])})"
+    if tested != chosen_by:
+        text += f", with a {metric_name(tested)} of {values[tested]}"
+    elif chosen_by.startswith("test"):
+        text += "; chosen by the test, as there is no validation score"
+    best_runs = task.runs.loc[is_averaged(task.runs) & (task.runs["group"] == best.index[0]), "run"].tolist()
+    return f"{text}. Run{'s' * (len(best_runs) > 1)}: {', '.join(best_runs[:3])}{' and others' * (len(best_runs) > 3)}."

@@ -1,0 +1,213 @@
+"""Filter, label and sort the runs of a report: `--only`, `--label` and `--order`."""
+
+from __future__ import annotations
+
+import math
+import operator
+import re
+from collections import Counter
+from dataclasses import replace
+from fnmatch import fnmatchcase
+from itertools import compress
+from typing import TYPE_CHECKING, Any, Final
+
+import numpy as np
+import pandas as pd
+
+from structlearn.analysis import formatting, grouping, tables
+from structlearn.analysis.grouping import column_title, sorted_unique, value_text
+from structlearn.analysis.html_report.report_options import OptionError, unknown_value_error
+from structlearn.analysis.setting_labels import SettingLabels
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from structlearn.analysis.html_report.report_options import ReportOptions
+    from structlearn.analysis.load import Records
+
+_COMPARISONS: Final = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
+_MAX_LABEL_CHARS: Final = 60
+_MAX_KEYS_IN_NAME: Final = 4  # keys in the name of a setting, unless more are needed to tell settings apart
+
+
+def select_records(records: Records, conditions: Sequence[str]) -> Records:
+    """Return the records of the runs that meet all conditions. Raises OptionError."""
+    if not conditions:
+        return records
+    runs = records.runs[match_conditions(records.runs, conditions, "--only")]
+    absent = [name for name in grouping.setting_columns(runs) if all(map(grouping.is_missing, runs[name]))]
+    frames: dict[str, Any] = {
+        name: frame[frame["run"].isin(runs["run"])].reset_index(drop=True)
+        for name, frame in (vars(records) | {"runs": runs.drop(columns=absent)}).items()
+        if isinstance(frame, pd.DataFrame)
+    }
+    return replace(records, **frames)
+
+
+def match_conditions(runs: pd.DataFrame, conditions: Sequence[str], flag: str) -> np.ndarray:
+    """Return a mask of the runs that meet all conditions. Raises OptionError, with the flag, if there are none."""
+    mask = np.ones(len(runs), dtype=bool)
+    for condition in conditions:
+        if not (parts := re.fullmatch(r"([^=!<>]+)(!=|<=|>=|==?|<|>)(.+)", condition)):
+            raise OptionError(f"{flag}: got {condition!r}; write KEY=VALUE, KEY=A,B, KEY!=VALUE or 'KEY<=NUMBER'")
+        key, sign, text = (part.strip() for part in parts.groups())
+        column = grouping.run_outcomes(runs) if key == "state" else runs[_resolve_column(runs, key, flag)]
+        if sign not in _COMPARISONS:
+            # A state may be asked for that no run is in just now.
+            positions = _match_positions(column, text, f"{flag} {key}", grouping.OUTCOMES if key == "state" else ())
+            mask &= np.isfinite(positions) != (sign == "!=")
+        elif math.isnan(bound := _to_number(text)):
+            raise OptionError(f"{flag}: got {condition!r}; give a number after {sign}, such as 0.01")
+        else:
+            mask &= _COMPARISONS[sign](np.array([_to_number(value) for value in column]), bound)
+    if not mask.any():
+        raise OptionError(f"{flag}: none of the {len(runs)} runs has {' and '.join(conditions)}; loosen a condition")
+    return mask
+
+
+def parse_labels(runs: pd.DataFrame, labels: Sequence[str]) -> SettingLabels:
+    """Parse the user's labels, `KEY=TEXT` and `KEY:VALUE=TEXT`. Raises OptionError."""
+    headings: dict[str, str] = {}
+    texts: dict[tuple[str, str], str] = {}
+    for label in labels:
+        what, sign, text = (" ".join(part.split()) for part in label.partition("="))
+        key, colon, value = what.partition(":")
+        if not sign or len(text) > _MAX_LABEL_CHARS or not text.isprintable() or (colon and not text):
+            raise OptionError(
+                f"--label: got {label[:100]!r}; write KEY=TEXT or KEY:VALUE=TEXT, with up to {_MAX_LABEL_CHARS} letters of text"
+            )
+        name = _resolve_column(runs[grouping.setting_columns(runs)], key, "--label")
+        if colon:
+            found = runs[name][np.isfinite(_match_positions(runs[name], value, f"--label {key}"))]
+            texts |= {(name, value_text(each)): text for each in found}
+        else:
+            headings[name] = text
+    names = SettingLabels(headings=headings, texts=texts)
+    for name, text in headings.items():
+        if any(
+            formatting.column_format(other, names).heading == text
+            for other in {*runs.columns, *formatting.KNOWN_COLUMNS} - {name}
+        ):
+            raise OptionError(
+                f"--label {column_title(name)}: {text!r} is the heading of another column; give another text"
+            )
+    return names
+
+
+def arrange_records(records: Records, options: ReportOptions) -> tuple[Records, SettingLabels]:
+    """Return the selected records, with runs labeled and sorted for all tables and figures, and the labels.
+
+    Labels and order may name values that `only` excludes, so that one options file serves several selections.
+
+    Raises:
+        OptionError: If an option names a key or value that no run has.
+    """
+    if options.with_failed:
+        records = replace(records, runs=records.runs.assign(averaged=records.runs["state"] == "done"))
+    names, positions = parse_labels(records.runs, options.label), _parse_order(records.runs, options.order)
+    records = select_records(records, options.only)
+    runs = records.runs
+    apart = grouping.differing_columns(runs)
+    names = replace(
+        names, keys=list(dict.fromkeys([*(key for key in positions if key in apart), *grouping.varied_columns(runs)]))
+    )
+    positions |= {name: _sort_positions(runs, name) for name in names.keys if name not in positions}
+    runs = grouping.group_runs(runs, _group_names(runs, names)).assign(**{grouping.ARRANGED_COLUMN: True})
+    rows = pd.DataFrame({name: runs["run"].map(position) for name, position in positions.items()}, index=runs.index)
+    if "best" in rows:
+        ranking = tables.rank_settings(tables.group_table(runs))
+        rows["best"] = np.argsort(ranking)[pd.factorize(runs["group"])[0]]
+    runs = runs.loc[rows.sort_values(list(positions), kind="stable").index].reset_index(drop=True)
+    return replace(records, runs=runs), names
+
+
+def _group_names(runs: pd.DataFrame, names: SettingLabels) -> list[str]:
+    """Return the name of each run's setting. The name says how many seeds failed, since the mean omits them."""
+    if not names.keys:
+        subject = [names.value(name, runs[name].iloc[0]) for name in grouping.MODEL_AND_DATA_COLUMNS if name in runs]
+        return [" on ".join(subject) or "all runs"] * len(runs)
+    needed = grouping.distinguishing_columns(runs)
+    identities = grouping.row_identities(runs, needed)
+    rows: dict[tuple[str, ...], dict[str, Any]] = {}
+    for identity, values in zip(identities, runs[list(names.keys)].to_numpy(dtype=object), strict=True):
+        row = dict(zip(names.keys, values, strict=True))
+        first = [name for name, value in row.items() if not grouping.is_missing(value)][:_MAX_KEYS_IN_NAME]
+        rows[identity] = {name: value for name, value in row.items() if name in first or name in needed}
+    texts = dict(zip(rows, names.settings(list(rows.values())), strict=True))
+    sizes = Counter(identities)
+    for identity, count in Counter(compress(identities, grouping.is_excluded(runs))).items():
+        texts[identity] += f", {count} of {sizes[identity]} failed" * (count < sizes[identity])
+    return [texts[identity] for identity in identities]
+
+
+def _parse_order(runs: pd.DataFrame, order: Sequence[str]) -> dict[str, dict[str, int]]:
+    """Return each run's position for each sort column. Positions for `best` are filled in after the selection."""
+    found: dict[str, dict[str, int]] = {}
+    for word in order:
+        if word == "best":
+            found[word] = {}
+            continue
+        key, sign, text = (part.strip() for part in word.partition("="))
+        name = _resolve_column(runs[grouping.setting_columns(runs)], key, "--order")
+        found[name] = _sort_positions(runs, name, text if sign else None)
+    return found
+
+
+def _sort_positions(runs: pd.DataFrame, name: str, first: str | None = None) -> dict[str, int]:
+    """Return each run's position by one column: the values listed in `first`, then the others in ascending order."""
+    values = pd.Series(sorted_unique(runs[name]), dtype=object)
+    if first is not None:
+        values = values.iloc[
+            np.argsort(_match_positions(values, first, f"--order {column_title(name)}"), kind="stable")
+        ]
+    positions = {repr(value): position for position, value in enumerate(values)}
+    return {run: positions[repr(value)] for run, value in zip(runs["run"], runs[name], strict=True)}
+
+
+def _resolve_column(runs: pd.DataFrame, key: str, flag: str) -> str:
+    """Return the column of `runs` that a key names. A section stands for its name, `lr` for `optimizer.lr`."""
+    ranks = ["world_size"] if key in ("ranks", "world", "resources.ranks") else []
+    for name in (f"config.{key}.name", f"config.{key}", key, *ranks):
+        if name in runs:
+            return name
+    endings = [name for name in grouping.differing_columns(runs) if name.endswith(f".{key}")]
+    if len(endings) == 1:
+        return endings[0]
+    everything = [column_title(str(name)) for name in runs.columns]
+    raise unknown_value_error(
+        f"{flag}: no such key",
+        key,
+        [column_title(name) for name in grouping.varied_columns(runs)] or everything,
+        everything,
+    )
+
+
+def _match_positions(column: pd.Series[Any], text: str, what: str, also: Sequence[str] = ()) -> np.ndarray:
+    """Return for each value the position of the first item of "A,B" that matches it; infinity if none does.
+
+    An item that matches no value is an error, unless it is in `also`. Commas within brackets do not separate items.
+    """
+    values = [_normalize_text(value_text(value)) for value in column.tolist()]
+    whole = [each for each in (text, f"[{text}]") if _normalize_text(each) in values]
+    positions = np.full(len(values), np.inf)
+    for position, word in enumerate(whole[:1] or re.split(r",(?![^\[]*\])", text)):
+        pattern, number = _normalize_text(word).replace("[", "[[]"), _to_number(word)
+        near = (number, _to_number(f"{number:g}")) if not word.strip().isdecimal() else (number,)  # as tables round
+        found = np.array(
+            [fnmatchcase(value, pattern) or any(_to_number(value) == each for each in near) for value in values]
+        )
+        if not found.any() and word.strip() not in also:
+            raise unknown_value_error(what, word.strip(), also or map(value_text, sorted_unique(column)))
+        positions[found] = np.minimum(positions[found], position)
+    return positions
+
+
+def _normalize_text(text: str) -> str:
+    return "".join(text.lower().split())
+
+
+def _to_number(value: Any) -> float:
+    try:
+        return float(value)
+    except (TypeError, ValueError):
+        return math.nan

@@ -1,0 +1,170 @@
+"""Drawing helpers that figures share: curves, epoch axes, legends and labels."""
+
+from __future__ import annotations
+
+import textwrap
+from typing import TYPE_CHECKING, Any, cast
+
+import numpy as np
+from matplotlib import colormaps
+from matplotlib.cm import ScalarMappable
+from matplotlib.collections import LineCollection
+from matplotlib.colors import ListedColormap
+from matplotlib.lines import Line2D
+from matplotlib.ticker import FixedLocator, FuncFormatter, LogLocator, MaxNLocator, NullFormatter
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    import pandas as pd
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
+
+    from structlearn.analysis.plots.mean_curves import Curve, LegendStyles
+    from structlearn.analysis.style import LineStyle
+
+LOSS_TITLES = {"train_loss": "training loss", "valid_loss": "validation loss", "test_loss": "test loss"}
+ACCURACY_TITLES = {"valid_accuracy": "validation accuracy (%)", "test_accuracy": "test accuracy (%)"}
+_TASK_LOSS_TITLES = {"valid_task_loss": "validation MSE", "test_task_loss": "test MSE"}  # select models in regressions
+METRIC_TITLES = {**LOSS_TITLES, **_TASK_LOSS_TITLES, **ACCURACY_TITLES, "parameters": "parameters"}
+_LOG_SCALE_RATIO = 15  # a loss that spans more than this factor is shown on a logarithmic scale
+CHARS_PER_INCH = 16
+"""Approximate number of characters per inch of text."""
+LINE_HEIGHT = 0.125
+"""Height of a line of text in inches."""
+
+
+def metric_name(measure: str) -> str:
+    """Return the name of a metric for use in a sentence."""
+    return METRIC_TITLES[measure].removesuffix(" (%)")
+
+
+def grow_figure(figure: Figure, inches: float) -> None:
+    """Increase the height of a figure."""
+    figure.set_figheight(figure.get_figheight() + inches)
+
+
+def draw_curve(axes: Axes, metric: str, curve: Curve, own: LineStyle, label: str, *, thin: bool, band: bool) -> None:
+    """Draw one curve, with its band if it is a mean. A failed run ends in a cross, a paused run in a ring."""
+    scale = 100.0 if metric in ACCURACY_TITLES else 1.0
+    last = len(curve.epoch) - 1
+    axes.plot(
+        curve.epoch,
+        scale * curve.middle,
+        color=own.colour,
+        linestyle=own.dash,
+        linewidth=0.7 if thin else 1.3,
+        # A line of one point has no length: only its marker can be seen.
+        marker=own.marker or "o" if last == 0 or not thin else "",
+        markevery=max(1, round(last / 8)),
+        label=label,
+        zorder=3,
+    )
+    if band and curve.runs > 1:
+        low, high = scale * curve.low, scale * curve.high
+        axes.fill_between(curve.epoch, low, high, color=own.colour, alpha=0.18, linewidth=0)
+    end = (curve.epoch[-1:], scale * curve.middle[-1:])
+    if curve.paused:
+        axes.plot(*end, "o", color=own.colour, markerfacecolor="white", markeredgewidth=0.6, label="_", zorder=3)
+    if curve.failed:
+        cross: dict[str, Any] = {"marker": "x", "markersize": 6, "markeredgewidth": 1.4, "linestyle": "none"}
+        axes.plot(*end, color=own.colour, label="_", zorder=4, **cross)
+
+
+def draw_curve_collection(axes: Axes, metric: str, lines: Sequence[tuple[Curve, LineStyle]]) -> None:
+    """Draw many thin curves like `draw_curve`, but as a single collection, which is rasterized in a PDF."""
+    scale = 100.0 if metric in ACCURACY_TITLES else 1.0
+    paths = [np.column_stack([curve.epoch, scale * curve.middle]) for curve, _ in lines]
+    colours, dashes = [curve_style.colour for _, curve_style in lines], [curve_style.dash for _, curve_style in lines]
+    axes.add_collection(LineCollection(paths, colors=colours, linestyles=dashes, linewidths=0.7, rasterized=True))
+    points = [index for index, path in enumerate(paths) if len(path) == 1]
+    crosses = [index for index, (curve, _) in enumerate(lines) if curve.failed]
+    rings = [index for index, (curve, _) in enumerate(lines) if curve.paused]
+    for indices, marker, area in ((points, "o", 10), (rings, "o", 10), (crosses, "x", 36)):
+        if indices:
+            epoch, value = np.transpose([paths[index][-1] for index in indices])
+            marks = axes.scatter(epoch, value, area, color=[colours[at] for at in indices], marker=marker, zorder=3)
+            marks.set(rasterized=True, **({"facecolor": "white", "linewidth": 0.6} if indices is rings else {}))
+    axes.autoscale_view()
+
+
+def format_epoch_axes(axes: Axes, epochs: pd.DataFrame, metrics: list[str]) -> None:
+    """Set the scale, ticks and label of a panel that shows these metrics against the epoch."""
+    axes.set_xlabel("epoch")
+    last = int(epochs["epoch"].max())
+    axes.xaxis.set_major_locator(
+        MaxNLocator("auto", integer=True, steps=[1, 2, 5, 10]) if last > 1 else FixedLocator([1])
+    )
+    # From the first epoch to the last, with a little room; a single epoch stands in the middle.
+    axes.set_xlim(1 - 0.04 * last if last > 1 else 0, last + 0.04 * last if last > 1 else 2)
+    values = epochs[metrics].to_numpy(dtype="float64")
+    values = values[np.isfinite(values)]
+    if metrics[0] in LOSS_TITLES and values.min() > 0 and values.max() / values.min() > _LOG_SCALE_RATIO:
+        axes.set_yscale("log")
+        axes.yaxis.set_major_locator(
+            LogLocator(subs=(1, 3) if values.max() < 1000 * values.min() else (1,), numticks=7)
+        )
+        axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:g}"))
+        axes.yaxis.set_minor_formatter(NullFormatter())
+    if metrics == ["parameters"]:
+        axes.set_ylim(bottom=0)
+        axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: abbreviate_number(value)))
+
+
+def escape_math(text: str) -> str:
+    """Escape text from a config for matplotlib, where a dollar sign would start a formula."""
+    return text.replace("$", r"\$")
+
+
+def abbreviate_number(value: float) -> str:
+    """Abbreviate a large number, as in 1.2M."""
+    for unit, letter in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
+        if abs(value) >= unit:
+            return f"{value / unit:.3g}{letter}"
+    return f"{value:.3g}"
+
+
+def draw_legend(figure: Figure, free: Axes | None, looks: LegendStyles, panels: list[Axes]) -> None:
+    """Draw a colorbar or a legend: in the axes `free` if given, otherwise below the figure, which grows."""
+    if looks.scale:
+        low = colormaps["viridis"](np.linspace(0, 0.9, 256))
+        colours = ScalarMappable(looks.norm, ListedColormap(low))
+        bar = figure.colorbar(colours, cax=add_colorbar_axes(panels), orientation="horizontal")
+        bar.set_label(escape_math(looks.heading))
+        return
+    if not looks.legend:
+        return
+    letters = int(CHARS_PER_INCH * figure.get_figwidth()) if free is None else 38
+    labels = [escape_math(wrap_label(label, letters - 8)) for label, _ in looks.legend]
+    handles = [
+        Line2D([], [], color=entry_style.colour, linestyle=entry_style.dash, marker=entry_style.marker)
+        for _, entry_style in looks.legend
+    ]
+    longest = max(len(part) for label in labels for part in label.split("\n"))
+    rows = -(-len(labels) // max(1, letters // (longest + 8)))
+    # The texts are set afterwards: matplotlib drops an entry that begins with an underscore.
+    common: dict[str, Any] = {"title": escape_math(looks.heading), "ncols": -(-len(labels) // rows)}
+    if free is None:
+        artist = figure.legend(handles, [" "] * len(labels), loc="outside lower center", **common)
+        grow_figure(figure, 0.1 + 1.2 * LINE_HEIGHT * (rows + bool(looks.heading) + "".join(labels).count("\n")))
+    else:
+        artist = free.legend(handles, [" "] * len(labels), loc="center left", alignment="left", **common)
+    for text, label in zip(artist.get_texts(), labels, strict=True):
+        text.set_text(label)
+
+
+def add_colorbar_axes(panels: list[Axes]) -> Axes:
+    """Add axes for a colorbar below the panels, and make their figure taller."""
+    figure = cast("Figure", panels[0].figure)
+    grow_figure(figure, 0.55)
+    height = figure.get_figheight()
+    figure.set_layout_engine("constrained", rect=(0, 0.55 / height, 1, 1 - 0.55 / height))
+    return figure.add_axes((0.25, 0.4 / height, 0.5, 0.08 / height))
+
+
+def wrap_label(label: str, width: int, between: str = ", ") -> str:
+    """Wrap a label to at most eight lines of this width, preferably at the separator `between`."""
+    # textwrap takes a no-break space for a letter.
+    whole = between.join(part.replace(" ", "\u00a0") if len(part) < width else part for part in label.split(between))
+    text = textwrap.fill(whole, width, break_on_hyphens=False, max_lines=8, placeholder=" …")
+    return text.replace("\u00a0", " ")

@@ -1,0 +1,205 @@
+"""The figure of learning curves. Like all figures, it is returned, not saved or shown; `style.save` writes it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from structlearn.analysis.formatting import describe_seeds, describe_spread
+from structlearn.analysis.grouping import group_runs, has_failed, is_averaged, is_paused_at_rung, rung_epochs
+from structlearn.analysis.plots.drawing import (
+    ACCURACY_TITLES,
+    LOSS_TITLES,
+    METRIC_TITLES,
+    draw_curve,
+    draw_curve_collection,
+    draw_legend,
+    format_epoch_axes,
+)
+from structlearn.analysis.plots.mean_curves import MAX_DISTINCT_STYLES, assign_styles, curves_by_setting, setting_curves
+from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure, placeholder_figure
+from structlearn.analysis.plots.time_profile import BARS, folds, time_profile
+from structlearn.analysis.style import PAGE_WIDTH, LineStyle, figure_style, line_style
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    import pandas as pd
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
+
+    from structlearn.analysis.plots.mean_curves import LegendStyles
+    from structlearn.analysis.setting_labels import SettingLabels
+
+__all__ = ["BARS", "folds", "learning_curves", "measured", "time_profile"]
+
+_SPLIT_LABELS = {"train": "training", "valid": "validation", "test": "test", "parameters": "parameters"}
+_MAX_SEPARATE_LINES = 200  # more thin lines in a panel are drawn as one object
+
+
+def measured(epochs: pd.DataFrame) -> list[str]:
+    """Return the metrics that have a curve: recorded scores, and the parameter count if it changes."""
+    sizes = epochs.groupby("run")["parameters"]
+    scores = [name for name in (*LOSS_TITLES, *ACCURACY_TITLES) if np.isfinite(epochs[name]).any()]
+    return [*scores, "parameters"] if (sizes.min() < sizes.max()).any() else scores
+
+
+def learning_curves(
+    epochs: pd.DataFrame,
+    runs: pd.DataFrame,
+    *,
+    names: SettingLabels | None = None,
+    panels: Sequence[str] = (),
+    ranked: Sequence[str] = (),
+    title: str = "",
+    width: float = PAGE_WIDTH,
+) -> Figure:
+    """Plot loss and accuracy against the epoch, for the training, validation and test splits.
+
+    For a single run, all splits share a panel. For several runs, each split has a panel with one line per setting: the
+    mean over its finished runs, with a band of one standard deviation. Runs that are not averaged are separate thin
+    lines, and a cross marks where a failed run ends. If the parameter count changes, it gets a panel too.
+
+    Args:
+        epochs: `Records.epochs`.
+        runs: `Records.runs`.
+        names: Display labels for keys and values; by default those of the config.
+        panels: The metrics to show, in order, out of `available_metrics`; by default all.
+        ranked: Settings from best to worst. With many settings, the best of each legend entry is highlighted.
+        title: The text above the panels.
+        width: Figure width in inches.
+    """
+    drawn = group_runs(runs[runs["run"].isin(epochs["run"])])
+    metrics = list(panels or measured(epochs))
+    with figure_style():
+        if not metrics:
+            return placeholder_figure("no epoch has finished")
+        if len(drawn) == 1:
+            return _single_run_figure(epochs, drawn, metrics, title, width)
+        appearance = assign_styles(drawn, names)
+        best = _highlighted_settings(appearance, ranked)
+        figure = make_figure(width if len(metrics) > 1 else min(width, 4.2), 0, title, _figure_note(drawn, best))
+        abreast, height = (3, 2.0) if width > 5 else (1, 1.7) if len(metrics) <= 3 else (2, 1.5)
+        cells = [axes for row in add_panel_grid(figure, len(metrics), abreast, height) for axes in row]
+        for axes, metric in zip(cells, metrics, strict=True):
+            _draw_metric_panel(axes, epochs, drawn, metric, appearance, best)
+        _share_y_scales(dict(zip(metrics, cells, strict=True)), epochs, drawn)
+        if ticks := rung_epochs(drawn):
+            for axes in cells:
+                _rung_axis(axes, sorted({*ticks, epochs["epoch"].max()}))
+        draw_legend(figure, None, appearance, cells)
+        return figure
+
+
+def _single_run_figure(
+    epochs: pd.DataFrame, run: pd.DataFrame, measures: list[str], heading: str, width: float
+) -> Figure:
+    """Plot a single run, with one panel each for losses, accuracies and parameters."""
+    panels = _group_metrics_by_kind(measures)
+    figure = make_figure(width if len(panels) > 1 else min(width, 4.2), 0, heading)
+    cells = [axes for row in add_panel_grid(figure, len(panels), 3 if width > 5 else 1, 2.2) for axes in row]
+    for axes, (title, metrics) in zip(cells, panels.items(), strict=True):
+        for metric in metrics:
+            part = metric.split("_")[0]
+            curve_style = line_style(list(_SPLIT_LABELS).index(part))
+            for curve in setting_curves(epochs, run, metric):
+                draw_curve(axes, metric, curve, curve_style, _SPLIT_LABELS[part], thin=False, band=False)
+        axes.set_title(title, loc="left")
+        format_epoch_axes(axes, epochs, metrics)
+        if title != "parameters":
+            axes.legend(loc="best")
+    return figure
+
+
+def _group_metrics_by_kind(metrics: list[str]) -> dict[str, list[str]]:
+    """Group metrics by kind: loss, accuracy or parameters."""
+    found: dict[str, list[str]] = {}
+    for metric in metrics:
+        found.setdefault(METRIC_TITLES[metric].split(" ", 1)[-1], []).append(metric)
+    return found
+
+
+def _highlighted_settings(appearance: LegendStyles, ranked: Sequence[str]) -> dict[str, LineStyle]:
+    """Return the settings to highlight among many, with their line styles."""
+    if len(appearance.of) <= MAX_DISTINCT_STYLES:
+        return {}
+    if not appearance.legend:
+        return dict.fromkeys(ranked[:1], LineStyle("#000000"))
+    return {
+        group: curve_style for curve_style, group in {appearance.of[group]: group for group in reversed(ranked)}.items()
+    }
+
+
+def _figure_note(runs: pd.DataFrame, best: dict[str, LineStyle]) -> str:
+    """Return the note that explains lines, bands and markers."""
+    counts, settings = runs[is_averaged(runs)].groupby("group")["seed"].nunique(), runs["group"].nunique()
+    many = f"{settings} settings" + (f", mean over {describe_seeds(counts)}" if (counts > 1).any() else "")
+    notes = {
+        many if settings > MAX_DISTINCT_STYLES else describe_spread(counts): True,
+        "○ paused by halving": is_paused_at_rung(runs).any(),
+        "× failed": has_failed(runs).any(),
+        "thick: the best " + ("of each kind" if len(best) > 1 else f"({''.join(best)})"): best,
+    }
+    return "; ".join(note for note, needed in notes.items() if needed)
+
+
+def _share_y_scales(cells: dict[str, Axes], epochs: pd.DataFrame, runs: pd.DataFrame) -> None:
+    """Share the y axis between validation and test. Exploding losses run off the panel."""
+    sound = epochs["run"].isin(runs.loc[~has_failed(runs), "run"]).to_numpy()
+    for metrics in [*_group_metrics_by_kind([name for name in cells if name != "train_loss"]).values(), ["train_loss"]]:
+        if metrics[0] not in cells:
+            continue
+        values = epochs[metrics].where(np.isfinite(epochs[metrics]))
+        ceiling = 10 * values[sound].max(axis=1).groupby(epochs["run"]).max().median()
+        explodes = metrics[0] in LOSS_TITLES and values.min().min() > 0 and values.max().max() > ceiling
+        if explodes:
+            values = values.where(values <= ceiling)
+        first = cells[metrics[0]]
+        for metric in metrics[1:]:
+            cells[metric].sharey(first)
+        first.autoscale(axis="y")
+        if explodes:
+            first.set_ylim(0.9 * values.min().min(), 1.1 * values.max().max())
+        for metric in metrics:
+            format_epoch_axes(cells[metric], values.assign(epoch=epochs["epoch"]), metrics)
+
+
+def _rung_axis(axes: Axes, ticks: list[int]) -> None:
+    """Put epochs on a logarithmic axis, on which the rungs of successive halving are evenly spaced."""
+    axes.set(xlim=(0.9, 1.1 * max(ticks)))
+    axes.set_xscale("log")
+    axes.set_xticks(ticks, map(str, ticks))
+    axes.set_xticks([], minor=True)
+    axes.grid(visible=True, axis="x")
+
+
+def _draw_metric_panel(
+    axes: Axes,
+    epochs: pd.DataFrame,
+    runs: pd.DataFrame,
+    metric: str,
+    appearance: LegendStyles,
+    best: dict[str, LineStyle],
+) -> None:
+    """Plot one metric for all settings."""
+    crowded = len(appearance.of) > MAX_DISTINCT_STYLES
+    drawn = [
+        (curve, appearance.of[group], group if index == 0 else "_", crowded or (curve.runs == 1 and members > 1))
+        for group, members, lines in curves_by_setting(epochs, runs, metric)
+        for index, curve in enumerate(lines)
+    ]
+    thin_ones = [(curve, curve_style) for curve, curve_style, _, thin in drawn if thin]
+    if bundled := len(thin_ones) > _MAX_SEPARATE_LINES:
+        draw_curve_collection(axes, metric, thin_ones)
+    for curve, curve_style, label, thin in drawn:
+        if not (thin and bundled):
+            draw_curve(axes, metric, curve, curve_style, label, thin=thin, band=not crowded)
+    if best:
+        for artist in (*axes.lines, *axes.collections):
+            artist.set_alpha(0.12 if bundled else 0.45)
+    for curve, _, label, _ in drawn:
+        if label in best:
+            draw_curve(axes, metric, curve, best[label], "_", thin=False, band=False)
+            axes.lines[-1].set(linewidth=1.8, zorder=5)
+    axes.set_title(METRIC_TITLES[metric], loc="left")

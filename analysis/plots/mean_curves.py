@@ -1,0 +1,165 @@
+"""Average learning curves over seeds, and assign a line style to each setting."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import numpy as np
+from matplotlib import colormaps
+from matplotlib.colors import LogNorm, Normalize, to_hex
+
+from structlearn.analysis.grouping import (
+    column_title,
+    distinguishing_columns,
+    has_failed,
+    is_averaged,
+    is_number,
+    is_paused_at_rung,
+    positions_by_value,
+    sorted_unique,
+    value_text,
+)
+from structlearn.analysis.style import GREY, LineStyle, line_style
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    import pandas as pd
+
+    from structlearn.analysis.setting_labels import SettingLabels
+
+MAX_DISTINCT_STYLES = 8
+"""Maximum number of settings that each get their own line style; beyond it, lines are colored by one config key."""
+
+
+@dataclass(frozen=True)
+class Curve:
+    """One line: a single run, or the mean of several runs with a band of one standard deviation."""
+
+    epoch: np.ndarray
+    middle: np.ndarray
+    low: np.ndarray
+    high: np.ndarray
+    runs: int
+    failed: bool
+    paused: bool = False
+
+
+@dataclass(frozen=True)
+class LegendStyles:
+    """The line style of each setting, and the legend that explains them.
+
+    Attributes:
+        of: Line style by group name.
+        legend: Label and line style of each legend entry.
+        heading: Name of the config key whose values the entries are; empty if the labels are self-explanatory.
+        scale: Lowest and highest value, if colors encode a number.
+        log: Whether that scale is logarithmic.
+    """
+
+    of: dict[str, LineStyle]
+    legend: list[tuple[str, LineStyle]]
+    heading: str = ""
+    scale: tuple[float, float] | None = None
+    log: bool = False
+
+    @property
+    def norm(self) -> Normalize:
+        """The mapping from numbers to the color scale."""
+        low, high = self.scale or (0.0, 1.0)
+        return LogNorm(low, high) if self.log else Normalize(low, high)
+
+
+def averaged_runs(members: pd.DataFrame) -> list[str]:
+    """Return the runs of a setting that are averaged: the finished ones, if there are two or more."""
+    completed = members.loc[is_averaged(members), "run"].tolist()
+    return completed if len(completed) > 1 else []
+
+
+def setting_curves(epochs: pd.DataFrame, members: pd.DataFrame, metric: str) -> list[Curve]:
+    """Return the curves of one setting: first the mean of its finished runs, then each other run on its own.
+
+    The mean covers only epochs that all of its runs have; otherwise it would jump where one run ends.
+    """
+    return [line for _, _, lines in curves_by_setting(epochs, members.assign(group=""), metric) for line in lines]
+
+
+def curves_by_setting(epochs: pd.DataFrame, runs: pd.DataFrame, metric: str) -> Iterator[tuple[str, int, list[Curve]]]:
+    """Yield each setting's name, number of runs and `setting_curves`. `runs` comes from `group_runs`."""
+    epoch, values = epochs["epoch"].to_numpy(), epochs[metric].to_numpy(dtype="float64")
+    finite_rows = {run: rows[np.isfinite(values[rows])] for run, rows in positions_by_value(epochs["run"]).items()}
+    rows = [finite_rows.get(run, np.zeros(0, dtype="int64")) for run in runs["run"].tolist()]
+    completed, failed, is_paused = (which(runs).to_numpy() for which in (is_averaged, has_failed, is_paused_at_rung))
+    for group, members in positions_by_value(runs["group"]).items():
+        together = completed[members] & (completed[members].sum() > 1)
+        lines = [_mean_curve(epoch, values, [rows[run] for run in members[together]])] if together.any() else []
+        for run in members[~together]:
+            run_values = values[rows[run]]
+            lines.append(
+                Curve(epoch[rows[run]], run_values, run_values, run_values, 1, bool(failed[run]), bool(is_paused[run]))
+            )
+        yield group, len(members), [line for line in lines if len(line.epoch)]
+
+
+def _mean_curve(epoch: np.ndarray, values: np.ndarray, runs: Sequence[np.ndarray]) -> Curve:
+    """Average runs, each given by its row indices, over the epochs that all of them have."""
+    rows = np.concatenate(runs)
+    rows = rows[np.argsort(epoch[rows], kind="stable")]
+    epochs, counts = np.unique(epoch[rows], return_counts=True)
+    common = counts == len(runs)
+    table = values[rows[np.repeat(common, counts)]].reshape(-1, len(runs))
+    with np.errstate(over="ignore"):
+        mean, deviation = table.mean(axis=1), table.std(axis=1, ddof=1)
+    return Curve(epochs[common], mean, mean - deviation, mean + deviation, len(runs), failed=False)
+
+
+def assign_styles(runs: pd.DataFrame, names: SettingLabels | None = None) -> LegendStyles:
+    """Assign line styles that distinguish the settings of `runs`, which comes from `group_runs`.
+
+    With many settings, lines are colored by the first key that is numeric or has few values.
+    """
+    groups = list(dict.fromkeys(runs["group"]))
+    if len(groups) <= MAX_DISTINCT_STYLES:
+        styles = {group: line_style(index) for index, group in enumerate(groups)}
+        counts = {group: len(averaged_runs(runs[runs["group"] == group])) for group in groups}
+        count_in_heading = names is not None and len(set(counts.values())) == 1  # the heading already gives n
+        return LegendStyles(
+            styles,
+            [(f"{each} (n = {n})" if n and not count_in_heading else each, styles[each]) for each, n in counts.items()],
+        )
+    first = runs.drop_duplicates("group")
+    candidates = {name: sorted_unique(first[name]) for name in (names.keys if names else distinguishing_columns(runs))}
+    candidates = {name: values for name, values in candidates.items() if len(values) > 1}
+    for name, values in candidates.items():
+        if len(values) <= MAX_DISTINCT_STYLES:
+            return _styles_by_category(first, name, names)
+        if all(map(is_number, values)):
+            return _styles_by_number(first, name, values, names.key(name) if names else column_title(name))
+    return _styles_by_category(first, next(iter(candidates)), names)
+
+
+def _styles_by_category(first: pd.DataFrame, name: str, names: SettingLabels | None) -> LegendStyles:
+    """Assign a color to each value of one key. With too many values, the later ones, or all, are gray."""
+    texts = [names.value(name, value) if names else value_text(value) for value in first[name].tolist()]
+    distinct = list(dict.fromkeys(texts))
+    other = LineStyle(GREY, "-")
+    if len(distinct) > 2 * MAX_DISTINCT_STYLES:
+        return LegendStyles(dict.fromkeys(first["group"], other), [])
+    named = distinct if len(distinct) <= MAX_DISTINCT_STYLES else distinct[: MAX_DISTINCT_STYLES - 1]
+    by_text = {text: line_style(index) for index, text in enumerate(named)}
+    styles = {group: by_text.get(text, other) for group, text in zip(first["group"], texts, strict=True)}
+    legend = [*by_text.items(), *([("other", other)] if named != distinct else [])]
+    return LegendStyles(styles, legend, heading=names.key(name) if names else column_title(name))
+
+
+def _styles_by_number(first: pd.DataFrame, name: str, values: list[float], heading: str) -> LegendStyles:
+    """Assign colors from a continuous scale to the values of one numeric key."""
+    log = values[0] > 0 and values[-1] / values[0] > 50
+    scale = LegendStyles({}, [], heading, (float(values[0]), float(values[-1])), log)
+    # The last tenth of the map is a yellow that is lost on white.
+    styles = {
+        group: LineStyle(to_hex(colormaps["viridis"](0.9 * float(scale.norm(value)))))
+        for group, value in zip(first["group"], first[name], strict=True)
+    }
+    return LegendStyles(styles, [], scale.heading, scale.scale, log)

@@ -1,0 +1,73 @@
+"""Flatten the configurations of runs into data frame columns that are comparable across record versions."""
+
+from __future__ import annotations
+
+import json
+import sys
+from typing import TYPE_CHECKING, Any, Final
+
+import numpy as np
+import pandas as pd
+
+from structlearn.analysis.records.record_schema import INSTEAD, NEWER, NEWER_IN_LISTS
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+_ENCODE_JSON: Final = json.JSONEncoder(default=str).encode
+
+
+def config_columns(configs: Sequence[dict[str, Any]]) -> pd.DataFrame:
+    """Return a row for each configuration, and a column `config.KEY` for each dotted key that any of them has."""
+    if any(map(_has_older_sections, configs)):
+        configs = [{key: _as_before(value) for key, value in config.items()} for config in configs]
+    flat = [flatten_config(config) for config in configs]
+    absent = {key: NEWER.get(key, np.nan) for keys in dict.fromkeys(map(tuple, flat)) for key in keys}
+    rows = [list((absent | config).values()) for config in flat]
+    # Objects, so that an integer stays an integer, and a null differs from a missing key.
+    return pd.DataFrame(rows, columns=[f"config.{key}" for key in absent], dtype="object")
+
+
+def flatten_config(config: object, prefix: str = "") -> dict[str, Any]:
+    """Flatten nested mappings, and lists of mappings, into one mapping with dotted keys.
+
+    A list of scalars stays a single value, as text: `[64, 32]` is one hyperparameter, not two.
+    """
+    if isinstance(config, list):
+        if not any(isinstance(item, dict) for item in config):
+            return {prefix: _ENCODE_JSON(config)}
+        config = dict(enumerate(config))
+    if not isinstance(config, dict):
+        return {prefix: config}
+    flat: dict[str, Any] = {}
+    start = f"{prefix}." if prefix else ""
+    for key, value in config.items():
+        name = sys.intern(f"{start}{key}")
+        if isinstance(value, (dict, list)):
+            flat |= flatten_config(value, name)
+        else:
+            flat[name] = value
+    return flat
+
+
+def _has_older_sections(config: dict[str, Any]) -> bool:
+    """Return whether a section in a list lacks a newer key."""
+    sections = [
+        each for value in config.values() if isinstance(value, list) for each in value if isinstance(each, dict)
+    ]
+    return any(key not in each for each in sections for key in NEWER_IN_LISTS.get(str(each.get("name")), {}))
+
+
+def _as_before(value: Any) -> Any:
+    """Return a setting; if it is a list of sections, without the newer keys that mean what was so without them."""
+    if not isinstance(value, list) or not all(isinstance(each, dict) for each in value):
+        return value
+    return [
+        {
+            key: setting
+            for key, setting in section.items()
+            if key not in (newer := NEWER_IN_LISTS.get(str(section.get("name")), {}))
+            or (setting != newer[key] and section.get(INSTEAD.get(key, "")) is None)
+        }
+        for section in value
+    ]

@@ -1,0 +1,298 @@
+"""Find the runs at a path: each in its own folder, or many together in one collected file."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import re
+from collections import deque
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Protocol
+
+import h5py
+
+from structlearn.analysis.records.reader import parse_record, read_record, translate_hdf5_errors
+from structlearn.analysis.records.record_schema import (
+    COLLECTED_ATTRIBUTE,
+    COLLECTED_VERSIONS,
+    INFERENCE_FILE,
+    RECORD_FILE,
+    STATUS_FILE,
+    RecordError,
+)
+from structlearn.analysis.records.storage import PackedRecord, read_packed_copy, to_python_value, unpack_entries
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    import numpy as np
+
+    from structlearn.analysis.records.reader import RunRecord
+
+
+class RunLocation(Protocol):
+    """The location of one run."""
+
+    @property
+    def file(self) -> Path:
+        """The path of the run's record. A collected file appears in it as if it were a folder."""
+
+    def read(self) -> RunRecord:
+        """Return the content of the run. Raises RecordError if it cannot be read."""
+
+
+@dataclass(frozen=True)
+class FolderLocation:
+    """A run in its own folder."""
+
+    file: Path
+
+    def read(self) -> RunRecord:
+        """Return the content of the record, and the state in the status file. Raises RecordError."""
+        if not self.file.exists():
+            raise _no_record_error(self.file, parse_status(self._read_sibling(STATUS_FILE)))
+        return _add_status_and_inference(read_record(self.file), self._read_sibling)
+
+    def prefetch(self) -> None:
+        """Ask the operating system to read the run's files into its cache, without waiting for them."""
+        for name in (RECORD_FILE, INFERENCE_FILE) if hasattr(os, "posix_fadvise") else ():
+            try:
+                descriptor = os.open(self._sibling_path(name), os.O_RDONLY | os.O_NONBLOCK)
+                try:
+                    os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_WILLNEED)
+                finally:
+                    os.close(descriptor)
+            except OSError:  # reading the file will report the error
+                continue
+
+    def _read_sibling(self, name: str) -> bytes:
+        try:
+            with io.FileIO(self._sibling_path(name)) as file:
+                return file.readall()
+        except OSError:
+            return b""
+
+    def _sibling_path(self, name: str) -> str:
+        return str(self.file).removesuffix(self.file.name) + name  # a Path takes as long as reading a small file
+
+
+@dataclass(frozen=True)
+class CollectionLocation:
+    """A run in a collected file."""
+
+    collection: Path
+    name: str
+
+    @property
+    def file(self) -> Path:
+        """The path of the record, as if the collected file were a folder."""
+        return self.collection / self.name / RECORD_FILE
+
+    def read(self) -> RunRecord:
+        """Return the content of the record, and the state in the status file when collected. Raises RecordError."""
+        with translate_hdf5_errors(self.file), open_collection(self.collection) as handle:
+            group = handle[self.name]
+            if RECORD_FILE in group:
+                run = parse_record(
+                    self.file,
+                    group[RECORD_FILE],
+                    str(to_python_value(group.attrs["sha256"])),
+                    int(to_python_value(group.attrs["bytes"])),
+                )
+                return _add_status_and_inference(run, lambda name: _read_collected_text(group, name))
+            if to_python_value(group.attrs["record"]) == "missing":
+                raise _no_record_error(self.file, parse_status(_read_collected_text(group, STATUS_FILE)))
+            raise RecordError(
+                self.file,
+                f"left out when it was collected: {to_python_value(group.attrs['reason'])}",
+                "a complete record written by a run",
+                "collect the sweep again once that is mended, or leave this run out",
+            )
+
+
+@dataclass(frozen=True)
+class PackedLocation:
+    """A run in the packed copy of a collected file: the hash and size of its record, and its files as bytes."""
+
+    file: Path
+    about: dict[str, Any]
+    files: dict[str, np.ndarray]
+
+    def read(self) -> RunRecord:
+        """Return the content of the record, and the state in the status file when collected. Raises RecordError."""
+        with translate_hdf5_errors(self.file):
+            run = parse_record(
+                self.file, PackedRecord(bytes(self.files[RECORD_FILE])), self.about["sha256"], self.about["bytes"]
+            )
+            return _add_status_and_inference(run, lambda name: bytes(self.files[name]))
+
+
+def expand_path(path: Path | str) -> Path:
+    """Expand ``~`` and environment variables in a path, unless a file has exactly that name."""
+    return Path(path if os.path.lexists(path) else os.path.expanduser(os.path.expandvars(path)))  # noqa: PTH111 - never raises
+
+
+def find_runs(path: Path) -> Iterator[RunLocation]:
+    """Yield the runs at a path in natural order, run2 before run10.
+
+    Args:
+        path: A record, a collected file, a run folder, or a folder that holds run folders at any depth, also behind
+            symbolic links.
+
+    Raises:
+        RecordError: If there is none.
+    """
+    if path.is_file():
+        yield from _collected_locations(path) if is_collection(path) else [FolderLocation(path)]
+        return
+    # A run that ended before its first record has left its config and status: it must be reported.
+    folders = [
+        folder
+        for folder, files in _walk_folders(path)
+        if RECORD_FILE in files or {STATUS_FILE, "config.yaml"}.issubset(files)
+    ]
+    if not folders:
+        raise RecordError(
+            path,
+            "a folder without any record" if path.is_dir() else "no such file or folder",
+            f"a run folder, a {RECORD_FILE}, a folder that holds run folders, or a collected file",
+            "give the run_dir of a run, the folder of a sweep, or what structlearn collect has written",
+        )
+    yield from (FolderLocation(folder / RECORD_FILE) for folder in sorted(folders, key=natural_sort_key))
+
+
+def iter_prefetched(places: Sequence[RunLocation], ahead: int = 128) -> Iterator[RunLocation]:
+    """Yield the locations in order, while prefetching the files of the following ones."""
+    for start in range(0, len(places), ahead):
+        for location in places[start + ahead : start + 2 * ahead]:
+            if isinstance(location, FolderLocation):
+                location.prefetch()
+        yield from places[start : start + ahead]
+
+
+def _walk_folders(path: Path) -> Iterator[tuple[Path, list[str]]]:
+    """Yield each folder at and below a path once, with its files, skipping the checkpoints and logs of runs.
+
+    Symbolic links are followed last, so that a run that is also here directly keeps its name. Cycles are cut.
+    """
+    seen: set[tuple[str, ...]] = set()
+    waiting = deque([path])
+    while waiting:
+        top = waiting.popleft()
+        real_top = Path(os.path.realpath(top)).parts
+        for where, names, files in os.walk(top):
+            folder = Path(where)
+            real = real_top + folder.parts[len(top.parts) :]  # the walk follows no link
+            if real in seen:
+                names.clear()
+                continue
+            seen.add(real)
+            if RECORD_FILE in files:
+                names[:] = [name for name in names if name not in ("checkpoints", "logs")]
+            waiting.extend(
+                folder / name for name in sorted(names, key=natural_sort_key) if (folder / name).is_symlink()
+            )
+            yield folder, files
+
+
+def is_collection(path: Path) -> bool:
+    """Return whether a file holds the records of many runs."""
+    try:
+        with open_collection(path) as handle:
+            return COLLECTED_ATTRIBUTE in handle.attrs
+    except (OSError, RuntimeError, KeyError):  # a damaged file: reading it gives a better message
+        return False
+
+
+def open_collection(path: Path) -> Any:
+    """Open a collected file for reading, without a lock: some cluster file systems do not support locks."""
+    version = h5py.version.hdf5_version_tuple
+    chooses = version >= (1, 12, 1) or (1, 10, 7) <= version < (1, 11)  # other versions of HDF5 refuse the option
+    return h5py.File(path, "r", locking=False if chooses else None)
+
+
+def parse_status(status: bytes) -> tuple[str, str]:
+    """Parse the content of a status file into its state and error; each is empty if absent."""
+    values = _parse_json_object(status)
+    return str(values.get("state") or ""), " ".join(str(values.get("error") or "").split())
+
+
+def _add_status_and_inference(run: RunRecord, text: Callable[[str], bytes]) -> RunRecord:
+    """Add the status and inference time from the files beside the record. A finished record overrides the status."""
+    status = ("done", "") if run.attributes["state"] == "done" else parse_status(text(STATUS_FILE))
+    return replace(run, status=status, inference=_parse_json_object(text(INFERENCE_FILE)))
+
+
+def _parse_json_object(text: bytes) -> dict[str, Any]:
+    """Parse a JSON object; return an empty one if the text is anything else."""
+    try:
+        values = json.loads(text) if text else None
+    except (ValueError, RecursionError):
+        return {}
+    return values if isinstance(values, dict) else {}
+
+
+def natural_sort_key(value: object) -> list[tuple[int, int, str]]:
+    """Return a sort key that compares digits in a text as numbers."""
+    parts = re.split(r"(\d+)", str(value))
+    return [(0, int(part), "") if part.isdigit() else (1, 0, part) for part in parts if part]
+
+
+def _collected_locations(path: Path) -> list[RunLocation]:
+    """Return the locations of the runs in a collected file that have started."""
+    with translate_hdf5_errors(path), open_collection(path) as handle:
+        version = handle.attrs[COLLECTED_ATTRIBUTE]
+        if version not in COLLECTED_VERSIONS:
+            raise RecordError(
+                path,
+                f"{COLLECTED_ATTRIBUTE} {version}",
+                ", ".join(map(str, COLLECTED_VERSIONS)),
+                "read it with the version of this package that belongs to the one that wrote it",
+            )
+        links: list[bytes] = []
+        handle.id.links.iterate(links.append)  # in one call: HDF5 may sort all names again for each lookup
+        with path.open("rb") as file:
+            packed = {
+                about["id"]: PackedLocation(path.joinpath(about["id"], RECORD_FILE), about, files)
+                for about, files in unpack_entries(read_packed_copy(file))
+            }
+        runs = [name for name in map(bytes.decode, links) if name in packed or _is_run(handle, name)]
+        names = [name for name in runs if name in packed or _has_started(handle, name)]
+    if not names:
+        raise RecordError(
+            path,
+            f"a collected file without any record; its table names {len(runs)} runs",
+            "at least one run that has begun",
+            "collect the sweep again when it has been made",
+        )
+    return [packed.get(name) or CollectionLocation(path, name) for name in sorted(names, key=natural_sort_key)]
+
+
+def _is_run(handle: h5py.File, name: str) -> bool:
+    """Return whether a group is a run, not sweep metadata. A damaged group counts as a run, so that it is reported."""
+    try:
+        return "record" in handle[name].attrs
+    except (OSError, RuntimeError, KeyError):
+        return True
+
+
+def _has_started(handle: h5py.File, name: str) -> bool:
+    """Return whether a run has left a record or a status file."""
+    try:
+        return to_python_value(handle[name].attrs["record"]) != "missing" or STATUS_FILE in handle[name]
+    except (OSError, RuntimeError, KeyError):
+        return True
+
+
+def _no_record_error(file: Path, status: tuple[str, str]) -> RecordError:
+    """Return the error for a run that ended before it wrote a record."""
+    state, error = status
+    words = f"status.json says: {state or 'nothing'}" + (f" ({error})" if error else "")
+    return RecordError(file, f"no record; {words}", "a finished epoch or more", "read the run's logs")
+
+
+def _read_collected_text(group: h5py.Group, name: str) -> bytes:
+    """Return a text file that was collected; empty if there was none."""
+    return b"\n".join(group[name][()].tolist()) if name in group else b""

@@ -1,0 +1,328 @@
+"""Read one record file into numpy arrays. All validation of a record happens here."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import h5py
+import numpy as np
+import yaml
+
+from structlearn.analysis.records.record_schema import (
+    DTYPES,
+    OPTIONAL_ATTRIBUTES,
+    OPTIONAL_COLUMNS,
+    OPTIONAL_GROUPS,
+    REQUIRED_ATTRIBUTES,
+    REQUIRED_GROUPS,
+    SCHEMA_VERSIONS,
+    STATES,
+    RecordError,
+)
+from structlearn.analysis.records.storage import Hdf5Record, PackedRecord, read_packed_copy, to_python_value
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from structlearn.analysis.records.record_schema import ColumnKind
+    from structlearn.analysis.records.storage import StoredRecord
+
+Columns = dict[str, np.ndarray]
+_NUMPY_TYPES = {kind: (kinds, np.dtype(dtype)) for kind, (kinds, dtype) in DTYPES.items()}
+_FAST_YAML_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+_MAX_NESTING_CHARS = 400
+"""Maximum number of characters that may open a YAML level for the C parser to be used: deep nesting crashes it."""
+
+
+@dataclass(frozen=True)
+class RunRecord:
+    """The validated content of one record, as dictionaries of equal-length arrays.
+
+    Attributes:
+        file: The path of the record. A collected file appears in it as if it were a folder.
+        sha256: The hash of the record file as the run wrote it.
+        size: The size of that file in bytes.
+        status: State and error from the run's status file, which is not read once the record is done.
+        inference: The content of the run's `inference.json`; empty if there is none.
+    """
+
+    file: Path
+    sha256: str
+    size: int
+    attributes: dict[str, Any]
+    config: dict[str, Any]
+    versions: dict[str, Any]
+    groups: dict[str, Columns] = field(default_factory=dict)
+    status: tuple[str, str] = ("", "")
+    inference: dict[str, Any] = field(default_factory=dict)
+
+
+def read_record(file: Path) -> RunRecord:
+    """Read and validate one record file.
+
+    Args:
+        file: An HDF5 record.
+
+    Raises:
+        RecordError: If the file is missing, damaged, not a record, or of an unknown version.
+    """
+    with translate_hdf5_errors(file):
+        # The file is read at once and opened in memory: so the hash is of exactly these bytes, and no lock is
+        # taken. A lock could stop a running job, and some cluster file systems refuse it.
+        content = file.read_bytes()
+        sha256 = hashlib.sha256(content).hexdigest()
+        if copy := read_packed_copy(io.BytesIO(content)):
+            return parse_record(file, PackedRecord(copy), sha256, len(content))
+        with h5py.File(io.BytesIO(content), "r") as handle:
+            return parse_record(file, handle, sha256, len(content))
+
+
+def parse_record(file: Path, handle: h5py.Group | PackedRecord, sha256: str, size: int) -> RunRecord:
+    """Read and validate an open record: an HDF5 file, a group in a collected file, or a packed copy.
+
+    Args:
+        file: The path of the record, for messages.
+        handle: The record.
+        sha256: The hash of the record file.
+        size: The size of that file in bytes.
+
+    Raises:
+        RecordError: If it is not a record, is incomplete, or is of an unknown version.
+    """
+    record = handle if isinstance(handle, PackedRecord) else Hdf5Record(handle)
+    attributes = _read_attributes(file, record)
+    return RunRecord(
+        file=file,
+        sha256=sha256,
+        size=size,
+        attributes=attributes,
+        config=record.config
+        if isinstance(record.config, dict)
+        else _parse_mapping(file, "config", attributes["config"]),
+        versions=_parse_mapping(file, "versions", attributes["versions"]),
+        groups=_read_groups(file, record),
+    )
+
+
+@contextmanager
+def translate_hdf5_errors(file: Path) -> Iterator[None]:
+    """Turn the errors that h5py raises for a damaged file into a RecordError."""
+    try:
+        yield
+    except RecordError:
+        raise
+    except (OSError, RuntimeError, KeyError, ValueError, TypeError) as error:  # all are how h5py says "damaged"
+        reason = " ".join(str(error).split())
+        raise RecordError(
+            file,
+            f"not readable as HDF5 ({reason})",
+            "a complete record written by a run",
+            "copy it again from where the run was, or leave this run out",
+        ) from error
+
+
+def _read_attributes(file: Path, record: StoredRecord) -> dict[str, Any]:
+    """Return a record's attributes as Python values; the version is checked before all others."""
+    found = record.attributes
+    if "schema_version" not in found:
+        raise RecordError(
+            file,
+            "an HDF5 file without the attribute schema_version",
+            "a record written by a run",
+            "this file is something else; take it out of the folder",
+        )
+    if found["schema_version"] not in SCHEMA_VERSIONS:
+        raise RecordError(
+            file,
+            f"schema_version {found['schema_version']!r}",
+            ", ".join(map(str, SCHEMA_VERSIONS)),
+            "read it with the version of this package that belongs to the one that wrote it",
+        )
+    for name, kind in REQUIRED_ATTRIBUTES.items():
+        if not isinstance(found.get(name), kind):
+            got = f"{type(found[name]).__name__} {found[name]!r}" if name in found else "nothing"
+            raise _corrupt_record_error(file, f"attribute {name}: {got}", f"a value of type {kind.__name__}")
+    if found["state"] not in STATES:
+        raise _corrupt_record_error(file, f"state {found['state']!r}", ", ".join(STATES))
+    later = {name: found.get(name, absent) for name, absent in OPTIONAL_ATTRIBUTES.items()}
+    for name, value in later.items():
+        if not isinstance(value, type(OPTIONAL_ATTRIBUTES[name])) or (isinstance(value, int) and value < 0):
+            allowed = "text" if isinstance(OPTIONAL_ATTRIBUTES[name], str) else "a whole number, at least 0"
+            raise _corrupt_record_error(file, f"attribute {name}: {value!r}", allowed)
+    return {**{name: found[name] for name in REQUIRED_ATTRIBUTES}, **later}
+
+
+def parse_yaml(text: str) -> Any:
+    """Return the value of a YAML text. Raises yaml.YAMLError."""
+    shallow = sum(map(text.count, "[{-?:")) <= _MAX_NESTING_CHARS
+    return yaml.load(text, _FAST_YAML_LOADER if shallow else yaml.SafeLoader)  # noqa: S506 - both are safe ones
+
+
+def _parse_mapping(file: Path, name: str, text: str) -> dict[str, Any]:
+    """Return the mapping in an attribute's YAML or JSON text."""
+    try:
+        value = json.loads(text) if name == "versions" else parse_yaml(text)
+    except (ValueError, yaml.YAMLError) as error:
+        reason = " ".join(str(error).split())
+        raise _corrupt_record_error(file, f"attribute {name} does not parse ({reason})", "YAML or JSON text") from error
+    if not isinstance(value, dict):
+        raise _corrupt_record_error(file, f"attribute {name} holds {type(value).__name__}", "a mapping")
+    return value
+
+
+def _read_groups(file: Path, record: StoredRecord) -> dict[str, Columns]:
+    """Return all groups of a file that the schema names."""
+    groups = {name: _read_required_group(file, record, name, kinds) for name, kinds in REQUIRED_GROUPS.items()}
+    groups |= {
+        name: _read_columns(file, record, name, kinds) for name, kinds in OPTIONAL_GROUPS.items() if name in record
+    }
+    epoch = groups["epochs"]["epoch"]
+    if len(epoch) and (epoch[0] < 1 or (epoch[1:] <= epoch[:-1]).any()):
+        raise _corrupt_record_error(file, "/epochs/epoch does not increase from row to row", "each epoch once, from 1")
+    rows = len(epoch)
+    # A job that was killed between two groups leaves the later one a row short. More rows than epochs would
+    # belong to no epoch.
+    if len(groups["profile"]["data"]) > rows:
+        raise _corrupt_record_error(file, f"/profile has more rows than the {rows} of /epochs", "one row an epoch")
+    groups["profile"]["epoch"] = epoch[: len(groups["profile"]["data"])]
+    if "structure" in record:
+        groups["structure"] = _read_structure(file, record, epoch)
+        if "structure/phase" in record:
+            groups["pruning"] = _read_pruning(file, record, epoch)
+    if "sparsity" in record:
+        groups["sparsity"] = _read_sparsity(file, record)
+    if "changes" in record:
+        groups["changes"] = _read_changes(file, record)
+    if "alrao" in record:
+        groups["alrao"], groups["heads_and_units"], groups["rates"] = _read_alrao(file, record)
+    return groups
+
+
+def _read_required_group(file: Path, record: StoredRecord, group: str, kinds: dict[str, ColumnKind]) -> Columns:
+    """Return a required group's columns. Those that the record is too old to have are NaN."""
+    added = OPTIONAL_COLUMNS.get(group, {})
+    present = {name: kind for name, kind in added.items() if record.is_group(group) and f"{group}/{name}" in record}
+    columns = _read_columns(file, record, group, kinds | present)
+    rows = len(next(iter(columns.values())))
+    return columns | {name: np.full(rows, np.nan) for name in added if name not in present}
+
+
+def _read_columns(file: Path, record: StoredRecord, group: str, kinds: dict[str, ColumnKind]) -> Columns:
+    """Return a group's columns, checked for equal length and converted to the dtypes of the frames."""
+    if not record.is_group(group):
+        raise _corrupt_record_error(file, f"no group /{group}", "the columns " + ", ".join(kinds))
+    columns = {name: _read_array(file, record, f"{group}/{name}", kind, 1) for name, kind in kinds.items()}
+    if len(set(map(len, columns.values()))) > 1:
+        got = ", ".join(f"{name} {len(column)}" for name, column in columns.items())
+        raise _corrupt_record_error(file, f"/{group} has columns of unequal length ({got})", "as many rows in each")
+    return columns
+
+
+def _read_array(file: Path, record: StoredRecord, name: str, kind: ColumnKind, dimensions: int) -> np.ndarray:
+    """Return one dataset after checking that it exists and has the expected dimensions and type."""
+    values, (kinds, dtype) = record.array(name), _NUMPY_TYPES[kind]
+    if values is not None and values.dtype.kind in kinds and values.ndim == dimensions:
+        return values if values.dtype == dtype else values.astype(dtype)
+    got = f"no dataset /{name}" if values is None else f"/{name} of shape {values.shape} and type {values.dtype}"
+    raise _corrupt_record_error(
+        file, got, f"a dataset of {dimensions} dimension{'s' * (dimensions > 1)} holding {kind}s"
+    )
+
+
+def _read_structure(file: Path, record: StoredRecord, epoch: np.ndarray) -> Columns:
+    """Return the widths, one row for each epoch and layer."""
+    widths = _read_array(file, record, "structure/widths", "integer", 2)
+    layers = _read_texts(record, "structure/layers")
+    rows, columns = widths.shape
+    if columns != len(layers) or rows > len(epoch):
+        got = f"/structure/widths of shape {widths.shape} with {len(layers)} layers and {len(epoch)} epochs"
+        raise _corrupt_record_error(file, got, "[epochs, layers] and one name for each layer")
+    return {
+        "epoch": np.repeat(epoch[:rows], columns),
+        "layer": np.tile(layers, rows),
+        "width": widths.ravel(),
+    }
+
+
+def _read_pruning(file: Path, record: StoredRecord, epoch: np.ndarray) -> Columns:
+    """Return for each epoch the phase, the digest of all pruning so far, and the number of layers held at one unit."""
+    floor = _read_array(file, record, "structure/floor", "integer", 1)
+    texts = {name: _read_texts(record, f"structure/{name}") for name in ("phase", "digest")}
+    rows = {"floor": len(floor), **{name: len(column) for name, column in texts.items()}}
+    if len(set(rows.values())) > 1 or len(floor) > len(epoch):
+        got = ", ".join(f"/structure/{name} has {count} rows" for name, count in rows.items())
+        raise _corrupt_record_error(
+            file, f"{got}, and there are {len(epoch)} epochs", "as many rows in each, one an epoch"
+        )
+    return {"epoch": epoch[: len(floor)], **texts, "floor": floor}
+
+
+def _read_sparsity(file: Path, record: StoredRecord) -> Columns:
+    """Return the weights that were kept, one row for each level and layer."""
+    layers = _read_texts(record, "sparsity/layers")
+    epoch, weights = (_read_array(file, record, f"sparsity/{name}", "integer", 1) for name in ("epoch", "weights"))
+    tables = {name: _read_array(file, record, f"sparsity/{name}", "integer", 2) for name in ("kept", "live", "guarded")}
+    tables["factor"] = _read_array(file, record, "sparsity/factors", "float", 2)
+    if {each.shape for each in tables.values()} != {(len(epoch), len(layers))} or len(weights) != len(layers):
+        got = f"/sparsity has {len(epoch)} levels and {len(layers)} layers, and datasets of other shapes"
+        raise _corrupt_record_error(file, got, "[levels, layers], and one name and size for each layer")
+    return {
+        "level": np.repeat(np.arange(len(epoch), dtype="int64"), len(layers)),
+        "epoch": np.repeat(epoch, len(layers)),
+        "layer": np.tile(layers, len(epoch)),
+        "weights": np.tile(weights, len(epoch)),
+        **{name: table.ravel() for name, table in tables.items()},
+    }
+
+
+def _read_changes(file: Path, record: StoredRecord) -> Columns:
+    """Return the config keys that changed when the run was resumed."""
+    columns = {name: _read_array(file, record, f"changes/{name}", "integer", 1) for name in ("epoch", "step")}
+    columns |= {name: _read_texts(record, f"changes/{name}") for name in ("key", "before", "after")}
+    if len({len(column) for column in columns.values()}) > 1:
+        got = ", ".join(f"{name} {len(column)}" for name, column in columns.items())
+        raise _corrupt_record_error(file, f"/changes has columns of unequal length ({got})", "as many rows in each")
+    return columns
+
+
+def _read_texts(record: StoredRecord, name: str) -> np.ndarray:
+    """Return a column of texts; empty if there is none."""
+    column = record.array(name)
+    values = [to_python_value(text) for text in column.tolist()] if column is not None and column.ndim == 1 else []
+    return np.array(values, dtype=object)
+
+
+def _read_alrao(file: Path, record: StoredRecord) -> tuple[Columns, Columns, Columns]:
+    """Return the posterior over output layers, the lost heads and units, and the rates of units, one value per row."""
+    posterior = _read_array(file, record, "alrao/posterior", "float", 2)
+    columns = {
+        name: _read_array(file, record, f"alrao/{name}", "integer", 1) for name in ("step", "heads_lost", "units_lost")
+    }
+    records, heads = posterior.shape
+    for name, column in columns.items():
+        if len(column) != records:
+            got = f"/alrao/posterior has {records} rows, /alrao/{name} {len(column)}"
+            raise _corrupt_record_error(file, got, "as many rows in each")
+    rates = {name: _read_array(file, record, f"alrao/rates/{name}", "float", 1) for name in record.below("alrao/rates")}
+    sizes = [len(rate) for rate in rates.values()]
+    heads_of_rows = np.tile(np.arange(heads, dtype="int64"), records)
+    return (
+        {"step": np.repeat(columns["step"], heads), "head": heads_of_rows, "probability": posterior.ravel()},
+        columns,
+        {
+            "layer": np.repeat(np.array(list(rates), dtype=object), sizes),
+            "unit": np.concatenate([np.arange(size) for size in sizes] or [np.zeros(0, dtype="int64")]),
+            "rate": np.concatenate([*rates.values()] or [np.zeros(0)]),
+        },
+    )
+
+
+def _corrupt_record_error(file: Path, got: str, allowed: str) -> RecordError:
+    """Return the error for a record of a known version with missing or inconsistent content."""
+    return RecordError(file, got, allowed, "the file was cut off or changed: copy it again, or run again")

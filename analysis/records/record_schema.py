@@ -1,0 +1,175 @@
+"""The schema that the reader requires of a run's record.
+
+The writer has its own schema. The two are separate on purpose: an old record must be readable without the program
+that wrote it, and a change on only one side is a mistake that tests must catch.
+
+A run folder contains `config.yaml`, `status.json`, `record.h5`, `checkpoints/` and `logs/`; the reader needs only
+`record.h5`. A collected file is laid out like a sweep folder: `ID/record.h5` is a group, and a run's other files are
+text datasets with one element per line. Columns and groups not named here were added by a later writer under the same
+version, and are ignored.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final, Literal
+
+ColumnKind = Literal["integer", "float"]
+
+RECORD_FILE: Final = "record.h5"
+STATUS_FILE: Final = "status.json"
+INFERENCE_FILE: Final = "inference.json"
+SCHEMA_VERSIONS: Final = (1,)
+COLLECTED_ATTRIBUTE: Final = "collected_version"
+"""The attribute that identifies a file with the records of many runs; its values are COLLECTED_VERSIONS."""
+COLLECTED_VERSIONS: Final = (1,)
+STATES: Final = ("running", "done", "stopped", "failed")
+ENDINGS: Final = ("", "epochs", "early_stopping", "diverged", "pruned", "signal", "rung")
+PHASES: Final = ("data", "forward", "backward", "optimizer", "exchange", "evaluate", "checkpoint")
+
+REQUIRED_ATTRIBUTES: Final[dict[str, type[int | str]]] = {
+    "schema_version": int,
+    "run_id": str,
+    "config": str,  # YAML, resolved
+    "versions": str,  # JSON
+    "world_size": int,
+    "state": str,
+    "ended_by": str,
+}
+
+SELECTED_EPOCH: Final = "answer_epoch"
+"""The attribute with the epoch of the run's selected model; 0 before the first epoch."""
+OPTIONAL_ATTRIBUTES: Final[dict[str, int | str]] = {
+    SELECTED_EPOCH: 0,
+    "failed": "",  # why a run that is done has failed to learn: diverged, chance
+    "outputs": 0,  # of the network: number of classes, in a regression of targets
+}
+"""Attributes that older records lack, with their defaults."""
+
+NEWER: Final[dict[str, object]] = {
+    "accumulate": 1,
+    "answer": "last",
+    "data.carry": False,
+    "data.columns.categorical": [],
+    "data.columns.ignore": [],
+    "data.day_first": None,
+    "data.decimal": None,
+    "data.header": None,
+    "data.legacy_reader": True,
+    "data.missing": None,
+    "data.standardize_targets": False,
+    "data.unlabelled": "refuse",
+    "ema": None,
+    "evaluation.batch_size": None,
+    "evaluation.every_epochs": 1,
+    "evaluation.samples": None,
+    "exchange.rate": None,
+    "exchange.updates": "sum",
+    "loss": None,
+    "model.initialisation": "he",
+    "model.norm": None,
+    "model.residual_scale": "none",
+    "model.weights": None,
+    "optimizer.clip_units": None,
+    "optimizer.decay": "all",
+    "pruning.fine_tuning": True,
+    "pruning.min_lr": None,
+    "pruning.until_epoch": None,
+    "record.noise_every": "auto",
+    "record.smoothness_every": None,
+    "sparsity": None,
+    "swa": None,
+}
+"""Settings that older records lack, each with the value that means what was then so."""
+_PENALTIES: Final = ("l2", "l1", "group_lasso", "reversed_group_lasso", "sparse_group_lasso", "bn_lasso")
+NEWER_IN_LISTS: Final[dict[str, dict[str, object]]] = {
+    "shade": {"logits": False},
+    "dropconnect": {"first_layer": True},
+    "variational": {"share": 1.0},
+    **{name: {"share": 1.0} for name in _PENALTIES},
+}
+"""The same for the sections in lists, by their names."""
+INSTEAD: Final[dict[str, str]] = {"share": "strength", "first_layer": "layers"}
+"""Keys of these that mean nothing where another key is given, which they stand in for."""
+
+REQUIRED_GROUPS: Final[dict[str, dict[str, ColumnKind]]] = {
+    "epochs": {
+        "epoch": "integer",  # from 1, increasing
+        "step": "integer",
+        "seconds": "float",  # training seconds since the start, over all resumptions
+        "train_loss": "float",
+        "valid_loss": "float",
+        "valid_accuracy": "float",  # NaN if there is none: regression
+        "test_loss": "float",
+        "test_accuracy": "float",
+        "parameters": "integer",
+        "lr": "float",
+    },
+    "exchange": {  # one row per rank
+        "rank": "integer",
+        "sent": "integer",
+        "received": "integer",
+        "skipped": "integer",
+        "bytes_sent": "integer",
+        "mass": "float",
+        "seconds_blocked": "float",
+    },
+    "profile": dict.fromkeys(PHASES, "float"),  # one row per epoch: seconds on rank 0
+}
+
+OPTIONAL_COLUMNS: Final[dict[str, dict[str, ColumnKind]]] = {
+    "epochs": {
+        "valid_top5_accuracy": "float",  # NaN without more than 5 classes
+        "test_top5_accuracy": "float",
+        "valid_task_loss": "float",  # cross-entropy or mean squared error, beside a custom loss only
+        "test_task_loss": "float",
+    },
+}
+"""Columns of required groups that older records lack; they are then NaN."""
+
+OPTIONAL_GROUPS: Final[dict[str, dict[str, ColumnKind]]] = {
+    "steps": {"step": "integer", "loss": "float"},
+    "consensus": {"step": "integer", "error": "float"},
+    "ranks": {  # the ranks' own models after the last epoch
+        "rank": "integer",
+        "valid_loss": "float",
+        "valid_accuracy": "float",
+        "test_loss": "float",
+        "test_accuracy": "float",
+    },
+    "resized": {"step": "integer", "ranks_before": "integer", "ranks": "integer"},
+    "lost": {"step": "integer", "rank": "integer", "survivors": "integer", "mass": "float", "seconds": "float"},
+    "noise": {"step": "integer", "batch": "integer", "signal": "float", "variance": "float"},
+    "smoothness": {
+        "step": "integer",
+        "lr": "float",
+        "loss": "float",
+        "loss_low": "float",
+        "loss_high": "float",
+        "change_low": "float",
+        "change_high": "float",
+        "smoothness": "float",
+    },
+}
+
+# Groups that are not a set of columns; `reader.py` parses them.
+#   /structure  widths [epochs, layers] integer, layers [layers] text; phase, digest [epochs] text, floor [epochs]
+#               integer
+#   /sparsity   layers [layers] text, weights [layers] integer; epoch [levels] integer; kept, live, guarded
+#               [levels, layers] integer, factors [levels, layers] float
+#   /changes    epoch, step [changes] integer; key, before, after [changes] text
+#   /alrao      posterior [records, K] float; step, heads_lost, units_lost [records] integer; rates/LAYER [units] float
+
+DTYPES: Final[dict[ColumnKind, tuple[str, str]]] = {"integer": ("iu", "int64"), "float": ("f", "float64")}
+"""Numpy kinds that a file may hold, and the type in frames, for each kind."""
+
+
+class RecordError(ValueError):
+    """A record cannot be read. The message names the file, what was found, what is allowed, and what to do."""
+
+    def __init__(self, path: Path | str, got: str, allowed: str, advice: str) -> None:
+        super().__init__(f"{path}: {got}; allowed: {allowed}; {advice}")
+        self.path = Path(path)
+        self.got = got
+        self.allowed = allowed
+        self.advice = advice

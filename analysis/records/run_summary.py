@@ -1,0 +1,113 @@
+"""Summarize a run as one row of `Records.runs`: its state, its last and best values, and its inference time."""
+
+from __future__ import annotations
+
+import math
+import sys
+from bisect import bisect_right
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from structlearn.analysis.records.record_schema import SELECTED_EPOCH, STATES
+
+if TYPE_CHECKING:
+    from structlearn.analysis.records.reader import Columns, RunRecord
+
+
+def summarize_run(name: str, path: str, run: RunRecord) -> dict[str, Any]:
+    """Return a run's identity, state, and last and best values."""
+    epochs = run.groups["epochs"]
+    begun = len(epochs["epoch"]) > 0
+    until = bisect_right(epochs["epoch"].tolist(), run.attributes[SELECTED_EPOCH] or np.inf)
+    last = {key: float(epochs[key][-1]) if begun else np.nan for key in ("epoch", "step", "seconds", "train_loss")}
+    valid, test = _last_scores(epochs, "valid", until), _last_scores(epochs, "test", until)
+    batch = run.config.get("data", {}).get("batch_size") if isinstance(run.config.get("data"), dict) else None
+    batches = last["step"] * run.config.get("accumulate", 1) * run.attributes["world_size"]
+    samples = batches * batch if isinstance(batch, int) else np.nan
+    state, error = _state_and_error(run)
+    failed = _failure_reason(run) if state == "done" else ""
+    promoted = run.attributes["ended_by"] == "rung" and (state != "stopped" or error)  # since its last record
+    selected_epoch = run.attributes[SELECTED_EPOCH] or (int(last["epoch"]) if begun else 0)
+    timed = (
+        run.inference.get("epochs") == last["epoch"]
+        and run.inference.get(SELECTED_EPOCH, selected_epoch) == selected_epoch
+    )
+    return {
+        "run": name,
+        "run_id": run.attributes["run_id"],
+        "path": path,
+        "state": state,
+        "ended_by": "" if promoted else run.attributes["ended_by"],
+        "error": error,
+        "failed": failed,
+        "averaged": state == "done" and not failed,
+        "outputs": run.attributes["outputs"],
+        "world_size": run.attributes["world_size"],
+        "epochs": int(last["epoch"]) if begun else 0,
+        "steps": int(last["step"]) if begun else 0,
+        "answer_epoch": selected_epoch,
+        "parameters": epochs["parameters"][until - 1] if until else np.nan,
+        "train_loss": last["train_loss"],
+        "valid_loss": valid["valid_loss"],
+        "valid_accuracy": valid["valid_accuracy"],
+        "valid_task_loss": valid["valid_task_loss" if run.config.get("loss") else "valid_loss"],
+        "valid_top5_accuracy": valid["valid_top5_accuracy"],
+        "best_epoch": _best_epoch(epochs),
+        "test_loss": test["test_loss"],
+        "test_accuracy": test["test_accuracy"],
+        "test_task_loss": test["test_task_loss" if run.config.get("loss") else "test_loss"],
+        "test_top5_accuracy": test["test_top5_accuracy"],
+        "test_epoch": test["epoch"],
+        "seconds": last["seconds"],
+        "samples_per_second": samples / last["seconds"] if last["seconds"] > 0 else np.nan,
+        **_inference_columns(run.inference if timed else {}),
+    }
+
+
+def _inference_columns(measured: dict[str, Any]) -> dict[str, Any]:
+    """Return the inference time columns of a run; NaN for any value that is not a positive number."""
+    columns: dict[str, Any] = {}
+    for key in ("ms", "batch", "batch_ms"):
+        value = measured.get(key, 0)
+        valid = type(value) in (int, float) and 0 < value < sys.float_info.max
+        columns[f"inference_{key}"] = float(value) if valid else np.nan
+    return columns | {"inference_device": str(measured.get("device") or "")}
+
+
+def _last_scores(epochs: Columns, part: str, rows: int) -> dict[str, float]:
+    """Return the last evaluation in the first `rows` epochs, since not every epoch has one; NaN if there is none."""
+    scores = [f"{part}_{name}" for name in ("loss", "accuracy", "top5_accuracy", "task_loss")]
+    loss, accuracy, *_ = names = [*scores, "epoch"]
+    for row in reversed(range(rows)):
+        if not (math.isnan(epochs[loss][row]) and math.isnan(epochs[accuracy][row])):
+            return {name: float(epochs[name][row]) for name in names}
+    return dict.fromkeys(names, np.nan)
+
+
+def _best_epoch(epochs: Columns) -> float:
+    """Return the epoch with the highest validation accuracy (ties: lowest loss), or else the lowest validation loss."""
+    for column, sign in (("valid_accuracy", 1.0), ("valid_loss", -1.0)):
+        values = sign * epochs[column]
+        if len(finite := values[np.isfinite(values)]):
+            best = values == finite.max()
+            return float(epochs["epoch"][best][epochs["valid_loss"][best].argsort(kind="stable")[0]])
+    return float("nan")
+
+
+def _state_and_error(run: RunRecord) -> tuple[str, str]:
+    """Return the state and the error of a run.
+
+    The record is written at the end of an epoch. If the run has ended or was resumed since then, only the status file
+    shows it. A record whose state is done is final.
+    """
+    recorded = str(run.attributes["state"])
+    state, error = run.status
+    if recorded == "done" or state not in STATES or state == "done":
+        return recorded, ""
+    return state, error if state in ("failed", "stopped") else ""
+
+
+def _failure_reason(run: RunRecord) -> str:
+    """Return why a finished run failed to learn. Older records only say whether it diverged."""
+    return str(run.attributes["failed"]) or ("diverged" if run.attributes["ended_by"] == "diverged" else "")

@@ -1,0 +1,109 @@
+"""Human-readable labels for config keys, values and settings, such as "SGD, 0.01"."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+from structlearn.analysis.grouping import column_title, is_missing, value_text
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+_SPELLINGS: Final = (
+    "SGD", "Adam", "AdaGrad", "RMSProp", "Alrao", "Alrao-Adam", "PerSyn", "EASGD", "Downpour",
+    "ScaLa", "ScaLP", "ShrinkNets", "SHADE", "REVE", "DropConnect", "L1", "L2", "BN lasso", "group lasso",
+    "reversed group lasso", "sparse group lasso", "label smoothing", "input noise", "weight noise", "label noise",
+    "MLP", "CNN", "CVNN", "LSTM", "LeNet", "AlexNet", "VGG-11", "VGG-16", "VGG-19", "GoogLeNet", "MobileNetV1",
+    "MobileNetV2", "ResNet-18", "ResNet-50", "WideResNet-28-10", "DenseNet-121",
+    "MNIST", "Fashion-MNIST", "CIFAR-10", "CIFAR-100", "SVHN", "ImageNet",
+    "ReLU", "leaky ReLU", "ELU", "SELU", "GELU", "SiLU", "MaxMin",
+)  # fmt: skip
+
+
+def _normalize_spelling(text: str) -> str:
+    return re.sub(r"[-_ ]", "", text.lower())
+
+
+_SPELLING_BY_LETTERS: Final = {_normalize_spelling(name): name for name in _SPELLINGS}
+
+
+@dataclass(frozen=True)
+class SettingLabels:
+    """Display labels for the config keys that differ between runs, and for their values.
+
+    Attributes:
+        keys: The columns of `runs` that distinguish the settings, in the order in which labels name them.
+        headings: The user's label for a column.
+        texts: The user's label for a value, by column and `value_text`.
+    """
+
+    keys: Sequence[str] = ()
+    headings: Mapping[str, str] = field(default_factory=dict)
+    texts: Mapping[tuple[str, str], str] = field(default_factory=dict)
+
+    def key(self, name: str) -> str:
+        """Return the label of a column: the last part of its key, or the whole key if that would be ambiguous."""
+        if self.headings.get(name):
+            return self.headings[name]
+        alike = sum(_last_word(other) == _last_word(name) for other in self.keys)
+        return column_title(name).removesuffix(".name") if alike > 1 else _last_word(name)
+
+    def value(self, name: str, value: Any, digits: int = 6) -> str:
+        """Return a value of a column as text."""
+        text = value_text(value)
+        if (name, text) in self.texts:
+            return self.texts[name, text]
+        if _is_self_explanatory(name):
+            return (
+                f"no {self.key(name)}" if text == "none" else _SPELLING_BY_LETTERS.get(_normalize_spelling(text), text)
+            )
+        if isinstance(value, float) and not is_missing(value):
+            return repr(float(f"{value:.{digits}g}")).removesuffix(".0")
+        if name.endswith(".widths") and re.fullmatch(r"\[\d+(, \d+)*\]", text):
+            return text[1:-1].replace(", ", "-")
+        return text
+
+    def phrase(self, name: str, value: Any, digits: int = 6) -> str:
+        """Return a label for a value that can stand alone: "Adam", "momentum 0.9", "4 ranks"."""
+        text = self.value(name, value, digits)
+        if (name, value_text(value)) in self.texts:
+            return text
+        if is_missing(value) or value is False:
+            return f"no {self.key(name)}"
+        if _is_self_explanatory(name) or self.headings.get(name) == "":
+            return text
+        if name == "world_size" and name not in self.headings:
+            return f"{text} rank{'s' * (value != 1)}"
+        return self.key(name) if value is True else f"{self.key(name)} {text}"
+
+    def settings(self, rows: Sequence[Mapping[str, Any]]) -> list[str]:
+        """Return a unique label for each setting, given by its values. Numbers have three digits if that suffices."""
+        names = [self._setting_label(row, 3) for row in rows]
+        times = Counter(names)
+        names = [
+            self._setting_label(row, 12) if times[name] > 1 else name for name, row in zip(names, rows, strict=True)
+        ]
+        times = Counter(names)  # the user's labels may be equal
+        return [f"{name} ({index})" if times[name] > 1 else name for index, name in enumerate(names, 1)]
+
+    def _setting_label(self, row: Mapping[str, Any], digits: int) -> str:
+        present = [name for name, value in row.items() if not is_missing(value)] or list(row)[:1]
+        parts = []
+        for before, name in zip(["", *present], present, strict=False):
+            rate = (before, name) == ("config.optimizer.name", "config.optimizer.lr") and name not in self.headings
+            parts.append((self.value if rate else self.phrase)(name, row[name], digits))
+        return ", ".join(parts)
+
+
+def _is_self_explanatory(name: str) -> bool:
+    """Return whether a column's values are understandable without its key."""
+    return name.endswith((".name", ".activation"))
+
+
+def _last_word(name: str) -> str:
+    """Return the last word of a column's key."""
+    words = [word for word in column_title(name).removesuffix(".name").split(".") if not word.isdecimal()] or [name]
+    return "ranks" if name == "world_size" else words[-1].replace("_", " ")

@@ -1,0 +1,1 @@
+"""The torch device of a rank: selection, a kernel check, and CUDA-aware MPI."""

@@ -1,0 +1,105 @@
+"""Select a rank's device, and configure torch's threads and determinism."""
+
+import math
+import os
+import socket
+
+import torch
+from torch import nn
+
+from structlearn.hpc.accelerator.gpu_check import check_gpu
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.config.sections.optimizer import Compute
+from structlearn.hpc.errors import RunError
+from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores, count_cuda_devices, usable_cores
+
+
+def select_device(config: Compute, comm: Communicator) -> torch.device:
+    """Choose this rank's device: the CUDA device for its local rank, or the CPU. Collective.
+
+    Raises:
+        RunError: there is no CUDA device, two ranks would use the same one, or it cannot run a kernel.
+    """
+    cuda = torch.cuda.is_available() and config.device != "cpu"
+    if config.device == "cuda" and not cuda:
+        raise RunError("compute.device: got cuda, but torch finds no CUDA device here; use cpu or auto")
+    kind, version = ("ROCm", torch.version.hip) if torch.version.hip else ("CUDA", torch.version.cuda)
+    if config.device == "auto" and not cuda and version and (found := count_cuda_devices()):
+        raise RunError(
+            f"compute.device: auto finds {found} {kind} device(s) here, which torch cannot use: it is built for {kind} "
+            f"{version}; give it a newer driver, take a torch for an older {kind}, or set compute.device: cpu"
+        )
+    if not cuda:
+        device, identity = torch.device("cpu"), f"cpu of rank {comm.rank}"
+    else:
+        device = torch.device("cuda", comm.local_rank % torch.cuda.device_count())
+        identity = device_identity(device)
+        torch.cuda.set_device(device)
+    # A launcher may show each rank a device of its own, all called cuda:0, or the same device to all ranks.
+    # Only the device's UUID tells which.
+    kinds, identities = zip(*comm.all_gather([device.type, identity], "compare devices"), strict=True)
+    if others := [rank for rank, kind in enumerate(kinds) if kind != kinds[0]]:
+        raise RunError(
+            f"ranks {others} would train on {kinds[others[0]]}, and rank 0 on {kinds[0]}: the slower would hold up the "
+            f"others; give every rank a device of one kind, or set compute.device: cpu"
+        )
+    if identities.count(identity) > 1 and not config.share_devices:
+        same = [rank for rank, other in enumerate(identities) if other == identity]
+        raise RunError(
+            f"ranks {same} would all use the CUDA device {identity}; give each rank one (for example "
+            f"srun --gpus-per-task=1), start fewer ranks, or set compute.share_devices: true"
+        )
+    if cuda and (failure := check_gpu(device.index)):
+        raise RunError(f"compute.device: {failure.problem}; {failure.remedy}, or set compute.device: cpu")
+    return device
+
+
+def check_deterministic(config: Compute, model: nn.Module, device: torch.device) -> None:
+    """Raise RunError if the run asks for determinism but a layer has no deterministic backward pass on the device.
+
+    torch would only fail in the first step, after all data are loaded, and without the layer's name.
+    """
+    if not config.deterministic or device.type == "cpu":
+        return
+    for name, layer in model.named_modules():
+        if isinstance(layer, nn.AdaptiveAvgPool2d) and layer.output_size not in {1, (1, 1)}:  # 1 x 1 is a plain mean
+            raise RunError(
+                f"compute.deterministic: true, but {name}, an AdaptiveAvgPool2d to {layer.output_size}, has no "
+                f"deterministic backward pass on {device.type}; take a network without it (resnet50, say), or set false"
+            )
+
+
+def ranks_per_device(device: torch.device, comm: Communicator) -> int:
+    """Return the number of this machine's ranks that may use one device."""
+    return 1 if device.type == "cpu" else math.ceil(comm.local_size / torch.cuda.device_count())
+
+
+def cores_per_rank(comm: Communicator) -> int:
+    """Return this rank's number of CPU cores, dividing shared cores among the ranks that share them. Collective.
+
+    A launcher may bind each rank to its own cores, or let all ranks use all cores.
+    """
+    mine = [socket.gethostname(), usable_cores()]
+    sharing = comm.all_gather(mine, "count the cores").count(mine)
+    return max(1, len(mine[1]) // sharing)
+
+
+def device_identity(device: torch.device) -> str:
+    """Return a unique name of a CUDA device: its UUID, or with older torch its index and host."""
+    if uuid := getattr(torch.cuda.get_device_properties(device), "uuid", None):
+        return str(uuid)
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    index = visible.split(",")[device.index].strip() if visible else device.index
+    return f"{index} of {socket.gethostname()}"
+
+
+def configure_torch(config: Compute, comm: Communicator) -> None:
+    """Set threads and determinism for this process."""
+    threads = config.threads
+    if threads is None and "OMP_NUM_THREADS" not in os.environ:
+        threads = max(1, count_cpu_cores() // comm.local_size)
+    if threads is not None:
+        torch.set_num_threads(threads)
+    if config.deterministic:
+        os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # cuBLAS requires it
+        torch.use_deterministic_algorithms(True)

@@ -1,0 +1,1 @@
+"""Callbacks that observe the training loop and add measurements to the record."""

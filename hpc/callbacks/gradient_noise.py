@@ -1,0 +1,104 @@
+"""The gradient noise scale of a synchronous run: the record's /noise.
+
+With several ranks, their gradients are compared, so a measurement costs two norms. A single rank compares the two
+halves of its batch in an extra pass, after which buffers, attributes and random generators are restored.
+Rejected: a second backward pass through the step's graph, because custom backward functions and compiled code may free
+what they have saved; and gradients of successive steps, which oppose each other at high learning rates.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.gradients import Trained, sample_variance
+from structlearn.gradients.trainable_parameters import squared_norm
+from structlearn.hpc.callbacks.callback import Callback
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.exchange.sync_ddp import SyncStrategy
+from structlearn.hpc.files.record import Record
+from structlearn.hpc.task.objective import ForwardFn, Objective
+
+MULTI_RANK_INTERVAL: Final = 100
+SINGLE_RANK_INTERVAL: Final = 500
+"""Steps between two measurements that keep their cost below half a percent (benchmarks/noise.py)."""
+
+
+class GradientNoiseCallback(Callback):
+    """Periodically estimates the per-sample gradient variance and the squared norm of the true gradient.
+
+    Args:
+        config: the run.
+        model: the model.
+        objective: its loss.
+        exchange: the strategy that averages its gradients.
+        notify: called with a message for the user.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        model: nn.Module,
+        objective: Objective,
+        exchange: SyncStrategy,
+        notify: Callable[[str], None],
+    ) -> None:
+        self._model, self._objective, self._exchange, self._notify = model, objective, exchange, notify
+        self._ranks, every = exchange.comm.size, config.record.noise_every
+        self._every = (MULTI_RANK_INTERVAL if self._ranks > 1 else SINGLE_RANK_INTERVAL) if every == "auto" else every
+        self._batch = config.data.batch_size * config.accumulate * self._ranks
+        unasked = every == "auto" and config.uses_custom_code  # an extra call may change state that is not restored
+        if self._ranks == 1 and (unasked or config.data.batch_size == 1):
+            self._every = None
+        self._trained: Trained | None = None
+        """The parameters, during a step that is measured."""
+        self._parts: list[Tensor] = []
+        """In such a step: squared norms of the buckets of this rank's gradient; for a single rank, the variance."""
+        self._pending: list[tuple[int, Tensor]] = []
+
+    def before_step(self, step: int, forward: ForwardFn, inputs: Tensor, targets: Tensor) -> None:
+        """Start a measurement if one is due."""
+        if self._every is None or step % self._every:
+            return
+        self._trained, self._parts = Trained(self._model), []
+        if self._ranks > 1:
+            self._exchange.observe_gradients(self._add_bucket_norm)
+            return
+
+        def compute() -> tuple[Tensor, Tensor]:
+            outputs = self._objective.compute_outputs(forward, inputs.clone())
+            return self._objective.loss(outputs, self._objective.regularizers.targets(targets.clone())), outputs
+
+        try:
+            self._parts.append(sample_variance(self._model, compute, axis=2 if self._objective.mixture else 0))
+        except RuntimeError as error:  # reentrant checkpoints, say; an error of the training comes again in the step
+            self._trained = self._every = None
+            reason = str(error).partition("\n")[0]
+            self._notify(f"the gradient's noise is not measured, as this network allows no second pass: {reason}")
+
+    def _add_bucket_norm(self, parameters: Sequence[Tensor], gradients: Sequence[Tensor]) -> None:
+        assert self._trained is not None
+        self._parts.append(squared_norm(self._trained.masked(parameters, gradients)))
+
+    def after_backward(self, step: int) -> None:
+        """Add the squared norm of the step's gradient, and keep both numbers on the device."""
+        trained, self._trained = self._trained, None
+        if trained is None or not self._exchange.single_round:
+            return
+        used = {each: each.grad for each in trained.parameters if each.grad is not None}
+        whole = squared_norm(trained.masked(list(used), list(used.values())))
+        self._pending.append((step, torch.stack([torch.stack(self._parts).sum(), whole])))
+
+    def record(self, record: Record) -> None:
+        """Record the steps that were measured since the last call. Collective."""
+        if not self._pending:
+            return
+        local, whole = torch.stack([numbers for _, numbers in self._pending], 1).cpu()
+        variance = local
+        if self._ranks > 1:  # E|g|^2 = signal + variance / b, for the batch b of one rank and for that of all
+            self._exchange.comm.all_reduce_(local, "add up the norms of the gradients")
+            variance = (local / self._ranks - whole) * self._batch / (self._ranks - 1)
+        for (step, _), each, norm in zip(self._pending, variance.tolist(), whole.tolist(), strict=True):
+            record["noise"].append(step=step, batch=self._batch, signal=norm - each / self._batch, variance=each)
+        self._pending.clear()

@@ -1,0 +1,52 @@
+"""The smoothness of the loss along the gradient in a run: the record's /smoothness."""
+
+from collections.abc import Callable
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.gradients import Smoothness, smoothness
+from structlearn.hpc.callbacks.callback import Callback
+from structlearn.hpc.exchange import Exchange
+from structlearn.hpc.files.record import Record
+from structlearn.hpc.task.objective import ForwardFn, Objective
+
+
+class SmoothnessCallback(Callback):
+    """Periodically measures the loss along the gradient of a step's first batch.
+
+    Synchronous ranks measure together, on all their samples. Otherwise each rank has its own model, and the record has
+    the rows of rank 0.
+
+    Args:
+        every: steps between two measurements.
+        model: the model.
+        objective: its loss.
+        exchange: the distributed strategy.
+        rate: returns the current learning rate.
+    """
+
+    def __init__(
+        self, every: int, model: nn.Module, objective: Objective, exchange: Exchange, rate: Callable[[], float]
+    ) -> None:
+        self._every, self._model, self._objective, self._rate = every, model, objective, rate
+        self._mean = exchange.merge_weight_averages if exchange.replicated and exchange.comm.size > 1 else None
+        self._pending: list[tuple[int, float, Tensor]] = []
+
+    def before_step(self, step: int, forward: ForwardFn, inputs: Tensor, targets: Tensor) -> None:
+        """Take a measurement if one is due; the result stays on the device."""
+        if step % self._every:
+            return
+        lr = self._rate()
+        found = smoothness(
+            self._model, lambda: self._objective(forward, inputs.clone(), targets.clone())[0], lr, mean=self._mean
+        )
+        self._pending.append((step, lr, torch.stack(found)))
+
+    def record(self, record: Record) -> None:
+        """Record the steps that were measured since the last call."""
+        for step, lr, numbers in self._pending:
+            record["smoothness"].append(
+                step=step, lr=lr, **dict(zip(Smoothness._fields, numbers.tolist(), strict=True))
+            )
+        self._pending.clear()

@@ -1,0 +1,43 @@
+"""Creation of the communicator. Only this file imports mpi4py, and only inside a function: the import starts MPI."""
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.mpi_communicator import MpiCommunicator
+from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.comm.watchdog import Watchdog
+from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.machine.launcher import detect_launch, world_size_mismatch
+
+
+def connect_ranks(deadline_s: float, reason: str = "", kind: type[MpiCommunicator] | None = None) -> Communicator:
+    """Return the communicator of all ranks that the launcher started, or a single-process one.
+
+    ``MPI_Init`` waits for every rank in C, where no Python code runs. So a watchdog kills this process with a message
+    if another rank never arrives.
+
+    Args:
+        deadline_s: longest wait for another rank.
+        reason: text to print first on a timeout; used by a rank that connects only in order to abort the others.
+        kind: the communicator's class if there are other ranks; None: ``MpiCommunicator``.
+
+    Raises:
+        ConfigError: MPI's world size differs from the launcher's, or mpi4py cannot be loaded.
+    """
+    launch = detect_launch()
+    if launch is None or launch.ranks == 1:
+        return SingleProcess()
+    who = f"rank {launch.rank}: " if launch.rank is not None else ""
+    timeout_message = (
+        f"{reason}structlearn: {who}waited {deadline_s:g} s for the other ranks to start MPI (compute.deadline_s), but "
+        f"not all {launch.ranks} came; look for another rank's message, and run the same command again\n"
+    )
+    with Watchdog(deadline_s, timeout_message):
+        try:
+            from mpi4py import MPI
+        except (ImportError, RuntimeError) as error:
+            raise ConfigError(
+                f"{launch.variable}={launch.ranks}: started as one of {launch.ranks} ranks, but MPI cannot be loaded "
+                f"({error}); install an MPI library, for example with pip install 'structlearn[mpich]'"
+            ) from None
+        if launch.ranks != MPI.COMM_WORLD.size:
+            raise world_size_mismatch(launch, MPI.COMM_WORLD.size)
+        return (kind or MpiCommunicator)(MPI, MPI.COMM_WORLD.Dup(), deadline_s)

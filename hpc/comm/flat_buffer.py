@@ -1,0 +1,58 @@
+"""Packing of many tensors into one flat buffer: one message instead of hundreds."""
+
+from collections.abc import Sequence
+
+import torch
+
+
+class FlatBuffer:
+    """A flat buffer for a list of tensors, in memory that MPI can read.
+
+    The tensors are packed on their own device. From a CUDA device they are then copied to pinned memory in one
+    transfer, unless MPI reads device memory.
+
+    Args:
+        like: tensors with the shapes of those to be packed, all on one device.
+        direct: whether MPI reads the memory of their device; None: only if that is the CPU.
+        dtype: the buffer's dtype; None: see :func:`transfer_dtype`.
+    """
+
+    def __init__(
+        self, like: Sequence[torch.Tensor], *, direct: bool | None = None, dtype: torch.dtype | None = None
+    ) -> None:
+        device = like[0].device if like else torch.device("cpu")
+        total = sum(tensor.numel() for tensor in like)
+        self._staging = torch.empty(total, dtype=dtype or transfer_dtype(like), device=device)
+        self.flat = self._staging
+        """The buffer that MPI reads and writes."""
+        if not (device.type == "cpu" if direct is None else direct):
+            self.flat = torch.empty(total, dtype=self._staging.dtype, pin_memory=device.type == "cuda")
+        parts = self._staging.split([tensor.numel() for tensor in like])
+        self._views = [part.view(tensor.shape) for part, tensor in zip(parts, like, strict=True)]
+
+    def pack(self, tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+        """Copy the tensors into the buffer, and return it ready to be sent."""
+        copy_all(self._views, tensors)
+        if self._staging is not self.flat:
+            self.flat.copy_(self._staging)  # waits for the device: the host reads it next
+        elif self.flat.is_cuda:
+            torch.cuda.current_stream(self.flat.device).synchronize()  # MPI reads it next, and is unaware of streams
+        return self.flat
+
+    def unpack(self, tensors: Sequence[torch.Tensor]) -> None:
+        """Copy the buffer back out into the tensors."""
+        if self._staging is not self.flat:
+            self._staging.copy_(self.flat, non_blocking=True)
+        copy_all(tensors, self._views)
+
+
+def transfer_dtype(values: Sequence[torch.Tensor]) -> torch.dtype:
+    """Return the dtype in which values are sent: float64 if most elements are float64, else float32."""
+    num_float64 = sum(value.numel() for value in values if value.dtype == torch.float64)
+    return torch.float64 if 2 * num_float64 > sum(value.numel() for value in values) else torch.float32
+
+
+def copy_all(into: Sequence[torch.Tensor], source: Sequence[torch.Tensor]) -> None:
+    """Copy each tensor of ``source`` into the corresponding tensor of ``into``."""
+    if into or source:  # torch rejects empty lists
+        torch._foreach_copy_(list(into), list(source))

@@ -1,0 +1,232 @@
+"""Communicator of several ranks, over MPI.
+
+Every wait has a deadline. Collectives are started non-blocking and then polled. On shared memory this costs the same as
+the blocking call (MPICH 5.0, 2 ranks, in-place sum: 1.8M floats 1.9 ms against 1.7 ms, 20M floats 30.8 ms against
+30.7 ms). In return, Python's signal handlers run during the wait, and a missing rank raises an error instead of
+hanging. A watchdog thread around blocking calls could only kill the process, and could not as easily name the
+operation.
+"""
+
+from __future__ import annotations  # import torch lazily: ranks connect before loading it, which takes seconds
+
+import json
+import math
+import os
+import signal
+import sys
+import time
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from structlearn.hpc.comm.allreduce import PairwiseMean
+from structlearn.hpc.comm.allreduce_bruck import BruckMean, should_use_bruck
+from structlearn.hpc.comm.large_counts import split_for_mpi
+from structlearn.hpc.comm.mpi_channel import MpiChannel
+from structlearn.hpc.errors import ConfigError, RankTimeoutError
+from structlearn.hpc.machine.cores_and_mpi import is_cuda_aware_mpi
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    import torch
+
+    from structlearn.hpc.comm.communicator import Channel, PendingMax, PendingMean
+
+_NUM_TAG_PAIRS = 2**14  # MPI guarantees 2^15 tags, and each mean uses two
+_SPIN_S = 1.0  # seconds of busy polling: large messages make progress only inside polls
+_SLEEP_S, _OVERSUBSCRIBED_SLEEP_S = (
+    1e-3,
+    2e-4,
+)  # sleep between polls: after spinning; from the start if ranks share cores
+_MAX_CORES = 4096  # more than any node has
+_MIN_EXIT_DEADLINE_S = 30  # torch's shutdown takes seconds on a busy machine
+_OUTPUT_FLUSH_S = 0.2
+_MAX_ALARM_S = 2**31 - 1  # the limit of signal.alarm
+
+
+class MpiCommunicator:
+    """The ranks of an MPI communicator.
+
+    Args:
+        mpi: the module ``mpi4py.MPI``, loaded by :func:`structlearn.hpc.comm.connect.connect_ranks`.
+        comm: its communicator.
+        deadline_s: longest wait for another rank.
+    """
+
+    def __init__(self, mpi: Any, comm: Any, deadline_s: float) -> None:
+        self._mpi, self._comm, self._deadline_s = mpi, comm, deadline_s
+        self.rank, self.size = int(comm.rank), int(comm.size)
+        node = comm.Split_type(mpi.COMM_TYPE_SHARED)
+        self.local_rank, self.local_size = int(node.rank), int(node.size)
+        cores = np.zeros(_MAX_CORES, np.uint8)
+        cores[sorted(os.sched_getaffinity(0)) if sys.platform == "linux" else range(os.cpu_count() or 1)] = 1
+        node.Allreduce(mpi.IN_PLACE, cores, mpi.MAX)
+        self._oversubscribed = int(cores.sum()) < self.local_size
+        """Whether ranks share cores. Busy polling would then slow down the ranks that are being waited for."""
+        node.Free()
+        self.vendor = mpi.Get_library_version().split("\n")[0].strip("\x00 ").replace("\t", " ")
+        self.device_pointers = False
+        self._stream: torch.cuda.Stream | None = None
+        self._next_tag_pair = 0
+        self._spare: dict[tuple[torch.dtype, int], list[torch.Tensor]] = {}
+
+    def cuda_aware(self) -> bool:
+        """Return whether the MPI library that mpi4py has loaded reports CUDA support."""
+        return is_cuda_aware_mpi(self._mpi.__file__)
+
+    def supports_device(self, device: torch.device) -> bool:
+        """Return whether MPI accepts the device's memory: always on the CPU."""
+        return device.type == "cpu" or self.device_pointers
+
+    def all_reduce_(self, values: torch.Tensor, label: str) -> None:
+        """Sum in place: the out-of-place form takes 50 % longer.
+
+        CUDA tensors are summed by torch, as for means. Open MPI's Iallreduce and its other non-blocking reductions
+        crash on device memory, although the library reports CUDA support (Open MPI issue 9845).
+        """
+        if values.is_cuda:
+            self._start_reduction(values, label, 1).wait()
+            return
+        for piece in split_for_mpi(values.numpy()):
+            self._wait(self._comm.Iallreduce(self._mpi.IN_PLACE, piece), label)
+
+    def start_mean(self, values: torch.Tensor, label: str) -> PendingMean:
+        """Start a mean with its own pair of tags, because one rank may be two means ahead of another."""
+        if self._mpi.Query_thread() < self._mpi.THREAD_SERIALIZED and not self._mpi.Is_thread_main():
+            raise ConfigError(
+                "exchange.name: sync needs an MPI library that lets any thread call it (MPI_THREAD_SERIALIZED) where "
+                "there are CUDA devices: torch computes gradients in threads of its own; use exchange.name: persyn"
+            )
+        return self._start_reduction(values, label, self.size)
+
+    def _start_reduction(self, values: torch.Tensor, label: str, divisor: int) -> PairwiseMean:
+        tag = 2 * self._next_tag_pair
+        self._next_tag_pair = (self._next_tag_pair + 1) % _NUM_TAG_PAIRS
+
+        def wait(request: Any) -> None:
+            self._wait(request, label)
+
+        algorithm = BruckMean if should_use_bruck(values.nbytes, self.size) else PairwiseMean
+        if not values.is_cuda:
+            spare = self._spare.setdefault((values.dtype, len(values)), [])
+            return algorithm(wait, self._mpi, self._comm, values, divisor, tag, spare)
+        if self._stream is None:  # on backward's stream, the sums would wait for its kernels
+            import torch
+
+            self._stream = torch.cuda.Stream(values.device)
+        return algorithm(wait, self._mpi, self._comm, values, divisor, tag, [], self._stream)
+
+    def broadcast_(self, values: torch.Tensor, label: str, root: int = 0) -> None:
+        """Broadcast the values without a conversion."""
+        for piece in split_for_mpi(values.numpy()):
+            self._wait(self._comm.Ibcast(piece, root), label)
+
+    def start_max(self, value: int, label: str) -> PendingMax:
+        """Start computing the maximum. The handle keeps the request and its buffer alive."""
+        buffer = np.array([value], np.int64)
+        request = self._comm.Iallreduce(self._mpi.IN_PLACE, buffer, self._mpi.MAX)
+        return _MaxRequest(lambda: self._wait(request, label), buffer)
+
+    def all_gather(self, value: Any, label: str) -> list[Any]:
+        """Exchange values as JSON text, lengths first: mpi4py's own gather pickles, and blocks without a deadline."""
+        text = np.frombuffer(json.dumps(value).encode(), np.uint8)
+        lengths = np.zeros(self.size, np.int64)
+        self._wait(self._comm.Iallgather(np.array([text.size], np.int64), lengths), label)
+        everything = np.zeros(int(lengths.sum()), np.uint8)
+        counts = [int(length) for length in lengths]
+        self._wait(self._comm.Iallgatherv(text, [everything, counts]), label)
+        parts = np.split(everything, np.cumsum(counts)[:-1])
+        return [json.loads(part.tobytes()) for part in parts]
+
+    def barrier(self, label: str) -> None:
+        """Wait for all ranks, with the deadline."""
+        self._wait(self._comm.Ibarrier(), label)
+
+    def open_channel(self, *, threaded: bool = True) -> Channel:
+        """Open a channel on a duplicate of the communicator, which isolates its messages from the collectives."""
+        if threaded and self._mpi.Query_thread() < self._mpi.THREAD_SERIALIZED:
+            raise ConfigError(
+                "exchange.progress: thread needs an MPI library that lets any thread call it "
+                "(MPI_THREAD_SERIALIZED); use exchange.progress: inline"
+            )
+        return MpiChannel(self._mpi, self._duplicate_comm())
+
+    def _duplicate_comm(self) -> Any:
+        copy, request = self._comm.Idup()
+        self._wait(request, "open a channel")
+        return copy
+
+    def agree(self, label: str, *, fine: bool) -> bool:
+        """Wait for all ranks. An error on any rank aborts all of them, so those that get here are fine."""
+        self.barrier(label)
+        return fine
+
+    @contextmanager
+    def limit_deadline(self, seconds: float) -> Iterator[None]:
+        """Shorten the deadline."""
+        before, self._deadline_s = self._deadline_s, min(seconds, self._deadline_s)
+        try:
+            yield
+        finally:
+            self._deadline_s = before
+
+    def is_rank_failure(self, error: BaseException) -> bool:
+        """Return whether an error means that another rank has failed.
+
+        Generic MPI error classes come from the peer, for example a rank that was killed while MPICH read its memory.
+        Specific classes (message truncated, invalid argument) are local mistakes. An error in one of several requests
+        that are tested together counts as generic.
+        """
+        mpi = self._mpi
+        remote_errors = {mpi.ERR_OTHER, mpi.ERR_INTERN, mpi.ERR_UNKNOWN, mpi.ERR_IN_STATUS}
+        remote_errors |= {mpi.ERR_PROC_FAILED, mpi.ERR_REVOKED}
+        return isinstance(error, mpi.Exception) and error.Get_error_class() in remote_errors
+
+    def set_exit_deadline(self) -> None:
+        """Set an alarm for ``MPI_Finalize``, where ranks wait for each other without a deadline or failure detection.
+
+        Otherwise a rank that is stopped, or hangs during torch's shutdown, would block the others forever.
+        """
+        self._set_alarm(max(_MIN_EXIT_DEADLINE_S, math.ceil(min(self._deadline_s, _MAX_ALARM_S))))
+
+    def _set_alarm(self, seconds: int) -> None:
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        signal.alarm(seconds)
+
+    def abort(self, code: int) -> None:
+        """Call ``MPI_Abort``, so that the launcher terminates the other ranks.
+
+        It aborts COMM_WORLD, not the duplicate: with that, MPICH 5.0.2 over TCP waits for unresponsive ranks.
+        MPICH's mpiexec exits without reading this rank's last output, so a short sleep comes first.
+        """
+        time.sleep(_OUTPUT_FLUSH_S)
+        self._mpi.COMM_WORLD.Abort(code)
+
+    def _wait(self, request: Any, label: str) -> None:
+        if request.Test():
+            return
+        start = time.monotonic()
+        while not request.Test():
+            waited = time.monotonic() - start
+            if waited > self._deadline_s:
+                raise RankTimeoutError(
+                    f"waited {waited:.0f} s for another rank in: {label} (compute.deadline_s: "
+                    f"{self._deadline_s:g}; raise it if steps can take that long)"
+                )
+            if waited > _SPIN_S:
+                time.sleep(_SLEEP_S)
+            elif self._oversubscribed:
+                time.sleep(_OVERSUBSCRIBED_SLEEP_S)
+            else:
+                os.sched_yield()
+
+
+class _MaxRequest:
+    def __init__(self, wait: Callable[[], None], buffer: np.ndarray[Any, np.dtype[np.int64]]) -> None:
+        self._wait, self._buffer = wait, buffer
+
+    def wait(self) -> int:
+        self._wait()
+        return int(self._buffer[0])

@@ -1,0 +1,100 @@
+"""Communicator of a single process, without MPI."""
+
+from __future__ import annotations  # import torch lazily: ranks connect before loading it, which takes seconds
+
+import contextlib
+import json
+import os
+import time
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    import torch
+
+    from structlearn.hpc.comm.communicator import Channel, PendingMax, PendingMean
+
+
+class _CompletedMax:
+    def __init__(self, value: int) -> None:
+        self._value = value
+
+    def wait(self) -> int:
+        return self._value
+
+
+class _CompletedMean:
+    def done(self) -> bool:
+        return True
+
+    def wait(self) -> None:
+        pass
+
+
+class SingleProcess:
+    """Communicator with world size 1: every collective is a no-op, and MPI is never loaded."""
+
+    rank, size, local_rank, local_size = 0, 1, 0, 1
+    vendor = "none"
+    device_pointers = False
+
+    def cuda_aware(self) -> bool:
+        """Return False: there is no MPI library."""
+        return False
+
+    def supports_device(self, device: torch.device) -> bool:
+        """Return whether the device is the CPU."""
+        return device.type == "cpu"
+
+    def all_reduce_(self, values: torch.Tensor, label: str) -> None:
+        """Do nothing: the sum over one rank is the value."""
+
+    def start_mean(self, values: torch.Tensor, label: str) -> PendingMean:
+        """Compute the mean immediately: the sum, divided by the number of ranks."""
+        self.all_reduce_(values, label)
+        values.div_(self.size)
+        return _CompletedMean()
+
+    def broadcast_(self, values: torch.Tensor, label: str, root: int = 0) -> None:
+        """Do nothing: there is no other rank."""
+
+    def start_max(self, value: int, label: str) -> PendingMax:
+        """Return a completed request that holds the value."""
+        return _CompletedMax(value)
+
+    def all_gather(self, value: Any, label: str) -> list[Any]:
+        """Return ``[value]`` after a JSON round trip, as between real ranks (tuples become lists)."""
+        return [json.loads(json.dumps(value))]
+
+    def barrier(self, label: str) -> None:
+        """Do nothing: there is no other rank."""
+
+    def open_channel(self, *, threaded: bool = True) -> Channel:
+        """Raise NotImplementedError: there is no other rank."""
+        raise NotImplementedError("one process has no channel")
+
+    def limit_deadline(self, seconds: float) -> contextlib.AbstractContextManager[None]:
+        """Return a null context: nothing waits."""
+        return contextlib.nullcontext()
+
+    def is_rank_failure(self, error: BaseException) -> bool:
+        """Return False: there is no other rank."""
+        return False
+
+    def agree(self, label: str, *, fine: bool) -> bool:
+        """Return ``fine``: there is no other rank."""
+        return fine
+
+    def set_exit_deadline(self) -> None:
+        """Do nothing: there is no other rank."""
+
+    def abort(self, code: int) -> None:
+        """Terminate any peers that are waiting for this process in ``MPI_Init``. The caller exits by itself.
+
+        Open MPI's launcher terminates them when one rank exits with an error code. MPICH's launcher (Hydra) must be
+        told through the PMI 1 protocol, and then terminates this process as well.
+        """
+        if "PMI_FD" in os.environ and "MPI_LOCALRANKID" in os.environ and os.environ.get("PMI_SIZE") != "1":
+            time.sleep(1.0)  # let the launcher forward this rank's last output first
+            with contextlib.suppress(OSError):
+                os.write(int(os.environ["PMI_FD"]), f"cmd=abort exitcode={code}\n".encode())
+                time.sleep(10)

@@ -1,0 +1,68 @@
+"""Checks of ``model.norm``, ``model.initialisation`` and ``model.residual_scale`` against the other keys."""
+
+from collections.abc import Iterator
+from typing import Final
+
+from structlearn import methods
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.model import BuiltinModel, CustomModel, Lstm, Mlp
+from structlearn.methods.scala import Scaled
+from structlearn.methods.unit_pruning import UnitPruning
+
+RESIDUAL_MODELS: Final = ("mobilenet_v2", "resnet18", "resnet50", "wideresnet28_10")
+"""Networks with residual blocks."""
+
+
+def init_problems(config: Config) -> Iterator[str]:
+    """Check a built-in model's initialization. A custom model is checked when its function is loaded."""
+    model = config.model
+    if isinstance(model, CustomModel):
+        return
+    yield from _norm_problems(config, model)
+    if model.residual_scale != "none" and model.name not in RESIDUAL_MODELS:
+        yield (
+            f"model.residual_scale: got {model.residual_scale}, but {model.name} has no residual blocks; leave it out, "
+            f"or take one of {', '.join(RESIDUAL_MODELS)}"
+        )
+    if model.initialisation == "he":
+        return
+    if isinstance(model, Lstm):
+        yield (
+            f"model.initialisation: got {model.initialisation}, which draws hidden linear layers and convolutions, and "
+            f"lstm has none; leave it out"
+        )
+    else:
+        yield from overwritten_init_problems(config, model.initialisation, trained=model.weights is not None)
+
+
+def _norm_problems(config: Config, model: BuiltinModel) -> Iterator[str]:
+    """Yield the problems of ``model.norm``."""
+    if isinstance(model, Lstm) and model.norm not in {None, "none"}:
+        yield f"model.norm: got {model.norm}, but lstm has no place for one inside its cells; leave it out"
+    if isinstance(model, Mlp) and model.norm is not None and model.batch_norm != (model.norm == "batch"):
+        yield (
+            f"model.norm: got {model.norm}, which contradicts model.batch_norm: {str(model.batch_norm).lower()}; "
+            f"leave batch_norm out"
+        )
+    if model.norm == "layer" and isinstance(config.pruning, UnitPruning):
+        yield (
+            f"pruning.name: {config.pruning.name} removes units, but model.norm: layer normalises a layer's units "
+            f"together, so that none can go; take another norm, or prune single weights with the key sparsity"
+        )
+
+
+def overwritten_init_problems(config: Config, init: str, *, trained: bool) -> Iterator[str]:
+    """Yield a problem if the weights from an initialization scheme would be replaced before the first step."""
+    if trained:
+        yield f"model.initialisation: got {init}, but model.weights gives trained ones; leave one of them out"
+    elif has_scaled_layers(config):
+        yield (
+            f"model.initialisation: got {init}, but the scaled layers of pruning.name: {config.pruning.name} draw "
+            f"weights of their own; leave it out, or prune without scaling, by norm or shrinknets"
+        )
+
+
+def has_scaled_layers(config: Config) -> bool:
+    """Return whether a run wraps its layers in ScaLa's scaling layers."""
+    pruning = config.pruning
+    return isinstance(pruning, Scaled) or (isinstance(pruning, methods.bn_lasso) and pruning.scaling is not None)

@@ -1,0 +1,82 @@
+"""Warnings, shown when a run starts, about choices that are allowed but known to train worse than others."""
+
+from collections.abc import Iterator
+from typing import Final
+
+from structlearn.hpc.config.checks.ignored_options import ignored_option_warnings
+from structlearn.hpc.config.checks.model_checks import has_scaled_layers
+from structlearn.hpc.config.derived_defaults import SCALED_LAYER_LRS
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.model import AlexNet, Cnn, Mlp, effective_norm, uses_small_stem
+from structlearn.hpc.config.sections.optimizer import AlraoAdam, Downpour, Sgd, count_workers
+from structlearn.methods.scala import Scaled
+from structlearn.methods.unit_pruning import UnitPruning
+
+FEW_STEPS: Final = 1000
+"""With fewer steps than this, SGD trains scaled layers less far than plain ones (``experiments/defaults``)."""
+DEEP_LAYER_COUNT: Final = 6
+"""From this many hidden layers on, tanh and sigmoid train better with edge-of-chaos than with He initialization. With
+fewer, tanh gains less than half a point of accuracy, and sigmoid loses (``experiments/edge_of_chaos``).
+"""
+HE_GRADIENT_BEHAVIOR: Final = {"tanh": "grow", "sigmoid": "vanish"}
+"""What happens to gradients under He initialization, by activation."""
+
+
+def weak_choice_warnings(config: Config, ranks: int, steps: int) -> Iterator[str]:
+    """Yield a warning, with a better alternative, for each known weak choice in a run of ``steps`` steps."""
+    optimizer, exchange, training = config.optimizer, config.exchange, count_workers(config.exchange, ranks)
+    yield from _init_warnings(config)
+    yield from ignored_option_warnings(config)
+    if isinstance(optimizer, AlraoAdam):
+        yield "optimizer.name: alrao-adam is less reliable than alrao, and mostly less accurate"
+    if isinstance(config.pruning, Scaled) and isinstance(optimizer, Sgd):
+        usual = SCALED_LAYER_LRS["sgd"]["optimizer.lr"]
+        if optimizer.lr < usual / 10:
+            yield (
+                f"optimizer.lr: {optimizer.lr:g} is low for the scaled layers of pruning.name: {config.pruning.name}, "
+                f"which learn slowly so; {usual:g} suits them"
+            )
+        elif optimizer.lr <= usual and not optimizer.momentum and steps < FEW_STEPS:
+            yield (
+                f"{steps} steps are few for the scaled layers of pruning.name: {config.pruning.name}, which start "
+                f"slowly with sgd; raise epochs, or take optimizer.name: adam"
+            )
+    if isinstance(config.pruning, UnitPruning) and config.penalties:
+        yield (
+            f"penalties add to the one that pruning.name: {config.pruning.name} has itself, which often costs "
+            f"accuracy; leave them out, or lower the strengths"
+        )
+    if isinstance(config.pruning, UnitPruning) and config.swa is not None:
+        yield (
+            f"pruning.name: {config.pruning.name} may end the run before the mean of swa begins, after "
+            f"{config.swa.start * config.epochs:g} epochs; ema averages from the first step on"
+        )
+    if isinstance(exchange, Downpour) and exchange.updates == "sum" and training > 1:
+        momentum = getattr(optimizer, "momentum", 0.0)
+        if momentum > 0:
+            yield (
+                f"exchange.updates: sum adds up the steps of {training} ranks, which with optimizer.momentum: "
+                f"{momentum:g} often fails; set the momentum to 0 and a lower rate, or take updates: mean"
+            )
+
+
+def _init_warnings(config: Config) -> Iterator[str]:
+    """Yield a warning if a deep model without normalization is poorly initialized."""
+    model = config.model
+    if effective_norm(model) != "none":
+        return
+    if isinstance(model, Mlp):
+        layers = len(model.widths)
+    elif isinstance(model, Cnn):
+        layers = len(model.channels) + len(model.hidden)
+    elif isinstance(model, AlexNet):
+        convolutions, linear = (3, 1) if uses_small_stem(model, getattr(config.data, "size", 0)) else (5, 2)
+        layers = convolutions + (linear if model.hidden is None else len(model.hidden))
+    else:
+        return
+    drawn = model.initialisation == "he" and model.weights is None and not has_scaled_layers(config)
+    if drawn and layers >= DEEP_LAYER_COUNT and model.activation in HE_GRADIENT_BEHAVIOR:
+        yield (
+            f"model.initialisation: he lets gradients {HE_GRADIENT_BEHAVIOR[model.activation]} through {layers} layers of "
+            f"{model.activation} without normalisation; edge keeps their size (structlearn signal shows both)"
+        )

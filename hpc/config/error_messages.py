@@ -1,0 +1,168 @@
+"""Turn pydantic's validation errors into messages: the dotted key, what was given, what is allowed, what to try."""
+
+import difflib
+import re
+from dataclasses import fields, is_dataclass
+from typing import Any, Final, get_args, get_origin, get_type_hints
+
+from pydantic import ValidationError
+
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.named_unions import (
+    CUSTOM_TAG,
+    section_names,
+    section_types,
+    tagged_members,
+    union_members,
+)
+from structlearn.hpc.config.user_input import RejectedValue
+from structlearn.hpc.config.yaml_limits import decimal_comma_advice
+
+SWEEP_SECTIONS: Final = ("sweep", "resources")
+"""Sections that a sweep file has in addition to those of a run."""
+
+_TIME_OR_COMMA_NUMBER: Final = re.compile(r"\d+(:\d+)+|[-+]?[\d.]+,\d+(e[-+]?\d+)?", re.IGNORECASE)
+"""Times, and numbers with a comma."""
+
+
+def explain_validation_error(error: ValidationError, root: Any = Config) -> list[str]:
+    """Return one line for each problem, in the order of the keys of `root`.
+
+    Where a key takes one of several types, pydantic reports an error for each type. Only the error of the type that
+    matched furthest is returned. Line breaks and control characters in a key are escaped.
+    """
+    lines: dict[str, str] = {}
+    for problem in error.errors(include_url=False):
+        key, owner, leaf = _resolve_location(problem["loc"], root)
+        if any(other.startswith(f"{key}.") for other in lines):
+            continue
+        for shorter in [other for other in lines if key.startswith(f"{other}.")]:
+            del lines[shorter]
+        lines.setdefault(key, _format_problem(problem, key, owner, leaf))
+    return ["".join(each if each.isprintable() else repr(each)[1:-1] for each in line) for line in lines.values()]
+
+
+def _format_problem(problem: Any, key: str, owner: Any, leaf: str) -> str:
+    given = _format_given(problem["input"])
+    known = [field.name for field in fields(owner)] if is_dataclass(owner) else []
+    match problem["type"]:
+        case _ if isinstance(refused := problem["input"], RejectedValue):
+            message = f"got {refused.given}; {refused.advice}"
+        case "int_type" | "float_type" if _TIME_OR_COMMA_NUMBER.fullmatch(str(problem["input"])):
+            message = f"got {problem['input']}{_number_advice(str(problem['input']))}"
+        case "unexpected_keyword_argument" | "extra_forbidden":
+            of_sweep = owner is Config and leaf in SWEEP_SECTIONS
+            hint = (
+                "; it belongs to a sweep, which structlearn submit takes" if of_sweep else _suggest_names(leaf, known)
+            )
+            message = f"unknown key{hint}"
+        case "union_tag_invalid":
+            return _bad_choice_message(key, owner, problem["input"])
+        case "literal_error":
+            allowed = [word.strip("' ") for word in problem["ctx"]["expected"].replace(" or ", ", ").split(",")]
+            or_each = ", or {LAYER: factor, ...}" if leaf == "factors" and key.startswith("penalties") else ""
+            message = f"got {given}{_suggest_names(str(problem['input']), allowed)}{or_each}"
+        case "missing" | "missing_argument":
+            message = f"missing, and it has no default{_needed_by(owner)}; give it a value"
+        case "dataclass_type" | "tuple_type" if (form := _expected_form(problem, key, known)) is not None:
+            message = f"got {given}, but it is {form}"
+        case "string_type" if isinstance(problem["input"], bool | int | float):
+            message = f"got {given}, but this is text; put it in quotes"
+        case "string_pattern_mismatch" if leaf == "name":
+            kind = {"model.name": "a model", "data.name": "data", "loss.name": "a loss"}.get(key, "a method")
+            message = (
+                f"got {given}; {kind} of your own {'are' if kind == 'data' else 'is'} written package.module:function"
+            )
+        case _:
+            message = f"got {given}; {problem['msg'][0].lower()}{problem['msg'][1:]}"
+            message = message.replace("valid tuple", "list").replace("tuple", "list").replace(" after validation", "")
+            message = message.replace("valid dictionary", "mapping of keys to values")
+    return f"{key}: {message}"
+
+
+def _number_advice(given: str) -> str:
+    """Return advice for a time or a number with a decimal comma that was given for a numeric key."""
+    if ":" in given:
+        return ", which is a time; give a number"
+    return f"; a number has a point and no comma: write {decimal_comma_advice(given)}"
+
+
+def _expected_form(problem: Any, key: str, known: list[str]) -> str | None:
+    """Describe the section or list of sections expected in place of a simpler value; None if there is no hint."""
+    given = problem["input"]
+    if problem["type"] == "tuple_type":
+        of_sections = isinstance(given, dict) and "name" in given
+        return f"a list of sections; write {key}: [{{name: {given['name']}, ...}}]" if of_sections else None
+    if "name" not in known or not isinstance(given, str):
+        return f"a section with the keys {', '.join(known)}"
+    in_list = key.rpartition(".")[2].isdigit()
+    return f"a section; write {'' if in_list else f'{key}: '}{{name: {given}}}"
+
+
+def _bad_choice_message(key: str, owner: Any, given: Any) -> str:
+    """Return the message for a value that is not a section, or whose ``name`` is not one of the choices."""
+    if not isinstance(given, dict):
+        return f"{key}: got {_format_given(given)}, but it is a section; write {key}: {{name: ...}}"
+    names = sorted(section_names(owner))
+    extra = ", or package.module:function of your own" if CUSTOM_TAG in dict(tagged_members(owner)) else ""
+    return f"{key}.name: got {_format_given(given.get('name'))}{_suggest_names(str(given.get('name')), names)}{extra}"
+
+
+def _suggest_names(word: str, known: list[str]) -> str:
+    if not known:
+        return ""
+    close = difflib.get_close_matches(word, known, n=1)
+    hint = f"; did you mean {close[0]}?" if close else ""
+    return f"{hint} (allowed: {', '.join(known)})" if hint else f"; allowed: {', '.join(known)}"
+
+
+def _needed_by(owner: Any) -> str:
+    names = list(section_names(owner)) if owner else []
+    return f" ({names[0]} needs it)" if len(names) == 1 else ""
+
+
+def _format_given(value: Any) -> str:
+    """Return a value as the user wrote it: with YAML's null and true, not Python's."""
+    text = (
+        yaml_io.dump_yaml(value).split("\n", maxsplit=1)[0] if value is None or isinstance(value, bool) else repr(value)
+    )
+    return text if len(text) <= 60 else f"{text[:57]}..."
+
+
+def _resolve_location(loc: tuple[Any, ...], root: Any) -> tuple[str, Any, str]:
+    """Convert a pydantic error location to (dotted key, type that owns or is the last part, last part).
+
+    Pydantic inserts the tags and types of unions between the keys; the user's file has neither.
+    """
+    here: Any = root
+    owner: Any = root
+    key: list[str] = []
+    for part in loc:
+        tagged = dict(tagged_members(here))
+        if part in tagged:
+            here = owner = tagged[part]
+            continue
+        if str(part).partition("[")[0].removeprefix("constrained-").lower() in _union_labels(here):
+            continue
+        key.append(str(part))
+        if isinstance(part, int) and get_origin(here) in {tuple, list} and section_types(get_args(here)[0]):
+            here = owner = get_args(here)[0]
+            continue
+        sections = [kind for kind in section_types(here) if hasattr(kind, "__dataclass_fields__")]
+        hints = get_type_hints(sections[0], include_extras=True) if len(sections) == 1 else {}
+        owner, here = (sections[0] if len(sections) == 1 else here), hints.get(str(part))
+        if here is None:
+            break
+    last = here if here is not None and (section_types(here)) else owner
+    if len(section_types(last)) == 1:
+        last = section_types(last)[0]
+    return ".".join(key) or "configuration", last, key[-1] if key else ""
+
+
+def _union_labels(hint: Any) -> set[str]:
+    """Return pydantic's names for the members of a union of plain types in a location, without the part in brackets."""
+    kinds = [
+        kind for tag, kind in union_members(hint) if tag is None and kind is not type(None) and not is_dataclass(kind)
+    ]
+    return {(get_origin(kind) or kind).__name__.lower() for kind in kinds} if len(kinds) > 1 else set()

@@ -1,0 +1,165 @@
+"""The whole configuration of one run."""
+
+from typing import Literal
+
+from structlearn.hpc.config.sections.custom_code import CustomSection
+from structlearn.hpc.config.sections.data import DataConfig, Digits
+from structlearn.hpc.config.sections.model import Mlp, ModelConfig
+from structlearn.hpc.config.sections.optimizer import (
+    Checkpoint,
+    Compute,
+    ConstantSchedule,
+    EarlyStopping,
+    ExchangeConfig,
+    OptimizerConfig,
+    RecordConfig,
+    ScheduleConfig,
+    Sgd,
+    Sync,
+)
+from structlearn.hpc.config.sections.pruning import NoPruning, PruningConfig, SparsityConfig, count_levels
+from structlearn.hpc.config.sections.regularization import PenaltyConfig, RegularizerConfig
+from structlearn.methods.options import Count, Fraction, Natural, PathText, section
+from structlearn.methods.swa import START
+
+
+@section
+class Loss(CustomSection):
+    """A loss of your own; all keys but ``name`` are passed to it.
+
+    A function is called with a batch of answers, its targets, and these keys. A class, such as `torch.nn:HuberLoss`, is
+    made with the keys, and called with answers and targets. Either returns the loss as a scalar tensor: a mean, a
+    weighted mean or a sum ([more](data-and-models.md#a-loss-of-your-own)).
+
+    Targets are the numbers of the classes; regularisers and augmentations that change labels make them the
+    probabilities of all classes. Those of a regression have the shape of the answers. They are as given, unless
+    `data.standardize_targets` is true (the default for torch's MSE and L1): then the recorded loss is in those units.
+    """
+
+
+@section
+class Ema:
+    """An exponential moving average of the weights, which the run ends with.
+
+    After each step of the optimiser, a rank adds its network to the average, running statistics of BatchNorms included.
+    The average is what is evaluated, kept as the best network, and exported. Where ranks hold networks of their own, it
+    is the mean of their averages (with ``exchange: {name: none}``, that of rank 0).
+    """
+
+    decay: Fraction = 0.9999
+    """Weight of the past in each step. While there are few steps, it is smaller: n / (n + 9) at most after n steps."""
+
+
+@section
+class Swa:
+    """The plain mean of the weights over the last part of the run, which the run ends with (Izmailov and others 2018).
+
+    From its first step on, the mean is what is evaluated, kept as the best network, and exported; networks of earlier
+    epochs no longer count. Where ranks hold networks of their own, it is the mean of their means, as for ``ema``. It
+    gains most where the learning rate stays high. Not with ``ema`` or ``early_stopping``.
+    """
+
+    start: Fraction = START
+    """Share of the steps of all `epochs` that are not in the mean."""
+    samples: Count = 10_000
+    """Largest number of training samples on which the statistics of BatchNorms are measured anew for the mean, after
+    each of its epochs; rounded up to a batch for each rank."""
+
+
+@section
+class Evaluation:
+    """Evaluations on the validation and the test set."""
+
+    every_epochs: Count = 1
+    """Number of epochs between two evaluations. There is always one after the last epoch. `early_stopping`,
+    `schedule.name: plateau` and `pruning` that cuts need one after each epoch: `samples` makes theirs cheaper."""
+    samples: Count | None = None
+    """Largest number of validation samples, and of test samples, that the run uses; null: all. They are drawn once from
+    the seed, with the classes in their shares. All scores of the run are of these, the last ones too, so that epochs
+    can be compared. `structlearn evaluate` scores the trained network on all samples."""
+    batch_size: Count | None = None
+    """Samples in a batch of one rank; null: `data.batch_size`, for samples in memory 256 at least. It changes scores by
+    rounding. With `data.carry` it is the largest number of stretches that a text is read in (null: 256)."""
+
+
+@section
+class Config:
+    """One training run. Every key has a default; with only ``data`` and ``model`` chosen by name, it trains well."""
+
+    seed: Natural = 0
+    """The master seed: initial weights, splits, sample order and augmentation all follow from it."""
+    run_dir: PathText = "runs/example"
+    """Folder of the run. To resume a run, start it again with the same folder."""
+    epochs: Count = 10
+    """Passes over the training samples; with ``sparsity.name: ticket``, in each level."""
+    data: DataConfig = Digits()
+    """The data set."""
+    model: ModelConfig = Mlp()
+    """The network."""
+    loss: Loss | None = None
+    """The loss that is minimised, and that the record has of all evaluations; null: the task's own, which is
+    cross-entropy or the mean squared error."""
+    optimizer: OptimizerConfig = Sgd()
+    """The update rule."""
+    schedule: ScheduleConfig = ConstantSchedule()
+    """Change of the learning rate over the run."""
+    early_stopping: EarlyStopping | None = None
+    """Rule for ending the run before its last epoch; null: none. If ``pruning`` removes units, it applies only in
+    fine-tuning."""
+    answer: Literal["best", "last"] = "best"
+    """Network that the run ends with and exports. ``best``: of all epochs that are evaluated, that with the highest
+    validation accuracy (of equal ones, the lowest validation loss; in a regression, the lowest loss). Where
+    ``pruning`` has fine-tuning, only the epochs of that count; a run that ends before it has its last network. Without
+    validation samples it is the last, too. ``last``: that of the last epoch.
+    """
+    penalties: tuple[PenaltyConfig, ...] = ()
+    """Penalties on weights, all of which are added to the loss. They are on the weights of linear layers, convolutions,
+    recurrent layers and embeddings, or on the scales of BatchNorms, and continue while a network is pruned and
+    fine-tuned. The losses in the record are those of the task alone."""
+    regularizers: tuple[RegularizerConfig, ...] = ()
+    """Regularisers, all of which act on the network, its inputs or its targets during training. In evaluation only
+    ``variational`` acts. They can be combined with every exchange, optimiser and pruning method. Weights are drawn by
+    ``variational`` before the others change them, wherever it is in the list. The losses in the record are those of the
+    task alone (``train_loss`` with ``label_noise`` and ``label_smoothing`` on the targets that these make)."""
+    pruning: PruningConfig = NoPruning()
+    """Changes to the network's structure. Units are removed at the ends of epochs, alike on all ranks. Once neither
+    their number nor the best validation accuracy (in a regression, the loss) has improved for ``patience`` epochs,
+    fine-tuning begins, without the method's penalty. After ``patience`` epochs without a better accuracy the learning
+    rate is divided by 10, twice; the third time the run ends, as ``pruned``, if ``epochs`` has not ended it before. The
+    result is the network of fine-tuning with the best validation accuracy. With ``fine_tuning: false`` units are
+    removed to the end."""
+    sparsity: SparsityConfig | None = None
+    """Pruning of single weights of linear layers and convolutions, alike on all ranks; null: none. Pruned weights stay
+    0, and units that are left without connections are removed. Every layer keeps a path from inputs to outputs."""
+    accumulate: Count = 1
+    """Number of mini-batches of each rank whose gradients are averaged for one step: as a batch that many times as
+    large, in the memory of one. All steps that are counted or configured are those of the optimiser. Only BatchNorm
+    sees the single batches."""
+    ema: Ema | None = None
+    """null: no average."""
+    swa: Swa | None = None
+    """null: no mean."""
+    evaluation: Evaluation = Evaluation()
+    """When the network is evaluated, and on what."""
+    exchange: ExchangeConfig = Sync()
+    """Exchange of gradients or weights between ranks."""
+    checkpoint: Checkpoint = Checkpoint()
+    """Checkpoints: when they are written, and how many are kept."""
+    record: RecordConfig = RecordConfig()
+    """Additional contents of the record."""
+    compute: Compute = Compute()
+    """Devices, precision and communication of the ranks."""
+
+    @property
+    def uses_custom_code(self) -> bool:
+        """Whether a step calls a network, a loss or a regulariser of the user's own."""
+        return any(isinstance(each, CustomSection) for each in (self.model, self.loss, *self.regularizers))
+
+    @property
+    def total_epochs(self) -> int:
+        """Epochs of the whole run: each level of a ticket has ``epochs``."""
+        return self.epochs * count_levels(self.sparsity)
+
+
+ProgressMode = Literal["auto", "bar", "plain", "none"]
+"""Display of a run's progress: a bar on a terminal and lines elsewhere (auto), or one of them, or nothing."""

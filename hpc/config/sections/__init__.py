@@ -1,0 +1,1 @@
+"""The sections of a run's configuration: one frozen dataclass for each choice, one docstring for each key."""

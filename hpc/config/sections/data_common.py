@@ -1,0 +1,94 @@
+"""Keys of the section ``data`` that all data sets have.
+
+The key ``data.normalize`` as numbers: a mean and a standard deviation for each channel.
+"""
+
+from collections.abc import Iterator
+from typing import Annotated, Any, Final, Literal, Self
+
+from pydantic import BeforeValidator, Discriminator, Field, Strict, Tag, model_validator
+
+from structlearn.methods.options import Count, Fraction, Positive, section
+
+
+@section
+class DataSection:
+    """Keys common to all data sets."""
+
+    batch_size: Count = 32
+    """Samples in a mini-batch of one rank; the global batch is this times the number of ranks."""
+    train_size: Count | None = None
+    """Train on a subset of this many samples, stratified by class, drawn from the seed; null: on all."""
+    validation: Fraction = 0.1
+    """Share of the training samples held out for validation, drawn from the seed. If the data have a validation file of
+    their own, any share above 0 means that file. 0: no validation."""
+    placement: Literal["auto", "device", "host"] = "auto"
+    """Memory in which samples are kept: on the device as tensors, or on the host with prefetch. auto: on the device
+    when they take at most a quarter of its free memory."""
+    prefetch: Count = 2
+    """Batches prepared ahead of the step when samples are kept on the host."""
+
+
+def _as_list(value: Any) -> Any:
+    """Return a number as a list of one, and a tuple that was pasted from Python, "(0.5, 0.5, 0.5)", as a list."""
+    if isinstance(value, str):
+        try:
+            return [float(word) for word in value.strip("()[] ").replace(",", " ").split()]
+        except ValueError:
+            raise ValueError("write a number, or a list such as [0.5, 0.5, 0.5]") from None
+    return [value] if isinstance(value, int | float) else value
+
+
+Finite = Annotated[float, Strict(), Field(allow_inf_nan=False)]
+
+
+@section
+class MeanStd:
+    """Numbers by which inputs are normalized, as in torchvision's `Normalize`."""
+
+    mean: Annotated[tuple[Finite, ...], Field(min_length=1), BeforeValidator(_as_list)]
+    """Subtracted from each channel: a number for each, or one for all. Pixels count from 0 to 1, as in torchvision and
+    timm; if a number of `mean` or `std` is above 1, they count as the files have them, from 0 to 255."""
+    std: Annotated[tuple[Positive, ...], Field(min_length=1), BeforeValidator(_as_list)]
+    """By which each channel is then divided."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _from_pair(cls, given: Any) -> Any:
+        """Take [mean, std], the order of the arguments of `Normalize`."""
+        return {"mean": given[0], "std": given[1]} if isinstance(given, list | tuple) and len(given) == 2 else given
+
+    @model_validator(mode="after")
+    def _check_lengths(self) -> Self:
+        if len({len(self.mean), len(self.std)} - {1}) > 1:
+            raise ValueError(f"mean has {len(self.mean)} numbers and std {len(self.std)}; give one for each channel")
+        return self
+
+    @property
+    def above_one(self) -> bool:
+        """Whether the numbers are for pixels as files have them, not for pixels from 0 to 1."""
+        return max(*self.mean, *self.std) > 1
+
+
+Normalize = Annotated[
+    Annotated[Literal["imagenet", "channel", "none"], Tag("word")] | Annotated[MeanStd, Tag("numbers")],
+    Discriminator(lambda value: "word" if isinstance(value, str | bool | None) else "numbers"),
+]
+
+IMAGENET_MEAN_STD: Final = MeanStd(mean=(0.485, 0.456, 0.406), std=(0.229, 0.224, 0.225))
+"""Mean and standard deviation of ImageNet's channels."""
+
+
+def channel_problems(numbers: MeanStd, channels: int, *, pixels: bool) -> Iterator[str]:
+    """Yield what is wrong with the numbers for samples of some channels, which may be pixels."""
+    if (count := max(len(numbers.mean), len(numbers.std))) not in {1, channels}:
+        each = f", or {channels} each" if channels > 1 else ""
+        yield (
+            f"data.normalize: has numbers for {count} channels, but the samples have {channels}; give one number "
+            f"for mean and one for std{each}"
+        )
+    if pixels and numbers.above_one and any(0 < number < 1 for number in (*numbers.mean, *numbers.std)):
+        yield (
+            f"data.normalize: got mean {list(numbers.mean)} and std {list(numbers.std)}; give all numbers for pixels "
+            f"from 0 to 1, or all for pixels from 0 to 255"
+        )

@@ -1,0 +1,250 @@
+"""The section ``model``: the network that a run trains. The builders are in ``structlearn.models``."""
+
+from collections.abc import Mapping
+from typing import Annotated, Any, Final, Literal, get_args
+
+from pydantic import AfterValidator, Field, Tag, model_validator
+
+from structlearn.hpc.config.sections.custom_code import CustomSection
+from structlearn.hpc.config.sections.named_unions import CUSTOM_TAG, name_discriminator
+from structlearn.methods.options import Count, Flag, Fraction, PathText, Positive, section
+
+Activation = Literal[
+    "relu", "relu6", "leaky_relu", "elu", "selu", "silu", "swish", "gelu", "tanh", "sigmoid", "identity", "maxmin"
+]  # fmt: skip
+InitScheme = Literal["he", "edge", "glorot", "orthogonal", "normal", "lsuv"]
+ResidualScale = Literal["none", "stable", "decreasing"]
+Norm = Literal["batch", "layer", "none"]
+Stem = Literal["auto", "cifar", "imagenet"]
+Pooling = Literal["mean", "weldon"]
+Widths = tuple[Count, ...]
+
+
+@section
+class BuiltinModel:
+    """Keys common to all built-in networks."""
+
+    width: Positive = 1.0
+    """Factor on the width of every hidden layer."""
+    activation: Annotated[Activation, AfterValidator(lambda name: "silu" if name == "swish" else name)] = "relu"
+    """Activation function of the hidden layers; swish is another name of silu."""
+    dropout: Fraction = 0.0
+    """Dropout probability, before the last layer and between hidden linear layers."""
+    norm: Norm | None = None
+    """Normalisation of the hidden layers. batch: each unit over the batch; layer: each sample over the layer's units,
+    and over all positions of a map; none. null: none for `mlp`, `cnn`, `cvnn`, `lenet` and `alexnet`, batch for the
+    other networks for images. Not for `lstm`; layer not with `pruning` that removes units."""
+    weights: PathText | None = None
+    """Trained weights to start from: the folder of a run that has ended, or a file in the format safetensors, of
+    ``structlearn export``, torchvision or timm. The output layer for other classes gets new weights. The split,
+    input scaling, columns and class names of an earlier run are kept. null: all weights are drawn."""
+    initialisation: InitScheme = "he"
+    """How hidden linear layers and convolutions are drawn. he: so that the activation keeps the variance; edge: at the
+    edge of chaos, where gradients keep their size, too; glorot: uniform, by the numbers of inputs and outputs;
+    orthogonal: orthogonal, as large as he; normal: with the deviation 0.01; lsuv: orthogonal, then scaled to outputs of
+    variance 1 on some training samples. Not with `weights`, `lstm`, or the scaled layers of `pruning`."""
+    residual_scale: ResidualScale = "none"
+    """Constant factor on the branch of each residual block. stable: 1 / sqrt(L) for L blocks; decreasing:
+    1 / (sqrt(l) log(l + 1)) for block l. For `resnet18`, `resnet50`, `wideresnet28_10` and `mobilenet_v2`."""
+
+
+NON_BUILDER_KEYS: Final = ("weights", "initialisation", "residual_scale")
+"""Model keys that the run applies itself, and does not pass to the model's builder."""
+
+
+@section
+class Mlp(BuiltinModel):
+    """Fully connected layers."""
+
+    name: Literal["mlp"] = "mlp"
+    widths: Widths = (256, 256)
+    """Width of each layer. When the last one equals the number of outputs it is the output layer; otherwise
+    an output layer is added."""
+    batch_norm: Flag = False
+    """Batch normalisation before each non-linearity: true is another way to say `norm: batch`."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _follow_norm(cls, given: Any) -> Any:
+        """Let ``batch_norm`` agree with ``norm: batch`` unless it is given."""
+        keys = getattr(given, "kwargs", given)
+        return {"batch_norm": True, **keys} if isinstance(keys, dict) and keys.get("norm") == "batch" else given
+
+
+@section
+class Cnn(BuiltinModel):
+    """Small convolutional network (Blot 2018, chapters 2 and 3)."""
+
+    name: Literal["cnn"] = "cnn"
+    channels: Annotated[Widths, Field(min_length=1)] = (32, 32, 64)
+    """Channels of each convolution."""
+    hidden: Widths = (64,)
+    """Width of each hidden linear layer."""
+
+
+@section
+class SmallImages(BuiltinModel):
+    """Networks for small images, without further options."""
+
+    name: Literal["cvnn", "lenet"]
+
+
+@section
+class AlexNet(BuiltinModel):
+    """AlexNet, and a smaller form of it for small images (Blot 2018, section 4.4.1)."""
+
+    name: Literal["alexnet"] = "alexnet"
+    stem: Stem = "auto"
+    """The form for small images (cifar) or the published one (imagenet); auto: that of `weights`, else by the size of
+    the images."""
+    kernel: Count = 3
+    """Side of the filters, in the form for small images."""
+    pool: Count = 3
+    """Side of the pooling windows, in the form for small images."""
+    hidden: Widths | None = None
+    """Width of each hidden linear layer; null: as in the form that `stem` chooses."""
+
+
+@section
+class Vgg(BuiltinModel):
+    """VGG with batch normalisation."""
+
+    name: Literal["vgg11", "vgg16", "vgg19"]
+    stem: Stem = "auto"
+    """One linear layer for small images (cifar), or the published head (imagenet); auto: that of `weights`, else by
+    the image size."""
+    hidden: Widths | None = None
+    """Width of each hidden linear layer; null: as in the form that `stem` chooses."""
+
+
+@section
+class PooledModel(BuiltinModel):
+    """Keys common to networks that end in a pooling over all positions of a map."""
+
+    pooling: Pooling = "mean"
+    """mean: the mean over all positions, then a linear layer; weldon: a linear layer at each position, then for each
+    class the mean of its largest scores plus that of its smallest."""
+    regions: Count = 1
+    """With `pooling: weldon`, the number of largest scores that are used, and of smallest ones."""
+
+
+@section
+class WideResNet(PooledModel):
+    """The wide residual network, for small images."""
+
+    name: Literal["wideresnet28_10"] = "wideresnet28_10"
+
+
+@section
+class Convolutional(PooledModel):
+    """Networks whose first layers differ between small and large images."""
+
+    name: Literal["googlenet", "mobilenet_v1", "mobilenet_v2", "resnet18", "resnet50", "densenet121"]
+    stem: Stem = "auto"
+    """First layers for small images (cifar) or large ones (imagenet); auto: those of `weights`, else by the size of the
+    images."""
+
+
+@section
+class Lstm(BuiltinModel):
+    """A character model: embedding, LSTM layers, a linear layer."""
+
+    name: Literal["lstm"] = "lstm"
+    activation: Literal["tanh"] = "tanh"
+    """Activation function of the LSTM cells."""
+    dropout: Fraction = 0.2
+    """Dropout probability between layers."""
+    hidden: Count = 100
+    """Number of cells in each layer."""
+    embedding: Count = 100
+    """Length of a character's embedding."""
+    layers: Count = 2
+    """Number of LSTM layers."""
+
+
+@section
+class CustomModel(CustomSection):
+    """A function of your own that returns a module; all keys but ``name`` are passed to it.
+
+    ``weights``, ``initialisation`` and ``residual_scale`` are passed only to a function that has such an argument;
+    otherwise they are as for the built-in networks. Without ``initialisation`` the network keeps the weights it has.
+    """
+
+
+_FAMILIES = {
+    SmallImages: "small images",
+    Vgg: "vgg",
+    Convolutional: "convolutional",
+}
+
+MODEL_SUMMARIES: Final[Mapping[str, str]] = {
+    "cvnn": "Two convolutions and two hidden linear layers",
+    "lenet": "LeNet-5 in its modern form",
+    "vgg11": "VGG with 8 convolutions and batch normalisation",
+    "vgg16": "VGG with 13 convolutions and batch normalisation",
+    "vgg19": "VGG with 16 convolutions and batch normalisation",
+    "googlenet": "GoogLeNet: convolutions of several sizes side by side",
+    "mobilenet_v1": "MobileNet: depthwise convolutions, for small devices",
+    "mobilenet_v2": "MobileNetV2: the same with residual connections",
+    "resnet18": "ResNet of 8 residual blocks, each of two convolutions",
+    "resnet50": "ResNet of 16 residual blocks, each of three convolutions",
+    "densenet121": "DenseNet: each layer of a block gets the outputs of all before it",
+}
+"""One-line descriptions of the models that share a section."""
+
+ModelConfig = Annotated[
+    Annotated[Mlp, Tag("mlp")]
+    | Annotated[Cnn, Tag("cnn")]
+    | Annotated[SmallImages, Tag("small images")]
+    | Annotated[AlexNet, Tag("alexnet")]
+    | Annotated[Vgg, Tag("vgg")]
+    | Annotated[WideResNet, Tag("wideresnet28_10")]
+    | Annotated[Convolutional, Tag("convolutional")]
+    | Annotated[Lstm, Tag("lstm")]
+    | Annotated[CustomModel, Tag(CUSTOM_TAG)],
+    name_discriminator(
+        "mlp",
+        {name: tag for kind, tag in _FAMILIES.items() for name in get_args(kind.__dataclass_fields__["name"].type)},
+        custom=True,
+    ),
+]
+
+
+def default_norm(model: BuiltinModel) -> Norm:
+    """Return the normalization that a model has if ``norm`` is not given."""
+    return "batch" if isinstance(model, Vgg | PooledModel) or (isinstance(model, Mlp) and model.batch_norm) else "none"
+
+
+def effective_norm(model: ModelConfig) -> Norm | None:
+    """Return the normalization that a model uses; None for a custom model."""
+    return None if isinstance(model, CustomModel) else model.norm or default_norm(model)
+
+
+# --- the sizes of images that networks take ------------------------------------------------------------
+
+IMAGENET_SIDE: Final = 96
+"""From this shorter image side on, in pixels, ``stem: auto`` selects the variant for large images."""
+
+MIN_IMAGE_SIDES: Final[Mapping[str, tuple[int, int]]] = {
+    "cvnn": (16, 16),
+    "lenet": (12, 12),
+    "alexnet": (1, 63),
+    **dict.fromkeys(("vgg11", "vgg16", "vgg19"), (32, 32)),
+    "densenet121": (8, 29),
+}
+"""The smallest image side that survives a model's pooling layers, in its variants for small and for large images.
+Models that are not listed accept any size. The builders derive the same limits from their layers.
+"""
+
+
+def uses_small_stem(model: AlexNet | Vgg | Convolutional, side: int) -> bool:
+    """Return whether images with this shorter side get the model's variant for small images."""
+    return side < IMAGENET_SIDE if model.stem == "auto" else model.stem == "cifar"
+
+
+def min_image_side(model: ModelConfig, side: int) -> int:
+    """Return the smallest image side that a model accepts, in the variant that images of ``side`` get."""
+    small = not isinstance(model, AlexNet | Vgg | Convolutional) or uses_small_stem(model, side)
+    if isinstance(model, AlexNet) and small and model.pool % 2 == 0:
+        return 8  # three poolings that round down; those of odd sides round up
+    return MIN_IMAGE_SIDES.get(model.name, (1, 1))[0 if small else 1]

@@ -1,0 +1,54 @@
+"""The section ``pruning``: which units of a network are removed during training, and when.
+
+The section ``sparsity``: which single weights are pruned, at the start or level by level.
+"""
+
+from typing import TYPE_CHECKING, Literal
+
+from structlearn.hpc.config.sections.named_unions import method_union
+from structlearn.hpc.config.sections.optimizer import OptimizerConfig, Sgd
+from structlearn.methods.method import Method
+from structlearn.methods.options import Flag, PathText, section
+from structlearn.methods.sparsity import AtStart, Sparsity, ticket
+from structlearn.methods.unit_pruning import UnitPruning
+
+
+@section
+class NoPruning(Method):
+    """The network keeps its structure."""
+
+    name: Literal["none"] = "none"
+
+
+if TYPE_CHECKING:
+    PruningConfig = Method
+else:
+    PruningConfig = method_union("pruning", "none", NoPruning)
+
+
+def uses_proximal_steps(pruning: UnitPruning, optimizer: OptimizerConfig) -> bool:
+    """Return whether the method takes proximal steps; by default, if the optimiser allows them and they make zeros."""
+    return pruning.shrinks(sgd=isinstance(optimizer, Sgd))
+
+
+@section
+class MaskFile(AtStart):
+    """Keep the weights that a file names: the mask of another run, or of one level of a ticket."""
+
+    name: Literal["mask"] = "mask"
+    file: PathText
+    """A file of a run's folder `masks`; or any in the format safetensors, with a tensor of 0 and 1 for each layer that
+    is pruned, by the layer's name."""
+    rescale: Flag = False
+    """Multiply the kept weights of each layer so that their squares add up to those of all its weights before."""
+
+
+if TYPE_CHECKING:
+    SparsityConfig = Sparsity
+else:
+    SparsityConfig = method_union("sparsity", "snip", MaskFile)
+
+
+def count_levels(sparsity: Sparsity | None) -> int:
+    """Return how many times a run trains its network from the start."""
+    return len(sparsity.rates()) + 1 if isinstance(sparsity, ticket) else 1

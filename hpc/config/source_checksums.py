@@ -1,0 +1,56 @@
+"""Checksums of the modules that define custom functions, computed without importing them."""
+
+import io
+import sys
+import tokenize
+import zlib
+from collections.abc import Iterable
+from importlib.machinery import PathFinder
+from pathlib import Path
+from typing import Final
+
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.custom_code import CustomSection
+
+_INSTALLED: Final = ("site-packages", "dist-packages")
+_IGNORED_TOKENS: Final = frozenset({tokenize.COMMENT, tokenize.NL})
+"""Tokens that do not affect a program: comments, and line breaks within or between statements."""
+
+
+def custom_source_checksums(configs: Iterable[Config]) -> dict[str, str]:
+    """Return a checksum, ignoring comments, of each custom module that the configurations name.
+
+    Installed packages and modules that cannot be found are skipped.
+    """
+    named = {
+        section.name.partition(":")[0]: None
+        for config in configs
+        for section in (config.data, config.model, config.loss, *config.regularizers)
+        if isinstance(section, CustomSection)
+    }
+    files = {module: _find_source_file(module) for module in named}
+    return {module: _source_checksum(path) for module, path in files.items() if path is not None}
+
+
+def _find_source_file(module: str) -> Path | None:
+    """Return the source file of a module as it would be imported, also from the current folder."""
+    places: list[str] | None = [*sys.path, str(Path.cwd())]
+    origin = None
+    for word in module.split("."):  # not by the dotted name: a folder without __init__.py would need its parent loaded
+        spec = PathFinder.find_spec(word, places) if places is not None else None
+        if spec is None:
+            return None
+        places, origin = spec.submodule_search_locations, spec.origin
+    if origin is None or not origin.endswith(".py") or any(each in origin for each in _INSTALLED):
+        return None
+    return Path(origin)
+
+
+def _source_checksum(path: Path) -> str:
+    content = path.read_bytes()
+    try:
+        tokens = list(tokenize.tokenize(io.BytesIO(content).readline))
+    except (tokenize.TokenError, SyntaxError):  # the import will report it
+        return f"{zlib.crc32(content):08x}"
+    text = "".join(token.string for token in tokens if token.type not in _IGNORED_TOKENS)
+    return f"{zlib.crc32(text.encode()):08x}"

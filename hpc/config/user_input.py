@@ -1,0 +1,152 @@
+"""Normalize what users type to the spelling and types that the sections expect.
+
+Letter case, hyphens and underscores in names do not matter. An unquoted word such as 042, yes or 1:30 is interpreted
+by the type of its key. ``~`` and ``$HOME`` are expanded in paths. A run's frozen configuration is not normalized.
+"""
+
+import os
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from functools import cache
+from types import NoneType
+from typing import Any, Literal, get_args, get_origin, get_type_hints
+
+from pydantic import Discriminator
+
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.custom_code import CustomSection
+from structlearn.hpc.config.sections.named_unions import section_names, section_types, tagged_members, union_members
+from structlearn.hpc.config.yaml_io import UnquotedWord
+from structlearn.hpc.config.yaml_limits import decimal_comma_advice
+from structlearn.methods.options import PATH_MARKER
+
+_BOOLEANS = {"yes": True, "on": True, "no": False, "off": False}
+
+
+@dataclass(frozen=True)
+class RejectedValue:
+    """A placeholder for an invalid value, with advice. It fails validation, which reports it together with its key."""
+
+    given: str
+    advice: str
+
+
+def normalize_input(values: Any, hint: Any = Config) -> Any:
+    """Return user input in canonical form. Invalid values are left for validation to report.
+
+    Args:
+        values: the content of the YAML file or the command line.
+        hint: type of the section or key that the values are for.
+    """
+    if isinstance(values, Mapping):
+        return _normalize_section(dict(values), hint)
+    if isinstance(values, list | tuple):
+        kinds = [get_args(kind) for _, kind in union_members(hint) if get_origin(kind) in {tuple, list}]
+        items = [kind for kind in kinds[0] if kind is not Ellipsis] if kinds else [hint]
+        return [normalize_input(each, items[min(index, len(items) - 1)]) for index, each in enumerate(values)]
+    return _normalize_text(values, hint) if isinstance(values, str) and hint is not Any else values
+
+
+def match_spelling(word: str, known: Iterable[str]) -> str | None:
+    """Return the only known word that equals ``word`` up to letter case, hyphens, underscores and spaces, or None."""
+    known = list(known)
+    if word in known:
+        return word
+    found = [each for each in known if fold_spelling(each) == fold_spelling(word)]
+    return found[0] if len(found) == 1 else None
+
+
+def fold_spelling(word: str) -> str:
+    """Return a word in lower case, without hyphens, underscores and spaces."""
+    return re.sub(r"[-_ ]", "", word).lower()
+
+
+def _normalize_section(values: dict[Any, Any], hint: Any) -> Any:
+    kind = _select_section(values, hint)
+    if kind is None:
+        inner = next((get_args(each)[1] for _, each in union_members(hint) if get_origin(each) is dict), hint)
+        return {key: normalize_input(each, inner) for key, each in values.items()}
+    hints, found, custom = _field_types(kind), {}, issubclass(kind, CustomSection)
+    for key, value in values.items():
+        name = key
+        if isinstance(key, str) and key not in hints:  # options of a user's own function keep their letter case
+            released = key.replace("-", "_") if custom else match_spelling(key, hints)
+            name = released if released in hints and released not in values else key
+        found[name] = normalize_input(value, hints.get(name, _OPTIONS if custom else Any))
+    return found
+
+
+def _select_section(values: dict[Any, Any], hint: Any) -> Any:
+    """Return the section type that the values select, or None. Their ``name`` is normalized in place."""
+    kinds = section_types(hint)
+    chooser = next((each for each in getattr(hint, "__metadata__", ()) if isinstance(each, Discriminator)), None)
+    if chooser is None:
+        return kinds[0] if kinds else None
+    if "name" not in values and (key := next((key for key in values if str(key).lower() == "name"), None)):
+        values["name"] = values.pop(key)
+    if isinstance(name := values.get("name"), str):
+        values["name"] = match_spelling(name, section_names(hint)) or str(name)
+    chosen: Any = chooser.discriminator
+    return dict(tagged_members(hint)).get(chosen(values))
+
+
+_OPTIONS: Any = "options"
+"""Stands for the type of values that are passed to a custom function."""
+
+
+@cache
+def _field_types(kind: Any) -> dict[str, Any]:
+    hints = get_type_hints(kind, include_extras=True)
+    return {key: _OPTIONS if key == "options" else hint for key, hint in hints.items()}
+
+
+def _normalize_text(value: str, hint: Any) -> Any:
+    kinds = [kind for _, kind in union_members(hint)]
+    allowed = [word for kind in kinds if get_origin(kind) is Literal for word in get_args(kind)]
+    if (released := match_spelling(value, [word for word in allowed if isinstance(word, str)])) is not None:
+        return released
+    if value.lower() == "none" and NoneType in kinds and str not in kinds:
+        return RejectedValue(value, "write null")
+    if isinstance(value, UnquotedWord) and Any not in kinds:
+        value = _interpret_unquoted(value, kinds)
+    return _expand_path(value) if isinstance(value, str) and PATH_MARKER in _annotation_metadata(hint) else value
+
+
+def _interpret_unquoted(word: UnquotedWord, kinds: list[Any]) -> Any:
+    """Interpret an unquoted word for a key that accepts the given types."""
+    options, text = _OPTIONS in kinds, str in kinds
+    if word == "None" and (options or text):
+        null = "write null, or " if options or NoneType in kinds else "write "
+        return RejectedValue(word, f"{null}'None' in quotes for the text")
+    if word.lower() in _BOOLEANS and (not text or bool in kinds):
+        return _BOOLEANS[word.lower()]
+    if not text and re.fullmatch(r"[-+]?[0-9_]+", word):
+        return int(word.replace("_", ""))
+    if options:  # a function of the user's own would get a text for a number
+        return RejectedValue(
+            word, f"write {decimal_comma_advice(word) if ',' in word else 'a number'}, or quotes for a text"
+        )
+    return str(word)
+
+
+def _annotation_metadata(hint: Any) -> list[Any]:
+    inner = [
+        each
+        for argument in get_args(hint)
+        if get_origin(hint) is not Literal
+        for each in _annotation_metadata(argument)
+    ]
+    return [*getattr(hint, "__metadata__", ()), *inner]
+
+
+def _expand_path(path: str) -> Any:
+    """Expand ``~`` and environment variables in a path."""
+    unset = [name for name in re.findall(r"\$\{?(\w+)", path) if name not in os.environ]
+    if unset and not os.path.exists(path):  # noqa: PTH110 - a name may be too long
+        return RejectedValue(repr(str(path)), f"the variable {unset[0]} is not set here; set it, or write the path out")
+    found = os.path.expanduser(os.path.expandvars(path))  # noqa: PTH111 - the rest stays as it was typed
+    first = found.partition("/")[0]
+    if first.startswith("~") and not os.path.exists(first):  # noqa: PTH110
+        return RejectedValue(repr(str(path)), f"{first} is no user's home here; write ~/{found[1:]}, or ./{found}")
+    return found

@@ -1,0 +1,1 @@
+"""Custom data: the arrays or map-style datasets that a user's function returns."""

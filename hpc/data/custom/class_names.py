@@ -1,0 +1,148 @@
+"""Class names of a user's datasets, and matching of parts that number their classes differently."""
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+from torch.utils.data import ConcatDataset
+
+from structlearn.hpc.data.custom.arrays import Array
+from structlearn.hpc.data.custom.target_encoding import EncodedTargets, encode_targets
+from structlearn.hpc.data.dataset import PartName
+from structlearn.hpc.errors import ConfigError
+
+ClassNames = dict[int, str]
+"""The name of each class number."""
+
+
+class NamedTargets(NamedTuple):
+    """Class numbers and their names. `names` is empty if the dataset does not name them."""
+
+    numbers: Array
+    names: ClassNames
+
+
+def stored_targets(dataset: Any) -> Any:
+    """Return a dataset's ``targets`` attribute, looking through torch's Subset; None if it has none."""
+    if is_subset(dataset):
+        inner = stored_targets(dataset.dataset)
+        return None if inner is None else np.asarray(inner)[np.asarray(dataset.indices)]
+    return getattr(dataset, "targets", None)
+
+
+def encode_classes(
+    datasets: Mapping[PartName, Any],
+    targets: Mapping[PartName, Array],
+    name: str,
+    known: Collection[str],
+    *,
+    scoring: bool,
+) -> tuple[EncodedTargets, tuple[str, ...]]:
+    """Encode classification targets, matching the classes of the parts by name. Also return notes for the user.
+
+    Args:
+        datasets: the user's object for each part.
+        targets: the classes of their samples.
+        name: name of the user's function, for errors.
+        known: the classes of a resumed run or a trained model.
+        scoring: whether a trained model is evaluated on these samples.
+
+    Raises:
+        ConfigError: the targets are not classes, or cannot be matched.
+    """
+    matched, names = _match_parts(datasets, targets, name, new_classes=scoring)
+    encoded = encode_targets("classification", matched, {}, name, known, scoring=scoring)
+    labels = tuple(names.get(int(label), "") for label in encoded.labels) if names else ("",)
+    if not all(labels):
+        return encoded, ()
+    if known and all(map(str.isdecimal, known)) and set(labels).isdisjoint(known):
+        return encoded, (f"{name}: the run knows its classes by number only, so their names are not compared",)
+    return encoded._replace(labels=labels), ()
+
+
+def is_subset(dataset: Any) -> bool:
+    """Return whether a dataset is torch's Subset, or like one."""
+    return hasattr(dataset, "dataset") and hasattr(dataset, "indices")
+
+
+def _match_parts(
+    datasets: Mapping[PartName, Any], targets: Mapping[PartName, Array], name: str, *, new_classes: bool
+) -> tuple[dict[PartName, Array], ClassNames]:
+    """Renumber the targets of all parts like the training part, and return them with the class names.
+
+    A part without names is assumed to be numbered like the training part. With `new_classes`, a part may contain
+    classes that no training sample has.
+    """
+    if any(values.dtype.kind not in "iuf" or values.size != len(values) for values in targets.values()):
+        return dict(targets), {}
+    matched: dict[PartName, Array] = {}
+    names: ClassNames = {}
+    for part in sorted(targets, key=lambda part: part != "train"):
+        named = _name_targets(datasets[part], targets[part].reshape(-1), np.arange(len(targets[part])), name)
+        matched[part], names = named if part == "train" else _renumber_classes(named, names, name)
+        unknown = [names[each] for each in np.setdiff1d(matched[part], matched["train"]).tolist() if each in names]
+        if unknown and not new_classes:
+            raise ConfigError(
+                f"{name}: the targets of {part!r} have the class {unknown[0]!r}, which does not occur in 'train'; "
+                f"leave its samples out, or give some of them to training"
+            )
+    return matched, names
+
+
+def _name_targets(dataset: Any, numbers: Array, rows: Array, name: str) -> NamedTargets:
+    """Return the class numbers of a dataset's samples `rows` in a single numbering, with their names."""
+    if names := _declared_names(dataset, numbers, rows):
+        return NamedTargets(numbers, names)
+    if is_subset(dataset):
+        return _name_targets(dataset.dataset, numbers, np.asarray(dataset.indices)[rows], name)
+    if isinstance(dataset, ConcatDataset):
+        starts = [0, *dataset.cumulative_sizes]
+        joined, rows = numbers.astype(np.result_type(numbers, np.int64)), rows % len(dataset)
+        for member, start, stop in zip(dataset.datasets, starts, starts[1:], strict=False):
+            inside = (start <= rows) & (rows < stop)
+            named = _name_targets(member, numbers[inside], rows[inside] - start, name)
+            joined[inside], names = _renumber_classes(named, names, name) if names else named
+        return NamedTargets(joined, names)
+    for inner in (getattr(dataset, key, None) for key in ("dataset", "subset")):  # a wrapper that transforms inputs
+        if (stored := stored_targets(inner)) is not None and np.shape(stored) == (len(dataset),):
+            return _name_targets(inner, numbers, rows, name)
+    return NamedTargets(numbers, {})
+
+
+def _declared_names(dataset: Any, numbers: Array, rows: Array) -> ClassNames:
+    """Return the names that ``class_to_idx`` or ``classes`` gives to the numbers that a dataset returns."""
+    tables: list[ClassNames] = []
+    mapping, classes = getattr(dataset, "class_to_idx", None), getattr(dataset, "classes", None)
+    if isinstance(mapping, Mapping) and len(set(mapping.values())) == len(mapping):
+        tables.append({number: str(label) for label, number in mapping.items()})
+    if isinstance(classes, Sequence | np.ndarray) or hasattr(classes, "tolist"):
+        tables.append(dict(enumerate(map(str, classes))))  # type: ignore[arg-type]
+    stored = stored_targets(dataset) if tables else None
+    stored = np.asarray(stored)[rows] if stored is not None and np.shape(stored) == (len(dataset),) else numbers
+    for names in tables:
+        if not np.array_equal(stored, numbers) and set(stored.tolist()) <= names.keys():  # a target_transform
+            pairs = set(zip(numbers.tolist(), stored.tolist(), strict=True))
+            moved = {number: names[before] for number, before in pairs if number >= 0}
+            return moved if len(moved) == sum(number >= 0 for number, _ in pairs) else {}
+        if set(np.unique(numbers[numbers >= 0]).tolist()) <= names.keys():
+            return names
+    return {}
+
+
+def _renumber_classes(named: NamedTargets, names: ClassNames, name: str) -> NamedTargets:
+    """Renumber classes according to `names`. Classes that are not in it get new numbers."""
+    if not names or named.names.items() <= names.items():
+        return NamedTargets(named.numbers, names)
+    position = {label: number for number, label in names.items()}
+    if len(position) < len(names) or len(set(named.names.values())) < len(named.names):
+        raise ConfigError(
+            f"{name}: the datasets number their classes differently, and two classes have the same name, so that they "
+            f"cannot be matched; give each class a name of its own"
+        )
+    first = int(max(names)) + 1
+    position |= {
+        label: first + i for i, label in enumerate(each for each in named.names.values() if each not in position)
+    }
+    values, inverse = np.unique(named.numbers, return_inverse=True)
+    numbers = np.array([position[named.names[each]] if each in named.names else each for each in values.tolist()])
+    return NamedTargets(numbers[inverse], {number: label for label, number in position.items()})

@@ -1,0 +1,321 @@
+"""A user's map-style datasets, whose samples are read by index when a batch needs them."""
+
+import zlib
+from collections.abc import Callable, Collection, Mapping
+from concurrent.futures import Executor, ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from typing import Any, Final, Protocol, Self
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from structlearn.hpc.config.sections.data import CustomData
+from structlearn.hpc.data.custom.arrays import (
+    Array,
+    check_parts_match,
+    to_array,
+    to_finite_float32,
+    to_input_tensor,
+    to_tensor,
+)
+from structlearn.hpc.data.custom.class_names import encode_classes, is_subset, stored_targets
+from structlearn.hpc.data.custom.rng import ThreadLocalRng, seeded_global_rngs
+from structlearn.hpc.data.custom.target_encoding import encode_targets, infer_task, regression_targets, sequence_targets
+from structlearn.hpc.data.dataset import PartName, RawDataset, Task
+from structlearn.hpc.data.input_conversion import describe_inputs
+from structlearn.hpc.data.loading.lazy_samples import BatchFormat, PendingBatch, RawBatch
+from structlearn.hpc.data.standardization import loss_targets
+from structlearn.hpc.errors import RunError
+from structlearn.hpc.user_code import user_error_location
+from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+from structlearn.seeding import per_sample_uniforms
+
+SAMPLES_PER_TASK: Final = 8
+"""Samples that a thread takes from a batch at once."""
+FINGERPRINT_SAMPLES: Final = 16
+"""Samples of each part that are compared between ranks, and with those of the run that is resumed."""
+
+
+class MapStyleDataset(Protocol):
+    """A map-style dataset in the sense of ``torch.utils.data``."""
+
+    def __len__(self) -> int:
+        """Return the number of samples."""
+        ...
+
+    def __getitem__(self, index: int, /) -> Any:
+        """Return input and target of a sample."""
+        ...
+
+
+@dataclass(frozen=True, eq=False)
+class UserDataset:
+    """A user's map-style dataset, and what is known about its samples.
+
+    Attributes:
+        samples: the user's object.
+        name: name of the function that returned it, for errors.
+        part: the part of the data that it holds.
+        seed: the master seed, which determines the random numbers that the object draws.
+        task: the kind of task.
+        outputs: number of model outputs.
+        classes: int64 (N,) in a classification; else None.
+        labelled: for sequences, the fraction of each sample's targets that are not ignored, (N,); else None.
+        unmatched: the classes before they were matched by name, which the fingerprint covers; None: `classes`.
+        convert: converts inputs to the form that a trained model takes; None: no conversion.
+    """
+
+    samples: MapStyleDataset
+    name: str
+    part: PartName
+    seed: int
+    task: Task = "regression"
+    outputs: int = 0
+    classes: Tensor | None = None
+    labelled: npt.NDArray[np.float64] | None = None
+    unmatched: Tensor | None = None
+    convert: Callable[[Tensor], Tensor] | None = None
+
+    def describe(self, number: int) -> str:
+        """Return the name of a sample, for errors."""
+        dataset: Any = self.samples
+        index = number
+        while is_subset(dataset) and len(dataset.indices) == len(dataset):
+            dataset, index = dataset.dataset, int(dataset.indices[index])
+        whole = f" (index {index} in the dataset of its Subset)" if index != number else ""
+        return f"{self.name}: sample {number} of {self.part!r}{whole}"
+
+    def read_raw(self, number: int, draw: int = 0) -> tuple[Tensor, Any]:
+        """Return a sample's input as a tensor, and its target unchanged.
+
+        Args:
+            number: the sample's index.
+            draw: seed of the random numbers that the dataset draws meanwhile.
+
+        Raises:
+            RunError: the dataset raises an error, or does not return an (input, target) pair.
+        """
+        what = self.describe(number)
+        try:
+            with ThreadLocalRng(draw):
+                sample = self.samples[number]
+        except Exception as error:
+            raise RunError(
+                f"{what} cannot be read: {type(error).__name__}: {error}{user_error_location(error)}"
+            ) from error
+        if not isinstance(sample, tuple | list) or len(sample) != 2:
+            raise RunError(
+                f"{what} is of type {type(sample).__name__}; return an input and its target: (input, target)"
+            )
+        found = to_input_tensor(_add_batch_axis(sample[0]), f"{what}: its inputs", single=True)[0]
+        return found if self.convert is None else self.convert(found), sample[1]
+
+    def read_sample(self, number: int, draw: int) -> tuple[Tensor, Tensor]:
+        """Return a sample, with its target in the form that the loss takes."""
+        found, given = self.read_raw(number, draw)
+        if self.classes is not None:
+            return found, self.classes[number]
+        what = f"{self.describe(number)}: its targets"
+        values = to_array(_add_batch_axis(given), what)
+        if self.task == "regression":
+            return found, regression_targets(values, what, single=True)[0].double()  # samples may differ in type
+        target = sequence_targets(values, what)[0]
+        if (largest := int(target.max())) >= self.outputs:
+            raise RunError(f"{what} have {largest}, but before the run the largest was {self.outputs - 1}")
+        return found, target
+
+
+class MapStyleSamples:
+    """A subset of a user's map-style dataset, as ``LazySamples``.
+
+    Args:
+        origin: the dataset.
+        indices: the samples' indices in it.
+    """
+
+    def __init__(self, origin: UserDataset, indices: npt.NDArray[np.int64]) -> None:
+        self.origin, self.indices = origin, indices
+        self.strata = None if origin.classes is None else origin.classes.numpy()[indices]
+
+    def __len__(self) -> int:
+        return len(self.indices)
+
+    def select(self, index: Tensor) -> Self:
+        """Return the samples with these indices."""
+        return type(self)(self.origin, self.indices[index.numpy()])
+
+    def fingerprint(self) -> str:
+        """Return a string that changes with the selection of samples, and with the values of a few of them."""
+        digest = zlib.crc32(self.indices.astype("<i8").tobytes())
+        origin = self.origin if self.origin.unmatched is None else replace(self.origin, classes=self.origin.unmatched)
+        for values in (
+            MapStyleSamples(origin, self.indices).read_evenly_spaced(FINGERPRINT_SAMPLES)[:2] if len(self) else ()
+        ):
+            assert values is not None
+            digest = zlib.crc32(loss_targets(values).contiguous().view(-1).view(torch.uint8).numpy().data, digest)
+        return f"{len(self.origin.samples)} {digest:08x}"
+
+    def with_converter(self, convert: Callable[[Tensor], Tensor]) -> Self:
+        """Return the same samples with a function applied to each input."""
+        return type(self)(replace(self.origin, convert=convert), self.indices)
+
+    def read_evenly_spaced(self, count: int) -> RawBatch:
+        """Read up to `count` evenly spaced samples, as in evaluation."""
+        index = np.linspace(0, len(self) - 1, min(count, len(self))).astype(np.int64)
+        with seeded_global_rngs(0):
+            return self._collate(self._read_samples(*self._indices_and_seeds(index, None)), self.indices[index])
+
+    def start_batch(
+        self, index: npt.NDArray[np.int64], epoch: int | None, threads: Executor, to: BatchFormat
+    ) -> PendingBatch:
+        """Start reading a batch. The dataset's random numbers depend only on the seed, the epoch and the sample."""
+        chosen, draws = self._indices_and_seeds(index, epoch)
+        parts = [slice(start, start + SAMPLES_PER_TASK) for start in range(0, len(chosen), SAMPLES_PER_TASK)]
+        tasks = [threads.submit(self._read_samples, chosen[part], draws[part]) for part in parts]
+
+        def joined() -> RawBatch:  # in a thread, too: it waits only for tasks that were there before
+            read = self._collate([sample for task in tasks for sample in task.result()], chosen)
+            if to.device.type == "cuda":
+                with torch.cuda.device(to.device):  # a new thread starts on device 0: keep off a device of another rank
+                    return RawBatch(read.inputs.pin_memory(), read.targets.pin_memory())
+            return read
+
+        last = threads.submit(joined)
+        return PendingBatch([*tasks, last], last.result)
+
+    def finish_batch(self, read: RawBatch, to: BatchFormat, *, training: bool) -> tuple[Tensor, Tensor]:
+        """Return the model inputs and targets."""
+        inputs = read.inputs if read.inputs.dtype == torch.int64 else (read.inputs - to.mean).div_(to.std)
+        return inputs, loss_targets(read.targets, to.scaler)
+
+    def _indices_and_seeds(self, index: npt.NDArray[np.int64], epoch: int | None) -> tuple[list[int], list[int]]:
+        """Return the samples' indices in the user's dataset, and the random seed for each."""
+        chosen = self.indices[index]
+        shares = per_sample_uniforms(self.origin.seed, "data", 0 if epoch is None else 1 + epoch, chosen, 1)[:, 0]
+        return chosen.tolist(), (shares * 2.0**53).astype(np.int64).tolist()
+
+    def _read_samples(self, chosen: list[int], draws: list[int]) -> list[tuple[Tensor, Tensor]]:
+        return [self.origin.read_sample(number, draw) for number, draw in zip(chosen, draws, strict=True)]
+
+    def _collate(self, samples: list[tuple[Tensor, Tensor]], chosen: Any) -> RawBatch:
+        """Stack samples into a batch. Raises RunError if they differ in shape or dtype."""
+        for kind, values in zip(("inputs", "targets"), zip(*samples, strict=True), strict=True):
+            forms = [(str(value.dtype)[6:], tuple(value.shape)) for value in values]
+            odd = next((number for number, form in enumerate(forms) if form != forms[0]), None)
+            if odd is not None:
+                one, other = (
+                    f"sample {chosen[number]} has {kind} {forms[number][0]} {forms[number][1]}" for number in (0, odd)
+                )
+                raise RunError(
+                    f"{self.origin.name}: {one}, but {other}, in one batch of {self.origin.part!r}; give all samples "
+                    f"one size and type"
+                )
+        return RawBatch(torch.stack([value for value, _ in samples]), torch.stack([target for _, target in samples]))
+
+
+def read_map_style(
+    config: CustomData,
+    parts: Mapping[PartName, MapStyleDataset],
+    name: str,
+    seed: int,
+    known: Collection[str] = (),
+    *,
+    scoring: bool = False,
+) -> RawDataset:
+    """Return the samples of objects, which are read later.
+
+    The samples of a classification or of sequences are read once, to know the classes. Those of a classification are
+    not, if the object has their targets as its attribute ``targets``.
+
+    Args:
+        config: the section ``data``.
+        parts: the object of each part.
+        name: name of the function that made them, for errors.
+        seed: the master seed.
+        known: the classes of a run that has begun, or of a trained model.
+        scoring: the samples are for a trained model.
+
+    Raises:
+        ConfigError: the targets suit no task, or leave a doubt about it.
+        RunError: a sample cannot be read.
+    """
+    origins = {part: UserDataset(samples, name, part, seed) for part, samples in parts.items()}
+    what = f"the targets of {config.name}"
+    with seeded_global_rngs(0):
+        first = [origins["train"].read_raw(number) for number in range(min(FINGERPRINT_SAMPLES, len(parts["train"])))]
+        check_parts_match({part: origin.read_raw(0)[0][None] for part, origin in origins.items()}, name)
+        example, few = first[0][0], to_array([np.asarray(target) for _, target in first], f"{name}: the first targets")
+        if config.task == "regression" or (config.task == "auto" and few.dtype.kind == "f"):
+            for number in range(len(few)) if few.dtype.kind == "f" else ():
+                to_finite_float32(
+                    to_tensor(few[number : number + 1]),
+                    f"{origins['train'].describe(number)}: its targets",
+                    single=True,
+                )
+            found, largest = dict.fromkeys(origins, few), 0
+        else:
+            every = {part: _read_targets(origin, config.threads) for part, origin in origins.items()}
+            found = {part: values for part, (values, _) in every.items()}
+            largest = max(largest for _, largest in every.values())
+    task = infer_task(config.task, found["train"], example.expand(len(found["train"]), *example.shape), what)
+    if task == "classification":
+        (encoded, labels), notes = encode_classes(parts, found, name, known, scoring=scoring)
+    else:
+        (encoded, labels), notes = encode_targets(task, found, {"train": torch.tensor([largest])}, name, known), ()
+    items = {
+        part: MapStyleSamples(
+            replace(
+                origin,
+                task=task,
+                outputs=len(labels),
+                classes=encoded[part] if task == "classification" else None,
+                labelled=(found[part] != IGNORE_INDEX).mean(1) if task == "sequence" else None,
+                unmatched=_legacy_classes(found, part, encoded[part]) if task == "classification" else None,
+            ),
+            np.arange(len(origin.samples)),
+        )
+        for part, origin in origins.items()
+    }
+    details = describe_inputs(torch.cat([values.flatten() for values, _ in first]))
+    return RawDataset(items["train"], items.get("valid"), items.get("test"), labels, task, notes, details)
+
+
+def _legacy_classes(targets: Mapping[PartName, Array], part: PartName, classes: Tensor) -> Tensor | None:
+    """Return the classes of a part as earlier versions numbered them, so that their runs recognize their samples."""
+    if (
+        targets["train"].dtype.kind == "U"
+        or (classes == IGNORE_INDEX).any()
+        or (targets["train"] == IGNORE_INDEX).any()
+    ):
+        return None
+    return torch.from_numpy(np.searchsorted(np.unique(targets["train"]), targets[part].reshape(-1)).astype(np.int64))
+
+
+def _read_targets(origin: UserDataset, threads: int) -> tuple[Array, int]:
+    """Return the targets of all samples, and the largest token among the inputs."""
+    what = f"{origin.name}: the targets of {origin.part!r}"
+    count = len(origin.samples)
+    known = stored_targets(origin.samples)
+    if known is not None and len(known) == count:
+        values, ends = to_array(known, what), [(number, *origin.read_raw(number)) for number in (0, count - 1)]
+        sequences = values.ndim > 1 and ends[0][1].dtype == torch.int64  # the largest token may be an input
+        if not sequences and all(np.array_equal(values[number], np.asarray(target)) for number, _, target in ends):
+            return values, 0
+
+    def read_target(number: int) -> tuple[Any, int]:
+        found, target = origin.read_raw(number)
+        return np.asarray(target), int(found.max()) if found.dtype == torch.int64 else 0
+
+    with ThreadPoolExecutor(threads) as pool:
+        read = list(pool.map(read_target, range(count)))
+    return to_array([target for target, _ in read], what), max(largest for _, largest in read)
+
+
+def _add_batch_axis(value: Any) -> Any:
+    """Add a leading batch axis to a value. A PIL image becomes (1, channels, height, width)."""
+    if hasattr(value, "getbands"):
+        pixels = np.asarray(value if value.mode in {"L", "RGB"} else value.convert("RGB"))
+        return np.atleast_3d(pixels).transpose(2, 0, 1)[None]
+    return value[None] if isinstance(value, Tensor | np.ndarray) else [value]

@@ -1,0 +1,71 @@
+"""Seeding of the global random generators that a user's data code draws from.
+
+Code that produces samples draws from the global generators of Python, numpy and torch. A resumed run must draw the same
+numbers again. Also, dropout uses torch's global CPU generator, so a loader thread that drew from it would change the
+training.
+"""
+
+import random
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, Final
+
+import numpy as np
+import torch
+from torch.overrides import TorchFunctionMode
+
+_RANDOM_FUNCTIONS: Final = frozenset(
+    {torch.rand, torch.randn, torch.randint, torch.randperm, torch.normal, torch.bernoulli, torch.multinomial}
+    | {torch.poisson, torch.binomial, torch.Tensor.bernoulli, torch.Tensor.multinomial}
+    | {torch._standard_gamma, torch._sample_dirichlet}  # noqa: SLF001 - what torch.distributions.Beta calls
+    | {torch.Tensor.uniform_, torch.Tensor.normal_, torch.Tensor.random_, torch.Tensor.bernoulli_}
+    | {torch.Tensor.exponential_, torch.Tensor.log_normal_, torch.Tensor.cauchy_, torch.Tensor.geometric_}
+)
+"""Random functions of torch that accept a generator."""
+_RANDOM_LIKE_FUNCTIONS: Final[Mapping[Any, str]] = {torch.rand_like: "uniform_", torch.randn_like: "normal_"}
+"""Functions that accept no generator in some versions of torch, with the equivalent in-place methods."""
+
+
+@contextmanager
+def seeded_global_rngs(seed: int) -> Iterator[None]:
+    """Seed the global generators, and restore their states on exit. For the main thread only."""
+    before, old = random.getstate(), np.random.get_state()  # noqa: NPY002 - users draw from it
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(seed)
+        _seed_python_and_numpy(seed)
+        try:
+            yield
+        finally:
+            random.setstate(before)
+            np.random.set_state(old)  # noqa: NPY002 - as above
+
+
+class ThreadLocalRng(TorchFunctionMode):
+    """Make the current thread draw torch's random numbers from a private generator.
+
+    Python's and numpy's generators are seeded too. All threads share those, so their numbers are reproducible only if a
+    single thread draws.
+    """
+
+    def __init__(self, seed: int) -> None:
+        super().__init__()
+        self._generator = torch.Generator().manual_seed(seed)
+        _seed_python_and_numpy(seed)
+
+    def __torch_function__(
+        self, function: Callable[..., Any], types: Iterable[type], args: Any = (), kwargs: Any = None
+    ) -> Any:
+        """Call a torch function, passing the private generator to random functions that were given none."""
+        options = dict(kwargs or {})
+        if function in _RANDOM_LIKE_FUNCTIONS:
+            return getattr(torch.empty_like(*args, **options), _RANDOM_LIKE_FUNCTIONS[function])(
+                generator=self._generator
+            )
+        if function in _RANDOM_FUNCTIONS and options.get("generator") is None:
+            options["generator"] = self._generator
+        return function(*args, **options)
+
+
+def _seed_python_and_numpy(seed: int) -> None:
+    random.seed(seed)
+    np.random.seed(seed % 2**32)  # noqa: NPY002 - users draw from it

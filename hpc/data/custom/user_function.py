@@ -1,0 +1,162 @@
+"""Custom data: call the user's function (``data.name: "module:function"``) and validate what it returns."""
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from typing import Any, Final
+
+from torch import Tensor
+from torch.utils.data import TensorDataset
+
+from structlearn.hpc.config.sections.data import CustomData
+from structlearn.hpc.data.custom.arrays import (
+    Array,
+    check_parts_match,
+    column_names,
+    is_array,
+    select_columns,
+    to_array,
+    to_input_tensor,
+)
+from structlearn.hpc.data.custom.class_names import encode_classes
+from structlearn.hpc.data.custom.map_style import MapStyleDataset
+from structlearn.hpc.data.custom.map_style import read_map_style as read_objects
+from structlearn.hpc.data.custom.rng import seeded_global_rngs
+from structlearn.hpc.data.custom.target_encoding import encode_targets, infer_task
+from structlearn.hpc.data.dataset import PartName, RawDataset, TensorSamples
+from structlearn.hpc.data.input_conversion import describe_inputs
+from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.user_code import call_user_function
+from structlearn.seeding import seed_for
+
+PART_NAMES: Final[Mapping[str, PartName]] = {
+    "train": "train", "valid": "valid", "val": "valid", "validation": "valid", "test": "test",
+}  # fmt: skip
+"""The names that a function may give to the parts, mapped to the canonical ones."""
+RETURN_ADVICE: Final = (
+    "return (inputs, targets), an object with a length and samples by index, or a dict of these with the keys train, "
+    "valid and test"
+)
+
+
+def read_custom_data(
+    config: CustomData,
+    seed: int,
+    known: Collection[str] = (),
+    *,
+    about: Mapping[str, Any] | None = None,
+    earlier: Mapping[str, Any] | None = None,
+) -> RawDataset:
+    """Call the user's function, and return its samples.
+
+    Args:
+        config: the section ``data``.
+        seed: the master seed; numbers that the function draws from global generators follow from it.
+        known: the classes of a run that has begun.
+        about: facts about the data that a model was trained on, if the samples are to be scored by it.
+        earlier: the same for the weights that a run starts from: a data frame of their columns gets their order.
+
+    Raises:
+        ConfigError: the function cannot be called, or returns what no network can be trained on.
+    """
+    with seeded_global_rngs(seed_for(seed, "data")):
+        result = call_user_function("data", config, {})
+    name = f"data.name: {config.name}"
+    if about:
+        config, known = replace(config, task=about["task"]) if config.task == "auto" else config, about["labels"]
+    parts = _named_parts(result, name)
+    forms = {part: _pair_or_dataset(each, f"{name} returned", part) for part, each in parts.items()}
+    pairs = {part: each for part, each in forms.items() if isinstance(each, tuple)}
+    objects = {part: each for part, each in forms.items() if not isinstance(each, tuple)}
+    if pairs and objects:
+        raise ConfigError(
+            f"{name} returned arrays for {next(iter(pairs))!r}, but an object for {next(iter(objects))!r}; {RETURN_ADVICE}"
+        )
+    if not pairs:
+        return read_objects(config, objects, name, seed, known, scoring=bool(about))
+    order, order_notes = _inherited_order(column_names(pairs["train"][0]), earlier or {})
+    found, targets, details = _convert_arrays(pairs, name, about or {"input_names": order})
+    task = infer_task(config.task, targets["train"], found["train"], f"the targets of {config.name}")
+    if task == "classification":
+        (encoded, labels), notes = encode_classes(parts, targets, name, known, scoring=bool(about))
+    else:
+        (encoded, labels), notes = encode_targets(task, targets, found, name, known), ()
+    samples = {part: TensorSamples(found[part], encoded[part]) for part in found}
+    return RawDataset(
+        samples["train"], samples.get("valid"), samples.get("test"), labels, task, notes + order_notes, details
+    )
+
+
+def _inherited_order(names: list[str], earlier: Mapping[str, Any]) -> tuple[list[str], tuple[str, ...]]:
+    """Return the input columns in the order that pretrained weights expect, and a note if the order changes."""
+    before = list(earlier.get("input_names") or earlier.get("columns", ()))
+    if names == before or len(names) != len(before):
+        return names, ()
+    if set(names) == set(before):
+        return before, (f"model.weights: the columns are put in the order of its training, {before[0]!r} first",)
+    new, old = next(pair for pair in zip(names, before, strict=True) if pair[0] != pair[1])
+    return names, (f"model.weights: has other columns, which are matched by position ({new!r} for {old!r})",)
+
+
+def _convert_arrays(
+    pairs: Mapping[PartName, tuple[Any, Any]], name: str, about: Mapping[str, Any]
+) -> tuple[dict[PartName, Tensor], dict[PartName, Array], dict[str, Any]]:
+    """Return inputs, targets and their metadata. DataFrames get the column order that was used in training."""
+    input_names = about.get("input_names") or column_names(pairs["train"][0])
+    target_names = about.get("target_names") or column_names(pairs["train"][1])
+    found, targets = {}, {}
+    for part, (given, wanted) in pairs.items():
+        of_inputs, of_targets = (f"{name}: the {kind} of {part!r}" for kind in ("inputs", "targets"))
+        found[part] = to_input_tensor(select_columns(given, input_names, of_inputs), of_inputs)
+        targets[part] = to_array(select_columns(wanted, target_names, of_targets), of_targets)
+    _check_arrays(found, targets, name)
+    names = {key: each for key, each in (("input_names", input_names), ("target_names", target_names)) if each}
+    return found, targets, names | describe_inputs(found["train"])
+
+
+def _named_parts(result: Any, name: str) -> dict[PartName, Any]:
+    """Return the function's result as a dict with canonical part names."""
+    if result is None:
+        raise ConfigError(f"{name} returned nothing (None); {RETURN_ADVICE}")
+    if not isinstance(result, Mapping):
+        return {"train": result}
+    if unknown := [key for key in result if key not in PART_NAMES]:
+        raise ConfigError(
+            f"{name} returned a dict with the key {unknown[0]!r}; its keys may be {', '.join(PART_NAMES)}"
+        )
+    parts = {PART_NAMES[key]: part for key, part in result.items() if part is not None}
+    if len(parts) < sum(part is not None for part in result.values()):
+        raise ConfigError(f"{name} returned two parts for validation ({', '.join(result)}); leave one out")
+    if "train" not in parts:
+        raise ConfigError(f"{name} returned no samples to train on; {RETURN_ADVICE}")
+    return parts
+
+
+def _pair_or_dataset(result: Any, returned: str, part: PartName) -> tuple[Any, Any] | MapStyleDataset:
+    """Return a part as a pair of arrays or as a map-style dataset. Raises ConfigError for anything else."""
+    if isinstance(result, TensorDataset) and len(result.tensors) == 2:
+        return result.tensors[0], result.tensors[1]
+    if isinstance(result, tuple | list) and len(result) == 2 and all(map(is_array, result)):
+        return result[0], result[1]
+    by_index = hasattr(result, "__len__") and hasattr(result, "__getitem__")
+    if not by_index or isinstance(result, tuple | str | bytes | Mapping) or is_array(result):
+        length = f" of {len(result)}" if isinstance(result, tuple) else ""
+        raise ConfigError(f"{returned} {type(result).__name__}{length} for {part!r}; {RETURN_ADVICE}")
+    if not len(result):
+        raise ConfigError(f"{returned} no samples for {part!r}; give some, or leave it out")
+    found: MapStyleDataset = result
+    return found
+
+
+def _check_arrays(found: Mapping[PartName, Tensor], targets: Mapping[PartName, Array], name: str) -> None:
+    """Check that parts have samples, as many targets as inputs, and samples of one shape and type."""
+    for part, values in found.items():
+        if len(values) != len(targets[part]):
+            raise ConfigError(
+                f"{name} returned {len(values)} inputs, but {len(targets[part])} targets, for {part!r}; give one "
+                f"target for each input"
+            )
+        if not values.numel() or not targets[part].size:
+            raise ConfigError(
+                f"{name} returned no samples for {part!r} {tuple(values.shape)}; give some, or leave it out"
+            )
+    check_parts_match(found, name)

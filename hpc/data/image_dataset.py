@@ -1,0 +1,350 @@
+"""Datasets of image files. Threads read, decode, crop and augment the images when a batch needs them."""
+
+import os
+import zlib
+from collections.abc import Callable, Mapping
+from concurrent.futures import Executor, ThreadPoolExecutor
+from dataclasses import replace
+from functools import cache, partial
+from pathlib import Path
+from typing import Any, Final, Self
+
+import cv2
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from structlearn.buffer_pool import BufferPool
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.config.sections.data_common import IMAGENET_MEAN_STD
+from structlearn.hpc.config.sections.data_images import ImageFolders, ImageNet
+from structlearn.hpc.data import standardization
+from structlearn.hpc.data.dataset import RawDataset, TensorSamples
+from structlearn.hpc.data.loading.lazy_samples import BatchFormat, LazySamples, PendingBatch, RawBatch
+from structlearn.hpc.data.loading.mixup_cutmix import MIXING_DRAWS as MIXED
+from structlearn.hpc.data.loading.mixup_cutmix import BatchMixer
+from structlearn.hpc.data.standardization import configured_mean_std
+from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.images.bit_depth import PixelRanges, describe_ranges, range_fits
+from structlearn.hpc.images.color import LookupNormalizer, color_jitter
+from structlearn.hpc.images.content_hash import Keys, content_keys, keys_checksum
+from structlearn.hpc.images.crop import CROP_DRAWS, center_box, random_box
+from structlearn.hpc.images.decode import ImageError, Values, decode_box, to_bytes
+from structlearn.hpc.images.file_scan import IMAGE_EXTENSIONS, MAX_NAMES_SHOWN, is_image, scan_images, skipped_note
+from structlearn.hpc.images.image_folder import ImageFolder
+from structlearn.hpc.images.image_source import NameArray
+from structlearn.hpc.images.inspection import find_obviously_damaged, measure_ranges
+from structlearn.hpc.images.open_dataset import ImageListing, ImageSource, describe_listing, open_images
+from structlearn.hpc.images.packed_file import PackedFile
+from structlearn.hpc.images.split_folders import normalize_name
+from structlearn.hpc.images.trivial_augment import trivial_augment
+from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
+from structlearn.seeding import per_sample_uniforms
+
+STATISTICS_IMAGES: Final = 1000
+"""Images from which mean and standard deviation are computed; a quarter as many if they have more than 8 bits."""
+MAX_PRECHECKED_FILES: Final = 100_000
+"""Folders with up to this many files are checked for damaged images before a run, which takes a few seconds."""
+MAX_IMAGES_PER_TASK: Final = 16
+"""Images that a thread takes from a batch at once, at most."""
+MIN_TASKS_PER_BATCH: Final = 4
+"""Minimum number of thread tasks per batch. With prefetching, several times as many are queued."""
+_FLIP, _TRIVIAL, _JITTER, _MIX = (
+    CROP_DRAWS,
+    CROP_DRAWS + 1,
+    CROP_DRAWS + 4,
+    CROP_DRAWS + 7,
+)  # where the uniform numbers for each change begin
+
+
+class ImageSamples:
+    """A subset of the images of a source, as ``LazySamples``.
+
+    Args:
+        source: the folder or packed file.
+        indices: the images' indices in the source.
+        config: the ``data`` section.
+        seed: the master seed, which determines all augmentation.
+        keys: returns the content keys of all images of the source; None: they are computed when first needed.
+        ranges: black and white of images of more than 8 bits. If there are any, all images are read as float32.
+    """
+
+    def __init__(
+        self,
+        source: ImageSource,
+        indices: npt.NDArray[np.int64],
+        config: ImageFolders,
+        seed: int,
+        keys: Callable[[], Keys] | None = None,
+        ranges: PixelRanges | None = None,
+    ) -> None:
+        self.ranges = ranges or {}
+        self._dtype = np.float32 if ranges else np.uint8
+        self._keys = keys or cache(partial(content_keys, source))
+        self.source, self.indices, self.config, self._seed = source, indices, config, seed
+        self.strata = source.listing.labels[indices].astype(np.int64)
+        self._mixing = BatchMixer(config.augment, len(source.listing.classes))
+        self._buffers = BufferPool(config.prefetch + 2)  # for the batches ahead, the one in work, and the next
+        self._scaled: tuple[BatchFormat, LookupNormalizer] | None = None
+
+    def __len__(self) -> int:
+        return len(self.indices)
+
+    def select(self, index: Tensor) -> Self:
+        """Return the images with these indices."""
+        return type(self)(self.source, self.indices[index.numpy()], self.config, self._seed, self._keys, self.ranges)
+
+    def fingerprint(self) -> str:
+        """Return a string that changes with the names, the labels and the selection of images."""
+        return f"{self.source.listing.fingerprint()} {zlib.crc32(self.indices.astype('<i8').tobytes()):08x}"
+
+    def sample_keys(self) -> npt.NDArray[np.uint64]:
+        """Return a key for each image, (N,), which depends on its file's content alone."""
+        return self._keys()[self.indices]
+
+    def read_evenly_spaced(self, most: int) -> Tensor:
+        """Read up to `most` evenly spaced images without augmentation: (n, 3, size, size), from 0 to 255."""
+        indices = self.indices[np.linspace(0, len(self) - 1, min(most, len(self))).astype(np.int64)]
+        pixels = np.empty((len(indices), self.config.size, self.config.size, 3), self._dtype)
+        spans = [slice(start, start + MAX_IMAGES_PER_TASK) for start in range(0, len(indices), MAX_IMAGES_PER_TASK)]
+        with ThreadPoolExecutor(count_cpu_cores()) as threads:
+            list(threads.map(lambda span: self._fill_slots(pixels[span], indices[span], None, None), spans))
+        return torch.from_numpy(pixels).permute(0, 3, 1, 2)
+
+    def start_batch(
+        self, index: npt.NDArray[np.int64], epoch: int | None, threads: Executor, to: BatchFormat
+    ) -> PendingBatch:
+        """Start reading a batch. In training, the epoch determines the augmentation and the image size.
+
+        The threads also normalize the images, except 8-bit images for a GPU, which are cheaper to transfer as bytes.
+        """
+        indices, changes = self.indices[index], None
+        draws: npt.NDArray[np.float64] | None = None
+        size = self.config.size if epoch is None else image_size_at(self.config, epoch)
+        if epoch is not None:
+            draws = per_sample_uniforms(self._seed, "augment", epoch, indices, _MIX + MIXED)
+            changes = self._mixing.draw(draws[:, _MIX:], size)
+        here = to.device.type == "cpu" or bool(self.ranges)
+        planes = here and not to.channels_last
+        shape = (len(indices), 3, size, size) if planes else (len(indices), size, size, 3)
+        pinned = to.device.type == "cuda"
+        images = torch.empty(shape, dtype=torch.float32 if here else torch.uint8, pin_memory=pinned)
+        if not pinned:
+            images = self._buffers.take(images)
+        scale, count = (
+            self._normalizer(to) if here else None,
+            min(MAX_IMAGES_PER_TASK, -(-len(indices) // MIN_TASKS_PER_BATCH)),
+        )
+        slots = images.numpy()
+        tasks = [
+            threads.submit(
+                self._fill_slots, slots[part], indices[part], None if draws is None else draws[part, :_MIX], scale
+            )
+            for part in (slice(start, start + count) for start in range(0, len(indices), count))
+        ]
+        read = RawBatch(images if planes else images.permute(0, 3, 1, 2), torch.from_numpy(self.strata[index]), changes)
+        return PendingBatch(tasks, partial(_pin_batch, read) if pinned else lambda: read)
+
+    def _normalizer(self, to: BatchFormat) -> LookupNormalizer:
+        """Return the normalizer that the threads use. It is cached."""
+        if self._scaled is None or self._scaled[0] is not to:
+            self._scaled = to, LookupNormalizer(to.mean.flatten().cpu().numpy(), to.std.flatten().cpu().numpy())
+        return self._scaled[1]
+
+    def _fill_slots(
+        self,
+        slots: npt.NDArray[Any],
+        indices: npt.NDArray[np.int64],
+        draws: npt.NDArray[np.float64] | None,
+        scale: LookupNormalizer | None,
+    ) -> None:
+        """Read images into their slots of a batch, and augment them by the uniform numbers `draws`, if given."""
+        size = slots.shape[-2]
+        pixels = np.empty((size, size, 3), self._dtype)
+        for number, image_index in enumerate(indices.tolist()):
+            if scale is None:
+                pixels = slots[number]
+            self._load_image(pixels, image_index, [] if draws is None else draws[number].tolist())
+            if scale is not None:
+                scale(pixels, slots[number])
+
+    def _load_image(self, pixels: Values, image_index: int, row: list[float]) -> None:
+        """Read, crop and augment one image."""
+        augment = self.config.augment
+        if row and augment.crop < 1:
+            choose = partial(random_box, smallest=augment.crop, draws=row)
+        else:
+            choose = partial(center_box, fraction=self.config.centre)
+        try:
+            decode_box(
+                self.source.read(image_index), choose, pixels, None if self.config.legacy_reader else self.ranges
+            )
+        except ImageError as error:
+            raise RunError(f"{self.source.describe(image_index)} {error}. {_unreadable_advice(self.config)}") from None
+        if not row:
+            return
+        if augment.flip and row[_FLIP] < 0.5:
+            cv2.flip(pixels, 1, dst=pixels)
+        if augment.trivial:
+            rounded = to_bytes(pixels)  # its operations are defined on 8 bits
+            trivial_augment(rounded, *row[_TRIVIAL:_JITTER])
+            pixels[...] = rounded
+        if augment.jitter > 0:
+            color_jitter(pixels, augment.jitter, row[_JITTER:_MIX])
+
+    def finish_batch(self, read: RawBatch, to: BatchFormat, *, training: bool) -> tuple[Tensor, Tensor]:
+        """Return normalized images and their targets. In training, apply random erasing, Mixup and CutMix."""
+        images = read.inputs
+        if not images.is_floating_point():
+            images = (images - to.mean).div_(to.std)
+        return self._mixing.mix(images, read.targets, read.changes) if training else (images, read.targets)
+
+
+def _unreadable_advice(config: ImageFolders) -> str:
+    return (
+        f"To see all that cannot be read: structlearn data verify {config.root}; remove them, or pack the folder, "
+        f"which leaves them out"
+    )
+
+
+def _pin_batch(read: RawBatch) -> RawBatch:
+    """Move a batch's small tensors to pinned memory, where its images already are."""
+    changes = None if read.changes is None else read.changes.pin_memory()
+    return RawBatch(read.inputs, read.targets.pin_memory(), changes)
+
+
+def image_size_at(config: ImageFolders, epoch: int) -> int:
+    """Return the side length of the training images in an epoch."""
+    grow = config.grow
+    if grow is None or epoch >= grow.epochs:
+        return config.size
+    return grow.size + (config.size - grow.size) * epoch // grow.epochs // 32 * 32
+
+
+def image_mean_std(images: TensorSamples | LazySamples, config: ImageFolders) -> tuple[Tensor, Tensor]:
+    """Return the per-channel mean and standard deviation, (3, 1, 1), with which images are normalized."""
+    if config.normalize == "none":
+        return torch.zeros(3, 1, 1), torch.ones(3, 1, 1)
+    if config.normalize != "channel":
+        numbers = IMAGENET_MEAN_STD if config.normalize == "imagenet" else config.normalize
+        return configured_mean_std(numbers, (3, config.size, config.size), 255)
+    assert isinstance(images, ImageSamples)
+    return standardization.mean_std(
+        images.read_evenly_spaced(STATISTICS_IMAGES // 4 if images.ranges else STATISTICS_IMAGES)
+    )
+
+
+def content_checksum(*parts: TensorSamples | LazySamples) -> str:
+    """Return a checksum of the content of all images of these parts."""
+    return keys_checksum(np.concatenate([part.sample_keys() for part in parts if isinstance(part, ImageSamples)]))
+
+
+def read_image_dataset(
+    config: ImageFolders,
+    seed: int,
+    *,
+    look: bool = True,
+    about: Mapping[str, Any] | None = None,
+    earlier: Mapping[str, Any] | None = None,
+    comm: Communicator | None = None,
+    report: Callable[[str], None] = lambda _: None,
+) -> RawDataset:
+    """List the images of a folder or a packed file; they are read later.
+
+    Args:
+        config: the section ``data``.
+        seed: the master seed.
+        look: look through a folder for files that are plainly damaged.
+        about: facts about the data that a model was trained on: its ranges of values and class names are kept.
+        earlier: the same for the weights that a run starts from: their ranges are kept if they suit these images.
+        comm: ranks that all call this, and share the hashing of the files; None: they are hashed when that is needed.
+        report: called with the progress of the hashing.
+
+    Raises:
+        ConfigError: there are no images, or they are laid out differently.
+        RunError: some cannot be read.
+    """
+    source = open_images(Path(config.root), imagenet=isinstance(config, ImageNet), legacy=config.legacy_reader)
+    if look and isinstance(source, ImageFolder) and len(source.listing) <= MAX_PRECHECKED_FILES:
+        _check_not_damaged(source, config)
+    if comm is None:
+        keys = cache(partial(content_keys, source, report=report))
+    else:
+        keys = cache(partial(content_keys, source, rank=comm.rank, gather=comm.all_gather, report=report))
+        keys()  # now, while all ranks are here
+    ranges, scaled = _pixel_ranges(source, config, about or earlier or {}, retraining=about is None)
+    items = {
+        part: ImageSamples(source, np.arange(indices.start, indices.stop), config, seed, keys, ranges)
+        for part, indices in source.listing.parts.items()
+    }
+    found = source.listing
+    known = {normalize_name(name): name for name in (about or earlier or {}).get("labels", ())}
+    classes = tuple(known.get(normalize_name(name), name) for name in found.classes)
+    notes = (f"{config.root}: {describe_listing(found)}", *found.notes, *scaled)
+    details = {"centre": config.centre, **({"pixel_ranges": ranges} if ranges else {})}
+    return RawDataset(items["train"], items.get("valid"), items.get("test"), classes, notes=notes, details=details)
+
+
+def read_unlabelled_images(
+    path: Path, config: ImageFolders, about: Mapping[str, Any]
+) -> tuple[ImageSamples, list[str]]:
+    """Open one image, all images below a folder, or a packed file for prediction. Also return notes for the user.
+
+    Args:
+        path: the image, folder or packed file.
+        config: the run's ``data`` section.
+        about: the metadata of the run's training data.
+
+    Raises:
+        ConfigError: there are no images.
+    """
+    source: ImageSource
+    notes, config = list[str](), replace(config, root=str(path))
+    if path.is_file() and not is_image(os.fsencode(path)):
+        source = PackedFile(path)
+    else:
+        if path.is_file():
+            base, names = path.parent, NameArray.from_names([os.fsencode(path.name)])
+        else:
+            base = path.resolve().parent
+            names, skipped = scan_images(base, path.resolve())
+            notes = skipped_note(path, skipped)
+        if not names:
+            raise ConfigError(
+                [f"{path}: there are no images in it or below it; they end in {', '.join(IMAGE_EXTENSIONS)}", *notes]
+            )
+        source = ImageFolder(base, ImageListing(tuple(about["labels"]), np.zeros(len(names), np.int32), {}, names))
+    ranges, scaled = _pixel_ranges(source, config, about)
+    return ImageSamples(source, np.arange(len(source.listing)), config, 0, ranges=ranges), notes + scaled
+
+
+def _pixel_ranges(
+    source: ImageSource, config: ImageFolders, about: Mapping[str, Any], *, retraining: bool = False
+) -> tuple[PixelRanges, list[str]]:
+    """Return black and white for images of more than 8 bits, and a note. A trained model's ranges take precedence."""
+    measured, trained = measure_ranges(source), about.get("pixel_ranges", {})
+    if config.legacy_reader:
+        return {}, [f"{config.root}: only the upper 8 bits of 16-bit images are used (data.legacy_reader)"] * bool(
+            measured
+        )
+    if retraining:
+        trained = {name: old for name, old in trained.items() if name in measured and range_fits(old, measured[name])}
+    ranges = measured | trained
+    used = describe_ranges({name: ranges[name] for name in measured})
+    if measured.keys() <= trained.keys():
+        remark = ", as in training"
+    else:  # earlier versions took the upper 8 of 16 bits
+        before = {"uint16": [0, 65535]} | about.get("pixel_ranges", {})
+        changed = retraining and about and any(ranges[name] != before.get(name) for name in measured)
+        remark = "; model.weights was not trained with this range" if changed else ""
+    return ranges, [f"{config.root}: {used}{remark}"] * bool(used)
+
+
+def _check_not_damaged(folder: ImageFolder, config: ImageFolders) -> None:
+    if problems := find_obviously_damaged(folder):
+        more = f" and {len(problems) - MAX_NAMES_SHOWN:,} more" if len(problems) > MAX_NAMES_SHOWN else ""
+        listed = "; ".join(f"{path} {reason}" for path, reason in problems[:MAX_NAMES_SHOWN])
+        raise RunError(
+            f"{len(problems):,} of {len(folder.listing):,} images cannot be read: {listed}{more}. {_unreadable_advice(config)}"
+        )

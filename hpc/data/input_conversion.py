@@ -1,0 +1,94 @@
+"""Conversion of inputs of any dtype to the dtype and value range that a model was trained on.
+
+Equal values give equal model inputs. The exception is pixels, which come either as bytes or divided by 255: if the
+values show that training used one form and the inputs have the other, they are converted.
+"""
+
+import sys
+from collections.abc import Callable, Mapping
+from typing import Any, Final, Literal
+
+import torch
+from torch import Tensor
+
+from structlearn.hpc.config.sections.data import DataConfig, InMemoryImages
+from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.console import print_line
+from structlearn.hpc.errors import ConfigError
+
+ValueRange = Literal["bytes", "bytes/255", "unit"]
+"""Integers from 0 to 255; those divided by 255; other numbers from 0 to 1."""
+_ROUNDING: Final = 0.07  # of a byte that was divided by 255 and stored as float16
+_SAMPLED_VALUES: Final = 1 << 18  # values
+
+
+def value_range(inputs: Tensor) -> ValueRange | None:
+    """Classify inputs that may be pixels; None for other values, and if there are only zeros and ones."""
+    if not inputs.numel():
+        return None
+    least, most = map(float, torch.aminmax(inputs))
+    if least < 0 or most > 255:
+        return None
+    some = inputs[:: 1 + inputs.numel() // _SAMPLED_VALUES].double()
+    if torch.equal(some, some.round()):
+        return "bytes" if most > 1 else None
+    if most > 1:
+        return None
+    return "bytes/255" if float((some * 255 - (some * 255).round()).abs().max()) <= _ROUNDING else "unit"
+
+
+def describe_inputs(inputs: Tensor) -> dict[str, Any]:
+    """Return what :func:`input_converter` needs to know about training inputs, as keys for ``DataSet.metadata``."""
+    found = value_range(inputs)
+    return {"input_range": found} if found and (found != "bytes" or inputs.dtype == torch.uint8) else {}
+
+
+def input_converter(
+    examples: Tensor, config: DataConfig, metadata: Mapping[str, Any], what: str
+) -> Callable[[Tensor], Tensor]:
+    """Return a function that converts inputs to the form of a run's training inputs, before normalization.
+
+    Args:
+        examples: the inputs, or some of them.
+        config: the run's ``data`` section.
+        metadata: the metadata of the run's training data.
+        what: name of the inputs in messages, in the plural.
+    """
+
+    def to_tokens(inputs: Tensor) -> Tensor:
+        if inputs.is_floating_point() and not torch.equal(inputs, inputs.round()):
+            raise ConfigError(f"{what} have fractions, but the network takes whole numbers, which stand for tokens")
+        return inputs.long()
+
+    if metadata.get("input_type", "int64" if metadata["task"] == "sequence" else "float32") == "int64":
+        return to_tokens
+    always_bytes = (
+        isinstance(config, InMemoryImages | ImageFolders) or metadata["std"] == 255
+    )  # earlier runs have no range
+    trained = metadata.get("input_range", "bytes" if always_bytes else None)
+    given = trained and value_range(examples)
+    if ranges := metadata.get("pixel_ranges"):
+        black, white = min(ranges.values(), key=lambda each: abs(each[1] - float(examples.max())))
+        if examples.dtype != torch.uint8 and (white <= 1 or given not in {"unit", "bytes/255"}):
+            print_line(
+                f"structlearn: {what} are scaled with {black:g} as black and {white:g} as white, as in training",
+                sys.stderr,
+            )
+            return lambda inputs: ((inputs.double() - black) * (255 / (white - black))).float()
+    if trained == "bytes" and examples.numel() and (examples.min() < 0 or examples.max() > 255):
+        print_line(
+            f"structlearn: {what} are from {float(examples.min()):g} to {float(examples.max()):g}, but the training "
+            f"inputs were from 0 to 255; they are used as they are, so give them on that scale, not normalized",
+            sys.stderr,
+        )
+    if given and (trained == "bytes") != (given == "bytes"):
+        ours, theirs = ("0 to 1", "0 to 255") if trained == "bytes" else ("0 to 255", "0 to 1")
+        differ = f"structlearn: {what} are from {ours}, but the training inputs were from {theirs}"
+        if given == "bytes/255":
+            print_line(f"{differ}, so they are multiplied by 255", sys.stderr)
+            return lambda inputs: (inputs.float() * 255).round_()
+        if trained == "bytes/255":
+            print_line(f"{differ}, so they are divided by 255", sys.stderr)
+            return lambda inputs: inputs.float() / 255
+        print_line(f"{differ}; they are used as they are, so scale them if they mean the same", sys.stderr)
+    return lambda inputs: inputs if inputs.dtype == torch.uint8 else inputs.float()

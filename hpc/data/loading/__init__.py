@@ -1,0 +1,1 @@
+"""Batch loaders: sample order, prefetching, augmentation and the transfer to the device."""

@@ -1,0 +1,114 @@
+"""The base class of all loaders: one rank's batches, epoch after epoch."""
+
+import copy
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Sequence
+from typing import Literal, Self
+
+import numpy as np
+import numpy.typing as npt
+from torch import Tensor
+
+from structlearn.hpc.config.data_files.split_sizes import steps_per_epoch
+from structlearn.hpc.data.loading.sample_order import evaluation_shard, rank_batches
+
+Batch = tuple[Tensor, Tensor]
+EVALUATION_BATCH = 256
+
+
+class BatchLoader(ABC):
+    """Load the batches of a dataset for one rank, onto its device.
+
+    Every batch is a pure function of the seed and the step, so a loader has no state to checkpoint.
+
+    Args:
+        samples: number of training samples.
+        batch_size: samples per batch.
+        seed: the master seed.
+        rank: this rank's index among the training ranks; None: it does not train and gets no samples.
+        world_size: number of training ranks.
+
+    Attributes:
+        steps_per_epoch: steps per epoch, the same on every rank.
+
+    Raises:
+        ConfigError: there are too few samples for one global batch.
+    """
+
+    def __init__(self, samples: int, batch_size: int, *, seed: int, rank: int | None, world_size: int) -> None:
+        self.steps_per_epoch = steps_per_epoch(samples, batch_size, world_size)
+        self._samples, self._batch_size, self._seed = samples, batch_size, seed
+        self._rank, self._world_size = rank, world_size
+        self._accumulation_steps = 1
+        """Batches per optimizer step."""
+
+    def with_accumulation(self, batches: int) -> Self:
+        """Return a loader of the same samples that yields several batches per step, for gradient accumulation.
+
+        A step covers the same samples as it would with one batch of the combined size.
+        """
+        other = copy.copy(self)
+        other._accumulation_steps = batches  # noqa: SLF001 - one of this class
+        return other.for_rank(self._rank, self._world_size)
+
+    def for_rank(self, rank: int | None, world_size: int) -> Self:
+        """Return a loader of the same samples for another rank and world size. The samples are not copied."""
+        other = copy.copy(self)
+        other._rank, other._world_size = rank, world_size  # noqa: SLF001 - one of this class
+        other.steps_per_epoch = steps_per_epoch(self._samples, self._batch_size, world_size, self._accumulation_steps)
+        return other
+
+    def training_batches(self, step: int) -> Iterator[Batch]:
+        """Yield this rank's training batches endlessly, skipping the first ``step`` steps."""
+        epoch, start = divmod(step, self.steps_per_epoch)
+        while True:
+            yield from self.epoch_batches(epoch, start)
+            epoch, start = epoch + 1, 0
+
+    @abstractmethod
+    def epoch_batches(self, epoch: int, start: int = 0) -> Iterator[Batch]:
+        """Return an epoch's training batches from step ``start`` on, each of ``batch_size`` samples.
+
+        The samples, their order and their augmentation depend only on seed, epoch, step, rank and world size.
+        Starting at step k gives, bit for bit, what a whole epoch gives from k on.
+        """
+
+    @abstractmethod
+    def evaluation_batches(
+        self, part: Literal["valid", "test"], *, whole: bool = False, batch_size: int | None = None
+    ) -> Iterator[Batch]:
+        """Return this rank's shard of a part, in order and unaugmented. Each sample is in exactly one shard.
+
+        With ``whole``, return the entire part. Without a ``batch_size``, the loader chooses one.
+        """
+
+    @abstractmethod
+    def indexed_batches(self, batches: Sequence[npt.NDArray[np.int64]]) -> Iterator[Batch]:
+        """Return unaugmented batches of the training samples with these indices."""
+
+    def unaugmented_batches(self, count: int) -> Iterator[Batch]:
+        """Return this rank's first ``count`` training batches (one epoch at most), without augmentation."""
+        return self.indexed_batches(list(self._sample_order(0, 0)[:count]))
+
+    def example_inputs(self) -> Tensor:
+        """Return the inputs of one validation batch, the same on every rank."""
+        return next(iter(self.evaluation_batches("valid", whole=True)))[0]
+
+    def _sample_order(self, epoch: int, start: int) -> npt.NDArray[np.int64]:
+        """Return this rank's sample indices from step ``start`` of an epoch on, (batches, batch_size)."""
+        assert self._rank is not None, "a rank that does not train has no batches"
+        assert 0 <= start <= self.steps_per_epoch, f"step {start} of {self.steps_per_epoch}"
+        order = rank_batches(
+            self._samples,
+            self._batch_size * self._accumulation_steps,
+            seed=self._seed,
+            epoch=epoch,
+            rank=self._rank,
+            world_size=self._world_size,
+        )
+        return order[start:].reshape(-1, self._batch_size)
+
+    def _evaluation_shard(self, samples: int, *, whole: bool) -> range:
+        """Return the indices that this rank evaluates in a part; with ``whole``, all of them."""
+        rank, ranks = (0, 1) if whole else (self._rank, self._world_size)
+        return range(0) if rank is None else evaluation_shard(samples, rank, ranks)

@@ -1,0 +1,209 @@
+"""The loader for datasets that fit into memory.
+
+Samples are kept either on the device, so that a step only selects rows, or on the host, where a thread selects them
+ahead of the step. Both give bit-identical batches.
+"""
+
+import os
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing
+from itertools import repeat
+from typing import Literal
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from structlearn.hpc.config.sections.data import Augment, DataConfig, InMemoryImages, TextFiles
+from structlearn.hpc.data.dataset import DataSet, PartName, TensorSamples
+from structlearn.hpc.data.loading.batch_loader import EVALUATION_BATCH, Batch, BatchLoader
+from structlearn.hpc.data.loading.crop_and_flip import crop_and_flip, draw_crops_and_flips
+from structlearn.hpc.data.loading.prefetch import prefetch_batches
+from structlearn.hpc.data.loading.sample_order import evaluation_stretches, rank_shard, rank_stretches
+from structlearn.hpc.data.standardization import loss_targets
+from structlearn.seeding import make_generator
+
+
+class InMemoryLoader(BatchLoader):
+    """Load batches of samples that are in memory.
+
+    Inputs are float32 ``(x - mean) / std``, except tokens, which stay int64. Targets are as in ``TensorSamples``, with
+    regression targets standardized. Images are zero-padded before they are normalized.
+
+    **Memory.** ``placement: auto`` puts all parts on the device if they take at most a quarter of its free memory, and
+    always on the CPU, where device memory is host memory. Training inputs on the device that are not augmented are
+    normalized once and kept as float32, if that takes at most a quarter of the remaining free memory; a step is then a
+    single ``index_select``. On the CPU the limit is a quarter of the host's memory divided by ``world_size``, because
+    all ranks may share the host, and at most 1 GiB, because a job may be allowed less than its host has. Otherwise each
+    batch is normalized separately, with bit-identical results.
+
+    Args:
+        dataset: the samples.
+        config: the ``data`` section.
+        device: the device of the batches.
+        seed: the master seed.
+        rank: this rank's index among the training ranks; None: it does not train and gets no samples.
+        world_size: number of training ranks.
+        channels_last: return images in torch's channels-last memory format. For images only.
+        sharing: number of ranks that share the device.
+        keep: on a CPU, cache the normalized validation and test inputs, if each part takes at most a quarter of that
+            limit. Only for code that never modifies its inputs in place.
+
+    Raises:
+        ConfigError: there are too few samples for one global batch.
+    """
+
+    def __init__(
+        self,
+        dataset: DataSet,
+        config: DataConfig,
+        device: torch.device,
+        *,
+        seed: int,
+        rank: int | None,
+        world_size: int,
+        channels_last: bool = False,
+        sharing: int = 1,
+        keep: bool = False,
+    ) -> None:
+        super().__init__(len(dataset.train), config.batch_size, seed=seed, rank=rank, world_size=world_size)
+        self._config, self._device = config, device
+        self._channels_last, self._sharing = channels_last, sharing
+        self._augment = config.augment if isinstance(config, InMemoryImages) and config.augment != Augment() else None
+        self._carry = isinstance(config, TextFiles) and config.carry
+        self._scaled = dataset.input_type != "int64"
+        self._mean, self._std = dataset.mean.to(device), dataset.std.to(device)
+        self._parts = {
+            name: TensorSamples(part.inputs, loss_targets(part.targets, dataset.scaler))
+            for name, part in dataset.parts().items()
+            if isinstance(part, TensorSamples)
+        }
+        size = sum(part.nbytes for part in self._parts.values())
+        self._resident = config.placement == "device" or (
+            config.placement == "auto" and (device.type == "cpu" or size <= _memory_budget(device, world_size, sharing))
+        )
+        self._storage_device = device if self._resident else torch.device("cpu")
+        self._parts = {name: part.to(self._storage_device) for name, part in self._parts.items()}
+        self._normalized_train = self._normalize_train()
+        self._cache_bytes = _memory_budget(device, world_size) // 4 if keep and device.type == "cpu" else 0
+        self._evaluation_cache: dict[str, tuple[tuple[range, int], list[Batch]]] = {}
+
+    def epoch_batches(self, epoch: int, start: int = 0) -> Iterator[Batch]:
+        """Return the epoch's training batches from step ``start`` on."""
+        index = torch.from_numpy(self._sample_order(epoch, start)).to(self._storage_device)
+        if self._normalized_train is not None:
+            return self._select_normalized(*self._normalized_train, index)
+        if self._augment is None:
+            return self._gather_batches("train", index, repeat(None))
+        rng = make_generator(self._seed, "augment", epoch)
+        changes = draw_crops_and_flips(self._samples, self._augment.pad, self._augment.flip, rng)
+        assert self._rank is not None
+        share = rank_shard(changes, self._batch_size * self._accumulation_steps, self._rank, self._world_size)[start:]
+        share = share.reshape(*index.shape, *share.shape[2:])
+        return self._gather_batches("train", index, torch.from_numpy(share).to(self._device))
+
+    def evaluation_batches(
+        self, part: Literal["valid", "test"], *, whole: bool = False, batch_size: int | None = None
+    ) -> Iterator[Batch]:
+        """Return this rank's shard of a part in order, or all of it. A text with carried state comes in stretches."""
+        if self._carry:
+            rank, ranks = (0, 1) if whole or self._rank is None else (self._rank, self._world_size)
+            batches = evaluation_stretches(len(self._parts[part]), batch_size or EVALUATION_BATCH, rank, ranks)
+            return self._gather_batches(
+                part, [torch.from_numpy(each).to(self._storage_device) for each in batches], repeat(None)
+            )
+        share = self._evaluation_shard(len(self._parts[part]), whole=whole)
+        size = batch_size or max(self._batch_size, EVALUATION_BATCH)
+        if share and self._resident and self._scaled:  # normalising copies the inputs, so they need not be selected
+            return self._contiguous_batches(part, share, size, cache_bytes=0 if whole else self._cache_bytes)
+        index = torch.arange(share.start, share.stop, device=self._storage_device)
+        return self._gather_batches(part, torch.split(index, size) if share else (), repeat(None))
+
+    def _contiguous_batches(self, part: PartName, share: range, size: int, *, cache_bytes: int) -> Iterator[Batch]:
+        """Return batches of consecutive samples, and cache them if they fit into `cache_bytes`."""
+        if part not in self._evaluation_cache or self._evaluation_cache[part][0] != (share, size):
+            samples, rows = self._parts[part], slice(share.start, share.stop)
+            pairs = zip(samples.inputs[rows].split(size), samples.targets[rows].clone().split(size), strict=True)
+            batches = ((self._preprocess(inputs.contiguous(), None), targets) for inputs, targets in pairs)
+            if 4 * samples.inputs[rows].numel() > cache_bytes:
+                return batches
+            self._evaluation_cache[part] = (share, size), list(batches)
+        return iter(self._evaluation_cache[part][1])
+
+    def indexed_batches(self, batches: Sequence[npt.NDArray[np.int64]]) -> Iterator[Batch]:
+        """Return unaugmented batches of the training samples with these indices."""
+        index = [torch.from_numpy(each).to(self._storage_device) for each in batches]
+        return (
+            self._gather_batches("train", index, repeat(None))
+            if self._normalized_train is None
+            else self._select_normalized(*self._normalized_train, index)
+        )
+
+    def example_inputs(self) -> Tensor:
+        """Return the inputs of one validation batch, the same on every rank."""
+        if not self._carry:
+            return super().example_inputs()
+        first = torch.arange(min(len(self._parts["valid"]), EVALUATION_BATCH), device=self._storage_device)
+        return next(self._gather_batches("valid", [first], repeat(None)))[0]
+
+    def _sample_order(self, epoch: int, start: int) -> npt.NDArray[np.int64]:
+        if not self._carry:
+            return super()._sample_order(epoch, start)
+        assert self._rank is not None, "a rank that does not train has no batches"
+        order = rank_stretches(
+            self._samples, self._batch_size, self.steps_per_epoch * self._accumulation_steps,
+            seed=self._seed, epoch=epoch, rank=self._rank, world_size=self._world_size,
+        )  # fmt: skip
+        return order[start * self._accumulation_steps :]
+
+    def _select_normalized(self, inputs: Tensor, targets: Tensor, index: Iterable[Tensor]) -> Iterator[Batch]:
+        """Yield batches of inputs that are already normalized and on the device."""
+        for chosen in index:
+            batch = inputs.index_select(0, chosen)
+            # Stored (N, H, W, C): seen as (N, C, H, W), that is channels last.
+            yield batch.permute(0, 3, 1, 2) if self._channels_last else batch, targets.index_select(0, chosen)
+
+    def _gather_batches(
+        self, part: PartName, index: Iterable[Tensor], changes: Iterable[Tensor | None]
+    ) -> Iterator[Batch]:
+        """Yield batches by the general path: select, copy to the device, augment, normalize."""
+        samples = self._parts[part]
+        if self._resident:
+            for chosen, change in zip(index, changes, strict=False):
+                inputs, targets = samples[chosen]
+                yield self._preprocess(inputs, change), targets
+            return
+        # The copies run on the CUDA stream of the steps: from pinned memory they are short, and need no events.
+        with closing(prefetch_batches(samples, index, self._config.prefetch, self._device)) as ahead:
+            for (inputs, targets), change in zip(ahead, changes, strict=False):
+                moved = inputs.to(self._device, non_blocking=True)
+                yield self._preprocess(moved, change), targets.to(self._device, non_blocking=True)
+
+    def _preprocess(self, inputs: Tensor, change: Tensor | None) -> Tensor:
+        """Turn stored samples into model inputs."""
+        if change is not None and self._augment is not None:
+            inputs = crop_and_flip(inputs, self._augment.pad, change)
+        if self._scaled:
+            small = inputs.dtype == torch.uint8  # a subtraction would convert them into a tensor of its own
+            inputs = (inputs.to(self._mean.dtype).sub_(self._mean) if small else inputs - self._mean).div_(self._std)
+        return inputs.contiguous(memory_format=torch.channels_last) if self._channels_last else inputs
+
+    def _normalize_train(self) -> Batch | None:
+        """Normalize the training part for ``_select_normalized``; None if that cannot be done in advance."""
+        if not self._resident or self._augment is not None:
+            return None
+        part = self._parts["train"]
+        if self._scaled and 4 * part.inputs.numel() > _memory_budget(self._device, self._world_size, self._sharing):
+            return None
+        inputs = self._preprocess(part.inputs, None)
+        del self._parts["train"]  # the stored form is no longer needed: free it on the device
+        return inputs.permute(0, 2, 3, 1) if self._channels_last else inputs, part.targets
+
+
+def _memory_budget(device: torch.device, world_size: int, sharing: int = 1) -> int:
+    """Return the bytes of a device's memory that samples may take."""
+    if device.type == "cuda":
+        return torch.cuda.mem_get_info(device)[0] // 4 // sharing
+    host = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    return min(host // 4 // world_size, 1 << 30)

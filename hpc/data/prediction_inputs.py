@@ -1,0 +1,140 @@
+"""Inputs without targets for a trained model's predictions, from files or arrays."""
+
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+import pandas as pd
+import torch
+
+from structlearn.hpc.config.data_files.locate import is_table
+from structlearn.hpc.config.sections.data import DataConfig, TextFiles
+from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.console import print_line
+from structlearn.hpc.data.custom import arrays
+from structlearn.hpc.data.dataset import Samples, TensorSamples
+from structlearn.hpc.data.input_conversion import input_converter
+from structlearn.hpc.data.tables import csv_parquet_reader
+from structlearn.hpc.data.tables.column_encoding import Column
+from structlearn.hpc.data.tables.column_roles import TableSchema
+from structlearn.hpc.data.tables.frame_converter import TableOptions, format_count
+from structlearn.hpc.data.tables.table_file import Table, read_table, table_from_frame
+from structlearn.hpc.data.tables.tabular_dataset import encode_table
+from structlearn.hpc.errors import ConfigError
+
+
+class PredictionInputs(NamedTuple):
+    """Samples whose targets are not known."""
+
+    samples: Samples
+    """The samples; their targets are zeros."""
+    names: npt.NDArray[Any]
+    """The name of each sample: the path of an image, or else its index."""
+
+
+def read_prediction_inputs(given: Any, config: DataConfig, metadata: dict[str, Any]) -> PredictionInputs:
+    """Read inputs in the form that a run's model was trained on, not yet normalized.
+
+    Args:
+        given: the path of a table, an image, a folder of images or a packed file; an array; or a pandas DataFrame,
+            whose columns are matched by name.
+        config: the run's ``data`` section.
+        metadata: the metadata of the run's training data.
+
+    Raises:
+        ConfigError: the path does not exist, or the samples have the wrong shape.
+        RunError: a file is damaged.
+    """
+    known, names = TableSchema.from_metadata(metadata), metadata.get("input_names", ())
+    options = TableOptions.from_config(config)._replace(plain=known is None, every_row=True)
+    if not isinstance(given, str | Path):
+        given = arrays.select_columns(_as_frame(given), names, "the inputs")
+        return _tensor_inputs(_table_inputs(given, known, options) if known else given, "the inputs", config, metadata)
+    if names:
+        known = TableSchema(tuple(map(Column, names)), units=False)
+    path = Path(given).expanduser()
+    if not path.exists():
+        raise ConfigError(f"{path}: there is no such file or folder; give a table, an image or a folder of images")
+    if is_table(path) or (path.is_file() and known):
+        table = read_table(path, (), numeric=False, known=known, options=options)
+        return _tensor_inputs(_encode_table(table), f"{path}: the samples", config, metadata)
+    if isinstance(config, ImageFolders):
+        return _image_inputs(path, config, metadata)
+    raise ConfigError(
+        f"{path}: this network takes samples of the form {tuple(metadata['input_shape'])}; give them as rows of a .csv "
+        f"file, or as the array x of an .npz file"
+    )
+
+
+def _encode_table(table: Table) -> npt.NDArray[Any]:
+    """Encode the rows of a table as model inputs, and report skipped lines and empty rows."""
+    notes = table.row_notes()
+    if table.columns and (empty := int(np.isnan(table.inputs).all(axis=1).sum())):
+        notes.append(f"{format_count(empty, 'row')} without any value, predicted as for missing cells")
+    if notes:
+        print_line(f"structlearn: {table.path}: {'; '.join(notes)}", sys.stderr)
+    return encode_table(table)
+
+
+def _table_inputs(given: Any, known: TableSchema, options: TableOptions) -> Any:
+    """Return the inputs of a table's model from a frame, from rows of cells, or from an array of its encoded inputs."""
+    if not isinstance(given, pd.DataFrame):
+        minus = np.array([0.0 if i else each.minus for each in known.columns for i in range(len(each.input_names()))])
+        try:
+            values = arrays.to_array(given, "the inputs")
+        except ConfigError:  # cells of several types, or no table
+            values = np.asarray(given, dtype=None if hasattr(given, "dtype") else object)
+        values = values[:, None] if values.ndim == 1 else values
+        if values.dtype.kind in "biuf" and values.shape[1:] == minus.shape:
+            return values - minus if minus.any() else values
+        if values.shape[1:] != (len(known.columns),):
+            return given
+        given = pd.DataFrame(values, columns=[column.name for column in known.columns]).infer_objects()
+    return _encode_table(
+        table_from_frame(
+            "the inputs", csv_parquet_reader.from_dataframe(given), (), numeric=False, known=known, options=options
+        )
+    )
+
+
+def _as_frame(given: Any) -> Any:
+    """Convert records, dicts of columns and structured arrays to a DataFrame. Other values pass through."""
+    records = isinstance(given, list | tuple) and bool(given) and isinstance(given[0], Mapping)
+    if records or isinstance(given, Mapping) or getattr(getattr(given, "dtype", None), "names", None):
+        try:
+            return pd.DataFrame(given)
+        except (TypeError, ValueError) as error:
+            raise ConfigError(f"the inputs are no table ({error}); give one value for each row and column") from None
+    return given
+
+
+def _tensor_inputs(values: Any, what: str, config: DataConfig, metadata: dict[str, Any]) -> PredictionInputs:
+    inputs = arrays.to_input_tensor(values, what)
+    wanted = tuple(metadata["input_shape"])
+    if tuple(inputs.shape[1:]) != wanted:
+        raise ConfigError(
+            f"{what} are {tuple(inputs.shape)}, but the network takes (samples, {', '.join(map(str, wanted))}); give "
+            f"all inputs that it was trained on, and no targets"
+        )
+    if not len(inputs):
+        raise ConfigError(f"{what} are none; give one or more")
+    inputs = input_converter(inputs, config, metadata, what)(inputs)
+    if isinstance(config, TextFiles) and (bad := (inputs < 0) | (inputs >= metadata["outputs"])).any():
+        raise ConfigError(
+            f"{what} have {int(inputs[bad][0])} at {bad.nonzero()[0].tolist()}, but the characters of the training are "
+            f"numbered from 0 to {metadata['outputs'] - 1}; number them as in training"
+        )
+    return PredictionInputs(TensorSamples(inputs, torch.zeros(len(inputs), dtype=torch.int64)), np.arange(len(inputs)))
+
+
+def _image_inputs(path: Path, config: ImageFolders, metadata: dict[str, Any]) -> PredictionInputs:
+    """Return an image, all images below a folder, or those of a packed file, and report files that are left out."""
+    from structlearn.hpc.data.image_dataset import read_unlabelled_images
+
+    items, notes = read_unlabelled_images(path, config, metadata)
+    for note in notes:
+        print_line(f"structlearn: {note}", sys.stderr)
+    return PredictionInputs(items, np.array([items.source.listing.name(number) for number in range(len(items))]))

@@ -1,0 +1,75 @@
+"""Text as a sequence of characters: one file each for training, validation and test.
+
+The form is that of the Penn Treebank as T. Mikolov prepared it. Every character counts, also line breaks (CR LF is read
+as LF). The vocabulary is that of the training file, sorted. A character of the other files that is not in it is an
+error, whose message names it: a network can give no probability to a character on which it was never trained, and a
+silent substitute would make the loss incomparable with published ones.
+"""
+
+from collections.abc import Mapping
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from structlearn.hpc.data.dataset import RawDataset, TensorSamples
+from structlearn.hpc.errors import RunError
+
+Codes = npt.NDArray[np.uint32]
+
+
+def read_character_text(files: Mapping[str, Path], length: int, *, all_characters: bool = False) -> RawDataset:
+    """Read windows of characters: inputs int64 (N, T), and as targets the next character at each position.
+
+    Windows are consecutive and do not overlap, so every character but the first is a target exactly once. Trailing
+    characters that do not fill a window are dropped.
+
+    Args:
+        files: the path of each part's file.
+        length: T, the characters per window.
+        all_characters: take the vocabulary from all files, for a trained model that has its own.
+
+    Raises:
+        RunError: a file is not UTF-8, is too short, or has a character that is not in the training file.
+    """
+    codes = {part: _read_code_points(path) for part, path in files.items()}
+    vocabulary = np.unique(np.concatenate(list(codes.values())) if all_characters else codes["train"])
+    parts = {
+        part: _cut_windows(files[part], _token_ids(codes[part], vocabulary, files, part), length) for part in files
+    }
+    return RawDataset(parts["train"], parts["valid"], parts["test"], tuple(map(chr, vocabulary)), "sequence")
+
+
+def _read_code_points(path: Path) -> Codes:
+    """Return a file's characters as Unicode code points."""
+    try:
+        text = path.read_text(encoding="utf-8-sig")
+    except UnicodeDecodeError as error:
+        raise RunError(f"{path}: not UTF-8 text at byte {error.start} ({error.reason}); convert it") from error
+    return np.frombuffer(text.encode("utf-32-le"), np.uint32)
+
+
+def _token_ids(codes: Codes, vocabulary: Codes, files: Mapping[str, Path], part: str) -> npt.NDArray[np.int64]:
+    """Return each character's index in the vocabulary."""
+    unknown = np.setdiff1d(codes, vocabulary)
+    if len(unknown):
+        line = 1 + np.count_nonzero(codes[: np.argmax(codes == unknown[0])] == ord("\n"))
+        more = f" and {len(unknown) - 1} more" if len(unknown) > 1 else ""
+        raise RunError(
+            f"{files[part]}: character {chr(unknown[0])!r} (U+{unknown[0]:04X}, line {line}){more} is not in "
+            f"the training file {files['train']}; replace it, or make the training file contain it"
+        )
+    return np.searchsorted(vocabulary, codes)
+
+
+def _cut_windows(path: Path, ids: npt.NDArray[np.int64], length: int) -> TensorSamples:
+    count = (len(ids) - 1) // length
+    if count < 1:
+        raise RunError(
+            f"{path}: {len(ids)} characters, but one sample takes {length + 1} (data.length + 1); "
+            f"lower data.length or use a longer text"
+        )
+    stream = torch.from_numpy(ids)
+    end = count * length  # inputs and targets are two views of one stream: no memory twice
+    return TensorSamples(stream[:end].view(count, length), stream[1 : end + 1].view(count, length))

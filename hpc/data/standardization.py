@@ -1,0 +1,132 @@
+"""Means and standard deviations for standardizing inputs and regression targets: measured or configured.
+
+Input scaling by numbers that the configuration gives.
+"""
+
+from dataclasses import dataclass
+from typing import Any, Final, Self
+
+import torch
+from torch import Tensor
+
+from structlearn.hpc.config.sections.data_common import MeanStd, channel_problems
+from structlearn.hpc.errors import ConfigError
+
+_BLOCK_VALUES: Final = 1 << 16  # numbers that fit into a CPU's cache
+
+
+@dataclass(frozen=True, eq=False)
+class TargetScaler:
+    """Standardize regression targets with the mean and standard deviation of the training targets.
+
+    Attributes:
+        mean: float64, broadcastable to one sample's target: see :func:`exact_mean_std`.
+        std: float64, of the same shape; 1 for a constant target.
+    """
+
+    mean: Tensor
+    std: Tensor
+
+    @classmethod
+    def fit(cls, targets: Tensor) -> Self:
+        """Fit a scaler to training targets, (N, ...)."""
+        return cls(*exact_mean_std(targets))
+
+    def to(self, device: torch.device) -> "TargetScaler":
+        """Return the scaler on a device."""
+        return TargetScaler(self.mean.to(device), self.std.to(device))
+
+    def apply(self, targets: Tensor) -> Tensor:
+        """Return standardized targets as float32.
+
+        The mean is subtracted in float64: for a year or a timestamp, float32 would lose the digits that matter.
+        """
+        return ((targets.double() - self.mean) / self.std).float()
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return mean and standard deviation as JSON-compatible values."""
+        return {"mean": self.mean.tolist(), "std": self.std.tolist()}
+
+
+def loss_targets(targets: Tensor, scaler: TargetScaler | None = None) -> Tensor:
+    """Return targets as the loss takes them: classes unchanged, numbers as float32, standardized by the scaler."""
+    if scaler is not None:
+        return scaler.apply(targets)
+    return targets.float() if targets.is_floating_point() else targets
+
+
+def mean_std(inputs: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the mean and standard deviation of inputs as :func:`exact_mean_std` does, but in float32."""
+    mean, std = (
+        _column_mean_std(inputs) if inputs.dim() == 2 and inputs.numel() > _BLOCK_VALUES else exact_mean_std(inputs)
+    )
+    return mean.float(), std.float()
+
+
+def exact_mean_std(samples: Tensor) -> tuple[Tensor, Tensor]:
+    """Return mean and standard deviation in float64, broadcastable to one sample. A constant has the deviation 1.
+
+    Args:
+        samples: for (N, F), the statistics are per column, (F,); for (N, A, B) over all values, (1, 1); with more axes,
+            such as (N, C, H, W), per channel, (C, 1, 1).
+    """
+    if samples.dim() == 2:
+        exact = samples.double()
+        mean, std = exact.mean(0), exact.std(0, correction=0)
+        constant = samples.amax(0) == samples.amin(0)
+        return mean, torch.where(constant, 1.0, std)
+    channels = samples.unbind(1) if samples.dim() > 3 else (samples,)
+    mean, std = (_uint8_mean_std if samples.dtype == torch.uint8 else _channel_mean_std)(channels)
+    shape = (-1, *[1] * (samples.dim() - 2))
+    return mean.view(shape), std.view(shape)
+
+
+def _column_mean_std(rows: Tensor) -> tuple[Tensor, Tensor]:
+    """Compute per-column statistics in blocks of rows, so that only one block is copied to float64."""
+    pieces = rows.split(max(1, _BLOCK_VALUES // rows.shape[1]))
+    mean, squares = torch.zeros(2, rows.shape[1], dtype=torch.float64)
+    for piece in pieces:
+        mean += piece.double().sum(0)
+    mean /= len(rows)  # of a constant it is exact, for float32 leaves 29 bits to spare
+    for piece in pieces:
+        squares += piece.to(torch.float64, copy=True).sub_(mean).square_().sum(0)
+    return mean, torch.where(squares == 0, 1.0, (squares / len(rows)).sqrt())
+
+
+def _uint8_mean_std(channels: tuple[Tensor, ...]) -> tuple[Tensor, Tensor]:
+    """Compute per-channel statistics from a histogram, which is exact and needs no floating-point copy."""
+    counts = torch.stack([torch.bincount(channel.flatten(), minlength=256) for channel in channels]).double()
+    values, total = torch.arange(256.0, dtype=torch.float64), counts.sum(1, keepdim=True)
+    mean = (counts * values).sum(1, keepdim=True) / total
+    variance = (counts * (values - mean).square()).sum(1, keepdim=True) / total
+    return mean, torch.where(variance == 0, 1.0, variance.sqrt())
+
+
+def _channel_mean_std(channels: tuple[Tensor, ...]) -> tuple[Tensor, Tensor]:
+    """Compute per-channel statistics one channel at a time, so that only one is copied to float64."""
+    found = []
+    for channel in channels:
+        std, mean = torch.std_mean(channel.double(), correction=0)
+        found.append((mean, torch.where(channel.amax() == channel.amin(), 1.0, std)))
+    mean, std = torch.tensor(found, dtype=torch.float64).T
+    return mean, std
+
+
+def configured_mean_std(numbers: MeanStd, sample_shape: tuple[int, ...], white: float) -> tuple[Tensor, Tensor]:
+    """Convert a configured mean and standard deviation to the units and shape of measured ones.
+
+    Args:
+        numbers: the value of ``data.normalize``.
+        sample_shape: columns (F,); two axes, which share one statistic; or more axes with channels first.
+        white: the stored value of a white pixel; 1 for samples that are not pixels.
+
+    Raises:
+        ConfigError: the numbers do not fit the channels.
+    """
+    channels = 1 if len(sample_shape) in {0, 2} else sample_shape[0]
+    if problems := list(channel_problems(numbers, channels, pixels=white > 1)):
+        raise ConfigError(problems)
+    unit = 1.0 if numbers.above_one else white
+    shape = (channels, *[1] * (len(sample_shape) - 1))
+    mean, std = (torch.tensor(each, dtype=torch.float64) * unit for each in (numbers.mean, numbers.std))
+    return mean.expand(channels).reshape(shape).float(), std.expand(channels).reshape(shape).float()

@@ -1,0 +1,242 @@
+"""Conversion of a frame's columns to numbers and classes, with errors that name the line and column of a bad cell."""
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final, Literal, NamedTuple, NoReturn, TypeVar
+
+import numpy as np
+import numpy.typing as npt
+
+from structlearn.hpc.config.sections.data import DataConfig, Tabular
+from structlearn.hpc.data.tables import cells, column_encoding
+from structlearn.hpc.data.tables.cells import CellError, ColumnCells, Floats, TextColumn, quote_short
+from structlearn.hpc.data.tables.column_encoding import Column, Rows
+from structlearn.hpc.data.tables.column_roles import UNNAMED, ColumnRoles, format_names
+from structlearn.hpc.data.tables.csv_parquet_reader import Frame
+from structlearn.hpc.data.tables.decimal_marks import DecimalMark
+from structlearn.hpc.errors import RunError
+
+T = TypeVar("T")
+UNLABELLED: Final = "without a target"
+"""The end of the note about rows that `data.unlabelled: drop` skips."""
+_TOTAL: Final = re.compile(r"((grand )?totals?|sum|summe|gesamt|totale|totaal):?", re.IGNORECASE)
+_FINITE: Final = "where a finite number is needed; mend it or remove the row"
+_BLOCK: Final = (4000, 64)
+"""Rows and columns that are transposed at once, so that they fit into the CPU's cache."""
+
+
+class TableOptions(NamedTuple):
+    """Options for reading a table; see the keys of the same names in the ``data`` section."""
+
+    ignore: Sequence[str] = ()
+    categorical: Sequence[str] = ()
+    missing: Sequence[str] | None = None
+    decimal: DecimalMark | None = None
+    day_first: bool | None = None
+    unlabelled: Literal["refuse", "drop"] = "refuse"
+    header: bool | None = None
+    plain: bool = False
+    """Use the inputs as numbers without any encoding, for a trained model whose columns are unknown."""
+    every_row: bool = False
+    """Keep empty rows and totals rows, so that each input row gets a prediction."""
+
+    @classmethod
+    def from_config(cls, config: DataConfig) -> "TableOptions":
+        """Return the options that a ``data`` section sets."""
+        if not isinstance(config, Tabular):
+            return cls()
+        return cls(
+            config.columns.ignore, config.columns.categorical, config.missing, config.decimal, config.day_first,
+            config.unlabelled, config.header,
+        )  # fmt: skip
+
+
+class UnlabelledError(RunError):
+    """Raised for a row without a target."""
+
+
+class FrameConverter:
+    """Convert the columns of a frame to inputs and targets.
+
+    Attributes:
+        notes: what was guessed or skipped, for the user.
+    """
+
+    def __init__(self, path: str, frame: Frame, roles: ColumnRoles, options: TableOptions, *, numeric: bool) -> None:
+        """Keep the rows that have targets, which are `numeric` or classes. `path` names the frame in errors."""
+        self._path, self._frame, self._roles, self._options = path, frame, roles, options
+        self.notes = list(frame.notes)
+        self._types = {number: each.kind for number, each in frame.cells.dtypes.items()}
+        self._cells = self._read_cells()
+        if not options.every_row:
+            self._check_no_totals_row()
+        absent = {
+            i: _missing_targets(self._cells[i], numeric=numeric, configured=options.missing is not None)
+            for i in roles.targets
+        }
+        for number, rows in absent.items():
+            if rows.any() and (options.unlabelled == "refuse" or rows.all()):
+                self._raise_unlabelled(number, int(rows.argmax()), numeric=numeric)
+        if (lacking := np.any(list(absent.values()), axis=0)).any():
+            self.notes.append(f"left out {format_count(int(lacking.sum()), 'row')} {UNLABELLED}")
+            self._frame = frame.select_rows(np.flatnonzero(~lacking))
+            self._cells = self._read_cells()
+
+    def convert_inputs(self, known: Sequence[Column] | None) -> tuple[tuple[Column, ...], Rows]:
+        """Return the input columns (inferred, unless `known` is given) and their values, with NaN where missing."""
+        positions = self._roles.inputs
+        kinds = self._infer_input_columns() if known is None else dict(zip(positions, known, strict=True))
+        values = [self._column_values(number, column) for number, column in kinds.items()]
+        found = list(kinds.values())
+        if known is None and not self._options.plain:
+            found = [column.with_offset(each) for column, each in zip(found, values, strict=True)]
+        values = [each - column.minus if column.minus else each for column, each in zip(found, values, strict=True)]
+        rows = _as_rows(values, len(self._frame.cells))
+        if (bad := ~np.isfinite(rows) if self._options.plain else np.isinf(rows)).any():
+            row, position = divmod(int(bad.argmax()), len(found))
+            self._raise_at_cell(list(kinds)[position], row, _FINITE)
+        return tuple(found), rows
+
+    def regression_target(self, number: int) -> Floats:
+        """Return the values of a regression target."""
+        column = self._infer_column(number)
+        if not isinstance(column, Column) or column.kind == "category":
+            column = Column(self._frame.names[number])
+        try:
+            values = column_encoding.column_values(column, self._cells[number], self._frame.decimal).astype(np.float64)
+        except CellError as error:
+            advice = "where a number is needed; mend it, name another data.target, or set data.task: classification"
+            self._raise_at_cell(number, self._first_row_with(number, error.text), advice)
+        if (bad := np.abs(values) > np.finfo(np.float32).max).any():
+            self._raise_at_cell(number, int(bad.argmax()), _FINITE)
+        return values
+
+    def class_target(self, number: int) -> TextColumn:
+        """Return the values of a classification target."""
+        return cells.as_text_column(self._cells[number])
+
+    def _read_cells(self) -> dict[int, ColumnCells]:
+        used = {*self._roles.inputs, *self._roles.targets}
+        every: Iterable[tuple[Any, Any]] = self._frame.cells.items()
+        return {
+            number: cells.cells_from_series(series, self._options.missing) for number, series in every if number in used
+        }
+
+    def _infer_input_columns(self) -> dict[int, Column]:
+        """Infer the usable input columns, and return them by position."""
+        found, left = {}, dict[str, list[str]]()
+        for number in self._roles.inputs:
+            name, there = self._frame.names[number], self._cells[number]
+            column: Column | str
+            if number in self._roles.categories:
+                column = column_encoding.categorical_column(name, cells.as_text_column(there).uniques)
+            elif name.startswith(f"{UNNAMED}0") and _is_index(there):
+                column = "it numbers the rows"
+            else:
+                column = Column(name) if self._options.plain else self._infer_column(number)
+            if isinstance(column, Column):
+                found[number] = column
+            elif column != "empty" or not name.startswith(UNNAMED):
+                left.setdefault(column, []).append(name)
+        self.notes += [f"left out {format_names(names)} ({reason})" for reason, names in left.items()]
+        if 0 in found and _is_row_counter(self._cells[0]):
+            self.notes.append(f"the input {found[0].name} only counts the rows (data.columns.ignore leaves it out)")
+        return found
+
+    def _infer_column(self, number: int) -> Column | str:
+        name, decimal = self._frame.names[number], self._frame.decimal
+        found = self._convert_or_raise(
+            number, lambda there: column_encoding.infer_column(name, there, decimal, self._options.day_first)
+        )
+        return Column(name, "date") if isinstance(found, Column) and self._types[number] == "M" else found
+
+    def _column_values(self, number: int, column: Column) -> Floats:
+        there = self._cells[number]
+        if column.kind == "date" and self._types[number] in "iuf":  # such as a spreadsheet's days
+            self._cells[number] = cells.as_text_column(there)
+        return self._convert_or_raise(
+            number, lambda there: column_encoding.column_values(column, there, self._frame.decimal)
+        )
+
+    def _convert_or_raise(self, number: int, make: Callable[[ColumnCells], T]) -> T:
+        """Apply `make` to a column's cells. Raises RunError with the location of a cell that it rejects."""
+        try:
+            return make(self._cells[number])
+        except CellError as error:
+            self._raise_at_cell(number, self._first_row_with(number, error.text), error.advice)
+
+    def _first_row_with(self, number: int, text: str) -> int:
+        there = self._cells[number]
+        assert isinstance(there, TextColumn)
+        return int((there.codes == there.uniques.index(text)).argmax())
+
+    def _raise_at_cell(self, number: int, row: int, advice: str) -> NoReturn:
+        line, text = self._frame.place(row, number)
+        shown = quote_short(text) if text else "a missing value"
+        raise RunError(f"{self._path}: {line}, column {self._frame.names[number]!r}: {shown} {advice}")
+
+    def _raise_unlabelled(self, number: int, row: int, *, numeric: bool) -> NoReturn:
+        line, text = self._frame.place(row, number)
+        shown = f" ({text!r})" if text else ""
+        other = "; if it is a class, set data.missing: []" if text and not numeric else ""
+        advice = "set data.unlabelled: drop, which leaves out all such rows"
+        if self._options.unlabelled == "drop":
+            line, advice = "every row", "name another data.target"
+        raise UnlabelledError(
+            f"{self._path}: the target {self._frame.names[number]!r} is missing{shown} in {line}; fill it in, or "
+            f"{advice}{other}"
+        )
+
+    def _check_no_totals_row(self) -> None:
+        """Raise RunError if the last row holds the totals of the others."""
+        first = self._cells.get(0)
+        if not isinstance(first, TextColumn) or len(first.codes) < 3 or (last := first.codes[-1]) < 0:
+            return
+        numbers = (each for each in self._cells.values() if not isinstance(each, TextColumn))
+        if _TOTAL.fullmatch(first.uniques[last]) and any(np.isclose(x[-1], np.nansum(x[:-1]), 0.01) for x in numbers):
+            self._raise_at_cell(0, len(first.codes) - 1, "begins a row of sums, which is no sample; remove it")
+
+
+def format_count(count: int, noun: str) -> str:
+    """Format a number with its noun: 1 row, 2,000 rows."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def _missing_targets(there: ColumnCells, *, numeric: bool, configured: bool) -> npt.NDArray[np.bool_]:
+    """Return a mask of missing targets. "None" is a class among words, and if ``data.missing`` is `configured`."""
+    if not isinstance(there, TextColumn):
+        return np.isnan(there)
+    others = [text for text in there.uniques if not cells.is_missing(text)]
+    if numeric or (not configured and len(others) > 1 and all(map(cells.is_amount, others))):
+        return np.array([*map(cells.is_missing, there.uniques), True])[there.codes]
+    return there.codes < 0
+
+
+def _is_index(there: ColumnCells) -> bool:
+    """Return whether a column has integers that rarely repeat, like the index of concatenated DataFrames."""
+    if isinstance(there, TextColumn):
+        return False
+    return _is_row_counter(there) or (
+        bool((there == np.floor(there)).all()) and 4 * len(np.unique(there)) >= len(there)
+    )
+
+
+def _is_row_counter(there: ColumnCells) -> bool:
+    return (
+        not isinstance(there, TextColumn)
+        and len(there) > 10
+        and there[0] in {0, 1}
+        and bool((np.diff(there) == 1).all())
+    )
+
+
+def _as_rows(values: Sequence[Floats], count: int) -> Rows:
+    """Stack columns into a row-major float32 array. Numbers beyond its range become infinite."""
+    rows = np.empty((count, len(values)), np.float32)
+    height, width = _BLOCK
+    with np.errstate(over="ignore"):
+        for left in range(0, len(values), width):
+            for top in range(0, count, height):
+                block = np.array([each[top : top + height] for each in values[left : left + width]], np.float32)
+                rows[top : top + height, left : left + width] = block.T
+    return rows

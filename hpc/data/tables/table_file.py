@@ -1,0 +1,222 @@
+"""Reading one table file: csv and other delimited text, JSON, xlsx, parquet, or npz, which may also hold images.
+
+A text table passes through ``csv_dialect`` and ``header_detection`` (its format), ``column_roles`` (the columns that
+are needed), ``csv_parquet_reader`` (parsing by pandas) and ``frame_converter`` (cells to numbers). JSON and xlsx become
+a ``cell_grid`` first, which then takes the same header detection and parser.
+"""
+
+import zlib
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+import numpy.typing as npt
+
+from structlearn.hpc.data.tables import (
+    cell_grid,
+    column_roles,
+    csv_parquet_reader,
+    json_reader,
+    npz_reader,
+    xlsx_reader,
+)
+from structlearn.hpc.data.tables import csv_dialect as dialects
+from structlearn.hpc.data.tables.cells import TextColumn
+from structlearn.hpc.data.tables.column_encoding import Column
+from structlearn.hpc.data.tables.column_roles import ColumnRoles, TableSchema
+from structlearn.hpc.data.tables.frame_converter import UNLABELLED, FrameConverter, TableOptions
+from structlearn.hpc.data.tables.header_detection import NUMBERED, SKIPPED
+from structlearn.hpc.errors import RunError
+
+Floats = npt.NDArray[np.float32]
+DEFAULT_OPTIONS: Final = TableOptions()
+
+
+@dataclass(frozen=True, eq=False)
+class Table:
+    """The rows of one file.
+
+    Attributes:
+        path: the file.
+        layout: its schema; inputs with more than two axes have no columns.
+        inputs: float32 (N, C) with NaN for missing cells; or with more axes, in which case uint8 is kept.
+        targets: float64 (N, D) and finite as float32 if numeric targets were requested; otherwise the classes.
+        notes: what was guessed or skipped, for the user.
+    """
+
+    path: Path
+    layout: TableSchema
+    inputs: npt.NDArray[Any]
+    targets: npt.NDArray[np.float64] | TextColumn
+    notes: tuple[str, ...] = ()
+
+    @property
+    def columns(self) -> tuple[Column, ...]:
+        """The columns of the inputs."""
+        return self.layout.columns
+
+    @property
+    def target_names(self) -> tuple[str, ...]:
+        """Names of the target columns."""
+        return tuple(self.layout.targets)
+
+    def row_notes(self) -> list[str]:
+        """Return the notes on rows that were skipped."""
+        return [note for note in self.notes if note.startswith(SKIPPED) or note.endswith((NUMBERED, UNLABELLED))]
+
+
+def read_table(
+    path: Path,
+    targets: tuple[str, ...] | None,
+    *,
+    numeric: bool,
+    known: TableSchema | None = None,
+    options: TableOptions = DEFAULT_OPTIONS,
+) -> Table:
+    """Read a table file.
+
+    Args:
+        path: the file. .npz and .parquet are recognized by extension; text, JSON and xlsx by content.
+        targets: names of the target columns (npz: arrays); None: the last column (npz: ``y``); empty: no targets.
+        numeric: whether the targets must be numbers.
+        known: the schema used in training, whose input columns are read; None: all columns but the targets.
+        options: the user's options for this table.
+
+    Raises:
+        ConfigError: a target column does not exist, or the file is ambiguous.
+        RunError: the file is unreadable, or a value does not have its column's type.
+    """
+    if path.suffix.lower() == ".npz":
+        return _read_npz_table(path, targets, known, numeric=numeric, plain=options.plain)
+    if path.suffix.lower() == ".parquet":
+        return table_from_frame(
+            str(path), csv_parquet_reader.read_parquet(path), targets, numeric=numeric, known=known, options=options
+        )
+    try:
+        frame = _read_frame(path, targets, known, options, numeric=numeric)
+    except (EOFError, OSError, zlib.error) as error:
+        raise RunError(f"{path}: truncated or damaged ({error}); get it again") from None
+    return table_from_frame(str(path), frame, targets, numeric=numeric, known=known, options=options)
+
+
+def _read_frame(
+    path: Path, targets: tuple[str, ...] | None, known: TableSchema | None, options: TableOptions, *, numeric: bool
+) -> csv_parquet_reader.Frame:
+    """Read the columns that are needed from a text table, JSON or a workbook."""
+
+    def select_cells(column_names: tuple[str, ...]) -> csv_parquet_reader.CellSelection:
+        roles = _column_roles(str(path), column_names, targets, known, options)
+        texts = {*roles.categories, *(() if numeric else roles.targets)}
+        return csv_parquet_reader.CellSelection([*roles.inputs, *roles.targets], texts, options.missing)
+
+    expected = (known or TableSchema((), units=False)) if options.every_row else None
+    if xlsx_reader.is_workbook(path):
+        grid = xlsx_reader.read_workbook(path)
+    elif json_reader.is_json(path):
+        grid = json_reader.read_json(path)
+    else:
+        usual = known.decimal if known else None
+        dialect = dialects.detect_dialect(path, options.decimal, usual, header=options.header, expected=expected)
+        return csv_parquet_reader.read_text_table(path, dialect, select_cells(dialect.names))
+    top = cell_grid.find_grid_header(path, grid, has_header=options.header, expected=expected)
+    return cell_grid.grid_to_frame(grid, top, select_cells(top.names), options.decimal, every_row=options.every_row)
+
+
+def table_from_frame(
+    path: str,
+    frame: csv_parquet_reader.Frame,
+    targets: tuple[str, ...] | None,
+    *,
+    numeric: bool,
+    known: TableSchema | None = None,
+    options: TableOptions = DEFAULT_OPTIONS,
+) -> Table:
+    """Convert a frame, called ``path`` in errors, to a table. Arguments and errors are those of :func:`read_table`."""
+    roles = _column_roles(path, frame.names, targets, known, options)
+    if options.every_row and options.plain:  # no median can fill empty rows, and at the end they move no other
+        frame = frame.select_rows(np.arange(np.flatnonzero(frame.cells.notna().any(axis=1)).max(initial=-1) + 1))
+    if not len(frame.cells):
+        raise RunError(f"{path}: no rows below the names of the columns; give it one row a line")
+    converter = FrameConverter(path, frame, roles, options, numeric=numeric)
+    columns, inputs = converter.convert_inputs(known.columns if known else None)
+    if not columns:
+        advice = "; give it one row a line, with a separator between the values"
+        if roles.inputs:
+            advice = f" ({'; '.join(converter.notes)}); add one, or name one in data.columns.categorical"
+        raise RunError(f"{path}: no column to train on besides the target{advice}")
+    target_values: npt.NDArray[np.float64] | TextColumn = np.empty((len(inputs), 0))
+    if outs := roles.targets:
+        target_values = (
+            np.stack([converter.regression_target(i) for i in outs], 1) if numeric else converter.class_target(outs[0])
+        )
+    wanted = targets or known.targets if known else ()
+    layout = TableSchema(columns, frame.names, wanted or [frame.names[i] for i in outs], frame.decimal, frame.units)
+    return Table(Path(path), layout, inputs, target_values, tuple(converter.notes))
+
+
+def _column_roles(
+    path: str,
+    column_names: tuple[str, ...],
+    targets: tuple[str, ...] | None,
+    known: TableSchema | None,
+    options: TableOptions,
+) -> ColumnRoles:
+    if known is None:
+        return column_roles.roles_from_config(path, column_names, targets, options.ignore, options.categorical)
+    return column_roles.roles_from_schema(path, column_names, targets, known)
+
+
+def _read_npz_table(
+    path: Path, targets: tuple[str, ...] | None, known: TableSchema | None, *, numeric: bool, plain: bool
+) -> Table:
+    """Return the table in an npz file."""
+    arrays = npz_reader.read_npz(path, targets, numeric=numeric)
+    inputs, columns = arrays.inputs, tuple[Column, ...]()
+    if not inputs.size:
+        raise RunError(f"{path}: x is {inputs.shape}, without a value; give it a row for each sample")
+    if known is not None:
+        columns = known.columns
+        if inputs.shape[1:] != (len(columns),) or any(column.kind == "category" for column in columns):
+            raise RunError(
+                f"{path}: x is {inputs.shape}, but the network was trained on the columns "
+                f"{column_roles.format_names([column.name for column in columns])}; give them in the same kind of file"
+            )
+    elif inputs.ndim == 2:
+        columns = tuple(Column(str(i)) for i in range(inputs.shape[1]))
+        if not plain and not np.can_cast(inputs.dtype, np.float32):
+            columns = tuple(column.with_offset(each) for column, each in zip(columns, inputs.T, strict=True))
+    if (minus := np.array([column.minus for column in columns])).any():
+        inputs = inputs - minus
+    if inputs.ndim == 2 or inputs.dtype != np.uint8:
+        inputs = to_float32(inputs)
+    layout = TableSchema(columns, [*(column.name for column in columns), *arrays.names], arrays.names)
+    return Table(path, layout, inputs, arrays.targets if numeric else _npz_classes(path, arrays))
+
+
+def _npz_classes(path: Path, arrays: npz_reader.NpzArrays) -> TextColumn:
+    """Factorize the targets of an npz file into classes."""
+    if arrays.targets.shape[1] == 0:
+        return TextColumn(np.empty(0, np.intp), [])
+    if len(arrays.names) > 1:
+        raise RunError(
+            f"{path}: a classification has one target, but {len(arrays.names)} columns were found "
+            f"({', '.join(arrays.names)}); give the classes as one column, or set data.task: regression"
+        )
+    column, name = arrays.targets[:, 0], arrays.names[0]
+    if column.dtype.kind not in "biufU":
+        raise RunError(f"{path}: {name} is of type {column.dtype}; classes are numbers or text: convert it")
+    values, codes = np.unique(column, return_inverse=True)
+    texts = [repr(value) if isinstance(value, float) else str(value).strip() for value in values.tolist()]
+    if missing := [i for i, text in enumerate(texts) if text.lower() in {"", "nan", "inf", "-inf"}]:
+        row = int(np.isin(codes, missing).argmax())
+        raise RunError(
+            f"{path}: the target {name!r} is missing or not finite at {name}[{row}]; fill it in or remove the row"
+        )
+    return TextColumn(codes, texts)
+
+
+def to_float32(values: npt.NDArray[Any]) -> Floats:
+    """Convert numbers to float32. Those beyond its range become infinite, which the callers reject."""
+    with np.errstate(over="ignore"):
+        return values.astype(np.float64, copy=False).astype(np.float32)

@@ -1,0 +1,250 @@
+"""Tables as datasets: classification into the distinct values of a target column, or regression on target columns.
+
+Classes are found before the split (``target_classes``). Categories and medians are fitted after it, on the training
+samples (``column_encoding``). Regression targets keep the file's values here; ``load_dataset`` standardizes them.
+"""
+
+import sys
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from structlearn.hpc.config.sections.data import Tabular
+from structlearn.hpc.console import print_line
+from structlearn.hpc.data.dataset import EncodedParts, RawDataset, TensorSamples
+from structlearn.hpc.data.input_conversion import describe_inputs
+from structlearn.hpc.data.tables import target_classes
+from structlearn.hpc.data.tables.cells import fold_spelling, quote_short
+from structlearn.hpc.data.tables.column_encoding import Column, encode_rows, fit_columns, group_spellings
+from structlearn.hpc.data.tables.column_roles import TableSchema
+from structlearn.hpc.data.tables.frame_converter import TableOptions, UnlabelledError, format_count
+from structlearn.hpc.data.tables.table_file import Table, read_table
+from structlearn.hpc.errors import ConfigError, RunError
+
+MAX_ONE_HOT_BYTES: Final = 8 << 30
+"""Memory limit for the one-hot encoding of one categorical column."""
+
+
+def read_tabular(
+    config: Tabular,
+    files: Mapping[str, Path],
+    about: Mapping[str, Any] | None = None,
+    *,
+    begun: bool = False,
+    earlier: Mapping[str, Any] | None = None,
+) -> RawDataset:
+    """Read one table, or one each for training, test and, if there is one, validation.
+
+    Inputs are float32 (N, C), of which ``Source.finish`` makes those of a network once it is known which samples train
+    it; or from npz files also float32 or uint8 with more axes. Targets of a classification are int64 (N,): places in
+    the sorted distinct values of the training target (numbers by size; 1 and 1.0 are one class). Those of a regression
+    are float64 (N, D).
+
+    Args:
+        config: the section ``data``.
+        files: as ``structlearn.hpc.config.data_files.locate.locate_data_files`` returns them.
+        about: facts about the data that a network was trained on, if the inputs are to be as it takes them.
+        begun: whether the run has trained on these data already, so that its classes are not asked about.
+        earlier: facts about the data of the weights that a run starts from. If the table has the same input columns,
+            they get the same order, categories and fill values.
+
+    Raises:
+        ConfigError: there is no such target column, or a file can be read in two ways.
+        RunError: a file is damaged or has unsuitable values, or the files do not go together.
+    """
+    known = TableSchema.from_metadata(about or {})
+    options = TableOptions.from_config(config)._replace(plain=about is not None and known is None)
+    layout = TableSchema.from_metadata(earlier or {})
+    inherited = _read_tables_like(config, files, layout, options) if layout else None
+    try:
+        tables = inherited or _read_tables(config, files, known, options)
+    except UnlabelledError:
+        if not begun or config.missing is not None:
+            raise
+        tables = _read_tables(
+            config, files, known, options._replace(missing=())
+        )  # earlier versions took NA for a class
+    first, main = next(iter(tables.items()))
+    targets: dict[str, Any]
+    if config.task == "regression":
+        labels = main.target_names
+        targets = {part: np.ascontiguousarray(table.targets) for part, table in tables.items()}
+    else:
+        scored = tables.values() if about else [main]  # a trained model may know classes that the first file lacks
+        labels = tuple(dict.fromkeys(label for table in scored for label in target_classes.distinct_classes(table)))
+        if about is None:
+            declared = fold_spelling(main.target_names[0]) in map(fold_spelling, config.columns.categorical)
+            target_classes.check_classes(main, labels, sure=begun or declared)
+        targets = {part: target_classes.class_indices(table, labels, main) for part, table in tables.items()}
+        labels = target_classes.spell_as_trained(labels, about["labels"]) if about else labels
+    parts = {
+        part: TensorSamples(
+            torch.from_numpy(encode_table(table) if known else table.inputs), torch.from_numpy(targets[part])
+        )
+        for part, table in tables.items()
+    }
+    for table in tables.values() if about else ():
+        if skipped := table.row_notes():
+            print_line(f"structlearn: {table.path}: {'; '.join(skipped)}", sys.stderr)
+    notes = list(main.notes)
+    for table in list(tables.values())[1:]:
+        notes += [f"{table.path.name}: {note}" for note in table.notes if note not in main.notes]
+    if inherited:  # encoded before the split, so that rows are recognized as those that the weights have seen
+        encodings = {part: encode_rows(table.inputs, table.columns, table.columns) for part, table in tables.items()}
+        parts = {
+            part: TensorSamples(torch.from_numpy(rows), parts[part].targets) for part, (rows, _) in encodings.items()
+        }
+        if unknown := sum((Counter(each) for _, each in encodings.values()), Counter[str]()):
+            notes.append(f"model.weights has no inputs for some categories in {_format_row_counts(unknown)}")
+        notes += _unused_columns(main.layout, options)
+    path = main.path if first == "all" else main.path.parent
+    finish = partial(_encode_parts, path, main.layout, labels, notes, learn=not inherited)
+    return RawDataset(parts[first], parts.get("valid"), parts.get("test"), labels, config.task, finish=finish)
+
+
+def _unused_columns(layout: TableSchema, options: TableOptions) -> list[str]:
+    """Return a note on the columns that are left out because the weights were trained without them."""
+    named = set(map(fold_spelling, (*(column.name for column in layout.columns), *layout.targets, *options.ignore)))
+    unused = [name for name in layout.names if fold_spelling(name) not in named]
+    return [f"left out {_format_first(unused)} (model.weights has no inputs for them)"] if unused else []
+
+
+def encode_table(table: Table) -> npt.NDArray[Any]:
+    """Encode a table that was read with a trained model's schema, and report categories that are new to the model."""
+    if not table.columns:
+        return table.inputs
+    rows, unknown = encode_rows(table.inputs, table.columns, table.columns)
+    if unknown:
+        print_line(f"structlearn: {table.path}: {_unseen_values_note(unknown)}", sys.stderr)
+    return rows
+
+
+def _read_tables(
+    config: Tabular, files: Mapping[str, Path], known: TableSchema | None, options: TableOptions
+) -> dict[str, Table]:
+    """Read the table of each part, the training table first."""
+    targets = (config.target,) if isinstance(config.target, str) else config.target or None
+    one = partial(read_table, targets=targets, numeric=config.task == "regression", options=options)
+    first = "train" if "train" in files else "all"
+    main = one(files[first], known=known)
+    tables = {first: main}
+    for part, path in files.items():
+        if part != first:
+            tables[part] = one(path, known=known or (main.layout if main.columns else None))
+            _check_same_form(main, tables[part])
+    return tables
+
+
+def _read_tables_like(
+    config: Tabular, files: Mapping[str, Path], earlier: TableSchema, options: TableOptions
+) -> dict[str, Table] | None:
+    """Read the tables with an earlier run's schema; None if the configuration asks for different inputs."""
+    try:
+        tables = _read_tables(config, files, earlier, options)
+    except (ConfigError, RunError):  # a column is missing, or holds something else
+        return None
+    layout = next(iter(tables.values())).layout
+    inputs = {fold_spelling(column.name) for column in earlier.columns}
+    numbers = {fold_spelling(column.name) for column in earlier.columns if column.kind != "category"}
+    no_inputs = set(map(fold_spelling, (*layout.targets, *options.ignore)))
+    if inputs & no_inputs or numbers & set(map(fold_spelling, options.categorical)):
+        return None
+    others = set(map(fold_spelling, layout.names)) - inputs - no_inputs - set(map(fold_spelling, earlier.names))
+    if others:  # new columns, which may be inputs
+        inferred = next(iter(_read_tables(config, files, None, options).values())).columns
+        return tables if len(inferred) <= len(earlier.columns) else None
+    return tables
+
+
+def _check_same_form(one: Table, other: Table) -> None:
+    if (one.inputs.shape[1:], one.inputs.dtype) != (other.inputs.shape[1:], other.inputs.dtype):
+        here, there = (f"{each.inputs.dtype} {each.inputs.shape[1:]}" for each in (one, other))
+        raise RunError(f"{other.path}: a sample is {there}, but {here} in {one.path}; make both files alike")
+    if len(one.target_names) != len(other.target_names):
+        raise RunError(
+            f"{other.path}: its targets are {_format_first(other.target_names)}, but those of {one.path} are "
+            f"{_format_first(one.target_names)}; make both files alike"
+        )
+
+
+def _encode_parts(
+    path: Path,
+    layout: TableSchema,
+    labels: Sequence[str],
+    notes: Sequence[str],
+    parts: Sequence[TensorSamples],
+    *,
+    learn: bool,
+) -> EncodedParts:
+    """Encode the parts as model inputs. With ``learn``, the encoding is first fitted to the training samples."""
+    details: dict[str, Any] = {} if learn else layout.to_metadata()
+    if not layout.columns:
+        details |= describe_inputs(parts[0].inputs)
+    if learn and layout.columns:
+        columns = fit_columns(layout.columns, parts[0].inputs.numpy())
+        widest = max(columns, key=lambda column: len(column.values))
+        if (size := 4 * len(widest.values) * sum(map(len, parts))) > MAX_ONE_HOT_BYTES:
+            raise ConfigError(
+                f"data.columns: an input for each of the {len(widest.values):,} values of {widest.name!r} takes "
+                f"{size / 2**30:.1f} GiB, and at most {MAX_ONE_HOT_BYTES >> 30} are allowed; name it in data.columns.ignore"
+            )
+        encodings = [encode_rows(part.inputs.numpy(), layout.columns, columns) for part in parts]
+        parts = [
+            TensorSamples(torch.from_numpy(rows), part.targets)
+            for (rows, _), part in zip(encodings, parts, strict=True)
+        ]
+        notes = [*notes, *_encoding_notes(columns, sum((Counter(unknown) for _, unknown in encodings), Counter[str]()))]
+        details = layout._replace(columns=columns).to_metadata()
+    words = [labels, *(column.values for column in layout.columns if column.values)]
+    alike = [group for values in words for group in group_spellings(values).values() if len(group) > 1]
+    notes = [
+        *notes,
+        *(f"{quote_short(one)} and {quote_short(other)} count as two values" for one, other, *_ in alike[:3]),
+    ]
+    return EncodedParts(parts, details, ("; ".join([f"{path}: {_summarize_table(layout, labels, parts)}", *notes]),))
+
+
+def _encoding_notes(columns: Sequence[Column], unknown: Mapping[str, int]) -> list[str]:
+    """Return notes on how the columns that are not plain numbers were encoded."""
+    notes = []
+    for kind, text in (("category", "a column for each value of"), ("date", "days for")):
+        if names := [column.name for column in columns if column.kind == kind]:
+            notes.append(f"{text} {_format_first(names)}")
+    if names := [column.name for column in columns if column.flag]:
+        notes.append(f"missing cells in {_format_first(names)}")
+    return [*notes, _unseen_values_note(unknown)] if unknown else notes
+
+
+def _unseen_values_note(unknown: Mapping[str, int]) -> str:
+    return f"values that no training sample has in {_format_row_counts(unknown)}"
+
+
+def _format_row_counts(unknown: Mapping[str, int]) -> str:
+    return _format_first([f"{name} ({format_count(rows, 'row')})" for name, rows in unknown.items()])
+
+
+def _summarize_table(layout: TableSchema, labels: Sequence[str], parts: Sequence[TensorSamples]) -> str:
+    """Summarize how a table was interpreted."""
+    shape = tuple(parts[0].inputs.shape[1:])
+    inputs = format_count(shape[0], "input") if len(shape) == 1 else f"inputs {shape}"
+    names = [f"column {name}" if name.isdecimal() else _format_first([name]) for name in layout.targets]
+    if parts[0].targets.is_floating_point():
+        values = torch.cat([part.targets for part in parts]).T
+        ranges = [f"{name} from {each.min():g} to {each.max():g}" for name, each in zip(names, values, strict=True)]
+        learns = f"predicts {_format_first(ranges, 100)}"
+    else:
+        learns = f"{names[0]} has {len(labels)} classes ({_format_first(labels)})"
+    return f"{format_count(sum(map(len, parts)), 'row')}, {inputs}, {learns}"
+
+
+def _format_first(names: Sequence[str], longest: int = 40) -> str:
+    """Join the first few names on one line."""
+    shown = [name if name.isprintable() else repr(name) for name in names[:5]]
+    more = f", ... ({len(names)})" if len(names) > 5 else ""
+    return ", ".join(name if len(name) <= longest else f"{name[:longest]}..." for name in shown) + more

@@ -1,0 +1,217 @@
+"""Splitting a dataset into training, validation and test samples.
+
+A run that starts from pretrained weights must not be scored on samples that these were trained on. It recognizes them
+by their hashes (``sample_history.py``). The earlier run's seed alone would not do: it gives the same split only for the
+same samples in the same order, but files grow, are shuffled and are renamed.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+import torch
+
+from structlearn.hpc.config.data_files.split_sizes import split_sizes
+from structlearn.hpc.config.sections.data import DataConfig, TextFiles
+from structlearn.hpc.data.dataset import RawDataset, Samples, Task, TensorSamples
+from structlearn.hpc.data.pretrained_data import PretrainedData
+from structlearn.hpc.data.sample_history import Keys, Roles, SampleHistory, SampleRole, sample_keys
+from structlearn.hpc.data.stratified_sampling import Indices, Split, hold_out
+from structlearn.seeding import make_generator
+
+
+class Partition(NamedTuple):
+    """Disjoint training, validation and test samples."""
+
+    parts: tuple[Samples, ...]
+    split: Split
+    notes: tuple[str, ...]
+
+
+def split_dataset(
+    source: RawDataset, config: DataConfig, seed: int, inherited: PretrainedData | None = None
+) -> Partition:
+    """Split a dataset. Samples that pretrained weights were trained on are kept out of validation and test.
+
+    Args:
+        source: the samples in their published parts.
+        config: the ``data`` section.
+        seed: the master seed.
+        inherited: the data of the weights that the run starts from.
+
+    Raises:
+        ConfigError: the data have fewer samples than requested.
+    """
+    splitter = _Splitter(source, config)
+    indices, split_seed, notes = splitter.by_seed(seed), seed, list[str]()
+    if inherited is not None:
+        drawn = indices
+        indices, split_seed, notes = _inherit_split(splitter, inherited, seed)
+        if not all(map(np.array_equal, drawn, indices)):
+            train, valid, test = map(len, indices)
+            notes.insert(
+                0,
+                f"model.weights: the split follows that of {inherited.source}, whatever the seed: {train:,} training, "
+                f"{valid:,} validation and {test:,} test samples",
+            )
+    data_seed = inherited.data_seed(config, seed) if inherited else seed
+    split = Split(indices, splitter.samples, split_seed, data_seed, inherited is not None)
+    return Partition(tuple(map(splitter.select, indices)), split, tuple(notes))
+
+
+def draw_subset(part: Samples, count: int, config: DataConfig, task: Task, rng: np.random.Generator) -> Samples:
+    """Draw a subset that is stratified by class. For a text with carried state, draw one contiguous piece."""
+    return part.select(torch.from_numpy(_subset_indices(_strata_of(part, task), count, config, rng)))
+
+
+def _subset_indices(strata: Indices, count: int, config: DataConfig, rng: np.random.Generator) -> Indices:
+    if _is_continuous(config):
+        first = int(rng.integers(len(strata) - count + 1))
+        return np.arange(first, first + count)
+    return hold_out(strata, len(strata) - count, rng)[0]
+
+
+def _is_continuous(config: DataConfig) -> bool:
+    return isinstance(config, TextFiles) and config.carry
+
+
+def _strata_of(part: Samples, task: Task) -> Indices:
+    """Return the class of each sample; zeros where there are none."""
+    classes = part.targets.numpy() if isinstance(part, TensorSamples) else part.strata
+    return classes if task == "classification" and classes is not None else np.zeros(len(part), np.int64)
+
+
+class _Splitter:
+    """Draw splits as indices into the concatenation of the published training, validation and test samples."""
+
+    def __init__(self, source: RawDataset, config: DataConfig) -> None:
+        self.config, self.labels = config, list(source.labels)
+        published = (source.train, source.valid, source.test)
+        sizes = [None if part is None else len(part) for part in published]
+        _, self.valid_size, self.test_size = split_sizes(config, len(source.train), *sizes[1:])
+        ends = np.cumsum([size or 0 for size in sizes])
+        self.samples = int(ends[-1])
+        self.published: list[tuple[Samples, int]] = [
+            (part, int(end) - len(part)) for part, end in zip(published, ends, strict=True) if part
+        ]
+        self.pool = np.arange(ends[0])
+        self.valid = None if source.valid is None or config.validation == 0 else np.arange(ends[0], ends[1])
+        self.test = None if source.test is None else np.arange(ends[1], ends[2])
+        self._strata = _strata_of(source.train, source.task)
+
+    def select(self, index: Indices) -> Samples:
+        """Return samples by indices that are all in one published part."""
+        part, start = next(each for each in reversed(self.published) if each[1] <= (index[0] if len(index) else 0))
+        return part if len(index) == len(part) else part.select(torch.from_numpy(index - start))
+
+    def by_seed(self, seed: int) -> tuple[Indices, Indices, Indices]:
+        """Hold out the test samples, then the validation samples, and draw ``train_size`` from the rest."""
+        train, valid, test = self.pool, self.valid, self.test
+        if test is None:
+            train, test = self._hold_out(train, self.test_size, seed, 0)
+        if valid is None:
+            train, valid = self._hold_out(train, self.valid_size, seed, 1)
+        return self._training_subset(train, seed), valid, test
+
+    def by_roles(self, roles: Roles, seed: int) -> tuple[Indices, Indices, Indices]:
+        """Hold out the samples that were held out before, and fill up with samples that the weights have never seen.
+
+        If there are too few of these, a part is smaller than requested. It gets other samples only if there are none.
+        """
+        wanted = {
+            SampleRole.TEST: self.test_size * (self.test is None),
+            SampleRole.VALID: self.valid_size * (self.valid is None),
+        }
+        roles, held = roles[self.pool], dict[SampleRole, Indices]()
+        for role, count in wanted.items():
+            before = np.flatnonzero(roles == role)
+            held[role] = self._hold_out(before, min(count, len(before)), seed, 2)[1]
+        unseen = np.flatnonzero((roles == SampleRole.UNUSED) | (roles == SampleRole.TEST))
+        unseen = np.setdiff1d(unseen, held[SampleRole.TEST])
+        lacking = {role: count - len(held[role]) for role, count in wanted.items()}
+        spare = math.ceil(len(unseen) * max(0.5, sum(wanted.values()) / len(self.pool)))  # the others are trained on
+        for role, count in lacking.items():
+            share = count * spare // max(sum(lacking.values()), spare, 1)
+            unseen, more = self._hold_out(unseen, share, seed, 3)
+            held[role] = np.union1d(held[role], more)
+        train = np.setdiff1d(self.pool, np.concatenate(list(held.values())))
+        for role, count in wanted.items():
+            if count and not len(held[role]):
+                train, held[role] = self._hold_out(train, count, seed, 4)
+        valid = held[SampleRole.VALID] if self.valid is None else self.valid
+        return self._training_subset(train, seed), valid, held[SampleRole.TEST] if self.test is None else self.test
+
+    def _hold_out(self, index: Indices, count: int, seed: int, stream: int) -> tuple[Indices, Indices]:
+        if not count:
+            return index, index[:0]
+        kept, held = hold_out(self._strata[index], count, make_generator(seed, "split", stream))
+        return index[kept], index[held]
+
+    def _training_subset(self, train: Indices, seed: int) -> Indices:
+        if (count := self.config.train_size) is None:
+            return train
+        return train[_subset_indices(self._strata[train], count, self.config, make_generator(seed, "subset"))]
+
+
+def _inherit_split(
+    splitter: _Splitter, inherited: PretrainedData, seed: int
+) -> tuple[tuple[Indices, Indices, Indices], int, list[str]]:
+    """Return the split of a run that starts from trained weights, the seed it was drawn from, and warnings."""
+    earlier, history = inherited.metadata.get("split", {}), inherited.history
+    keys, roles = np.empty(0, np.uint64), np.zeros(splitter.samples, np.uint8)
+    if history is not None:
+        keys = np.concatenate([sample_keys(part) for part, _ in splitter.published])
+        roles = history.roles_of(keys)
+    # As many samples as before are probably the same ones, even if their values are not: rescaled, or rounded.
+    if roles.any() or earlier.get("samples") == splitter.samples:
+        seed = earlier.get("seed", seed)
+    if history is None:
+        warning = (
+            f"model.weights: it is not known which samples {inherited.source} was trained on. If some of them are "
+            f"among the validation or test samples of this split, the scores are too good"
+        )
+        return splitter.by_seed(seed), seed, [warning]
+    related = bool(roles.any()) or splitter.labels == inherited.metadata["labels"]
+    edited = _edited_samples(history, keys, roles, splitter.pool) if related else splitter.pool[:0]
+    roles[edited] = history.roles[edited]
+    train, *held = splitter.by_roles(roles, seed) if roles[splitter.pool].any() else splitter.by_seed(seed)
+    removable = history.identifies_samples and not _is_continuous(splitter.config)
+    (valid, test), warnings = _without_trained(held, roles, inherited.source, removable=removable)
+    unknown = int((roles[np.concatenate([valid, test])] == SampleRole.UNUSED).sum())
+    if len(edited):
+        warnings.append(
+            f"model.weights: {len(edited):,} samples have other values than in {inherited.source} and are matched by "
+            f"position. If they were also reordered, the scores may be too good"
+        )
+    elif related and unknown and (history.roles[: history.count][history.missing_from(keys)] == SampleRole.TRAIN).any():
+        warnings.append(
+            f"model.weights: {unknown:,} validation and test samples are taken to be new to {inherited.source}. If "
+            f"they are edited, rounded or resized copies of its training samples, the scores are too good"
+        )
+    return (train, valid, test), seed, warnings
+
+
+def _edited_samples(history: SampleHistory, keys: Keys, roles: Roles, pool: Indices) -> Indices:
+    """Return the unknown samples at positions where an earlier sample is missing: cleaned rows or resized images."""
+    if not history.has_order_of(keys):
+        return pool[:0]
+    return np.intersect1d(pool, np.flatnonzero((roles == SampleRole.UNUSED) & history.missing_from(keys)))
+
+
+def _without_trained(
+    parts: Sequence[Indices], roles: Roles, source: str, *, removable: bool
+) -> tuple[list[Indices], list[str]]:
+    """Return the validation and test samples without those that were trained on, if any remain; and warnings."""
+    cleaned, warnings = [], []
+    for name, index in zip(("validation", "test"), parts, strict=True):
+        trained = roles[index] == SampleRole.TRAIN
+        remove = removable and not trained.all()
+        cleaned.append(index[~trained] if remove else index)
+        if trained.any():
+            result = "they are left out" if remove else f"the {name} scores may be too good. Give other {name} samples"
+            warnings.append(
+                f"model.weights: {source} was trained on the inputs of {int(trained.sum()):,} of the {len(index):,} "
+                f"{name} samples; {result}"
+            )
+    return cleaned, warnings

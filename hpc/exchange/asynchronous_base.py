@@ -1,0 +1,168 @@
+"""Base class of the asynchronous strategies, whose ranks train at different speeds but pause together.
+
+``messages/pause_agreement.py`` gives the order of the messages by which they agree on a pause.
+"""
+
+from abc import abstractmethod
+from functools import partial
+
+from torch import nn
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.exchange.messages.consensus_monitor import ConsensusMonitor
+from structlearn.hpc.exchange.messages.flat_layout import CutTransform
+from structlearn.hpc.exchange.messages.pause_agreement import PauseAgreement, ProgressReport
+from structlearn.hpc.exchange.messages.pause_schedule import Pause, PauseSchedule
+from structlearn.hpc.exchange.messages.progress_thread import Transport
+from structlearn.hpc.exchange.strategy import Exchange
+
+
+class AsynchronousExchange(Exchange):
+    """A strategy in which each worker has its own clock, and waits for no other (Blot 2018, section 2.3.3.3).
+
+    The ranks share the total of all workers' steps. A pause is due when this total reaches the value that it would have
+    in synchronous training. Close to a pause, a fast rank waits for the next total, so that it does not overshoot.
+
+    Args:
+        comm: the communicator of all ranks.
+        model: this rank's model.
+        pause_schedule: when the ranks pause.
+        workers: the number of ranks that train: all, or all but rank 0.
+        seed: the run's seed.
+        consensus_every: steps between two measurements of the consensus error; None: never.
+    """
+
+    def __init__(
+        self,
+        comm: Communicator,
+        model: nn.Module,
+        pause_schedule: PauseSchedule,
+        workers: int,
+        *,
+        seed: int,
+        consensus_every: int | None,
+    ) -> None:
+        super().__init__(comm, model, pause_schedule)
+        self.num_workers = workers
+        self.is_worker = comm.rank > 0 or workers == comm.size
+        self._monitor = ConsensusMonitor.create_if_enabled(
+            model if self.is_worker else None, seed, consensus_every, workers
+        )
+        self._transport: Transport | None = None
+        self._total_steps = 0
+        """Total steps of all ranks, as of the last sum of progress reports."""
+        self._num_reports = 0
+        """Number of these sums so far."""
+        self._wait_at_step = 1
+        """The local step at which this rank waits for the next sum."""
+
+    @abstractmethod
+    def _open_transport(self) -> Transport:
+        """Create the transport. Called before the first step, after a checkpoint has been loaded. Collective."""
+
+    @abstractmethod
+    def _apply_received(self) -> None:
+        """Apply the messages that have arrived to the model."""
+
+    def resume(self, epoch: int, step: int) -> None:
+        """Start training, or resume after a pause. Collective."""
+        if self.comm.size == 1:
+            self.pause_schedule.resume(epoch, step)
+            return
+        self._count_steps(step)
+        self.pause_schedule.resume(epoch, self._total_steps)
+        self._update_total_steps(self._total_steps, step)
+        if self._transport is None:
+            self._transport = self._open_transport()
+        self._transport.agreement.report[0] = step  # reports may be summed before the next step
+        if self._monitor is not None:
+            self._monitor.resume(self.global_step(step))
+        self._transport.start()
+
+    def check_pause(self, step: int, *, requested: bool) -> Pause | None:
+        """Return the pause that the ranks have agreed on, or None.
+
+        The steps left until the next pause are divided equally among the workers. A worker that has made its share
+        since the last sum waits for the next sum. This keeps fast ranks from overshooting, and only happens near a
+        pause.
+        """
+        transport = self._transport
+        if transport is None:
+            return self.pause_schedule.due_pause(step, stop=requested)
+        agreement = transport.agreement
+        agreement.report[0] = step  # slice assignment is ten times slower, and this runs in every step
+        agreement.report[1] = requested
+        while agreement.pause is None and step >= self._wait_at_step:
+            with self._count_blocked_time():
+                transport.wait_for_report(
+                    partial(self._has_new_report, agreement, self._num_reports), self._apply_received
+                )
+        return agreement.pause
+
+    def _has_new_report(self, agreement: PauseAgreement, seen: int) -> bool:
+        """Return whether a new sum has arrived, or the last led to a pause (which is set after the counter)."""
+        return self._num_reports != seen or agreement.pause is not None
+
+    def global_step(self, step: int) -> int:
+        """Return the mean number of steps over the workers, as of the last sum."""
+        return self._total_steps // self.num_workers if self.comm.size > 1 else step
+
+    def local_step_count(self, total: int) -> int:
+        """Return this rank's share of ``total`` steps. The first workers get the remainder; a server gets none."""
+        index = self.comm.rank - (self.comm.size - self.num_workers)
+        return total // self.num_workers + (index < total % self.num_workers) if self.is_worker else 0
+
+    def quiesce(self) -> None:
+        """Complete all messages in flight, and count the steps of all ranks. Collective."""
+        if self._transport is not None:
+            with self._count_blocked_time():
+                self._transport.drain(self._apply_received)
+            self._collect_consensus_errors(self._transport)  # so that all ranks have recorded the same sums
+            self._count_steps(int(self._transport.agreement.report[0]))
+
+    def restructure(self, carry: CutTransform) -> None:
+        """Measure the pruned model, even if some ranks had already sketched the old one before the pause."""
+        super().restructure(carry)
+        if self._monitor is not None and (other := self._monitor.restructure()) is not None:
+            assert self._transport is not None
+            self._transport.agreement.replace_offer(other)
+
+    def _measure_consensus(self, step: int) -> None:
+        """Contribute to the consensus error measurement, if one is due. Called after a step, or while serving."""
+        monitor, transport = self._monitor, self._transport
+        if monitor is None or transport is None or monitor.is_idle(self._total_steps // self.num_workers):
+            return
+        self._collect_consensus_errors(transport)
+        monitor.sketch_if_due(step, self.global_step(step))
+        if (summand := monitor.take_summand()) is not None:
+            transport.agreement.offer(summand)
+
+    def _collect_consensus_errors(self, transport: Transport) -> None:
+        """Record the consensus errors of sketches that have been summed."""
+        while self._monitor is not None and transport.agreement.sums:
+            self.consensus_errors.append(self._monitor.finish_measurement(transport.agreement.sums.popleft()))
+
+    def _count_steps(self, step: int) -> None:
+        """Count the steps of all ranks together. Collective."""
+        with self._count_blocked_time():
+            steps = self.comm.all_gather(step, "count steps")
+        self._update_total_steps(sum(steps), step)
+
+    def _update_total_steps(self, total: int, own: int) -> None:
+        """Record that all ranks had made ``total`` steps when this one had made ``own``."""
+        self._total_steps = total
+        self._wait_at_step = own + max(1, -(-self.pause_schedule.steps_left(total) // self.num_workers))
+        self._num_reports += 1
+
+    def close(self) -> None:
+        """Shut down, once the run has ended on every rank. Collective."""
+        if self._transport is not None:
+            self._transport.close()
+
+    def _decide_pause(self, total: ProgressReport, own: ProgressReport) -> Pause | None:
+        """Return the pause that follows from a sum of reports, the same on every rank.
+
+        Called by the progress thread.
+        """
+        self._update_total_steps(int(total[0]), int(own[0]))
+        return self.pause_schedule.due_pause(self._total_steps, stop=bool(total[1]))

@@ -1,0 +1,106 @@
+"""Local SGD (``persyn``): the weights are periodically averaged over all ranks (Blot 2018, algorithm 2)."""
+
+from fractions import Fraction
+from typing import TYPE_CHECKING, ClassVar
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.flat_buffer import copy_all
+from structlearn.hpc.config.sections.optimizer import PerSyn as PerSynConfig
+from structlearn.hpc.errors import RunError
+from structlearn.hpc.exchange.messages.exchanged_tensors import (
+    UntrainedTensors,
+    running_averages,
+    same_on_all_ranks,
+    weights_and_buffers,
+    zero_optimizer_state,
+)
+from structlearn.hpc.exchange.messages.flat_layout import CutTransform
+from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
+from structlearn.hpc.exchange.synchronous_base import SynchronousExchange
+from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
+
+if TYPE_CHECKING:
+    from structlearn.hpc.comm.coalesce import CoalescedTensors
+
+
+class LocalSgdStrategy(SynchronousExchange):
+    """Ranks train independently for some steps, then average their weights and float buffers.
+
+    In the terms of Blot 2018, section 2.3.3.1, the frequency is ``rate``, or 1/tau, and the matrix K is the identity or
+    the mean. Ranks average after each step t at which floor(t rate) increases. This depends only on t, so all ranks
+    agree, also after a resume.
+
+    ``momentum: keep`` leaves the optimizer's running averages local, as in Blot 2018; ``mix`` averages them with the
+    weights; ``reset`` zeroes them.
+
+    Args:
+        comm: the communicator of all ranks.
+        model: this rank's model.
+        optimizer: its optimizer.
+        config: the section ``exchange``.
+        pause_schedule: when the ranks pause.
+        seed: the run's seed.
+    """
+
+    replicated: ClassVar[bool] = False
+
+    def __init__(
+        self,
+        comm: Communicator,
+        model: nn.Module,
+        optimizer: Optimizer,
+        config: PerSynConfig,
+        pause_schedule: PauseSchedule,
+        *,
+        seed: int,
+    ) -> None:
+        super().__init__(comm, model, pause_schedule, seed=seed, consensus_every=config.consensus_every)
+        self._optimizer, self._momentum = optimizer, config.momentum
+        self._rate = Fraction(1, config.tau) if config.tau is not None else Fraction(str(config.rate))  # 0.1 exactly
+        self._buffer: CoalescedTensors | None = None
+
+    def restructure(self, carry: CutTransform) -> None:
+        """Discard the buffer, which no longer fits the pruned model."""
+        super().restructure(carry)
+        self._buffer = None
+
+    def synchronize(self, step: int) -> None:
+        """Average the weights, if that is due."""
+        if int(step * self._rate) == int((step - 1) * self._rate) or self.comm.size == 1:
+            return
+        values = weights_and_buffers(self.model)
+        same = self._find_constants(values)
+        constants = [each.clone() for each in same]
+        if self._momentum == "mix":
+            values += running_averages(self._optimizer)
+        elif self._momentum == "reset":
+            zero_optimizer_state(self._optimizer)
+        if self._buffer is None:  # lazily: the optimizer has no state before its first step
+            self._buffer = self._coalesce(values)
+            self._check_same_numel(self._buffer.numel)
+        self._average(self._buffer, values, "average weights")
+        copy_all(same, constants)
+        self._update_spectral_norms()
+        self.counters.sent += 1
+        self.counters.received += 1
+        self.counters.bytes_sent += self._buffer.nbytes
+
+    def _find_constants(self, values: list[Tensor]) -> list[Tensor]:
+        """Return the constants among values. Skipping BatchNorms in training mode saves most models a collective."""
+        norms = [norm for norm in tracking_batch_norms(self.model).values() if norm.training]
+        untrained = UntrainedTensors(
+            self.model, (each for norm in norms for each in (norm.running_mean, norm.running_var))
+        )
+        return same_on_all_ranks([each for each in values if each in untrained], self.comm)
+
+    def _check_same_numel(self, numel: int) -> None:
+        """Verify that all ranks average the same state: a parameter unused on one rank has no momentum there."""
+        counts = self.comm.all_gather(numel, "compare what is averaged")
+        if len(set(counts)) > 1:
+            raise RunError(
+                f"the ranks would average {counts} numbers: some parameters take no part on some ranks, so their "
+                f"optimisers hold different state; use exchange.momentum: keep"
+            )

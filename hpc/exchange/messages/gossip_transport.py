@@ -1,0 +1,148 @@
+"""Gossip messages: from any rank to any other, without a reply.
+
+Message order for one push:
+
+1. The sender's trainer halves its push-sum weight, packs the outbox, and calls ``push``. If the previous message is
+   still in flight, it skips the push instead.
+2. The sender's progress thread sends the outbox once it is in host memory, and frees it when the send completes.
+3. The receiver's progress thread receives it into a free inbox, and appends that to ``arrived``. Messages from one
+   sender keep their order. Without a free inbox, the message waits at the sender.
+4. After its next step, the receiver's trainer mixes the message in, and calls ``release`` to free the inbox.
+
+To drain before a pause, every rank stops pushing, and keeps receiving and mixing while it
+
+5. completes its last send,
+6. learns how many messages were sent to it, by a reduce-scatter of the send counts,
+7. receives that many, and waits for a pending sum of sketches,
+8. passes a non-blocking barrier.
+"""
+
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+
+import numpy as np
+
+from structlearn.hpc.comm.communicator import Channel, ReceiveRequest, Request
+from structlearn.hpc.exchange.messages.message_format import Message, now_ns
+from structlearn.hpc.exchange.messages.pause_agreement import ProgressReport
+from structlearn.hpc.exchange.messages.pause_schedule import Pause
+from structlearn.hpc.exchange.messages.progress_thread import (
+    DUTY_EXPECTING,
+    DUTY_IDLE,
+    Transport,
+    pop_completed_receives,
+)
+
+
+class GossipTransport(Transport):
+    """The gossip messages of one rank.
+
+    Args:
+        channel: the channel between the ranks.
+        outbox: the message to send from; it may be replaced at any time.
+        inboxes: the messages to receive into.
+        size: number of ranks.
+        deadline_s: longest wait for another rank, in seconds.
+        decide: see :class:`~structlearn.hpc.exchange.messages.pause_agreement.PauseAgreement`.
+        threaded: make progress in a thread; otherwise only calls of :meth:`progress` do.
+    """
+
+    def __init__(
+        self,
+        channel: Channel,
+        outbox: Message,
+        inboxes: Sequence[Message],
+        size: int,
+        deadline_s: float,
+        decide: Callable[[ProgressReport, ProgressReport], Pause | None],
+        *,
+        threaded: bool,
+    ) -> None:
+        super().__init__(channel, size, deadline_s, decide, threaded=threaded)
+        self.outbox = outbox
+        self.arrived: deque[Message] = deque()
+        self._empty: deque[Message] = deque(inboxes)
+        self._consumed: deque[Message] = deque()
+        self._posted: list[tuple[ReceiveRequest, Message]] = []
+        self._sending: Request | None = None
+        self._pending_send: tuple[int, int, Message] | None = None
+        self._since_send = 0.0
+        self._sent = np.zeros(size, np.int64)
+        self._received = 0
+
+    # --- the trainer's side ----------------------------------------------------------------------------
+
+    def can_send(self) -> bool:
+        """Return whether the outbox can be packed, that is, its last message is no longer in flight."""
+        return self._pending_send is None
+
+    def push(self, to: int, size: int) -> None:
+        """Send the first ``size`` bytes of the outbox to a rank, as soon as they are in host memory."""
+        self._pending_send = (to, size, self.outbox)
+        self._sent[to] += 1
+        self._wake_thread()
+
+    def release(self, message: Message) -> None:
+        """Free an inbox whose message has been mixed."""
+        message.mark_consumed()
+        self._consumed.append(message)
+
+    def drain(self, apply_received: Callable[[], None]) -> None:
+        """Deliver and mix every message in flight. Collective; no rank may push any more.
+
+        A gossip message never triggers another (Blot 2018), so the send counts are final once no rank pushes. Counting
+        is therefore enough to detect termination, without acknowledgements or Safra's algorithm.
+        """
+        self._stop_thread()
+        self._poll_until(self.can_send, apply_received, "send the last gossip message")
+        expected = np.zeros(1, np.int64)
+        request = self._channel.count_incoming(self._sent, expected)
+        self._poll_until(request.done, apply_received, "count gossip messages")
+        self._poll_until(lambda: self._received >= expected[0], apply_received, "receive the last gossip messages")
+        apply_received()
+        self._poll_until(self.agreement.is_quiescent, apply_received, "add up what all offered")
+        request = self._channel.barrier()
+        self._poll_until(request.done, apply_received, "end gossip")
+        self._sent = np.zeros_like(self._sent)
+        self._received = 0
+
+    def close(self) -> None:
+        """Cancel the unmatched receives. Called after :meth:`drain`."""
+        self._stop_thread()
+        for request, _ in self._posted:
+            request.cancel()
+        self._posted.clear()
+
+    # --- progress --------------------------------------------------------------------------------------
+
+    def _progress_messages(self) -> float:
+        return max(self._progress_receives(), self._progress_send())
+
+    def _progress_receives(self) -> float:
+        while self._consumed and self._consumed[0].is_reusable():
+            self._empty.append(self._consumed.popleft())
+        while self._empty:
+            message = self._empty.popleft()
+            self._posted.append((self._channel.receive(message.bytes), message))
+        found, duty_cycle = pop_completed_receives(self._posted)
+        for message in found:
+            self._received += 1
+            message.arrived_ns = now_ns()
+            message.start_device_copy()
+            self.arrived.append(message)
+        return duty_cycle
+
+    def _progress_send(self) -> float:
+        if self._pending_send is None:
+            return DUTY_IDLE
+        if self._sending is None:
+            to, size, message = self._pending_send
+            if not message.ready():
+                return DUTY_EXPECTING
+            self._sending, self._since_send = self._channel.send(message.bytes[:size], to), time.monotonic()
+        if self._sending.done():
+            self._sending = self._pending_send = None
+            return DUTY_IDLE
+        self._check_deadline(self._since_send, f"take a gossip message (rank {self._pending_send[0]})")
+        return DUTY_EXPECTING

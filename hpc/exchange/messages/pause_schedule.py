@@ -1,0 +1,53 @@
+"""When all ranks pause together: at the end of an epoch, for a checkpoint, or to stop."""
+
+from enum import Enum
+
+
+class Pause(Enum):
+    """The reason for a pause. It is the same on all ranks."""
+
+    SAVE = "save"
+    EPOCH = "epoch"
+    STOP = "stop"
+
+
+class PauseSchedule:
+    """Computes the next pause from the total steps of all ranks, identically on every rank.
+
+    In synchronous training the total grows by ``size`` per step. Asynchronous ranks pause at the same totals.
+
+    Args:
+        steps_per_epoch: steps per rank in an epoch, if all ranks were equally fast.
+        every_steps: steps per rank between two checkpoints; None: only at the ends of epochs.
+        size: number of ranks.
+        at_step: steps per rank after which there is one extra checkpoint; 0: none.
+    """
+
+    def __init__(self, steps_per_epoch: int, every_steps: int | None, size: int, at_step: int = 0) -> None:
+        self._epoch_steps = steps_per_epoch * size
+        self._save_every = every_steps * size if every_steps else None
+        self._extra_save = at_step * size
+        self._epoch_end = self._epoch_steps
+        self._next_save = self._save_every
+
+    def resume(self, epoch: int, total: int) -> None:
+        """Resume in epoch ``epoch`` (from 0), after ``total`` steps. Every epoch gets at least one step."""
+        self._epoch_end = max((epoch + 1) * self._epoch_steps, total + 1)
+        self._next_save = (total // self._save_every + 1) * self._save_every if self._save_every else None
+        if total < self._extra_save:
+            self._next_save = min(self._extra_save, self._next_save or self._extra_save)
+
+    def steps_left(self, total: int) -> int:
+        """Return the total steps left until the next pause; 0 or less if it is due."""
+        return min(self._epoch_end, self._next_save or self._epoch_end) - total
+
+    def due_pause(self, total: int, *, stop: bool) -> Pause | None:
+        """Return the pause that is due after ``total`` steps, or None.
+
+        The end of an epoch takes precedence over a stop request, because no step of the epoch is left.
+        """
+        if total >= self._epoch_end:
+            return Pause.EPOCH
+        if stop:
+            return Pause.STOP
+        return Pause.SAVE if self._next_save is not None and total >= self._next_save else None

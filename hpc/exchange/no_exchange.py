@@ -1,0 +1,35 @@
+"""No exchange: every rank trains by itself."""
+
+from typing import Any, ClassVar
+
+import torch
+
+from structlearn.hpc.exchange.synchronous_base import SynchronousExchange
+
+
+class NoExchangeStrategy(SynchronousExchange):
+    """Baseline without exchange: each rank trains alone on its share of the batches.
+
+    The consensus model is rank 0's, because the mean of independently trained models is meaningless.
+    """
+
+    replicated: ClassVar[bool] = False
+
+    def synchronize(self, step: int) -> None:
+        """Exchange nothing."""
+
+    def _to_consensus(self, values: list[torch.Tensor]) -> None:
+        buffer = self._flat_buffer(values)
+        flat = buffer.pack(values)
+        with self._count_blocked_time():
+            self.comm.broadcast_(flat, "evaluate the network of rank 0")
+        buffer.unpack(values)
+
+    def _merge_spectral_vectors(self, same: set[int]) -> None:
+        """Broadcast rank 0's spectral norm vectors, which match its weights."""
+        if vectors := self._spectral_vectors():
+            self._to_consensus(vectors)
+
+    def consensus_weights(self, state: dict[str, Any], rank: int, ranks: int) -> list[float]:
+        """Return 1 for rank 0, and 0 for all others."""
+        return [float(rank == 0)]

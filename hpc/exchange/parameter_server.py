@@ -1,0 +1,272 @@
+"""Base class of the asynchronous strategies with a parameter server: Downpour and asynchronous EASGD.
+
+``messages/server_transport.py`` gives the order of their messages.
+"""
+
+from abc import abstractmethod
+from typing import Any, ClassVar, Final, Literal
+
+import numpy as np
+import torch
+from torch import nn
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.flat_buffer import copy_all
+from structlearn.hpc.config.sections.optimizer import Downpour, Easgd, count_workers
+from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
+from structlearn.hpc.exchange.messages.exchanged_tensors import (
+    UntrainedTensors,
+    float_buffers,
+    message_dtype,
+    named_weights,
+)
+from structlearn.hpc.exchange.messages.flat_layout import (
+    VALUE_SLOT,
+    CutTransform,
+    FlatLayout,
+    flatten_tensors,
+    tensors_by_key,
+)
+from structlearn.hpc.exchange.messages.message_format import HostBuffer, Message, MessageHeader, now_ns
+from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
+from structlearn.hpc.exchange.messages.server_transport import SERVER_RANK, Floats, ParameterServer, ServerTransport
+from structlearn.hpc.exchange.messages.slices import slice_views
+
+NUM_REQUEST_SLOTS: Final = 4
+"""Requests that the server can hold at once. More cost memory; with fewer, a slow worker blocks the others."""
+
+
+class ParameterServerExchange(AsynchronousExchange):
+    """A strategy with a center variable w_0 on rank 0, which each worker contacts after every ``tau`` of its steps.
+
+    A worker sends its values after that step, and keeps training. It applies the reply after the first step at which it
+    has arrived. A worker has at most one request in flight: if the next is due before the reply, it is skipped and
+    counted. The server handles requests in order of arrival.
+
+    A message is a flat vector with two parts: the weights, and the statistics (float buffers, such as BatchNorm's
+    running means and variances). A statistic is not a sum of updates: changes of a variance, added over M workers,
+    overshoot and can make it negative. So statistics are only ever averaged, on the server and on the workers.
+
+    The consensus model, which is evaluated and is the run's result, is w_0. A single rank trains without any exchange.
+
+    Args:
+        comm: the communicator of all ranks.
+        model: this rank's model.
+        config: the section ``exchange``.
+        pause_schedule: when the ranks pause.
+        seed: the run's seed.
+        deadline_s: longest wait for another rank, in seconds.
+    """
+
+    replicated: ClassVar[bool] = False
+
+    def __init__(
+        self,
+        comm: Communicator,
+        model: nn.Module,
+        config: Easgd | Downpour,
+        pause_schedule: PauseSchedule,
+        *,
+        seed: int,
+        deadline_s: float,
+    ) -> None:
+        super().__init__(
+            comm,
+            model,
+            pause_schedule,
+            count_workers(config, comm.size),
+            seed=seed,
+            consensus_every=config.consensus_every,
+        )
+        self.counters.mass = float(comm.rank == SERVER_RANK)
+        self._tau, self._progress, self._deadline_s = config.tau, config.progress, deadline_s
+        self._step = 0
+        self._transport: ServerTransport | None = None
+        self._channel = comm.open_channel(threaded=config.progress == "thread") if comm.size > 1 else None
+        self._read_layout()
+        self._dtype = message_dtype(model, self._weights + self._statistics)
+        self._payload: Literal["float32", "float64"] = "float64" if self._dtype == torch.float64 else "float32"
+        self._center: torch.Tensor | None = None
+        """w_0, flat, in host memory; only on rank 0."""
+        self.events: list[tuple[str, int]] | None = None
+        """If set to a list, collects ("ask", step) for each request and ("take", step) for each reply."""
+
+    def _read_layout(self) -> None:
+        """Read the layout of the current model."""
+        weights = named_weights(self.model)
+        self._weights = slice_views(list(weights.values()), 1)[0]
+        self._untrained = UntrainedTensors(self.model)
+        self._statistics = slice_views(float_buffers(self.model), 1)[0]
+        self._weight_numel = sum(view.numel() for view in self._weights)
+        self._layout = FlatLayout(tensors_by_key(self.model))
+        self._weights_layout = FlatLayout({(name, VALUE_SLOT): weight for name, weight in weights.items()})
+
+    # --- defined by subclasses -- -----------------------------------------------------------------------
+
+    @abstractmethod
+    def _update_center(self, center: Floats, message: Floats) -> None:
+        """On the server: update the center with a request, and overwrite the request with the reply.
+
+        Called by the progress thread, one request at a time. :meth:`_split_statistics` splits both arguments.
+        """
+
+    @abstractmethod
+    def _apply_reply(self, weights: list[torch.Tensor], statistics: list[torch.Tensor]) -> None:
+        """On a worker: apply a reply, given as views that match the worker's own."""
+
+    def _delta_base(self) -> torch.Tensor | None:
+        """Return the values to subtract from the weights before sending, or None to send the weights themselves."""
+        return None
+
+    def _split_statistics(self, flat: Floats) -> tuple[Floats, Floats]:
+        """Return (weights, statistics) of a flat vector."""
+        return flat[: self._weight_numel], flat[self._weight_numel :]
+
+    # --- one step --------------------------------------------------------------------------------------
+
+    def after_step(self, step: int) -> None:
+        """Apply the server's reply if it has arrived, and send a request if one is due."""
+        if self.comm.size == 1:
+            return
+        transport = self._transport
+        assert transport is not None, "resume() comes before the first step"
+        transport.raise_if_failed()
+        self._step = step
+        self._apply_received()
+        if step % self._tau == 0:
+            self._send_request(transport, step)
+        self._measure_consensus(step)
+        if self._progress == "inline":
+            transport.progress()
+
+    def serve(self) -> None:
+        """Serve the workers briefly. A dedicated server rank does nothing else."""
+        assert self._transport is not None
+        self._transport.serve()
+        self._measure_consensus(0)
+
+    def _send_request(self, transport: ServerTransport, step: int) -> None:
+        assert transport.buffer is not None
+        if not transport.can_send():
+            self.counters.skipped += 1
+            return
+        self._bindings.restore()
+        transport.buffer.pack(
+            MessageHeader(0, step, 0, now_ns(), self.comm.rank, self.structure_version), self._delta_base()
+        )
+        transport.send_request()
+        self.counters.sent += 1
+        self._log_event("ask", step)
+
+    def _apply_received(self) -> None:
+        transport = self._transport
+        assert transport is not None
+        if transport.buffer is None or not transport.has_reply():
+            return
+        transport.buffer.read_header().check_structure(self.structure_version)
+        self._bindings.restore()
+        received = transport.buffer.received_views(0)
+        with torch.no_grad(), self._untrained.keeping_constants(self._weights + self._statistics, received):
+            self._apply_reply(received[: len(self._weights)], received[len(self._weights) :])
+        self._update_spectral_norms()
+        transport.release()
+        self.counters.received += 1
+        self._log_event("take", self._step)
+
+    def _log_event(self, kind: str, step: int) -> None:
+        if self.events is not None:
+            self.events.append((kind, step))
+
+    # --- pauses ----------------------------------------------------------------------------------------
+
+    def quiesce(self) -> None:
+        """Wait until every request has been handled, and every reply applied. Collective."""
+        super().quiesce()
+        if self._transport is not None:
+            self.counters.bytes_sent += self._transport.bytes_sent
+            self._transport.bytes_sent = 0
+
+    def restructure(self, carry: CutTransform) -> None:
+        """Prune the center like the weights. Nothing is in flight; the next :meth:`resume` allocates new messages."""
+        if self._transport is not None:
+            self._transport.close()
+            self._transport = None
+        if self._monitor is not None:
+            self._monitor.discard()
+        super().restructure(carry)
+        before = self._layout
+        self._read_layout()
+        if self._center is not None:
+            self._center = flatten_tensors(carry(before.unflatten(self._center)), self._layout, self._center)
+
+    def reset_to_model(self) -> None:
+        """Reinitialize the center from the new weights when the transport is reopened."""
+        self._center = None
+
+    def _open_transport(self) -> ServerTransport:
+        self._bindings.restore()
+        views = self._weights + self._statistics
+        buffer = Message([views], self._payload) if self.is_worker else None
+        server, slots = None, list[HostBuffer]()
+        if self.comm.rank == SERVER_RANK:
+            if self._center is None:
+                self._center = torch.empty(sum(view.numel() for view in views), dtype=self._dtype)
+                copy_all(split_like(self._center, views), views)
+            server = ParameterServer(self._center.numpy(), self._update_center, self.structure_version)
+            remote = self.comm.size - 1
+            slots = [HostBuffer(self._center.nbytes) for _ in range(min(NUM_REQUEST_SLOTS, remote))]
+        assert self._channel is not None
+        return ServerTransport(
+            self._channel,
+            self.comm.size,
+            self._deadline_s,
+            self._decide_pause,
+            threaded=self._progress == "thread" and self.is_worker,  # a dedicated server polls inline
+            buffer=buffer,
+            server=server,
+            slots=slots,
+        )
+
+    # --- the consensus model ---------------------------------------------------------------------------
+
+    def _to_consensus(self, values: list[torch.Tensor]) -> None:
+        """Replace values by the center."""
+        self.copy_center_into(self.state_dict(), values)
+        buffer = self._flat_buffer(values)
+        flat = buffer.pack(values)
+        with self._count_blocked_time():
+            self.comm.broadcast_(flat, "evaluate the master's network", SERVER_RANK)
+        buffer.unpack(values)
+
+    def _merge_averages(self, values: list[torch.Tensor]) -> None:
+        """Average over the workers: the center has no weight average."""
+        self._average_over_workers(values)
+
+    def copy_center_into(self, state: dict[str, Any], values: list[torch.Tensor]) -> None:
+        """Copy the center, which excludes unsent updates, into values. A single rank has none."""
+        if state["centre"] is not None:
+            views = slice_views(values, 1)[0]
+            center = split_like(state["centre"], views)
+            with UntrainedTensors(self.model).keeping_constants(views, center):
+                copy_all(views, center)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state, including the center on rank 0. Call :meth:`quiesce` first."""
+        return {**super().state_dict(), "centre": self._center}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the state that :meth:`state_dict` returned. Called before the first :meth:`resume`."""
+        super().load_state_dict(state)
+        assert self._transport is None
+        if state["centre"] is not None:
+            self._center = state["centre"].to("cpu", self._dtype, copy=True)
+
+
+def replace_non_finite(statistics: Floats, measured: Floats) -> None:
+    """Copy a worker's statistics wherever the center's are not finite: in masks, and in minima that start at inf."""
+    np.copyto(statistics, measured, where=~np.isfinite(statistics))
+
+
+def split_like(flat: torch.Tensor, like: list[torch.Tensor]) -> list[torch.Tensor]:
+    """Split a flat tensor into views with the sizes of other tensors."""
+    return list(flat.split([view.numel() for view in like]))

@@ -1,0 +1,307 @@
+"""The base class of all exchange strategies."""
+
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, ClassVar, Final
+
+import torch
+from torch import nn
+
+from structlearn.hpc.comm.coalesce import CoalescedTensors
+from structlearn.hpc.comm.communicator import Communicator, PendingMax
+from structlearn.hpc.comm.flat_buffer import FlatBuffer, copy_all
+from structlearn.hpc.exchange.messages.exchanged_tensors import (
+    BufferBindings,
+    UntrainedTensors,
+    float_buffers,
+    message_dtype,
+    same_on_all_ranks,
+    weights_and_buffers,
+)
+from structlearn.hpc.exchange.messages.flat_layout import CutTransform
+from structlearn.hpc.exchange.messages.pause_schedule import Pause, PauseSchedule
+from structlearn.torch_utils.averaging_rules import real_view
+from structlearn.torch_utils.reductions import upcast
+from structlearn.torch_utils.spectral_norm import spectral_norms
+
+# Steps between two votes on whether to stop. A vote is started at one such step and read at the next. So a rank
+# that is less than 4 steps ahead does not block, as it would with a collective in every step.
+# A stop takes effect within 8 steps.
+STOP_VOTE_EVERY: Final = 4
+
+
+@dataclass
+class ExchangeCounters:
+    """What one rank has exchanged so far: a row of the record's /exchange. ``mass`` is its share of the consensus."""
+
+    sent: int = 0
+    received: int = 0
+    skipped: int = 0
+    bytes_sent: int = 0
+    mass: float = 1.0
+    seconds_blocked: float = 0.0
+
+
+class Exchange(ABC):
+    """A strategy by which ranks exchange gradients or weights.
+
+    The training loop calls :meth:`after_backward`, :meth:`after_step` and :meth:`check_pause` in every step, and does
+    not know which strategy it has. At a pause it calls :meth:`quiesce`, evaluates inside :meth:`consensus`, and
+    continues with :meth:`resume`. :meth:`state_dict` holds everything that a strategy keeps between steps.
+
+    Args:
+        comm: the communicator of all ranks.
+        model: this rank's model.
+        pause_schedule: when the ranks pause.
+    """
+
+    replicated: ClassVar[bool]
+    """Whether all ranks hold the same parameters and optimizer state after every step, which a checkpoint then stores
+    only once.
+    """
+
+    def __init__(self, comm: Communicator, model: nn.Module, pause_schedule: PauseSchedule) -> None:
+        self.comm = comm
+        self.model = model
+        self.pause_schedule = pause_schedule
+        self.num_workers = comm.size
+        """Number of ranks that train."""
+        self.is_worker = True
+        """Whether this rank trains. A dedicated parameter server calls :meth:`serve` instead of making steps."""
+        self.structure_version = 0
+        """Number of times that the model has been pruned."""
+        self.counters = ExchangeCounters(mass=1.0 / comm.size)
+        self.consensus_errors: list[tuple[int, float]] = []
+        """(step, estimate of sum_m ||w_m - mean(w)||^2) since the engine last read them; the same on every rank."""
+        self._stop_vote: PendingMax | None = None
+        self._spectral_norms = spectral_norms(model)
+        self._bindings = BufferBindings(model)
+
+    def before_backward(self, *, last: bool) -> None:
+        """Prepare for a backward pass. ``last``: it is the last one of a gradient accumulation step."""
+
+    def after_backward(self) -> None:
+        """Communicate between the last backward pass of a step and the optimizer step."""
+
+    @abstractmethod
+    def after_step(self, step: int) -> None:
+        """Communicate after optimizer step number ``step`` (from 1)."""
+
+    def serve(self) -> None:
+        """Serve the workers briefly. Called on a rank that does not train."""
+        raise AssertionError("this rank trains")
+
+    def resume(self, epoch: int, step: int) -> None:
+        """Start training, or resume after a pause. Collective.
+
+        Args:
+            epoch: the current epoch, from 0.
+            step: this rank's step count.
+        """
+        self.pause_schedule.resume(epoch, step * self.comm.size)
+
+    def check_pause(self, step: int, *, requested: bool) -> Pause | None:
+        """Return why the ranks pause after this step, or None if they continue. The result is the same on all ranks.
+
+        Args:
+            step: this rank's step count.
+            requested: whether this rank has been asked to stop.
+        """
+        return self.pause_schedule.due_pause(step * self.comm.size, stop=self._vote_on_stop(step, requested=requested))
+
+    def global_step(self, step: int) -> int:
+        """Return the run's step count, given this rank's."""
+        return step
+
+    def _vote_on_stop(self, step: int, *, requested: bool) -> bool:
+        """Return whether the ranks stop after this step. All ranks get True at the same step."""
+        if self.comm.size == 1:
+            return requested
+        if step % STOP_VOTE_EVERY:
+            return False
+        if self._stop_vote is not None and self._stop_vote.wait():
+            self._stop_vote = None
+            return True
+        self._stop_vote = self.comm.start_max(int(requested), "agree on whether to stop")
+        return False
+
+    def quiesce(self) -> None:
+        """Complete all communication in flight, so that the state can be saved. Collective."""
+
+    @contextmanager
+    def consensus(self) -> Iterator[None]:
+        """Temporarily load the consensus model into the local one. Collective.
+
+        The consensus model represents all ranks. By default it is the mean of their weights and float buffers. On exit
+        each rank gets its own values back, bit for bit.
+        """
+        if self.comm.size == 1:
+            yield
+            return
+        values = self.rank_local_tensors()
+        changed = values + self._spectral_vectors()
+        backup = [value.clone() for value in changed]
+        try:  # if a rank fails halfway, the survivors continue with their own models
+            self._merge(values, self._to_consensus)
+            yield
+        finally:
+            copy_all(changed, backup)
+
+    def merge_weight_averages(self, values: list[torch.Tensor]) -> None:
+        """Merge the ranks' weight averages (EMA, SWA), in place. Collective.
+
+        Args:
+            values: the :meth:`rank_local_tensors`, after each rank has loaded its weight average into its model.
+                Strategies do not exchange these averages during training.
+        """
+        self._merge(values, self._merge_averages)
+
+    def rank_local_tensors(self) -> list[torch.Tensor]:
+        """Return the model's tensors that may differ between ranks."""
+        return float_buffers(self.model) if self.replicated else weights_and_buffers(self.model)
+
+    def _spectral_vectors(self) -> list[torch.Tensor]:
+        return [real_view(vector) for norm in self._spectral_norms for vector in norm.vectors]
+
+    def _merge(self, values: list[torch.Tensor], merge: Callable[[list[torch.Tensor]], None]) -> None:
+        """Merge the ranks' values by the rule of :mod:`structlearn.torch_utils.averaging_rules`. Collective."""
+        if not values:
+            return
+        untrained, vectors = UntrainedTensors(self.model), self._spectral_vectors()
+        same = same_on_all_ranks([*(each for each in values if each in untrained), *vectors], self.comm)
+        constants = [each.clone() for each in same]
+        precise = [upcast(each) for each in values]
+        merge(precise)
+        for value, merged in zip(values, precise, strict=True):
+            if merged is not value:
+                value.copy_(merged)
+        copy_all(same, constants)
+        self._merge_spectral_vectors({each.data_ptr() for each in same})
+
+    def _merge_spectral_vectors(self, same: set[int]) -> None:
+        """Refit spectral norm's vectors to the merged weights, except those at the addresses ``same``. Collective."""
+        for norm in self._spectral_norms:
+            if not all(vector.data_ptr() in same for vector in norm.vectors):
+                norm.refit()
+
+    def _to_consensus(self, values: list[torch.Tensor]) -> None:
+        """Replace values by those of the consensus model."""
+        self._average(self._coalesce(values), values, "evaluate the mean of all ranks")
+
+    def _merge_averages(self, values: list[torch.Tensor]) -> None:
+        """Merge the values of the ranks' weight averages, in place."""
+        self._to_consensus(values)
+
+    def _average_over_workers(self, values: list[torch.Tensor]) -> None:
+        """Average values over the ranks that train, in place."""
+        if not self.is_worker:
+            torch._foreach_zero_(values)
+        self._average(self._coalesce(values), values, "average what ranks hold beside their networks")
+        if self.num_workers < self.comm.size:
+            torch._foreach_mul_(values, self.comm.size / self.num_workers)
+
+    def restructure(self, carry: CutTransform) -> None:
+        """Prune the strategy's own tensors, after the model and the optimizer state have been pruned.
+
+        Called on all ranks at a pause, with no communication in flight. It never waits for another rank.
+
+        Args:
+            carry: applies the same pruning step to other copies of the model.
+        """
+        self.structure_version += 1
+        self._bindings = BufferBindings(self.model)
+
+    def reset_to_model(self) -> None:
+        """Restart from the weights that all ranks have just been given. Called right after :meth:`restructure`."""
+
+    def slices(self, values: list[torch.Tensor]) -> list[list[torch.Tensor]]:
+        """Split a model's :func:`weights_and_buffers` into views, one list for each of :meth:`consensus_weights`."""
+        return [values]
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this rank's state: its counters, and whatever a subclass adds."""
+        return {"counters": dict(vars(self.counters))}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the state that :meth:`state_dict` returned."""
+        self.counters = ExchangeCounters(**state["counters"])
+
+    def consensus_weights(self, state: dict[str, Any], rank: int, ranks: int) -> list[float]:
+        """Return the weight of a rank's model in the consensus model, one number per slice.
+
+        Args:
+            state: the rank's :meth:`state_dict`.
+            rank: the rank.
+            ranks: the world size when the state was saved.
+        """
+        return [1 / ranks]
+
+    def copy_center_into(self, state: dict[str, Any], values: list[torch.Tensor]) -> None:
+        """Copy the center variable into values, for strategies that have one.
+
+        Args:
+            state: rank 0's :meth:`state_dict`.
+            values: as returned by :func:`weights_and_buffers`.
+        """
+
+    def local_step_count(self, total: int) -> int:
+        """Return this rank's share of ``total`` steps, summed over all workers.
+
+        Synchronous ranks have equal step counts, so the remainder is dropped.
+        """
+        return total // self.num_workers
+
+    def abandon_communication(self) -> None:
+        """Abandon all communication in flight after a rank failure, and keep the local state."""
+
+    def state_after_rank_loss(
+        self, states: Sequence[dict[str, Any]], rank: int, ranks: int
+    ) -> tuple[dict[str, Any], float]:
+        """Return (the new state of one survivor, the fraction of the total push-sum weight that was lost).
+
+        Args:
+            states: the :meth:`state_dict` of each survivor.
+            rank: the survivor's index in ``states``.
+            ranks: the world size before the failure.
+        """
+        raise AssertionError("structlearn.hpc.config.checks.all_checks lets nothing lose ranks that cannot")
+
+    def close(self) -> None:
+        """Shut down, once the run has ended on every rank. Collective."""
+        if self._stop_vote is not None:
+            self._stop_vote.wait()
+            self._stop_vote = None
+
+    def _coalesce(self, values: list[torch.Tensor]) -> CoalescedTensors:
+        """Return a coalescing buffer for averaging values over the ranks."""
+        direct = self.comm.supports_device(values[0].device)
+        return CoalescedTensors(values, self.comm.size, direct=direct, dtype=message_dtype(self.model, values))
+
+    def _flat_buffer(self, values: list[torch.Tensor]) -> FlatBuffer:
+        """Return a host buffer for broadcasting or summing values."""
+        return FlatBuffer(values, dtype=message_dtype(self.model, values))
+
+    def _update_spectral_norms(self) -> None:
+        """Run spectral norm's power iteration on weights that were just mixed."""
+        for norm in self._spectral_norms:
+            norm.iterate()
+
+    def _average(self, coalesced: CoalescedTensors, values: list[torch.Tensor], label: str) -> None:
+        """Average values over the ranks, in place."""
+        with torch.no_grad():
+            for flat in coalesced.pack(values):
+                with self._count_blocked_time():
+                    self.comm.start_mean(flat, label).wait()  # takes half as long as a sum and a division
+            coalesced.unpack(values)
+
+    @contextmanager
+    def _count_blocked_time(self) -> Iterator[None]:
+        """Add the time spent in this context to ``seconds_blocked``."""
+        start = time.perf_counter()
+        try:
+            yield
+        finally:
+            self.counters.seconds_blocked += time.perf_counter() - start

@@ -1,0 +1,1 @@
+"""Checkpoints: saving, committing and loading them, and their file format."""

@@ -1,0 +1,417 @@
+"""Sharded checkpoints: one file per rank, and a manifest that commits them.
+
+    checkpoints/step-000000120-epoch-00004/shared.h5       state shared by all ranks, written by rank 0
+    checkpoints/step-000000120-epoch-00004/rank-0000.h5    state of one rank
+    checkpoints/step-000000120-epoch-00004/manifest.json   written last: it marks the checkpoint as complete
+    checkpoints/0f3a6b9c2d51.yaml                          an earlier configuration of the run, by its run_id
+
+Names sort in the order of writing. If a run resumes with another world size or a changed configuration, its step count
+may drop. Names then get a prefix that increases each time: step-r00001-. If they were sorted by step alone, a run that
+gained ranks would delete its newest checkpoint, and resume from an older one.
+
+Order of events in a save:
+
+1. Every rank finishes the previous save, so only one is in flight, and hands a snapshot of its state to its writer
+   thread. ``async_save`` returns here.
+2. Each writer writes its files under temporary names, fsyncs and renames them, and fsyncs the folder.
+3. The writers of ranks 1, 2, ... each leave a shard marker with the checksums of their files. They may not call MPI.
+4. Rank 0's writer polls for all markers, removes them, and writes the manifest atomically. This is the commit.
+5. It deletes the oldest checkpoints, each manifest first.
+6. In ``wait_for_save`` the ranks all-gather their writers' errors, first for step 2 and then for step 4. After an
+   error the checkpoint is discarded, and every rank raises. If the file system has not shown all markers by then, the
+   checksums are all-gathered instead, and rank 0 commits with those.
+
+The manifest holds checksums of every byte of the other files, and of itself. Loading takes the newest checkpoint that
+is intact on every rank, and reports which ones it skipped and why. Checkpoints hold only plain values and tensors, so
+loading one never runs code.
+"""
+
+import errno
+import json
+import shutil
+import threading
+import zlib
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.errors import RunError
+from structlearn.hpc.files.checkpoints import shard_markers, tensorfile
+from structlearn.hpc.files.checkpoints.snapshot import Snapshot, take_snapshot
+from structlearn.hpc.files.checkpoints.tensorfile import FORMAT, VERSION, DamagedFileError
+from structlearn.hpc.files.writer_thread import WriterThread
+from structlearn.hpc.locks.fence import confirm_ownership
+from structlearn.hpc.run_folder import MANIFEST_FILE, sync_folder, write_atomically
+
+SHARED_FILE: Final = "shared.h5"
+
+
+@dataclass(frozen=True)
+class LoadedCheckpoint:
+    """State loaded from a checkpoint."""
+
+    step: int
+    shared: Any
+    rank_state: Any
+    """This rank's state; None if another number of ranks wrote the checkpoint."""
+    world_size: int
+    """Number of ranks that wrote the checkpoint."""
+    read_rank_state: Callable[[int], Any]
+    """Reads the state of one of these ranks."""
+    skipped: tuple[str, ...] = ()
+    """One message for each newer checkpoint that could not be used."""
+    run_id: str = ""
+    """Identifies the configuration with which the checkpoint was written."""
+
+
+@dataclass(frozen=True)
+class _PendingSave:
+    """A checkpoint that has been submitted to this rank's writer thread."""
+
+    folder: Path
+    step: int
+    written: Future[dict[str, Any]]
+    """The manifest entries of this rank's files."""
+    completed: Future[bool] | None
+    """Whether the manifest was written; None except on rank 0."""
+    stop_waiting: threading.Event
+    """Ends the wait for shard markers."""
+
+
+class CheckpointManager:
+    """Saves and loads the checkpoints of one run. Methods are collective unless they say otherwise.
+
+    Args:
+        folder: the run's ``checkpoints`` folder.
+        comm: the communicator.
+        run_id: identifies the configuration. Checkpoints of another one are refused, unless the run had it earlier.
+        keep: how many of the newest complete checkpoints to keep.
+        notify: called on rank 0 with a message for the user.
+        deadline_s: longest wait for the disk.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        comm: Communicator,
+        run_id: str,
+        keep: int,
+        notify: Callable[[str], None],
+        deadline_s: float = 600.0,
+    ) -> None:
+        self._folder, self._comm, self._run_id, self._keep, self._notify = folder, comm, run_id, keep, notify
+        self._writer = WriterThread(folder, deadline_s)
+        self._pending: _PendingSave | None = None
+        self._snapshots: dict[str, Snapshot] = {}
+
+    @property
+    def failed(self) -> bool:
+        """Whether this rank's pending write has failed, so that :meth:`wait_for_save` will raise. Not collective."""
+        return self._pending is not None and self._writer.failed
+
+    def save(self, step: int, epoch: int, shared: Any, own: Any, resized: int = 0) -> None:
+        """Write a checkpoint, and block until it is committed.
+
+        Args:
+            step: steps made.
+            epoch: epochs finished, including their evaluation.
+            shared: state shared by all ranks; rank 0 writes it.
+            own: this rank's state.
+            resized: increases whenever the run resumes with another world size or a changed configuration.
+
+        Raises:
+            RunError: on every rank, if any rank could not write. Older checkpoints are untouched.
+        """
+        self.wait_for_save()
+        self._snapshots = {}
+        self._submit(
+            step,
+            epoch,
+            resized,
+            {name: take_snapshot(state) for name, state in self._states_by_file(shared, own).items()},
+        )
+        try:
+            self.wait_for_save()
+        finally:
+            self.close(0.0)
+
+    def async_save(self, step: int, epoch: int, shared: Any, own: Any, resized: int = 0) -> None:
+        """Like :meth:`save`, but return once the state is copied, and write in the background.
+
+        It first waits for the previous checkpoint, and raises any error from that.
+        """
+        self.wait_for_save()
+        for name, state in self._states_by_file(shared, own).items():
+            self._snapshots[name] = take_snapshot(
+                state, self._snapshots[name].arrays if name in self._snapshots else {}
+            )
+        self._submit(step, epoch, resized, self._snapshots)
+
+    def wait_for_save(self) -> None:
+        """Wait until the pending checkpoint, if any, is committed. Raises RunError like :meth:`save`."""
+        if (job := self._pending) is None:
+            return
+        self._wait_on_all_ranks(job, job.written, "write a checkpoint")
+        job.stop_waiting.set()
+        if not self._wait_on_all_ranks(job, job.completed, "complete a checkpoint"):  # the markers were not visible yet
+            gathered = self._comm.all_gather(job.written.result(), "list the files of a checkpoint")
+            files = {name: entry for entries in gathered for name, entry in entries.items()}
+            commit = partial(self._commit, job.folder, job.step, files)
+            self._wait_on_all_ranks(
+                job, self._writer.submit(commit) if self._comm.rank == 0 else None, "complete a checkpoint"
+            )
+        self._pending = None
+
+    def close(self, timeout_s: float = 1.0) -> None:
+        """Let the pending checkpoint commit if it can, and stop the writer thread. Not collective; never raises.
+
+        Args:
+            timeout_s: longest wait for other ranks, which may have failed, after this rank's files are written.
+        """
+        if (job := self._pending) is not None:
+            with suppress(Exception):
+                self._writer.wait(job.written)
+                if job.completed is None:
+                    shard_markers.poll_until((job.folder / MANIFEST_FILE).exists, job.stop_waiting, timeout_s)
+                else:
+                    wait([job.completed], min(timeout_s, self._writer.deadline_s))
+            job.stop_waiting.set()
+        self._writer.close()
+
+    def load(self, why_unusable: Callable[[LoadedCheckpoint], str] = lambda _: "") -> LoadedCheckpoint | None:
+        """Load the newest checkpoint that is intact on every rank; None if none was ever committed.
+
+        Args:
+            why_unusable: returns why the run cannot resume from an intact checkpoint, or "" if it can.
+
+        Raises:
+            RunError: there are checkpoints, but none is intact, or they belong to another run.
+        """
+        self.wait_for_save()
+        names = self._comm.all_gather(sorted(path.parent.name for path in self._manifests()), "list checkpoints")[0]
+        skipped: list[str] = []
+        for name in reversed(names):
+            loaded, problem = self._try_load(self._folder / name)
+            problem = problem or (why_unusable(loaded) if loaded is not None else None)
+            problems = [text for text in self._comm.all_gather(problem, "check a checkpoint") if text]
+            if loaded is not None and not problems:
+                self._quarantine_damaged(name, names)
+                return replace(loaded, skipped=tuple(skipped))
+            skipped.append(f"checkpoint {name} is passed over: {'; '.join(dict.fromkeys(problems))}")
+        if names:
+            raise RunError(self._no_usable_message(names, skipped))
+        self._quarantine_damaged("", names)
+        return None
+
+    def read_shared(self) -> tuple[Any, tuple[str, ...]] | None:
+        """Read the shared state from the newest checkpoint in which it is intact; None if there is no checkpoint.
+
+        For read-only tools: it needs no other rank, and changes nothing in the folder.
+
+        Returns:
+            The state, and one message for each newer checkpoint that is damaged.
+
+        Raises:
+            RunError: there are checkpoints, but none is intact, or they belong to another run.
+        """
+        names, skipped = [path.parent.name for path in self._manifests()], list[str]()
+        for name in reversed(names):
+            folder = self._folder / name
+            try:
+                manifest = _read_manifest(folder / MANIFEST_FILE)
+                self._check_run_id(manifest, folder)
+                return tensorfile.read_state(folder / SHARED_FILE, manifest["files"][SHARED_FILE]), tuple(skipped)
+            except DamagedFileError as error:
+                skipped.append(f"checkpoint {name} is passed over: {error}")
+        if names:
+            raise RunError(self._no_usable_message(names, skipped))
+        return None
+
+    # --- the pending checkpoint ------------------------------------------------------------------------
+
+    def _states_by_file(self, shared: Any, own: Any) -> dict[str, Any]:
+        """Return the states that this rank writes, by the names of their files."""
+        return {f"rank-{self._comm.rank:04d}.h5": own} | ({SHARED_FILE: shared} if self._comm.rank == 0 else {})
+
+    def _submit(self, step: int, epoch: int, resized: int, states: dict[str, Snapshot]) -> None:
+        prefix = f"r{resized:05d}-" if resized else ""
+        folder, stop_waiting = self._folder / f"step-{prefix}{step:09d}-epoch-{epoch:05d}", threading.Event()
+        self._writer.failed = False
+        written = self._writer.submit(partial(self._write_shard, folder, states))
+
+        def complete() -> bool:
+            own = written.result()
+            others = shard_markers.collect_markers(folder, self._comm.size, stop_waiting, self._writer.deadline_s)
+            if others is None or self._writer.timed_out:  # the run may not hold its folder any more
+                return False
+            self._commit(folder, step, own | others)
+            return True
+
+        completed = self._writer.submit(complete) if self._comm.rank == 0 else None
+        self._pending = _PendingSave(folder, step, written, completed, stop_waiting)
+
+    def _wait_on_all_ranks(self, job: _PendingSave, future: Future[Any] | None, what: str) -> bool:
+        """Wait for a job of every rank's writer, and return whether rank 0's result is true. All raise if one fails."""
+        problem, result = None, None
+        try:
+            result = future and self._writer.wait(future)
+        except OSError as error:
+            problem = f"rank {self._comm.rank}: {_describe_os_error(error, job.folder)}"
+        gathered = self._comm.all_gather([problem, bool(result)], what)
+        if problems := [trouble for trouble, _ in gathered if trouble]:
+            self.close(0.0)
+            self._pending = None
+            self._discard(job.folder)
+            raise RunError(self._write_failed_message(job.step, problems))
+        return bool(gathered[0][1])
+
+    # --- one rank's part -------------------------------------------------------------------------------
+
+    def _write_shard(self, folder: Path, states: dict[str, Snapshot]) -> dict[str, Any]:
+        confirm_ownership()
+        folder.mkdir(parents=True, exist_ok=True)
+        files = {name: self._write_file(folder / name, state) for name, state in states.items()}
+        if self._comm.rank > 0:
+            shard_markers.write_marker(folder, self._comm.rank, files)
+        return files
+
+    def _write_file(self, path: Path, state: Snapshot) -> dict[str, Any]:
+        temporary = path.with_name(f".{path.name}.tmp")
+        confirm_ownership()
+        temporary.unlink(missing_ok=True)
+        try:
+            entry = tensorfile.write_state(temporary, state)
+            confirm_ownership()
+            temporary.replace(path)
+        except BaseException:
+            confirm_ownership()  # another run may own the folder by now
+            temporary.unlink(missing_ok=True)
+            raise
+        sync_folder(path.parent)
+        return entry
+
+    def _commit(self, folder: Path, step: int, files: dict[str, Any]) -> None:
+        if missing := sorted(name for name in files if not (folder / name).exists()):
+            raise OSError(f"does not see {missing} there, which other ranks wrote")
+        shard_markers.remove_markers(folder, self._comm.size)
+        manifest = {
+            "format": FORMAT,
+            "version": VERSION,
+            "run_id": self._run_id,
+            "world_size": self._comm.size,
+            "step": step,
+            "files": files,
+        }
+        text = json.dumps(manifest, sort_keys=True)
+        write_atomically(folder / MANIFEST_FILE, f'{{"crc32": {zlib.crc32(text.encode())}, "manifest": {text}}}\n')
+        sync_folder(self._folder)
+        try:
+            self._remove_old()
+        except OSError as error:  # an OSError would count as a failed write, and discard the new checkpoint
+            raise RunError(f"{self._folder}: an old checkpoint cannot be removed ({error}); remove it") from error
+
+    def _try_load(self, folder: Path) -> tuple[LoadedCheckpoint | None, str | None]:
+        """Return (checkpoint, None), or (None, the damage to this rank's part). Raises RunError for another run's."""
+        try:
+            manifest = _read_manifest(folder / MANIFEST_FILE)
+            self._check_run_id(manifest, folder)
+            before = manifest["world_size"]
+
+            def read(rank: int) -> Any:
+                name = f"rank-{rank:04d}.h5"
+                return tensorfile.read_state(folder / name, manifest["files"][name])
+
+            shared = tensorfile.read_state(folder / SHARED_FILE, manifest["files"][SHARED_FILE])
+            own = read(self._comm.rank) if before == self._comm.size else None
+            for rank in range(before) if own is None else ():
+                read(rank)  # verifies it; there may be many, so none is kept
+        except DamagedFileError as error:
+            return None, str(error)
+        return LoadedCheckpoint(manifest["step"], shared, own, before, read, run_id=manifest["run_id"]), None
+
+    def _check_run_id(self, manifest: dict[str, Any], folder: Path) -> None:
+        if manifest["run_id"] != self._run_id and not (self._folder / f"{manifest['run_id']}.yaml").exists():
+            raise RunError(
+                f"{folder}: belongs to run {manifest['run_id']}, but this is run {self._run_id}; "
+                f"each run needs a run_dir of its own"
+            )
+
+    # --- the folder ------------------------------------------------------------------------------------
+
+    def _manifests(self) -> list[Path]:
+        return sorted(self._folder.glob(f"step-*/{MANIFEST_FILE}"))
+
+    def _remove_old(self) -> None:
+        """Remove all but the newest checkpoints, each manifest first: a half-removed one then counts as incomplete."""
+        for manifest in self._manifests()[: -self._keep]:
+            confirm_ownership()
+            manifest.unlink(missing_ok=True)
+            shutil.rmtree(manifest.parent, ignore_errors=True)
+
+    def _quarantine_damaged(self, chosen: str, names: list[str]) -> None:
+        """Rename newer, damaged checkpoints, so that the user can inspect them; remove incomplete ones."""
+        if self._comm.rank == 0:
+            for path in self._folder.glob("step-*"):
+                confirm_ownership()
+                if path.name in names and path.name > chosen:
+                    path.rename(_unused_path(path.with_name(f"damaged-{path.name}")))
+                elif path.name not in names:  # never completed
+                    shutil.rmtree(path, ignore_errors=True)
+        self._comm.barrier("set damaged checkpoints aside")
+
+    def _discard(self, folder: Path) -> None:
+        self._comm.barrier("give up a checkpoint")
+        if self._comm.rank == 0:
+            confirm_ownership()
+            shutil.rmtree(folder, ignore_errors=True)
+
+    def _no_usable_message(self, names: list[str], skipped: list[str]) -> str:
+        listed = "\n  ".join(skipped)
+        return (
+            f"{self._folder}: none of {len(names)} checkpoint(s) can be used:\n  {listed}\n"
+            f"Restore one, or remove the folder to start the run from the beginning."
+        )
+
+    def _write_failed_message(self, step: int, problems: list[str]) -> str:
+        last = self._manifests()
+        good = f"the last good one is {last[-1].parent.name}" if last else "none was written before"
+        return (
+            f"the checkpoint of step {step} could not be written ({'; '.join(problems)}); {good}. "
+            f"Make room and run the same command again to go on from there."
+        )
+
+
+def _read_manifest(path: Path) -> dict[str, Any]:
+    try:
+        whole = json.loads(path.read_text(encoding="utf-8"))
+        manifest = whole["manifest"]
+        checksum = zlib.crc32(json.dumps(manifest, sort_keys=True).encode())
+        if whole["crc32"] != checksum:
+            raise DamagedFileError(f"{path.name}: altered since it was written (its checksum differs)")
+        if (manifest["format"], manifest["version"]) != (FORMAT, VERSION):
+            raise DamagedFileError(
+                f"{path.name}: format {manifest['format']!r}, version {manifest['version']}; "
+                f"this structlearn reads {FORMAT!r}, version {VERSION}"
+            )
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise DamagedFileError(f"{path.name}: not a manifest ({error})") from error
+    return dict(manifest)
+
+
+def _describe_os_error(error: OSError, folder: Path) -> str:
+    """Return the reason of an error, and on a full disk the free space."""
+    if error.errno == errno.ENOSPC:
+        nearest = next(path for path in (folder, *folder.absolute().parents) if path.exists())
+        free = shutil.disk_usage(nearest).free / 2**20
+        return f"no space left on the disk of {folder} ({free:.0f} MiB free)"
+    return f"{folder}: {error.strerror or error}"
+
+
+def _unused_path(path: Path) -> Path:
+    candidates = (path, *(path.with_name(f"{path.name}.{count}") for count in range(1, 1000)))
+    return next(candidate for candidate in candidates if not candidate.exists())

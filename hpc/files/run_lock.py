@@ -1,0 +1,122 @@
+"""Lock that allows one run at a time in a folder."""
+
+import os
+import secrets
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.console import print_line
+from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.locks.fence import confirm_ownership, write_fence
+from structlearn.hpc.locks.lease import POLL_S, PRESUMED_DEAD_S, TAKEOVER_S, Lease
+from structlearn.hpc.run_folder import LOCK_FILE
+
+_tokens: Final[dict[Path, str]] = {}
+"""The token in the lock file of each folder that this rank trains in. It is kept when another rank becomes rank 0."""
+
+
+@contextmanager
+def lock_run_dir(run_dir: Path, comm: Communicator) -> Iterator[None]:
+    """Lock the run folder: two runs in one folder would overwrite each other's checkpoints.
+
+    If the run is suspended and another takes over the folder, each rank exits before its next write.
+    """
+    with ExitStack() as stack:
+        lease, folder = None, run_dir.absolute()
+        if comm.rank == 0:
+            run_dir.mkdir(parents=True, exist_ok=True)
+            lease = stack.enter_context(Lease(run_dir / LOCK_FILE))
+        token = _acquire_lock(lease, run_dir, comm)
+        _check_shared_dir(run_dir, token, comm)
+        if run_dir not in _tokens:
+            _tokens[run_dir] = token
+            stack.callback(_tokens.pop, run_dir, None)
+        stack.enter_context(write_fence(lambda: _exit_if_replaced(folder, token, lease)))
+        try:
+            yield
+        except BaseException:
+            with suppress(OSError):
+                confirm_ownership()  # the caller writes the error into the folder
+            raise
+
+
+def _acquire_lock(lease: Lease | None, run_dir: Path, comm: Communicator, timeout_s: float = 10.0) -> str:
+    """Acquire the lock on rank 0, and return this attempt's token on all ranks. Collective.
+
+    It retries for a while, because a killed run needs a moment to release its lock. The ranks synchronize after each
+    try, because waiting out a silent owner may take longer than their deadline.
+    """
+    began = alive = time.monotonic()
+    warned = False
+    while True:
+        problem, token = None, ""
+        if lease is not None:
+            taken, now = lease.try_acquire(), time.monotonic()
+            if taken:
+                confirm_ownership()
+                token = _tokens.get(run_dir) or _write_new_token(lease.descriptor)
+            elif taken is False and (alive := now) - began >= timeout_s:
+                problem = (
+                    f"{run_dir}: another process is training in this folder; wait for it, or choose another run_dir"
+                )
+            elif now - alive > PRESUMED_DEAD_S and not warned:
+                warned, then = True, f"this one takes over after {TAKEOVER_S:.0f} s of silence"
+                print_line(
+                    f"structlearn: {run_dir}: the run that holds this folder gives no sign of life; {then}", sys.stderr
+                )
+        problem, token = comm.all_gather([problem, token], "lock the run folder")[0]
+        if problem:
+            raise RunError(problem)
+        if token:
+            return str(token)
+        time.sleep(POLL_S)
+
+
+def _write_new_token(descriptor: int) -> str:
+    """Overwrite the token in place: the ranks of a replaced run must never find the file empty."""
+    token = secrets.token_hex(8)
+    os.truncate(descriptor, os.write(descriptor, token.encode()))
+    os.fsync(descriptor)
+    return token
+
+
+def _exit_if_replaced(run_dir: Path, token: str, lease: Lease | None) -> None:
+    """Exit if this run has lost the folder. Raising would run cleanup code that deletes the other run's files."""
+    found = _read_token(run_dir)
+    if found and (found != token or (lease is not None and not lease.is_still_held())):
+        print_line(
+            f"structlearn: {run_dir}: another process has taken this folder while this run was suspended or cut off; "
+            f"this one ends and writes nothing more. structlearn status says how the other is doing",
+            sys.stderr,
+        )
+        os._exit(1)
+
+
+def _check_shared_dir(run_dir: Path, token: str, comm: Communicator, timeout_s: float = 10.0) -> None:
+    """Check that every rank sees rank 0's folder: a checkpoint spread over node-local disks is useless.
+
+    It compares the token that rank 0 has just written, not the inode number, which a network file system may change.
+    """
+    until = time.monotonic() + (timeout_s if comm.rank else 0.0)
+    seen = _read_token(run_dir)
+    while seen != token and time.monotonic() < until:  # a network file system may need a moment
+        time.sleep(0.1)
+        seen = _read_token(run_dir)
+    for rank, theirs in enumerate(comm.all_gather(seen, "look for the run folder")):
+        if theirs != token:
+            raise ConfigError(
+                f"run_dir: rank {rank} does not see the {run_dir} of rank 0; give all ranks one folder, on a file "
+                f"system that their machines share"
+            )
+
+
+def _read_token(run_dir: Path) -> str:
+    try:
+        return (run_dir / LOCK_FILE).read_text()
+    except OSError:
+        return ""

@@ -1,0 +1,45 @@
+"""Conversion of a ``state_dict`` to and from what safetensors can store: named dense tensors and text metadata."""
+
+import json
+from collections.abc import Mapping
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
+
+NESTED_METADATA_KEY: Final = "structlearn.nested"
+"""Name of the metadata that describes complex and sparse tensors and extra state, as a checkpoint's skeleton does."""
+
+
+def to_flat_state(state: Mapping[str, Any]) -> tuple[dict[str, Tensor], dict[str, str]]:
+    """Return the tensors and the metadata for a `state_dict`. Unsupported values are split into dense parts."""
+    nested = {name: value for name, value in state.items() if not _is_supported(value)}
+    skeleton, parts = flatten_state(nested)
+    tensors = {name: value for name, value in state.items() if name not in nested} | parts
+    copies = {name: each.detach().clone(memory_format=torch.contiguous_format) for name, each in tensors.items()}
+    return copies, {NESTED_METADATA_KEY: json.dumps({"skeleton": skeleton, "parts": list(parts)})} if nested else {}
+
+
+def from_flat_state(tensors: dict[str, Tensor], metadata: Mapping[str, str]) -> dict[str, Any]:
+    """Return the `state_dict` that :func:`to_flat_state` was given."""
+    if NESTED_METADATA_KEY not in metadata:
+        return tensors
+    about = json.loads(metadata[NESTED_METADATA_KEY])
+    nested: dict[str, Any] = unflatten_state(about["skeleton"], tensors)
+    return {name: each for name, each in tensors.items() if name not in about["parts"]} | nested
+
+
+def _is_supported(value: Any) -> bool:
+    """Return whether the installed safetensors can store a value directly; newer versions support complex64."""
+    from safetensors.torch import save
+
+    if not isinstance(value, Tensor) or value.layout != torch.strided:
+        return False
+    if value.is_complex():
+        try:
+            save({"trial": value.new_zeros(1)})
+        except (KeyError, ValueError):
+            return False
+    return True

@@ -1,0 +1,177 @@
+"""Scanning folders for image files.
+
+1.3 million files are listed in seconds because only their names are read: a network file system serves just a few
+thousand requests about single files per second. A file is opened only if its extension is inconclusive.
+"""
+
+import os
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.images.decode import image_format
+from structlearn.hpc.images.image_source import NameArray
+
+_LEGACY_ENDINGS: Final = ("jpg", "jpeg", "jpe", "png", "webp", "bmp", "ppm", "pgm", "tif", "tiff", "gif")
+IMAGE_EXTENSIONS: Final = (*_LEGACY_ENDINGS, "jfif", "avif", "jp2", "pbm", "pnm", "dib")
+"""Extensions of image files, matched case-insensitively."""
+LAYOUT_ADVICE: Final = (
+    "one folder for each class (ROOT/cat/1.jpg), or these in train/, val/ and test/ (ROOT/train/cat/1.jpg)"
+)
+MAX_NAMES_SHOWN: Final = 5
+"""Names that a message lists at most."""
+
+_SUFFIXES: Final = tuple(f".{ending}".encode() for ending in IMAGE_EXTENSIONS)
+_LEGACY_SUFFIXES: Final = _SUFFIXES[: len(_LEGACY_ENDINGS)]
+_NEVER_OPENED: Final = (
+    b".txt", b".xml", b".json", b".csv", b".md", b".npy", b".mat",  # annotations, often one for each image
+    b".bak", b".orig", b".old", b"~", b".tmp", b".part", b".crdownload", b".thm",  # second or partial copies
+)  # fmt: skip
+_SURE_KINDS: Final = frozenset({"JPEG", "PNG", "WebP", "GIF", "AVIF", "JPEG 2000"})
+"""Formats that the first bytes prove. A camera's raw file starts like a TIFF, and a text may start like a BMP."""
+_SYSTEM_NAMES: Final = frozenset({
+    b"__macosx", b"lost+found", b"@eadir", b"@recycle", b"@__thumb", b"#recycle", b"#snapshot", b"$recycle.bin",
+    b"system volume information", b"__pycache__", b"thumbs.db", b"ehthumbs.db", b"desktop.ini", b"icon\r",
+})  # fmt: skip
+"""Folders and files that operating systems, file servers and archivers create, in lowercase."""
+
+
+class ScanResult(NamedTuple):
+    """The files in a folder and its subfolders."""
+
+    images: NameArray
+    """Paths of the images, sorted."""
+    skipped: Counter[str]
+    """Number of other files, by extension."""
+
+
+@dataclass
+class FolderNode:
+    """The subfolders and images directly in a folder, without hidden ones and those of the system."""
+
+    path: Path
+    folders: list[str] = field(default_factory=list)
+    images: int = 0
+    legacy: bool = False
+
+    @classmethod
+    def scan(cls, path: Path, *, legacy: bool = False) -> "FolderNode":
+        """Scan a folder; ``legacy`` is as for :func:`scan_images`.
+
+        Raises:
+            ConfigError: the folder cannot be read.
+        """
+        top = cls(path, legacy=legacy)
+        for entry, kind in _classify_entries(os.fsencode(path), legacy=legacy, system_folders=False):
+            if kind == "folder":
+                top.folders.append(os.fsdecode(entry.name))
+            top.images += kind == "image"
+        top.folders.sort()  # as torchvision's ImageFolder sorts classes
+        return top
+
+    def child(self, name: str) -> "FolderNode":
+        """Scan a subfolder. The result is cached."""
+        if name not in self._children:
+            self._children[name] = FolderNode.scan(self.path / name, legacy=self.legacy)
+        return self._children[name]
+
+    @cached_property
+    def _children(self) -> dict[str, "FolderNode"]:
+        return {}
+
+
+def scan_images(root: Path, folder: Path, *, legacy: bool = False) -> ScanResult:
+    """Find the images in a folder and its subfolders, and count the other files.
+
+    Args:
+        root: the folder that the returned names are relative to.
+        folder: the folder to scan.
+        legacy: find the images that earlier versions found: by fewer extensions, and in system folders too.
+
+    Raises:
+        ConfigError: a folder cannot be read.
+    """
+    base, images, skipped = os.fsencode(root), list[bytes](), Counter[str]()
+    waiting, seen = [os.fsencode(folder.relative_to(root)) + b"/"], set[tuple[int, int]]()
+    while waiting:
+        inner = waiting.pop()
+        path = os.path.join(base, inner)  # noqa: PTH118 - names are bytes: some are no text
+        for entry, kind in _classify_entries(path, legacy=legacy, system_folders=legacy):
+            if kind == "image":
+                images.append(inner + entry.name)
+            elif kind != "folder":
+                skipped[kind] += 1
+            elif _is_new(entry, seen):
+                waiting.append(inner + entry.name + b"/")
+    images.sort()
+    return ScanResult(NameArray.from_names(images), skipped)
+
+
+def is_image(path: bytes) -> bool:
+    """Return whether a file has the extension of an image, or else the magic bytes of one."""
+    lower = path.lower()
+    if lower.endswith(_SUFFIXES):
+        return True
+    if lower.endswith(_NEVER_OPENED) or not os.path.isfile(path):  # noqa: PTH113 - a pipe would never be opened
+        return False
+    try:
+        with open(path, "rb", buffering=0) as file:  # noqa: PTH123 - the path is bytes
+            return image_format(file.read(32)) in _SURE_KINDS
+    except OSError:
+        return False
+
+
+def skipped_note(root: Path, skipped: Mapping[str, int]) -> list[str]:
+    """Return a note about the skipped files, if there are any."""
+    if not skipped:
+        return []
+    counts = format_some([f"{count:,} {ending}" for ending, count in Counter(skipped).most_common()])
+    return [f"{root}: {sum(skipped.values()):,} file(s) are left out, which are not read as images: {counts}"]
+
+
+def format_some(names: Sequence[str]) -> str:
+    """Join the first few names for a message."""
+    more = f" and {len(names) - MAX_NAMES_SHOWN:,} more" if len(names) > MAX_NAMES_SHOWN else ""
+    return ", ".join(names[:MAX_NAMES_SHOWN]) + more
+
+
+def _classify_entries(path: bytes, *, legacy: bool, system_folders: bool) -> Iterator[tuple["os.DirEntry[bytes]", str]]:
+    """Yield the entries of a folder, each with "image", "folder", or the extension of a skipped file."""
+    suffixes = _LEGACY_SUFFIXES if legacy else _SUFFIXES
+    try:
+        with os.scandir(path) as entries:
+            for entry in entries:
+                name = entry.name.lower()
+                if name.startswith(b"."):
+                    if name.endswith(suffixes) and not name.startswith(b"._"):
+                        yield entry, "hidden"
+                elif name.endswith(suffixes) and not entry.is_dir(follow_symlinks=False):  # the listing tells that
+                    yield entry, "image"
+                elif name in _SYSTEM_NAMES and not (system_folders and entry.is_dir()):
+                    continue
+                elif entry.is_dir():
+                    yield entry, "folder"
+                elif not legacy and is_image(entry.path):
+                    yield entry, "image"
+                else:
+                    yield entry, os.fsdecode(os.path.splitext(name)[1]) or "without an ending"  # noqa: PTH122
+    except OSError as error:
+        folder = Path(os.fsdecode(path))
+        if isinstance(error, FileNotFoundError):
+            raise ConfigError(
+                f"{folder}: there is no such folder; give the folder of the images: {LAYOUT_ADVICE}"
+            ) from None
+        raise ConfigError(f"{folder}: cannot be listed ({error.strerror or error}); see that you may read it") from None
+
+
+def _is_new(entry: "os.DirEntry[bytes]", seen: set[tuple[int, int]]) -> bool:
+    """Return whether a folder has not been visited yet. Symbolic links can form cycles."""
+    status = entry.stat()
+    identity = (status.st_dev, status.st_ino)
+    new = identity not in seen
+    seen.add(identity)
+    return new

@@ -1,0 +1,149 @@
+"""Image datasets with one folder per class, optionally inside folders for training, validation and test."""
+
+import os
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.images.file_scan import (
+    IMAGE_EXTENSIONS,
+    LAYOUT_ADVICE,
+    FolderNode,
+    format_some,
+    scan_images,
+    skipped_note,
+)
+from structlearn.hpc.images.image_source import ImageListing, NameArray
+from structlearn.hpc.images.split_folders import find_layout, normalize_name
+
+__all__ = ["ClassGroup", "ImageFolder", "build_listing", "format_some", "list_classes", "open_folder"]
+
+PART_ORDER: Final = ("train", "valid", "test")
+_LISTING_THREADS: Final = 8
+"""Folders that are listed concurrently. On a network file system each listing waits for a server."""
+
+
+class ImageFolder:
+    """Images that are files below a folder.
+
+    Args:
+        root: the folder that the names are relative to.
+        listing: the images.
+    """
+
+    def __init__(self, root: Path, listing: ImageListing) -> None:
+        self.root, self.listing = root, listing
+        self._base = os.path.join(os.fsencode(root), b"")  # noqa: PTH118 - pathlib takes longer than reading the file
+
+    def read(self, index: int) -> bytes:
+        """Return the content of an image's file."""
+        try:
+            with open(self.path_of(index), "rb", buffering=0) as file:  # noqa: PTH123 - as above
+                return file.read()
+        except OSError as error:
+            raise RunError(f"{self.describe(index)}: cannot be read ({error.strerror or error})") from error
+
+    def describe(self, index: int) -> str:
+        """Return the path of an image."""
+        return os.fsdecode(self.path_of(index))
+
+    def path_of(self, index: int) -> bytes:
+        """Return the path of an image as the file system has it."""
+        return self._base + self.listing.names[index]
+
+
+@dataclass(frozen=True, eq=False)
+class ClassGroup:
+    """Images of one class in one part."""
+
+    part: str
+    label: int
+    names: NameArray
+
+
+def open_folder(root: Path, *, legacy: bool = False) -> ImageFolder:
+    """List the images of a folder; with ``legacy``, those that earlier versions found.
+
+    Raises:
+        ConfigError: the folder is not laid out as a data set; the message says what was found, and what is needed.
+    """
+    top, splits, notes = find_layout(FolderNode.scan(root, legacy=legacy))
+    return ImageFolder(top.path, list_classes(top.path, splits, notes))
+
+
+def list_classes(root: Path, tops: Mapping[str, FolderNode], notes: Sequence[str] = ()) -> ImageListing:
+    """List the images of parts whose subfolders are classes.
+
+    Args:
+        root: the folder that names are relative to.
+        tops: the folder of each part.
+        notes: notes to include in the listing.
+
+    Raises:
+        ConfigError: there are fewer than two classes, or a class is empty or missing from the training part.
+    """
+    train = tops["train"]
+    classes, key = tuple(train.folders), str if train.legacy else normalize_name
+    labels = {key(name): label for label, name in enumerate(classes)}
+    if len(labels) < len(classes):
+        twice = next(name for label, name in enumerate(classes) if labels[key(name)] != label)
+        raise ConfigError(f"{train.path}: two folders are called {twice}, in different Unicode forms; merge them")
+    if strangers := [
+        f"{top.path.name}/{name}" for top in tops.values() for name in top.folders if key(name) not in labels
+    ]:
+        raise ConfigError(
+            f"{root}: {format_some(strangers)}: no such class in {train.path.name}/; every class needs images to "
+            f"train on: add them, or remove the folder"
+        )
+    wanted = [
+        (part, label, tops[part].path / name)
+        for part in PART_ORDER
+        if part in tops
+        for label, name in sorted((labels[key(name)], name) for name in tops[part].folders)
+    ]
+    with ThreadPoolExecutor(_LISTING_THREADS) as pool:
+        found = list(pool.map(lambda each: scan_images(root, each[2], legacy=train.legacy), wanted))
+    groups = [ClassGroup(part, label, files.images) for (part, label, _), files in zip(wanted, found, strict=True)]
+    skipped = sum((files.skipped for files in found), Counter[str]())
+    if empty := [str(each[2].relative_to(root)) for each, files in zip(wanted, found, strict=True) if not files.images]:
+        raise ConfigError([
+            (f"{root}: {format_some(empty)}: no images in the folder of a class; put some there, or remove it (images end "
+            f"in {', '.join(IMAGE_EXTENSIONS)})"),
+            *skipped_note(root, skipped),
+        ])  # fmt: skip
+    return build_listing(root, classes, groups, notes, skipped)
+
+
+def build_listing(
+    root: Path, classes: tuple[str, ...], groups: Sequence[ClassGroup], notes: Sequence[str], skipped: Mapping[str, int]
+) -> ImageListing:
+    """Build a listing from groups that are sorted by part and class.
+
+    Raises:
+        ConfigError: there are fewer than two classes.
+    """
+    if len(classes) < 2:
+        raise ConfigError(f"{root}: there is one class only, {classes[0]}; needed: two or more, {LAYOUT_ADVICE}")
+    all_notes = [*notes, *skipped_note(root, skipped)]
+    if elsewhere := {group.label for group in groups if group.part != "train"}:
+        lonely = [name for label, name in enumerate(classes) if label not in elsewhere]
+        all_notes += (
+            [f"{root}: {format_some(lonely)}: there are images to train on, and none to validate or test with"]
+            if lonely
+            else []
+        )
+    counts = np.array([len(group.names) for group in groups], np.int64)
+    labels = np.repeat(np.array([group.label for group in groups], np.int32), counts)
+    parts, begin = {}, 0
+    for part in PART_ORDER:
+        if any(group.part == part for group in groups):
+            end = begin + sum(len(group.names) for group in groups if group.part == part)
+            parts[part], begin = range(begin, end), end
+    names = NameArray.concatenate(group.names for group in groups)
+    return ImageListing(classes, labels, parts, names, notes=tuple(all_notes), skipped=dict(skipped))

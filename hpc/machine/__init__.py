@@ -1,0 +1,1 @@
+"""What this machine offers: GPUs, CPU cores and the MPI launcher. Detected without importing torch."""

@@ -1,0 +1,42 @@
+"""CPU cores and CUDA-aware MPI on this machine, detected without torch (which takes seconds to import)."""
+
+import ctypes
+import os
+import sys
+from typing import Final
+
+from structlearn.hpc.machine.gpus import count_cuda_devices
+
+__all__ = ["count_cpu_cores", "count_cuda_devices", "is_cuda_aware_mpi", "usable_cores"]
+
+_CUDA: Final = 0
+"""MPIX_GPU_SUPPORT_CUDA in MPICH's header."""
+
+
+def is_cuda_aware_mpi(library: str) -> bool:
+    """Return whether this process's MPI library reports that it accepts CUDA device memory.
+
+    A library that cannot be queried counts as one that does not.
+
+    Args:
+        library: the path of mpi4py's extension module. Symbols are looked up in it and in its dependencies, so MPI's
+            symbols are found wherever mpi4py has found MPI.
+    """
+    symbols = ctypes.CDLL(library)
+    if hasattr(symbols, "MPIX_Query_cuda_support"):  # Open MPI, MPICH
+        return bool(symbols.MPIX_Query_cuda_support())
+    if hasattr(symbols, "MPIX_GPU_query_support"):  # libraries derived from MPICH
+        supported = ctypes.c_int(0)
+        failed = symbols.MPIX_GPU_query_support(_CUDA, ctypes.byref(supported))
+        return not failed and bool(supported.value)
+    return False
+
+
+def count_cpu_cores() -> int:
+    """Return the number of CPU cores this process may use (on Linux, a scheduler may allow it only some of them)."""
+    return len(usable_cores())
+
+
+def usable_cores() -> list[int]:
+    """Return the numbers of the CPU cores that this process may use."""
+    return sorted(os.sched_getaffinity(0)) if sys.platform == "linux" else list(range(os.cpu_count() or 1))

@@ -1,0 +1,133 @@
+"""Build the configured model: a built-in one, or one from a user's function."""
+
+from dataclasses import asdict, replace
+from inspect import Parameter, signature
+from typing import Any, Protocol
+
+import torch
+from torch import nn
+
+from structlearn import models
+from structlearn.hpc.config.checks.pretrained_checks import SAFETENSORS
+from structlearn.hpc.config.sections.model import NON_BUILDER_KEYS, CustomModel, ModelConfig
+from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.user_code import call_user_function, load_user_function
+from structlearn.initialisation import STARTS, scale_residuals
+from structlearn.seeding import seed_for
+
+
+class DataSizes(Protocol):
+    """The data sizes that a model needs; a ``DataSet`` has them."""
+
+    @property
+    def input_shape(self) -> tuple[int, ...]:
+        """Shape of one sample."""
+
+    @property
+    def outputs(self) -> int:
+        """Number of outputs of the network for one sample."""
+
+
+def build_model(config: ModelConfig, data: DataSizes, seed: int) -> nn.Module:
+    """Build a network whose initial weights depend on the seed alone: the same on every rank and device.
+
+    Raises:
+        ConfigError: the network does not fit the data, or the user's function cannot be used.
+    """
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(seed_for(seed, "init"))
+        model = _build_custom(config, data) if isinstance(config, CustomModel) else _build_builtin(config, data)
+    if (scale := _run_level_option(config, "residual_scale")) not in (None, "none"):
+        try:
+            scale_residuals(model, str(scale))
+        except ValueError as error:
+            raise ConfigError(f"model.residual_scale: {error}") from error
+    return model
+
+
+def pretrained_path(config: ModelConfig) -> str | None:
+    """Return the path of the pretrained weights that the run loads into its model, or None.
+
+    A user's function that has a ``weights`` parameter receives the value itself. torchvision's builders have one, but
+    accept only names.
+    """
+    given = _run_level_option(config, "weights")
+    if not isinstance(given, str):
+        return None
+    named = isinstance(config, CustomModel) and _top_level_package(config) == "torchvision"
+    return None if named and "/" not in given and not given.endswith(SAFETENSORS) else given
+
+
+def init_name(config: ModelConfig) -> str | None:
+    """Return the name of the initialization that redraws the model's weights; None: keep the builder's.
+
+    Raises:
+        ConfigError: there is no such initialization.
+    """
+    given: str | None = _run_level_option(config, "initialisation")
+    if given is not None and given not in tuple(STARTS):
+        raise ConfigError(f"model.initialisation: got {given!r}; use one of: {', '.join(STARTS)}")
+    return None if given == "he" and not isinstance(config, CustomModel) else given
+
+
+def describe_model(config: ModelConfig) -> dict[str, Any]:
+    """Return the keys that rebuild a trained model. Initialization is irrelevant, and residual scales are folded."""
+    found = {key: value for key, value in asdict(config).items() if key not in NON_BUILDER_KEYS}
+    if found.get("norm", "") is None:
+        del found["norm"]
+    for key in ("initialisation", "residual_scale") if isinstance(config, CustomModel) else ():
+        if _run_level_option(config, key) is not None:
+            del found["options"][key]
+    return found
+
+
+def _run_level_option(config: ModelConfig, key: str) -> Any:
+    """Return the value of a model key that the run handles; None if unset, or if a user's function takes it."""
+    if not isinstance(config, CustomModel):
+        return getattr(config, key)
+    return config.options[key] if key in config.options and not _accepts_argument(config, key) else None
+
+
+def _accepts_argument(config: CustomModel, key: str) -> bool:
+    """Return whether a user's function has an argument for a key. Those of torchvision and timm pass any key on."""
+    if _top_level_package(config) in {"torchvision", "timm"}:
+        return False
+    taken = signature(load_user_function("model", config)).parameters.values()
+    return any(each.name == key or each.kind is Parameter.VAR_KEYWORD for each in taken)
+
+
+def _build_builtin(config: ModelConfig, data: DataSizes) -> nn.Module:
+    options = {key: value for key, value in asdict(config).items() if key not in ("name", *NON_BUILDER_KEYS)}
+    try:
+        return models.build(config.name, data.input_shape, data.outputs, **options)
+    except ValueError as error:
+        raise ConfigError(f"model: {error}") from error
+
+
+def _top_level_package(config: CustomModel) -> str:
+    """Return the top-level package of a user's function."""
+    return config.name.partition(":")[0].partition(".")[0]
+
+
+def _build_custom(config: CustomModel, data: DataSizes) -> nn.Module:
+    """Call ``package.module:function``.
+
+    The function gets ``input_shape``, ``outputs`` and the options. The builders of torchvision and timm know neither
+    name; they get the number of classes (timm: also of channels) under their own names.
+    """
+    given: dict[str, Any]
+    ours = {key for key in NON_BUILDER_KEYS if key in config.options and not _accepts_argument(config, key)}
+    if pretrained_path(config) is None:
+        ours.discard("weights")
+    config = replace(config, options={key: each for key, each in config.options.items() if key not in ours})
+    match _top_level_package(config):
+        case "torchvision":
+            given = {"num_classes": data.outputs}
+        case "timm":
+            given = {"num_classes": data.outputs, "in_chans": data.input_shape[0]}
+        case _:
+            given = {"input_shape": data.input_shape, "outputs": data.outputs}
+    model = call_user_function("model", config, given)
+    if not isinstance(model, nn.Module):
+        raise ConfigError(f"model.name: {config.name} returned {type(model).__name__}, but a torch.nn.Module is needed")
+    return model

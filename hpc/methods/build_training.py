@@ -1,0 +1,116 @@
+"""Build the ``Training`` of a run: its model with the configured methods, as ``structlearn.prepare`` does."""
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+
+import torch
+from torch import nn
+
+from structlearn import methods
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.data import TextFiles
+from structlearn.hpc.config.sections.model import CustomModel, Lstm, ModelConfig
+from structlearn.hpc.config.sections.pruning import MaskFile
+from structlearn.hpc.config.sections.regularization import CustomMethod
+from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.methods import build_model
+from structlearn.hpc.methods.build_model import DataSizes
+from structlearn.hpc.methods.module_modes import enter_training_mode
+from structlearn.hpc.methods.sparsity_levels import MaskFromFile
+from structlearn.hpc.methods.weight_averaging import RunSwa
+from structlearn.hpc.user_code import call_user_function
+from structlearn.methods.method import Method, Setting, Task
+from structlearn.models.lstm import Recurrent
+from structlearn.training import IncompatibleMethodError, Training
+
+
+def configured_methods(config: Config) -> dict[str, Method]:
+    """Return a run's methods, by the keys that select them. Raises ConfigError if a custom one cannot be built."""
+    found: dict[str, Method] = {"pruning.name": config.pruning}
+    if (sparsity := config.sparsity) is not None:
+        found["sparsity.name"] = MaskFromFile(**vars(sparsity)) if isinstance(sparsity, MaskFile) else sparsity
+    if isinstance(config.optimizer, Method):
+        found["optimizer.name"] = config.optimizer
+    for number, each in enumerate(config.regularizers):
+        found[f"regularizers.{number}.name"] = _custom_method(number, each) if isinstance(each, CustomMethod) else each
+    found |= {f"penalties.{number}": each for number, each in enumerate(config.penalties)}
+    if config.optimizer.clip_norm is not None:
+        found["optimizer.clip_norm"] = methods.clip(norm=config.optimizer.clip_norm, shorten=False)
+    if config.ema is not None:
+        found["ema"] = methods.ema(decay=config.ema.decay)
+    if config.swa is not None:
+        found["swa"] = RunSwa()
+    return found
+
+
+def _custom_method(number: int, section: CustomMethod) -> Method:
+    made = call_user_function(f"regularizers.{number}", section, {})
+    if not isinstance(made, Method):
+        raise ConfigError(
+            f"regularizers.{number}.name: {section.name} returned {type(made).__name__}, but a method is needed: "
+            f"a class as in structlearn.methods"
+        )
+    return made
+
+
+@contextmanager
+def as_config_errors(methods: Mapping[str, Method]) -> Iterator[None]:
+    """Turn the error of a method that does not fit the model into a ConfigError that names the method's key."""
+    try:
+        yield
+    except IncompatibleMethodError as error:
+        key = next(key for key, each in methods.items() if each is error.method)
+        raise ConfigError(f"{key}: {error}") from error
+
+
+def _check_model_fits_data(model: ModelConfig, example: torch.Tensor, task: Task) -> None:
+    """Reject a built-in model that does not take this kind of input, or whose outputs do not fit the task."""
+    tokens = not example.is_floating_point()
+    if isinstance(model, CustomModel) or isinstance(model, Lstm) == tokens == (task == "sequence"):
+        return
+    if isinstance(model, Lstm) != tokens:
+        takes, given = (
+            ("int64 tokens", "numbers") if isinstance(model, Lstm) else ("numbers", "int64, which stands for tokens")
+        )
+        why = f"takes {takes}, but the inputs are {given}; convert them"
+    else:
+        places = "at each place" if isinstance(model, Lstm) else "for each sample"
+        why = f"answers {places}, but this is a {task}; give other targets"
+    raise ConfigError(f"model.name: {model.name} {why}, or use a network of your own")
+
+
+def build_training(
+    config: Config,
+    methods: Mapping[str, Method],
+    data: DataSizes,
+    example: torch.Tensor,
+    task: Task,
+    answers: int,
+    load: Callable[[nn.Module], None] = lambda _: None,
+    deviation: torch.Tensor | None = None,
+) -> Training:
+    """Build a run's model and apply its methods, on the host. Used for training and for export.
+
+    Args:
+        config: the run.
+        methods: the result of :func:`configured_methods`.
+        data: sizes of inputs and outputs.
+        example: inputs of two samples; only their shape and dtype matter.
+        task: what the model is trained for.
+        answers: number of targets in the mean training loss: one for each sample (text: for each character).
+        load: loads the initial weights into the model, before methods change it.
+        deviation: standard deviation by which regression targets were divided, if they were.
+    """
+    _check_model_fits_data(config.model, example, task)
+    model = build_model.build_model(config.model, data, config.seed)
+    for layer in model.modules():
+        if isinstance(layer, Recurrent):
+            layer.carries = isinstance(config.data, TextFiles) and config.data.carry
+    load(model)
+    enter_training_mode(model)
+    if build_model.pretrained_path(config.model) is None:
+        trained = None if isinstance(config.model, CustomModel) else False  # a function of the user's may load weights
+    else:
+        trained = True  # also where a checkpoint follows: its tensors have names and shapes by what methods do here
+    setting = Setting(task, answers, example, trained, deviation)
+    return Training(model, list(methods.values()), setting, seed=config.seed)

@@ -1,0 +1,87 @@
+"""Detect changes to a custom model's code from a few of its outputs on fixed inputs and weights.
+
+Old weights still load into a model whose ReLUs have become tanhs, but give different outputs. Rejected: a checksum of
+the source, which depends on every comment but not on what the source imports; and the model's ``repr``, which does not
+show ``forward``.
+"""
+
+import copy
+import math
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from structlearn.hpc.config.sections.model import CustomModel, ModelConfig
+from structlearn.hpc.data.custom.rng import seeded_global_rngs
+from structlearn.seeding import make_generator
+
+_MAX_OUTPUTS: Final = 64
+"""Largest number of outputs that are kept, roughly."""
+_TOLERANCE: Final = 1e-4
+"""Difference, relative to the largest output, that rounding on another machine may make. Between two implementations of
+convolutions it was 1.2e-6 at most, over nine networks of up to 121 layers."""
+
+
+def probe_model(config: ModelConfig, model: nn.Module, example: Tensor) -> Tensor | None:
+    """Return some outputs of a new model for fixed inputs and fixed weights.
+
+    The model is not modified, and its initial weights do not matter.
+
+    Args:
+        config: the section ``model``.
+        model: the model, on the host, before methods change it.
+        example: inputs of two samples; only their shape and dtype matter.
+
+    Returns:
+        The outputs; None for a built-in model, for a 16-bit model, whose rounding errors are too large, and for a model
+        that cannot be called this way.
+    """
+    if not isinstance(config, CustomModel) or any(each.dtype.itemsize < 4 for each in model.parameters()):
+        return None
+    try:
+        with torch.no_grad(), seeded_global_rngs(0):
+            copied = copy.deepcopy(model)  # a call may change more than tensors, and only rank 0 makes it
+            copied.eval()
+            for number, each in enumerate(copied.parameters(), 1):
+                each.copy_(_fixed_weights(number, each))
+            tensors = list(
+                _iter_tensors(copied(_fixed_uniform(0, example) if example.is_floating_point() else example))
+            )
+            outputs = torch.cat([each.detach().double().flatten() for each in tensors])
+    except Exception:  # noqa: BLE001 - it is the user's code: perhaps it runs on another device only
+        return None
+    return outputs[:: math.ceil(len(outputs) / _MAX_OUTPUTS)].clone()
+
+
+def _fixed_weights(number: int, like: Tensor) -> Tensor:
+    """Return fixed values for parameter ``number``: matrices at the usual scale, and positive vectors.
+
+    Vectors are positive because they may be scales.
+    """
+    drawn = _fixed_uniform(number, like)
+    return drawn * math.sqrt(6 / like[0].numel()) if like.dim() > 1 else 1 + drawn / 10
+
+
+def _fixed_uniform(number: int, like: Tensor) -> Tensor:
+    """Return numbers between -1 and 1 that depend only on ``number`` and their index."""
+    return torch.from_numpy(np.asarray(make_generator(0, "probe", number).uniform(-1, 1, tuple(like.shape)))).to(like)
+
+
+def _iter_tensors(outputs: Any) -> Iterator[Tensor]:
+    """Yield all tensors in the outputs of a network."""
+    if isinstance(outputs, Tensor):
+        yield outputs
+    elif isinstance(outputs, Mapping | tuple | list):
+        for each in outputs.values() if isinstance(outputs, Mapping) else outputs:
+            yield from _iter_tensors(each)
+
+
+def probes_differ(before: Tensor | None, now: Tensor | None) -> bool:
+    """Return whether two probes show that a model computes a different function; False if either is missing."""
+    if before is None or now is None:
+        return False
+    size = before.nan_to_num(0, 0, 0).abs().max()
+    return before.shape != now.shape or not torch.allclose(before, now, 0, float(_TOLERANCE * size), equal_nan=True)

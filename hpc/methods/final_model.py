@@ -1,0 +1,157 @@
+"""The final (selected) model of a finished run, rebuilt from its last checkpoint."""
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.alrao import Alrao
+from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.loading import compute_run_id
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.data.standardization import TargetScaler
+from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.files.checkpoints.manager import CheckpointManager
+from structlearn.hpc.methods.build_training import build_training, configured_methods
+from structlearn.hpc.methods.code_change_probe import probe_model, probes_differ
+from structlearn.hpc.run_folder import CHECKPOINTS_DIR, load_frozen_config, read_status
+from structlearn.output_rescaling import rescale_outputs
+from structlearn.structure import Plan, Structure
+from structlearn.torch_utils.train_eval_modes import eval_modules, evaluating
+from structlearn.training.plain import export_verified
+
+
+class FinishedRun(NamedTuple):
+    """A finished run and its final model."""
+
+    config: Config
+    model: nn.Module
+    """The model, on the CPU, in evaluation mode."""
+    example: Tensor
+    """A batch of zeros, (2, *input_shape)."""
+    data: dict[str, Any]
+    """Dataset metadata needed to use the model."""
+    skipped_checkpoints: tuple[str, ...]
+    """Damaged checkpoints that were skipped for an older one, one sentence each."""
+    fingerprint: str
+    """Checksum of the training samples."""
+    scaler: TargetScaler | None
+    """The scaler that standardized regression targets in training; None if they were not standardized."""
+    keep_eval: list[str]
+    """Names of the modules that were in evaluation mode throughout training."""
+
+
+def _raise_code_changed(text: str) -> None:
+    raise ConfigError(f"{text}. Restore it, and try again")
+
+
+def load_finished_run(
+    run_dir: Path, on_code_change: Callable[[str], None] = _raise_code_changed, *, plain: bool = True
+) -> FinishedRun:
+    """Load the final model from a run's newest intact checkpoint. The folder is not modified.
+
+    Args:
+        run_dir: the run's folder.
+        on_code_change: called with a message if the code of a custom model has changed since training.
+        plain: return a model of plain layers, whose regression outputs are in the targets' units. Otherwise return the
+            model as the run evaluated it: Alrao mixes its heads, and regression outputs are standardized.
+
+    Raises:
+        RunError: the run has not ended, or its checkpoints are damaged.
+        ConfigError: there is no run, or its model's code has changed.
+    """
+    config = load_frozen_config(run_dir)
+    if config is None:
+        raise ConfigError(f"{run_dir}: holds no run (no config.yaml); give the folder that a run was trained in")
+    checkpoints = CheckpointManager(
+        run_dir / CHECKPOINTS_DIR, SingleProcess(), compute_run_id(config), config.checkpoint.keep, lambda _: None
+    )
+    found = checkpoints.read_shared()
+    if found is None:
+        if read_status(run_dir).get("state") == "done":
+            raise RunError(
+                f"{run_dir}: the run is done, but its last checkpoint was removed, and the network with it; train it "
+                f"anew in another run_dir"
+            )
+        raise RunError(f"{run_dir}: the run has not begun (it has no checkpoint); train it first")
+    shared, passed_over = found
+    if not shared["place"]["ended_by"]:
+        damaged = "".join(f"\n  {text}" for text in passed_over)
+        raise RunError(
+            f"{run_dir}: the run has not ended (its checkpoint is of epoch {shared['place']['epoch']} of "
+            f"{config.total_epochs}), so there is no network that it ended with; run the same structlearn train again "
+            f"to go on{damaged}"
+        )
+    data = {**shared["data"], "split": _split_settings(config, shared)}
+
+    def look(model: nn.Module) -> None:
+        if probes_differ(shared.get("probe"), probe_model(config.model, model, _example_input(data))):
+            on_code_change(
+                f"{run_dir}: {config.model.name} computes something else than when the run was trained, with the same "
+                f"weights: its code has changed"
+            )
+
+    model = build_final_model(config, shared, look)
+    keep_eval = eval_modules(model.model if isinstance(model, Alrao) else model)
+    model.eval()
+    model = _fold_to_plain(model, _example_input(data), run_dir) if plain else model
+    scaler = None
+    if standard := data.pop("targets", None):
+        scaler = TargetScaler(*(torch.tensor(standard[key], dtype=torch.float64) for key in ("mean", "std")))
+        if plain:
+            rescale_outputs(model, scaler.std, scaler.mean)
+    return FinishedRun(config, model, _example_input(data), data, passed_over, shared["samples"], scaler, keep_eval)
+
+
+def _split_settings(config: Config, shared: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings that reproduce a run's split, and its checksum. Earlier versions stored no seeds."""
+    settings = {key: value for key, value in vars(config.data).items() if key in {"test", "validation", "train_size"}}
+    seeds = {"seed": config.seed, "data_seed": config.seed}
+    return {**seeds, **shared["data"].get("split", {}), "settings": settings, "checksum": shared["samples"]}
+
+
+def _fold_to_plain(model: nn.Module, example: Tensor, run_dir: Path) -> nn.Module:
+    """Return an equivalent network of plain torch layers. Raises RunError if there is none."""
+    try:
+        return export_verified(model, example)
+    except ValueError as error:
+        raise RunError(f"{run_dir}: its network has no plain weights: {error}") from error
+
+
+def build_final_model(
+    config: Config, shared: Mapping[str, Any], look: Callable[[nn.Module], None] = lambda _: None
+) -> nn.Module:
+    """Build a run's final model, with the layers that were trained, and load its weights.
+
+    Args:
+        config: the run's configuration.
+        shared: the state shared by all ranks, from the run's last checkpoint.
+        look: called with the new model, before methods change it.
+    """
+    data = shared["data"]
+    sizes = SimpleNamespace(input_shape=tuple(data["input_shape"]), outputs=data["outputs"])
+    training = build_training(
+        config, configured_methods(config), sizes, _example_input(data), data["task"], answers=1, load=look
+    )
+    model = training.model
+    if plan := selected_plan_of(shared):
+        Structure(model, _example_input(data)).apply(plan)
+    if isinstance(model, Alrao) and len(shared["answer"]["switch.alive"]) < model.switch.count:
+        model.keep(0)  # any head: the selected weights overwrite it
+    with evaluating(model):  # the mode in which the state was saved: `eval()` may merge adapters into weights
+        model.load_state_dict(shared["answer"])
+    training.regularizers.remove()
+    return model
+
+
+def selected_plan_of(shared: Mapping[str, Any]) -> Plan:
+    """Return the pruning plan of the selected model in a shared state; earlier versions selected the last plan."""
+    return Plan.from_dict(shared.get("answer_plan", shared["pruning"].get("plan", {})))
+
+
+def _example_input(data: Mapping[str, Any]) -> Tensor:
+    earlier = "int64" if data["task"] == "sequence" else "float32"  # earlier versions did not store it
+    return torch.zeros(2, *data["input_shape"], dtype=getattr(torch, data.get("input_type", earlier)))

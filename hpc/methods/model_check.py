@@ -1,0 +1,105 @@
+"""Check a model before the first step: does it take this batch size, and do its outputs fit the task?"""
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.model import CustomModel
+from structlearn.hpc.data.custom.rng import seeded_global_rngs
+from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.files.checkpoints.snapshot import flatten_storable
+from structlearn.methods.method import Task
+from structlearn.torch_utils.example_inputs import arguments_to_device
+from structlearn.torch_utils.model_copy import copy_model
+
+_LEADING_AXES: Final[Mapping[Task, tuple[str, ...]]] = {
+    "classification": ("samples",),
+    "sequence": ("samples", "places"),
+    "regression": ("samples",),
+}
+"""Axes of the outputs before the last one; a regression may have more, if its targets do."""
+
+
+def check_model(config: Config, model: nn.Module, example: Tensor, task: Task, outputs: int) -> None:
+    """Check a model's outputs on an example batch. The model is not modified; a meta-device copy is tried first.
+
+    What cannot be tried on this host (a model that needs a GPU, say) is left to the first step. So is any error that is
+    not about the batch size, because the example is all zeros.
+
+    Args:
+        config: the run.
+        model: the model, on the host, before methods change it.
+        example: inputs of two samples; only their shape and dtype matter.
+        task: what the model is trained for.
+        outputs: number of outputs that the task needs.
+
+    Raises:
+        ConfigError: the model cannot be trained as configured.
+    """
+    _check_state_storable(config, model)
+    is_custom, size = isinstance(config.model, CustomModel), min(config.data.batch_size, len(example))
+    if not is_custom and size > 1:
+        return
+    for output in _trial_outputs(model, example[:size]):
+        if is_custom and (wrong := _describe_bad_output(output, size, task, outputs, free=config.loss is not None)):
+            shape = ", ".join([*_LEADING_AXES[task], str(outputs)])
+            raise ConfigError(
+                f"model.name: {config.model.name} answers with {wrong}, but one tensor of the shape ({shape}) is "
+                f"needed; return that alone from its forward"
+            )
+
+
+def example_output(model: nn.Module, example: Tensor) -> Tensor | None:
+    """Return a tensor with the shape and type of one sample's output; None if the model cannot be tried here."""
+    output = next(_trial_outputs(model, example), None)
+    return output[0].to("meta") if isinstance(output, Tensor) and output.dim() > 1 else None
+
+
+def _check_state_storable(config: Config, model: nn.Module) -> None:
+    """Raise ConfigError if the first checkpoint would fail on a network's state."""
+    try:
+        flatten_storable({name: value for name, value in model.state_dict().items() if not nn.parameter.is_lazy(value)})
+    except TypeError as error:
+        raise ConfigError(
+            f"model.name: {config.model.name}: {error}; a state_dict may hold dense and sparse tensors that are not "
+            f"quantized, numbers, text, None, and lists, tuples and dicts of these: convert the value, or leave it out "
+            f"(a buffer: persistent=False)"
+        ) from error
+
+
+def _trial_outputs(model: nn.Module, inputs: Tensor) -> Iterator[Any]:
+    """Yield the model's outputs in training mode and in evaluation mode, where it can be called on this host."""
+    for training in (True, False):
+        for device in ("meta", None):
+            try:
+                with torch.no_grad(), seeded_global_rngs(0):
+                    output = copy_model(model, device, training=training)(
+                        *arguments_to_device((inputs,), device or "cpu")
+                    )
+            except Exception as error:
+                if "more than 1 value per channel when training" in str(error) and len(inputs) == 1:
+                    raise ConfigError(
+                        "data.batch_size: 1 sample in a batch leaves the network's BatchNorm no variance to normalise "
+                        "by; set data.batch_size to 2 or more, or take a network without BatchNorm"
+                    ) from error
+            else:
+                yield output
+                break
+
+
+def _describe_bad_output(output: Any, size: int, task: Task, outputs: int, *, free: bool) -> str | None:
+    """Return what is wrong with an output, or None. With `free` (a custom loss), extra axes are allowed."""
+    if isinstance(output, Mapping):
+        return f"a {type(output).__name__} ({', '.join(map(str, output))})"
+    if isinstance(output, tuple | list):
+        return f"a {type(output).__name__} of {len(output)}"
+    if not isinstance(output, Tensor):
+        return f"an object of the type {type(output).__name__}"
+    axes = len(_LEADING_AXES[task]) + 1
+    fits = output.dim() >= 2 and len(output) == size and output.shape[-1] >= outputs
+    if fits and (free or (output.shape[-1] == outputs if task == "regression" else output.dim() == axes)):
+        return None
+    return f"the shape {tuple(output.shape)} to {size} sample{'s' * (size > 1)}"

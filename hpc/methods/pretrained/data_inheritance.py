@@ -1,0 +1,124 @@
+"""What a run inherits about the data behind ``model.weights``: found at its start, and stored for later resumes."""
+
+import io
+import json
+import zipfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from structlearn.hpc import data
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.data import DataConfig
+from structlearn.hpc.data.dataset import DataSet, fingerprints_match
+from structlearn.hpc.data.pretrained_data import PretrainedData
+from structlearn.hpc.data.sample_history import SampleHistory
+from structlearn.hpc.data.standardization import TargetScaler
+from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.methods.pretrained.load_weights import PretrainedWeights
+from structlearn.hpc.run_folder import INHERITED_FILE, SAMPLES_FILE, write_atomically
+
+
+def inherit_data_settings(pretrained: PretrainedWeights | None, config: DataConfig) -> PretrainedData | None:
+    """Return the data settings that come with trained weights; None if the weights are from another library.
+
+    Args:
+        pretrained: the weights that a run starts from.
+        config: the section ``data`` of that run.
+    """
+    if pretrained is None or pretrained.about is None:
+        return None
+    history = sample_history(Path(pretrained.source), pretrained.about, pretrained.config, config)
+    count = {} if history is None else {"samples": history.count}
+    about = {**pretrained.about, "split": {**pretrained.about.get("split", {}), **count}}
+    return PretrainedData(pretrained.source, about, history, pretrained.output_scaler)
+
+
+def sample_history(source: Path, about: Mapping[str, Any], old: Config | None, new: DataConfig) -> SampleHistory | None:
+    """Return the samples that trained weights have seen; None if they cannot be determined.
+
+    Exported files and runs of earlier versions store no list of samples. Their split is drawn again, from the earlier
+    data or from the new data, and its checksum shows whether that reproduced it.
+
+    Args:
+        source: the run's folder, or the exported file.
+        about: metadata of the weights' training data.
+        old: the configuration of their run, if there is a folder.
+        new: the data that the weights are now used on.
+    """
+    if old is not None and (source / SAMPLES_FILE).exists():
+        with _open_npz(source / SAMPLES_FILE) as arrays:
+            return _history_from_arrays(arrays)
+    split = about.get("split", {})
+    if "checksum" not in split:  # exported by an earlier version
+        return None
+    settings = {key: value for key, value in split["settings"].items() if hasattr(new, key)}
+    candidates = [] if old is None else [old.data]
+    if new.name == about["name"]:
+        candidates.append(replace(new, **settings))
+    for candidate in candidates:
+        try:
+            dataset = data.load_dataset(candidate, split["seed"], look=False, begun=True, known=about["labels"])
+        except (ConfigError, RunError):  # the files have been moved or changed
+            continue
+        if fingerprints_match(split["checksum"], dataset.fingerprint()):
+            return SampleHistory.from_dataset(dataset)
+    return None
+
+
+def save_inheritance(run_dir: Path, dataset: DataSet, inherited: PretrainedData | None) -> None:
+    """Write which samples a new run uses, for runs that start from its weights, and what it has inherited."""
+    history = SampleHistory.from_dataset(dataset, inherited.history if inherited else None)
+    _write_npz(run_dir / SAMPLES_FILE, _history_to_arrays(history))
+    if inherited is None:
+        (run_dir / INHERITED_FILE).unlink(missing_ok=True)  # of a start that failed before its first checkpoint
+        return
+    facts = {"source": inherited.source, "about": inherited.metadata}
+    facts["scaler"] = inherited.scaler.to_dict() if inherited.scaler else {}
+    _write_npz(
+        run_dir / INHERITED_FILE,
+        {"facts": np.frombuffer(json.dumps(facts).encode(), np.uint8)} | _history_to_arrays(inherited.history),
+    )
+
+
+def load_inheritance(run_dir: Path) -> PretrainedData | None:
+    """Return what a run inherited at its start, or None. Raises RunError if the file is damaged."""
+    if not (path := run_dir / INHERITED_FILE).exists():
+        return None
+    with _open_npz(path) as arrays:
+        facts = json.loads(arrays["facts"].tobytes())
+        statistics = {key: torch.tensor(values, dtype=torch.float64) for key, values in facts["scaler"].items()}
+        return PretrainedData(
+            facts["source"],
+            facts["about"],
+            _history_from_arrays(arrays),
+            TargetScaler(**statistics) if statistics else None,
+        )
+
+
+def _history_to_arrays(history: SampleHistory | None) -> dict[str, Any]:
+    return {} if history is None else vars(history)
+
+
+def _history_from_arrays(arrays: Mapping[str, Any]) -> SampleHistory | None:
+    return SampleHistory(arrays["keys"], arrays["roles"], int(arrays["count"])) if "keys" in arrays else None
+
+
+def _write_npz(path: Path, arrays: Mapping[str, Any]) -> None:
+    file = io.BytesIO()
+    np.savez(file, **arrays)
+    write_atomically(path, file.getvalue())
+
+
+@contextmanager
+def _open_npz(path: Path) -> Iterator[Mapping[str, Any]]:
+    try:
+        with path.open("rb") as file, np.load(file, allow_pickle=False) as arrays:
+            yield arrays
+    except (OSError, EOFError, ValueError, KeyError, zipfile.BadZipFile) as error:
+        raise RunError(f"{path} is damaged ({error}); restore it from a copy of the run") from None

@@ -1,0 +1,333 @@
+"""Load pretrained weights (``model.weights``) from another run or from a file into a new model."""
+
+import base64
+import json
+from collections.abc import Callable, Iterable, Mapping
+from itertools import islice
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from structlearn.batch_norm_merging import MergedBatchNorm, merge_batch_norms, unmerge_batch_norms
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.config.checks.pretrained_checks import check_pretrained_weights
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.data.dataset import DataSet
+from structlearn.hpc.data.standardization import TargetScaler
+from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.files.safetensors_state import from_flat_state
+from structlearn.hpc.methods.build_model import pretrained_path
+from structlearn.hpc.methods.final_model import load_finished_run
+from structlearn.hpc.methods.pretrained.output_matching import OutputMatcher
+from structlearn.hpc.methods.torch_state import state_checksum
+from structlearn.models import MODELS
+from structlearn.models.torchvision_weights import COUNT, from_published
+from structlearn.output_rescaling import find_last_linear, fold_into_last_layer
+
+METADATA_KEY: Final = "structlearn"
+"""Metadata key in each export format: JSON with what is needed to use the model (pt2: with the suffix .json)."""
+BATCH_NORMS_KEY: Final = "structlearn.batch_norms"
+"""Metadata key for merged BatchNorms in a weights file (see :func:`encode_merged_norms`)."""
+WeightLoader = Callable[[nn.Module], None]
+"""Loads weights into a new network."""
+WeightVariants = tuple[dict[str, Tensor], dict[str, Tensor]]
+"""A model's weights in two forms: as trained, and with BatchNorms merged as in an export."""
+
+
+class WeightFit(NamedTuple):
+    """How pretrained weights fit into a model."""
+
+    taken: dict[str, Tensor]
+    """Tensors that fit, by their names in the network."""
+    fresh: list[str]
+    """Layers of the model that the weights do not fit."""
+    other: dict[str, tuple[int, int]]
+    """(pretrained width, new width) of each hidden layer whose width differs."""
+
+
+class PretrainedWeights(NamedTuple):
+    """Trained weights, and what is known about their data."""
+
+    source: str
+    """The run's folder or the file."""
+    tensors: WeightVariants
+    about: Mapping[str, Any] | None = None
+    """The result of ``DataSet.about`` in their run; None if they come from another library."""
+    config: Config | None = None
+    """The configuration of their run, if they come from its folder."""
+    output_scaler: TargetScaler | None = None
+    """Converts the outputs of a regression to the targets' units, if the last layer does not."""
+
+
+def read_configured_weights(config: Config, notify: Callable[[str], None]) -> PretrainedWeights | None:
+    """Read the weights that a new run starts from; None if it has none. Raises ConfigError if they cannot be read."""
+    given = pretrained_path(config.model)
+    if given is None:
+        return None
+    return read_pretrained(given, lambda text: notify(f"{text}. Its weights are taken all the same"))
+
+
+def make_weight_loader(
+    config: Config,
+    comm: Communicator,
+    pretrained: PretrainedWeights | None,
+    dataset: DataSet,
+    notify: Callable[[str], None],
+) -> WeightLoader:
+    """Return a function that loads pretrained weights into the run's model, identically on all ranks.
+
+    Args:
+        config: the run.
+        comm: the ranks; the returned function is collective.
+        pretrained: the weights; None if there are none, or the run resumes from a checkpoint.
+        dataset: the run's data.
+        notify: called on rank 0 with messages about layers whose weights are not loaded unchanged.
+    """
+    if pretrained is None:
+        return lambda _: None
+    given = pretrained.source
+
+    def load(model: nn.Module) -> None:
+        matcher = None if pretrained.about is None else OutputMatcher(model, pretrained.about, dataset)
+        note, fresh = load_matching_layers(
+            model, given, pretrained.tensors, config.model.name, dataset.outputs, matcher
+        )
+        known = None if matcher is None else matcher.known
+        notes = [note, _match_target_units(model, pretrained, dataset.scaler, fresh, known)]
+        sums = comm.all_gather(state_checksum(pretrained.tensors[1].values()), "compare the weights to start from")
+        if others := [rank for rank, each in enumerate(sums) if each != sums[0]]:
+            raise ConfigError(
+                f"model.weights: {given} holds other weights for rank(s) {others} than for rank 0; make the copies on "
+                f"their machines alike"
+            )
+        for text in filter(None, notes) if comm.rank == 0 else ():
+            notify(text)
+
+    return load
+
+
+def _match_target_units(
+    model: nn.Module, pretrained: PretrainedWeights, scaler: TargetScaler | None, fresh: list[str], known: Tensor | None
+) -> str:
+    """Make a loaded regression predict what it did, in the new run's units; return a warning if it cannot.
+
+    Args:
+        model: the network, with the weights loaded.
+        pretrained: these weights.
+        scaler: standardizes the new run's targets; None: they are not.
+        fresh: the layers that have kept their new weights.
+        known: whether each output is one of the trained network; None: all are.
+    """
+    if scaler is pretrained.output_scaler or (known is not None and not known.any()):
+        return ""
+    if (last := find_last_linear(model)) in fresh or (last is None and fresh):
+        return ""
+    if scaler is not None and pretrained.output_scaler is None:
+        scale, shift = 1 / scaler.std, -scaler.mean / scaler.std
+        if known is not None and known.shape == scale.shape:
+            scale, shift = scale.where(known, 1.0), shift.where(known, 0.0)
+        if fold_into_last_layer(model, scale, shift):
+            return ""
+    advice = "" if scaler and pretrained.output_scaler else f"; set data.standardize_targets: {str(not scaler).lower()}"
+    return f"{pretrained.source}: its outputs are in other units than this run's targets{advice}"
+
+
+def load_matching_layers(
+    model: nn.Module, given: str, weights: WeightVariants, name: str, outputs: int, matcher: OutputMatcher | None = None
+) -> tuple[str, list[str]]:
+    """Load weights into all layers of a new model that they fit.
+
+    Args:
+        model: the model, before methods change it.
+        given: the path of the weights, for messages.
+        weights: the trained tensors.
+        name: the model's name in the configuration.
+        outputs: number of outputs of the model for one sample.
+        matcher: reorders the outputs for the new data; None: their names are unknown.
+
+    Returns:
+        A message for the user, empty if the weights fit unchanged; and the layers that keep their initial weights.
+
+    Raises:
+        ConfigError: the weights belong to a different architecture.
+    """
+    state, extra = model.state_dict(), weights[0]
+    current, trained, merged = map(_without_extra_state, (state, *weights))
+    if name in MODELS:
+        trained = _weights_for_norms(model, given, (trained, merged))
+    forms = (trained, merged, _without_norms(current, merged), from_published(name, model, trained))
+    matched = (matcher.match(form) if matcher else (form, "") for form in forms)
+    best, note = max(
+        ((_match_layers(current, form, outputs), note) for form, note in matched),
+        key=lambda each: (_count_values(each[0].taken.values()), len(each[0].other)),
+    )
+    if best.other:
+        listed = ", ".join(f"{layer} ({there}, here {here})" for layer, (there, here) in islice(best.other.items(), 5))
+        more = f" and {len(best.other) - 5} more" if len(best.other) > 5 else ""
+        raise ConfigError(
+            f"model.weights: {given} has other numbers of units than this network, in {listed}{more}; a network that "
+            f"was pruned keeps its size: give the same sizes in the section model, if it has such keys, or others"
+        )
+    if not any(len(value) != outputs for value in best.taken.values() if value.dim() > 1) and best.fresh:
+        there, here = (", ".join(islice(_layer_names(each), 3)) for each in (trained, current))
+        raise ConfigError(
+            f"model.weights: {given} fits in no hidden layer of {name}: its layers are {there}, ..., and those of the "
+            f"network {here}, ...; give weights of the same network"
+        )
+    loaded = [key for key in state if key not in current and key in extra and key.rpartition(".")[0] not in best.fresh]
+    model.load_state_dict({**state, **best.taken, **{key: extra[key] for key in loaded}})
+    fresh = f"all layers start from it but {', '.join(best.fresh)}, with new weights" if best.fresh else ""
+    return f"{given}: {'; '.join(filter(None, (fresh, note)))}" if fresh or note else "", best.fresh
+
+
+def _without_extra_state(state: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Return parameters and buffers alone: what `get_extra_state` returns has no shape that must fit."""
+    return {key: value for key, value in state.items() if key.rpartition(".")[2] != "_extra_state"}
+
+
+def _weights_for_norms(model: nn.Module, given: str, weights: WeightVariants) -> dict[str, Tensor]:
+    """Return the trained weights; or the merged ones, if they have norms that ``model.norm: none`` has removed.
+
+    Raises:
+        ConfigError: such a norm cannot be merged.
+    """
+    trained, merged = weights
+    gone = {layer for layer, each in model.named_modules() if isinstance(each, nn.Identity)}
+    lacking = () if _layer_norms(model.state_dict()) else _layer_norms(merged)  # mlp, say, has no placeholder for them
+    if left := [layer for layer in _layer_names(merged) if layer in gone or layer in lacking]:
+        raise ConfigError(
+            f"model.weights: {given} was trained with normalisations that this network lacks, and that cannot be "
+            f"merged into its layers ({left[0]}, ...); give the same model.norm as then"
+        )
+    return merged if gone & _layer_names(trained).keys() else trained
+
+
+def _layer_norms(tensors: Mapping[str, Tensor]) -> list[str]:
+    """Return the names of the layers that have a scale and a shift for each unit, and no running statistics."""
+    shifted = (
+        each for each in _layer_names(tensors) if f"{each}.bias" in tensors and f"{each}.running_mean" not in tensors
+    )
+    return [each for each in shifted if f"{each}.weight" in tensors and tensors[f"{each}.weight"].dim() == 1]
+
+
+def _count_values(tensors: Iterable[Tensor]) -> int:
+    return sum(each.numel() for each in tensors)
+
+
+def _layer_names(tensors: Iterable[str]) -> dict[str, None]:
+    """Return the names of layers, in order."""
+    return dict.fromkeys(name.rpartition(".")[0] for name in tensors)
+
+
+def _match_layers(current: Mapping[str, Tensor], given: Mapping[str, Tensor], outputs: int) -> WeightFit:
+    """Find the layers that weights fit. A layer takes all its tensors or none, since they only work together."""
+    fit = WeightFit({}, [], {})
+    for layer in _layer_names(current):
+        here, there = (
+            {key: each for key, each in state.items() if key.rpartition(".")[0] == layer} for state in (current, given)
+        )
+        names = here.keys() - {f"{layer}.{COUNT}"}
+        if names == there.keys() - {f"{layer}.{COUNT}"} and all(_shapes_match(here[key], there[key]) for key in names):
+            for key in (key for key in there if key in here):  # a sparse tensor cannot be reshaped
+                same = there[key].shape == here[key].shape
+                fit.taken[key] = there[key] if same else there[key].reshape(here[key].shape)
+            continue
+        fit.fresh.append(layer)
+        for key in (key for key in names & there.keys() if here[key].dim() > 1):
+            if len(there[key]) != len(here[key]) != outputs:
+                fit.other[layer] = len(there[key]), len(here[key])
+    return fit
+
+
+def _shapes_match(here: Tensor, there: Tensor) -> bool:
+    """Return whether a tensor fits another. A linear layer in one model may be a convolution in the other."""
+    linear = here.dim() == 2 or there.dim() == 2
+    return here.shape == there.shape or (linear and here.flatten(1).shape == there.flatten(1).shape)
+
+
+# --- where weights come from -----------------------------------------------------------------------------
+
+
+def read_pretrained(given: str, on_code_change: Callable[[str], None] = lambda _: None) -> PretrainedWeights:
+    """Read pretrained weights. Raises ConfigError if there are none.
+
+    Args:
+        given: a run's folder or a file.
+        on_code_change: called with a message if the code of the run's custom model has changed since training.
+    """
+    check_pretrained_weights(given)
+    return _read_run_weights(given, on_code_change) if Path(given).is_dir() else _read_file_weights(given)
+
+
+def _read_run_weights(given: str, on_code_change: Callable[[str], None]) -> PretrainedWeights:
+    """Return the final weights of a run."""
+    try:
+        finished = load_finished_run(Path(given), on_code_change)
+    except RunError as error:
+        raise ConfigError(f"model.weights: {error}") from error
+    trained = finished.model.state_dict()
+    merged = merge_batch_norms(finished.model, finished.example).state_dict()
+    scaler = finished.scaler if _take_scaler(trained) and _take_scaler(merged) else None  # more exact than the buffers
+    return PretrainedWeights(given, (trained, merged), finished.data, finished.config, scaler)
+
+
+def _take_scaler(tensors: dict[str, Tensor]) -> TargetScaler | None:
+    """Remove and return the buffers by which :func:`structlearn.output_rescaling.rescale_outputs` converts outputs, if there are any."""
+    if "answer_scale" not in tensors:
+        return None
+    return TargetScaler(tensors.pop("answer_shift").double(), tensors.pop("answer_scale").double())
+
+
+def _read_file_weights(given: str) -> PretrainedWeights:
+    """Return the weights in a file."""
+    from safetensors import SafetensorError, safe_open
+
+    try:
+        with safe_open(given, "pt") as file:
+            tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118  not a dict
+            about = file.metadata() or {}
+    except (SafetensorError, OSError) as error:
+        raise ConfigError(f"model.weights: {given} cannot be read ({error}); make the file again") from None
+    tensors = from_flat_state(tensors, about)
+    scaler = _take_scaler(tensors)
+    trained = (
+        unmerge_batch_norms(tensors, decode_merged_norms(about[BATCH_NORMS_KEY]))
+        if BATCH_NORMS_KEY in about
+        else tensors
+    )
+    data = json.loads(about[METADATA_KEY])["data"] if METADATA_KEY in about else None
+    return PretrainedWeights(given, (trained, tensors), data, None, scaler)
+
+
+def _without_norms(current: Iterable[str], merged: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return the weights for a model without the BatchNorms that ScaLa had added.
+
+    ScaLa puts a layer and its BatchNorm into an nn.Sequential, in which the layer is named 0.
+    """
+    found = {key: f"{key.rpartition('.')[0]}.0.{key.rpartition('.')[2]}" for key in current}
+    return {
+        key: merged[key if key in merged else inner] for key, inner in found.items() if {key, inner} & merged.keys()
+    }
+
+
+def encode_merged_norms(merged: Mapping[str, MergedBatchNorm]) -> str:
+    """Return what is needed to undo :func:`structlearn.batch_norm_merging.merge_batch_norms`, as text for a file's metadata."""
+    return json.dumps(
+        {
+            name: {**each._asdict(), "numbers": base64.b64encode(each.numbers.float().numpy().tobytes()).decode()}
+            for name, each in merged.items()
+        }
+    )
+
+
+def decode_merged_norms(text: str) -> dict[str, MergedBatchNorm]:
+    """Parse the result of :func:`encode_merged_norms`."""
+
+    def read(each: dict[str, Any]) -> MergedBatchNorm:
+        numbers = np.frombuffer(base64.b64decode(each["numbers"]), np.float32).reshape(4, -1)
+        return MergedBatchNorm(**{**each, "numbers": torch.from_numpy(numbers.copy())})
+
+    return {name: read(each) for name, each in json.loads(text).items()}

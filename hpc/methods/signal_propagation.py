@@ -1,0 +1,67 @@
+"""The signal propagation report for the model that a run would start with (``structlearn signal``)."""
+
+from collections.abc import Callable
+
+import torch
+from torch import nn
+
+from structlearn.hpc import data
+from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.data.calibration_batch import FixedBatches, calibration_inputs, saliency_batch_indices
+from structlearn.hpc.data.custom.rng import seeded_global_rngs
+from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.methods import build_training
+from structlearn.hpc.methods.model_check import check_model
+from structlearn.hpc.methods.pretrained import load_weights
+from structlearn.hpc.methods.pretrained.data_inheritance import inherit_data_settings
+from structlearn.hpc.methods.sparsity_levels import choose_masks
+from structlearn.hpc.methods.weight_init import init_weights
+from structlearn.hpc.task.custom_loss import build_custom_loss
+from structlearn.initialisation import Report, report
+from structlearn.process_group import Collectives
+from structlearn.seeding import seed_for
+from structlearn.training.task_losses import TASK_LOSSES
+
+
+def measure_propagation(config: Config, notify: Callable[[str], None]) -> Report:
+    """Build a run's model as the run does, and measure its signal propagation on some training samples, on the CPU.
+
+    Args:
+        config: the run. Its folder must hold no checkpoint, and nothing is written to it.
+        notify: called with messages for the user.
+
+    Raises:
+        ConfigError: the run could not start, or its model has nothing to measure.
+    """
+    pretrained, alone = load_weights.read_configured_weights(config, notify), SingleProcess()
+    dataset = data.load_dataset(
+        config.data, config.seed, look=False, inherited=inherit_data_settings(pretrained, config.data)
+    )
+    feed = data.build_loader(dataset, config.data, torch.device("cpu"), seed=config.seed, rank=0, world_size=1)
+    example = torch.zeros(2, *dataset.input_shape, dtype=getattr(torch, dataset.input_type))
+    load = load_weights.make_weight_loader(config, alone, pretrained, dataset, notify)
+
+    def begin(network: nn.Module) -> None:
+        check_model(config, network, example, dataset.task, dataset.outputs)
+        load(network)
+        init_weights(config, network, dataset, feed, alone)
+
+    methods = build_training.configured_methods(config)
+    with build_training.as_config_errors(methods):
+        training = build_training.build_training(
+            config, methods, dataset, example, dataset.task, dataset.target_count, begin
+        )
+    inputs = calibration_inputs(dataset, feed, config.seed)
+    if (sparsifier := training.sparsifier) is not None:
+        loss, ranks = (
+            build_custom_loss(config.loss, inputs.device) or TASK_LOSSES[dataset.task],
+            Collectives(inputs.device),
+        )
+        samples = FixedBatches(feed, saliency_batch_indices(dataset, config.data.batch_size, config.seed))
+        training.follow(sparsifier.apply(choose_masks(sparsifier, samples, loss, ranks), inputs, ranks))
+    try:
+        with seeded_global_rngs(seed_for(config.seed, "forward")):
+            return report(training.model, inputs)
+    except ValueError as error:
+        raise ConfigError(f"model.name: {config.model.name}: {error}") from error

@@ -1,0 +1,79 @@
+"""Helpers for the state of models, optimizers and random generators."""
+
+import zlib
+from collections.abc import Iterable
+from typing import Any, Final
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from structlearn.hpc.files.checkpoints.snapshot import take_snapshot
+from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
+
+
+def split_state_dict(model: nn.Module) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
+    """Return a model's state as (parameters, buffers and extra state)."""
+    names = {name for name, _ in model.named_parameters(remove_duplicate=False)}
+    state = model.state_dict()
+    parameters = {name: value for name, value in state.items() if name in names}
+    return parameters, {name: value for name, value in state.items() if name not in names}
+
+
+def copy_to_host(state: dict[str, Any]) -> dict[str, Any]:
+    """Copy a state to host memory, with the nested values of `get_extra_state`."""
+    skeleton, tensors = flatten_state(state)
+    copies: dict[str, Any] = unflatten_state(
+        skeleton, {name: each.to("cpu", copy=True) for name, each in tensors.items()}
+    )
+    return copies
+
+
+def state_checksum(values: Iterable[Any]) -> int:
+    """Return a checksum of the tensors among the values of a state, whatever their type and layout."""
+    found = 0
+    for value in values:
+        for array in take_snapshot(value).arrays.values():
+            found = zlib.crc32(array.data, found)
+    return found
+
+
+def match_parameter_strides(optimizer: Optimizer) -> None:
+    """Give an optimizer's state tensors the strides of their parameters.
+
+    A checkpoint stores values, not strides. torch's fused kernels read a parameter and its state in memory order, so
+    with channels last, different strides would pair the wrong elements.
+    """
+    for parameter, state in optimizer.state.items():
+        for name, value in state.items():
+            if isinstance(value, torch.Tensor) and value.shape == parameter.shape:
+                state[name] = torch.empty_like(parameter, dtype=value.dtype, requires_grad=False).copy_(value)
+
+
+DEVICE_OPTIONS: Final = ("fused", "foreach", "capturable")
+"""Options of torch's optimizers that select an implementation for the device, and do not change the update rule."""
+
+
+def load_optimizer_state(optimizer: Optimizer, state: dict[str, Any]) -> None:
+    """Load an optimizer's state from a checkpoint, which may have been written on another kind of device."""
+    groups = [
+        {**group, **{name: current[name] for name in DEVICE_OPTIONS if name in current}}
+        for group, current in zip(state["param_groups"], optimizer.param_groups, strict=True)
+    ]
+    optimizer.load_state_dict({**state, "param_groups": groups})
+    match_parameter_strides(optimizer)
+
+
+def get_rng_states(device: torch.device) -> dict[str, torch.Tensor]:
+    """Return the states of torch's random generators, on the CPU and on the device."""
+    states = {"cpu": torch.get_rng_state()}
+    if device.type == "cuda":
+        states["cuda"] = torch.cuda.get_rng_state(device)
+    return states
+
+
+def set_rng_states(states: dict[str, torch.Tensor], device: torch.device) -> None:
+    """Restore the result of :func:`get_rng_states`. A device that the run has not used before keeps its state."""
+    torch.set_rng_state(states["cpu"])
+    if device.type == "cuda" and "cuda" in states:
+        torch.cuda.set_rng_state(states["cuda"], device)

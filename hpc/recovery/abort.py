@@ -1,0 +1,164 @@
+"""Abort a run that cannot continue: one rank reports the reason, and all ranks exit."""
+
+import contextlib
+import math
+import os
+import signal
+import sys
+import time
+import traceback
+from pathlib import Path
+from typing import Final
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.ulfm import UlfmCommunicator
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.console import print_line
+from structlearn.hpc.errors import EXIT_STOPPED, RANK_LOST_MESSAGE, ConfigError, RankTimeoutError, RunError
+from structlearn.hpc.files.heartbeat import PROCESS_GONE, describe_last_heartbeats, find_unresponsive_ranks
+from structlearn.hpc.machine.launcher import LaunchInfo, WorldSizeMismatchError, detect_launch
+from structlearn.hpc.resource_errors import explain_disk_error, explain_memory_error
+from structlearn.hpc.run_folder import LOGS_DIR, has_results, is_resumable, read_status, write_final_status
+
+PROCESS_EXIT_WAIT_S: Final = 0.3
+"""Longest wait, in seconds, for the process of a lost rank to disappear."""
+MAX_RANKS_LISTED: Final = 8
+
+
+def abort_all_ranks(
+    error: BaseException, config: Config, comm: Communicator, *, holding: bool, began: float = math.inf
+) -> int:
+    """Report this rank's error and abort all ranks, even if reporting fails too.
+
+    Args:
+        error: what went wrong.
+        config: the run.
+        comm: the ranks.
+        holding: whether this run has locked its folder. If not, it must not change the status of another run there.
+        began: when this rank started, as Unix time. An error that another rank has reported since then stays in the
+            status, because this rank's timeout is only its consequence.
+
+    Returns:
+        The exit code, if there are no other ranks to abort.
+    """
+    run_dir = Path(config.run_dir)
+    rank = _rank_number(comm)
+    original, no_memory = error, explain_memory_error(error, config)
+    error = no_memory or explain_disk_error(error, config.run_dir) or error
+    code = error.exit_code if isinstance(error, RunError) else 1
+    message = str(error) if isinstance(error, RunError) else f"{type(error).__name__}: {error}"
+    if lost := comm.is_rank_failure(error):
+        message = f"{RANK_LOST_MESSAGE} ({message.strip()})"
+    if left := isinstance(error, RankTimeoutError) or lost:
+        code = EXIT_STOPPED if is_resumable(run_dir) else 1
+        message += _describe_other_ranks(config, comm, lost=lost, holding=holding)
+        message += "\nRun the same command again to go on from the last checkpoint." if code == EXIT_STOPPED else ""
+    if isinstance(error, RunError) and rank > 0:
+        time.sleep(0.5)  # an error of all ranks is reported by rank 0, which ends this one meanwhile
+    prefix = f"rank {rank}: " if _has_other_ranks(comm) else ""
+    try:
+        if not isinstance(error, RunError):  # unexpected: the traceback is needed to find the reason
+            where = (
+                f" (traceback in {_save_traceback(error, run_dir, rank)})"
+                if holding
+                else f"\n{_format_traceback(error)}"
+            )
+            message += where
+        elif no_memory and holding:
+            message += f" (details in {_save_traceback(original, run_dir, rank)})"
+        if holding and not _keeps_status(error, run_dir) and not (left and _error_reported_since(run_dir, began)):
+            write_final_status(run_dir, "stopped" if code == EXIT_STOPPED else "failed", f"{prefix}{message}", code)
+    except OSError as trouble:  # a full disk, perhaps
+        if "cannot be written" not in message:
+            message += f"\n(and {run_dir} could not be written to: {trouble})"
+    finally:
+        if (
+            not isinstance(error, WorldSizeMismatchError) or rank == 0
+        ):  # all ranks have this error: one message is enough
+            print_line(f"structlearn: {prefix}{message}", sys.stderr)
+        comm.abort(code)
+    return code
+
+
+def exit_on_device_failure(error: BaseException, config: Config, comm: Communicator) -> None:
+    """Exit only this rank if its device has failed and the others can continue without it; otherwise return.
+
+    The process kills itself, so the other ranks see an ordinary lost rank.
+    """
+    if not isinstance(comm, UlfmCommunicator) or comm.size == 1 or not _is_device_error(error):
+        return
+    where = ""
+    with contextlib.suppress(OSError):
+        where = f" (traceback in {_save_traceback(error, Path(config.run_dir), comm.original_ranks[comm.rank])})"
+    first = str(error).strip().partition("\n")[0]
+    print_line(f"structlearn: rank {comm.original_ranks[comm.rank]} ends alone: {first}{where}", sys.stderr)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def _is_device_error(error: BaseException) -> bool:
+    """Return whether an error concerns this rank's device or memory, rather than the run."""
+    return type(error).__name__ in {"OutOfMemoryError", "AcceleratorError"} or isinstance(error, MemoryError)
+
+
+def _describe_other_ranks(config: Config, comm: Communicator, *, lost: bool, holding: bool) -> str:
+    """Return the end of the message about a rank that is lost or hangs: which one it is, and what each did last."""
+    run_dir, deadline_s = Path(config.run_dir), config.compute.deadline_s
+    if not holding:  # the files are those of another start
+        return ""
+    late = [] if lost else find_unresponsive_ranks(run_dir, comm.rank, comm.size, deadline_s)
+    named = ", ".join(f"rank {rank}" for rank in late[:MAX_RANKS_LISTED]) + ", ..." * (len(late) > MAX_RANKS_LISTED)
+    seen = _describe_heartbeats(run_dir, deadline_s, lost=lost)
+    return (f". No response from {named}" if late else "") + (f". Last signs of life:\n  {seen}" if seen else "")
+
+
+def _describe_heartbeats(run_dir: Path, deadline_s: float, *, lost: bool) -> str:
+    """Describe the last heartbeats. MPI reports a killed rank before the kernel does, which first frees its memory."""
+    until = time.monotonic() + PROCESS_EXIT_WAIT_S
+    while (
+        PROCESS_GONE not in (seen := describe_last_heartbeats(run_dir, deadline_s=deadline_s))
+        and lost
+        and time.monotonic() < until
+    ):
+        time.sleep(0.005)
+    return seen
+
+
+def _keeps_status(error: BaseException, run_dir: Path) -> bool:
+    """Return whether to leave the status unchanged: the run is done, or only the command to resume it was wrong."""
+    done = read_status(run_dir).get("state") == "done"
+    return done or (isinstance(error, ConfigError) and has_results(run_dir))
+
+
+def _error_reported_since(run_dir: Path, since: float) -> bool:
+    status = read_status(run_dir)
+    return "exit_code" in status and status.get("heartbeat", 0) >= since
+
+
+def _save_traceback(error: BaseException, run_dir: Path, rank: int) -> Path:
+    (run_dir / LOGS_DIR).mkdir(exist_ok=True)
+    log = run_dir / LOGS_DIR / f"rank-{rank:04d}.err"
+    log.write_text(_format_traceback(error), encoding="utf-8")
+    return log
+
+
+def _format_traceback(error: BaseException) -> str:
+    return "".join(traceback.format_exception(error))
+
+
+def _rank_number(comm: Communicator) -> int:
+    """Return this rank's number; before the ranks are connected, the one that the launcher gave."""
+    made = _launcher_info()
+    return comm.rank if comm.size > 1 or made is None else made.rank or 0
+
+
+def _has_other_ranks(comm: Communicator) -> bool:
+    """Return whether there are other ranks, connected or not."""
+    made = _launcher_info()
+    return comm.size > 1 or (made is not None and made.has_peers)
+
+
+def _launcher_info() -> LaunchInfo | None:
+    try:
+        return detect_launch()
+    except ConfigError:  # the launcher's variables are invalid, and the error says so
+        return None

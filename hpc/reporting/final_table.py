@@ -1,0 +1,81 @@
+"""The final output of a run: a table, and with ``--json`` its summary. It does not import torch."""
+
+import json
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, TextIO, cast
+
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.console import SafeOutput, message_stream, print_line
+from structlearn.hpc.reporting.learning_failure import learning_failure_advice
+from structlearn.hpc.reporting.progress_display import format_duration
+from structlearn.hpc.run_folder import RECORD_FILE
+
+if TYPE_CHECKING:
+    from rich.table import Table
+
+_END_REASONS: Final = {
+    "early_stopping": ", the validation loss stopped improving",
+    "diverged": ", the training loss was not finite any more",
+    "pruned": ", pruned",
+    "rung": " at a rung; it goes on if it is among the best there",
+    "signal": " by a signal; run the same command again to go on",
+}
+_FAILED: Final = {"chance": ", but no better than chance"}
+_PHASES: Final = {"pruning": "pruning", "fine_tuning": "fine-tuning"}
+
+
+def print_final_report(summary: dict[str, Any], config: Config, *, progress: str, as_json: bool) -> None:
+    """Print a run's results, and advice if it has not learned anything."""
+    if progress != "none" and (out := message_stream(as_json)) is not None:
+        from rich.console import Console  # not before the first step
+
+        width = None if out.isatty() else 120
+        console = Console(file=cast("TextIO", SafeOutput(out)), width=width, highlight=False, markup=False, emoji=False)
+        console.print(build_final_table(summary))
+        if text := learning_failure_advice(summary.get("failed", ""), summary["epochs"], config.optimizer):
+            console.print(text)
+    if as_json:
+        print_line(json.dumps(summary), sys.stdout)
+
+
+def build_final_table(summary: dict[str, Any]) -> "Table":
+    """Return the table that is printed at the end of a run."""
+    from rich import box
+    from rich.table import Table
+
+    run_dir = Path(summary["run_dir"])
+    rows = {
+        "state": f"{summary['state']}{_END_REASONS.get(summary['ended_by'], '')}{_FAILED.get(summary.get('failed', ''), '')}",
+        "epochs": f"{summary['epochs']} ({summary['steps']:,} steps in {format_duration(summary['seconds'])})",
+        "phase": _PHASES.get(summary.get("phase", "")),
+        "answer": f"the network of epoch {summary['answer_epoch']}" if "answer_epoch" in summary else None,
+        "ranks": f"{summary['world_size']}",
+        "parameters": f"{summary['parameters']:,}",
+        "weights kept": f"{summary['weights_kept']:,} of {summary['weights']:,}" if "weights" in summary else None,
+        "valid accuracy": _format_percent(summary["valid_accuracy"]),
+        "valid accuracy, top 5": _format_percent(summary.get("valid_top5_accuracy")),
+        "test accuracy": _format_percent(summary["test_accuracy"]),
+        "test accuracy, top 5": _format_percent(summary.get("test_top5_accuracy")),
+        "of ranks' last networks": _format_rank_accuracies(summary.get("rank_accuracies", [])),
+        "test loss": None if summary["test_loss"] is None else f"{summary['test_loss']:.4f}",
+        "record": str(run_dir / RECORD_FILE),
+    }
+    table = Table(box=box.SIMPLE, show_header=False, pad_edge=False)
+    for name, value in rows.items():
+        if value is not None:
+            table.add_row(name, value)
+    return table
+
+
+def _format_rank_accuracies(accuracies: list[float | None]) -> str | None:
+    """Format the range and the mean of the accuracies of the ranks' own final models."""
+    known = [accuracy for accuracy in accuracies if accuracy is not None]
+    if not known:
+        return None
+    least, most, mean = (_format_percent(each) for each in (min(known), max(known), sum(known) / len(known)))
+    return f"{least} each" if least == most else f"{least} to {most}, mean {mean}"
+
+
+def _format_percent(fraction: float | None) -> str | None:
+    return None if fraction is None else f"{100 * fraction:.2f} %"

@@ -1,0 +1,64 @@
+"""Summary at the end of a run, as a JSON object."""
+
+import math
+import time
+from typing import Any, Final
+
+from structlearn.hpc.components import Components
+from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG
+from structlearn.hpc.reporting.final_table import build_final_table as build_final_table  # noqa: PLC0414 - offered here, too
+from structlearn.hpc.reporting.learning_failure import detect_learning_failure
+from structlearn.hpc.run_state import RunState
+from structlearn.hpc.task.objective import Objective
+
+TOP5_KEYS: Final = ("valid_top5_accuracy", "test_top5_accuracy")
+
+_MIN_CLASSES_FOR_TOP5: Final = 20
+"""Number of classes up to which top-5 accuracy is uninformative: five random guesses are often right."""
+
+
+def shows_top5(objective: Objective) -> bool:
+    """Return whether the top-5 accuracy is informative for a run, and is therefore shown."""
+    return objective.has_top5 and objective.outputs > _MIN_CLASSES_FOR_TOP5
+
+
+def summarize_run(components: Components, state: RunState, final_state: str) -> dict[str, Any]:
+    """Return the JSON object of ``--json``; rank 0 also writes it to the run's status."""
+    progress, selected, sparse = state.progress, state.record.selected_row(), state.record.sparsity
+    rows, single = state.record["exchange"].columns, state.record["ranks"].columns["test_accuracy"]
+    custom_loss = components.config.loss is not None
+    failed = (
+        detect_learning_failure(components.data, selected, progress.ended_by, custom_loss=custom_loss)
+        if final_state == "done"
+        else ""
+    )
+    summary = {
+        "run_dir": components.config.run_dir,
+        "state": final_state,
+        "ended_by": progress.ended_by or (ENDED_BY_RUNG if components.at_rung(progress.epoch) else "signal"),
+        **({"failed": failed} if failed else {}),
+        "epochs": progress.epoch,
+        **({"phase": phase} if (phase := state.record.structure.phase) else {}),
+        "steps": progress.step,
+        "parameters": selected.get("parameters", sum(parameter.numel() for parameter in components.model.parameters())),
+        **({"weights": sum(sparse.weights.values()), "weights_kept": sparse.kept} if len(sparse) else {}),
+        **{key: _finite_or_none(selected.get(key)) for key in ("test_accuracy", "test_loss", "valid_accuracy")},
+        **{key: _finite_or_none(selected.get(key)) for key in TOP5_KEYS if shows_top5(components.objective)},
+        **({"answer_epoch": epoch} if (epoch := selected.get("epoch", 0)) < progress.epoch else {}),
+        **({"rank_accuracies": [_finite_or_none(accuracy) for accuracy in single]} if single else {}),
+        "seconds": round(progress.seconds, 3),
+        "world_size": len(rows["rank"]),
+        "exchange": {key: sum(rows[key]) for key in ("sent", "received", "skipped", "mass")},
+    }
+    if components.comm.rank == 0:
+        elsewhere = {"state", "run_dir", "epochs", "steps"}
+        about = {key: value for key, value in summary.items() if key not in elsewhere}
+        components.heartbeat.write_status(
+            final_state, heartbeat=time.time(), epoch=progress.epoch, step=progress.step, **about
+        )
+    return summary
+
+
+def _finite_or_none(value: float | None) -> float | None:
+    """Return None in place of nan and infinity, which JSON does not have."""
+    return value if value is not None and math.isfinite(value) else None

@@ -1,0 +1,88 @@
+"""Detect a finished run that has not learned anything, and advise on what to do."""
+
+import math
+from collections.abc import Mapping
+from typing import Any, Final, Literal
+
+from structlearn.hpc.config.sections.optimizer import OptimizerConfig, PerUnit
+
+LearningFailure = Literal["", "diverged", "chance"]
+"""Why a finished run has failed to learn; empty if it has learned something, or if that is unknown."""
+
+MIN_SAMPLES: Final = 30
+"""Number of scored samples below which only divergence is reported."""
+
+
+def detect_learning_failure(
+    data: Mapping[str, Any], scores: Mapping[str, Any], ended_by: str, *, custom_loss: bool = False
+) -> LearningFailure:
+    """Return why a finished run has failed to learn; empty if it has not failed.
+
+    It has failed if its final model is not significantly better than the best constant prediction on the n scored
+    samples. Both must hold: the accuracy is less than two standard errors above the frequency of the most frequent
+    class, and the loss is not lower than the constant's by more than chance explains. An uninformed model raises the
+    log-likelihood of all n samples by more than 2 about as rarely as a score is off by two standard errors. So the
+    margin on the loss is 2 / n nats, and in a regression 4 / n of the variance. With the accuracy alone, a model would
+    fail that ranks the samples of a rare class well but always predicts the frequent class.
+
+    Args:
+        data: dataset metadata (``DataSet.about``); that of earlier versions has no constant baselines.
+        scores: the row of /epochs for the selected model.
+        ended_by: why the run ended.
+        custom_loss: whether the losses come from a custom function. Then the best constant's value of that loss
+            counts; if it is unknown, the accuracy alone decides.
+    """
+    if ended_by == "diverged":
+        return "diverged"
+    known = data.get("constant", {})
+    part = next((name for name in ("valid", "test") if name in known), None)
+    if part is None or not scores:
+        return ""
+    loss, accuracy, constant = scores[f"{part}_loss"], scores[f"{part}_accuracy"], known[part]
+    if not math.isfinite(loss):
+        return "diverged"
+    samples, least = constant["samples"], constant["loss"]
+    if samples < MIN_SAMPLES or not least:  # too few, or all targets alike: there is nothing to learn
+        return ""
+    if "accuracy" not in constant:
+        return "chance" if loss >= least * (1 - 4 / samples) and not custom_loss else ""
+    majority = constant["accuracy"]
+    error = math.sqrt(majority * (1 - majority) / samples)
+    if custom_loss:  # it may hang on a few samples of a rare class, so that one part is too little to fail a run
+        learned = any(_beats_constant(scores[f"{name}_loss"], each) for name, each in known.items())
+    else:
+        learned = loss < least - 2 / samples
+    return "chance" if accuracy <= majority + 2 * error and not learned else ""
+
+
+def _beats_constant(loss: float, constant: Mapping[str, Any]) -> bool:
+    """Return whether a custom loss is below the best constant's, by the relative margin of the cross-entropy."""
+    if "custom_loss" not in constant or not constant["loss"]:
+        return False
+    least: float = constant["custom_loss"]
+    return bool(loss < least - abs(least) * 2 / (constant["samples"] * constant["loss"]))
+
+
+def learning_failure_advice(failed: LearningFailure, epochs: int, optimizer: OptimizerConfig) -> str:
+    """Return what has happened and what to do about it; empty if the run has not failed to learn.
+
+    Args:
+        failed: why it has failed.
+        epochs: number of epochs trained.
+        optimizer: the section ``optimizer``.
+    """
+    rate = "optimizer.lr_max" if isinstance(optimizer, PerUnit) else "optimizer.lr"
+    calmer = f"another {rate} (mostly a lower one), a warm-up (schedule.warmup_epochs)"
+    if failed == "diverged":
+        return f"The run has diverged: a loss was not finite any more. Try {calmer} or optimizer.clip_norm."
+    if failed == "chance" and epochs == 1:
+        return (
+            f"After one epoch the network is no better than the same answer for every sample. Perhaps the run is just "
+            f"short: it goes on with more epochs. If that does not help, try {calmer}."
+        )
+    if failed == "chance":
+        return (
+            f"The run has learnt nothing: its network is no better than the same answer for every sample. Try {calmer} "
+            f"or more epochs. If the training loss did fall, the inputs may say nothing of the targets."
+        )
+    return ""

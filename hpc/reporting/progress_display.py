@@ -1,0 +1,338 @@
+"""Progress display of a run: a bar on a terminal, plain lines elsewhere. A failing output does not end the run."""
+
+import math
+import os
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Final, Protocol, TextIO, cast
+
+from structlearn.hpc.console import SafeOutput, print_line, redraw_last_line
+
+if TYPE_CHECKING:  # a job without a terminal starts sooner without rich
+    from rich.console import Console
+
+TERMINAL_VARIABLE: Final = "STRUCTLEARN_TERMINAL"
+"""Environment variable in which the launcher describes the terminal that shows the ranks' output: its width and its
+device, from which later widths are read; or 0 if there is no terminal.
+
+The ranks cannot find out themselves: MPICH gives them a pipe even if the output goes to a terminal, and Open MPI a
+terminal even if it goes to a file.
+"""
+
+LINE_EVERY_S: Final = 30.0
+BAR_EVERY_S: Final = 0.3
+EPOCHS_SHOWN: Final = 50
+"""Number of first epochs that each get a line, however short they are."""
+EPOCH_EVERY_S: Final = 1.0
+"""Minimum seconds between two lines of later epochs."""
+MIN_STEPS_FOR_ETA: Final = 10
+"""Steps needed to estimate the time left."""
+MIN_SECONDS_FOR_ETA: Final = 10.0
+"""Seconds after which fewer steps are enough for that, but at least one."""
+MIN_BAR_WIDTH: Final = 10
+"""Minimum width of the bar itself, in characters. Numbers are left out to make room for it."""
+
+
+class ProgressDisplay(Protocol):
+    """Display for the engine's messages to the user. Only rank 0 shows anything."""
+
+    def due(self) -> bool:
+        """Return whether to show the step now. The call is cheap; a step's loss is only fetched to be shown."""
+        ...
+
+    def step(self, epoch: int, step: int, loss: float) -> None:
+        """Show a step: epoch from 1, step of the run, its loss."""
+        ...
+
+    def epoch(self, line: str, epoch: int, step: int) -> None:
+        """Show the line of a finished epoch."""
+        ...
+
+    def message(self, text: str) -> None:
+        """Show a message to the user."""
+        ...
+
+    def close(self) -> None:
+        """Leave the terminal as it was."""
+        ...
+
+
+class SilentDisplay:
+    """Display that shows nothing, for the other ranks."""
+
+    def due(self) -> bool:
+        """Return False."""
+        return False
+
+    def step(self, epoch: int, step: int, loss: float) -> None:
+        """Do nothing."""
+
+    def epoch(self, line: str, epoch: int, step: int) -> None:
+        """Do nothing."""
+
+    def message(self, text: str) -> None:
+        """Do nothing."""
+
+    def close(self) -> None:
+        """Do nothing."""
+
+
+class RateEstimator:
+    """Estimates samples per second since the last reading, and the time left; nan until there are enough steps.
+
+    A first reading after only a few steps restarts the clock: loading libraries and choosing kernels made these steps
+    many times slower than later ones.
+    """
+
+    def __init__(self, steps: int, samples_per_step: int, first_step: int) -> None:
+        self._steps, self._samples = steps, samples_per_step
+        self._start = self._last_time = time.monotonic()
+        self._first = self._last_step = first_step
+        self._read = False
+        self._rate = math.nan
+
+    def read(self, step: int) -> tuple[float, float]:
+        """Return (samples per second since the last reading, seconds left at the average speed so far)."""
+        now = time.monotonic()
+        if not self._read and step > self._first:
+            self._read = True
+            if step - self._first < MIN_STEPS_FOR_ETA:
+                self._start = self._last_time = now
+                self._first = self._last_step = step
+        if step > self._last_step and now > self._last_time:
+            self._rate = (step - self._last_step) * self._samples / (now - self._last_time)
+            self._last_time, self._last_step = now, step
+        steps, seconds = step - self._first, now - self._start
+        enough = steps >= MIN_STEPS_FOR_ETA or (steps > 0 and seconds >= MIN_SECONDS_FOR_ETA)
+        return self._rate, seconds / steps * (self._steps - step) if enough else math.nan
+
+
+class EpochLineThrottle:
+    """Selects the epoch lines to show: all in a short run, one a second in a long run of short epochs.
+
+    The last line withheld is kept, so that the next message can be printed below the epoch that it is about.
+    """
+
+    def __init__(self) -> None:
+        self._shown, self._next, self._withheld = 0, 0.0, ""
+
+    def offer(self, line: str) -> str:
+        """Return the line if it is to be shown now, else an empty text."""
+        now = time.monotonic()
+        if self._shown >= EPOCHS_SHOWN and now < self._next:
+            self._withheld = line
+            return ""
+        self._shown, self._next, self._withheld = self._shown + 1, now + EPOCH_EVERY_S, ""
+        return line
+
+    def take_withheld(self) -> str:
+        """Return the last line if it was withheld, else an empty text."""
+        line, self._withheld = self._withheld, ""
+        return line
+
+
+class LineDisplay:
+    """Display of plain lines: one for each epoch (see :class:`EpochLineThrottle`), and some within a long epoch."""
+
+    def __init__(self, out: TextIO, rate: RateEstimator, epochs: int) -> None:
+        self._out, self._rate, self._epochs = out, rate, epochs
+        self._throttle = EpochLineThrottle()
+        self._next = time.monotonic() + LINE_EVERY_S
+
+    def due(self) -> bool:
+        """Return whether the last line is half a minute old."""
+        return time.monotonic() >= self._next
+
+    def step(self, epoch: int, step: int, loss: float) -> None:
+        """Print a line with the step's loss."""
+        rate, left = self._rate.read(step)
+        line = f"epoch {epoch}/{self._epochs}  step {step}  loss {loss:.4f}"
+        pace = "" if math.isnan(rate) else f"  {rate:,.0f} samples/s"
+        self.message(f"{line}{pace}{_format_time_left(left)}")
+
+    def epoch(self, line: str, epoch: int, step: int) -> None:
+        """Print the epoch's line, or withhold it."""
+        _, left = self._rate.read(step)
+        self._print(self._throttle.offer(f"{line}{_format_time_left(left)}" if epoch < self._epochs else line))
+
+    def message(self, text: str) -> None:
+        """Print a line now."""
+        self._print(self._throttle.take_withheld())
+        self._print(text)
+
+    def close(self) -> None:
+        """Print the last epoch's line if it was withheld."""
+        self._print(self._throttle.take_withheld())
+
+    def _print(self, text: str) -> None:
+        if text:
+            print_line(text, self._out)
+            self._next = time.monotonic() + LINE_EVERY_S
+
+
+class BarDisplay:
+    """A progress bar over all steps of the run; finished epochs scroll away above it.
+
+    Args:
+        console: where to draw.
+        rate: the speed of the run.
+        epochs: number of epochs of the run.
+        steps: number of steps of the run.
+        first_step: number of steps already made.
+        device: the terminal that tells the width; empty: the console knows it.
+    """
+
+    def __init__(
+        self, console: "Console", rate: RateEstimator, epochs: int, steps: int, first_step: int, device: str = ""
+    ) -> None:
+        from rich.progress import BarColumn, Progress, ProgressColumn, TextColumn, TimeElapsedColumn
+
+        self._rate, self._epochs, self._device = rate, epochs, device
+        self._throttle = EpochLineThrottle()
+        self._columns: dict[str, ProgressColumn] = {
+            "epoch": TextColumn("epoch {task.fields[epoch]}/{task.fields[epochs]}"),
+            "bar": BarColumn(bar_width=None),
+            "share": TextColumn("{task.percentage:>3.0f}%"),
+            "step": TextColumn("step {task.completed:.0f}"),
+            "loss": TextColumn("loss {task.fields[loss]}"),
+            "rate": TextColumn("{task.fields[rate]} samples/s"),
+            "elapsed": TimeElapsedColumn(),
+            "left": TextColumn("{task.fields[left]} left"),
+        }
+        self._progress = Progress(
+            console=console,
+            transient=True,
+            auto_refresh=False,  # no thread beside the training: the loop refreshes
+        )
+        self._task = self._progress.add_task(
+            "", total=steps, completed=first_step, epoch=1, epochs=epochs, loss="-", rate="-", left="-"
+        )
+        with self._redraw():
+            self._progress.start()
+        self._next = 0.0
+
+    def due(self) -> bool:
+        """Return whether to redraw the bar: a few times a second."""
+        return time.monotonic() >= self._next
+
+    def step(self, epoch: int, step: int, loss: float) -> None:
+        """Move the bar."""
+        rate, left = self._rate.read(step)
+        self._progress.update(
+            self._task,
+            completed=step,
+            epoch=epoch,
+            loss=f"{loss:.4f}",
+            rate="?" if math.isnan(rate) else f"{rate:,.0f}",
+            left=format_duration(left),
+        )
+        with self._redraw():
+            self._progress.refresh()
+        self._next = time.monotonic() + BAR_EVERY_S
+
+    def epoch(self, line: str, epoch: int, step: int) -> None:
+        """Print the epoch's line above the bar, or withhold it."""
+        self._print(self._throttle.offer(line))
+
+    def message(self, text: str) -> None:
+        """Print a line above the bar."""
+        self._print(self._throttle.take_withheld())
+        self._print(text)
+
+    def close(self) -> None:
+        """Remove the bar."""
+        self._print(self._throttle.take_withheld())
+        with self._redraw():
+            self._progress.stop()
+
+    def _print(self, text: str) -> None:
+        if text:
+            console = self._progress.console
+            with self._redraw():
+                console.print(wrap_fields(text, console.width), highlight=False, markup=False, emoji=False)
+
+    @contextmanager
+    def _redraw(self) -> Iterator[None]:
+        """Draw the bar as wide as the terminal is now, with the numbers for which there is room."""
+        console = self._progress.console
+        if width := _terminal_width(self._device):
+            console.width = width
+        shown, (task,) = dict(self._columns), self._progress.tasks
+        sizes = {name: console.measure(column(task)).maximum for name, column in shown.items()} | {"bar": MIN_BAR_WIDTH}
+        for name in ("step", "elapsed", "rate", "left", "loss", "share"):
+            if sum(sizes[each] + 1 for each in shown) > console.width:
+                del shown[name]
+        self._progress.columns = tuple(shown.values())
+        with redraw_last_line(console.file):
+            yield
+
+
+def _terminal_width(device: str) -> int:
+    """Return the current width of a terminal; 0 if it is unknown."""
+    try:
+        descriptor = os.open(device, os.O_RDONLY | os.O_NOCTTY)
+    except OSError:
+        return 0
+    try:
+        return os.get_terminal_size(descriptor).columns
+    except OSError:
+        return 0
+    finally:
+        os.close(descriptor)
+
+
+def open_display(
+    style: str, *, epochs: int, steps: int, first_step: int, samples_per_step: int, out: TextIO | None
+) -> ProgressDisplay:
+    """Return the display for rank 0 of a run.
+
+    Args:
+        style: auto (a bar on a terminal, lines elsewhere), bar, plain or none.
+        epochs: number of epochs of the run.
+        steps: number of steps of the run.
+        first_step: number of steps already made.
+        samples_per_step: samples of all ranks together.
+        out: the stream to write to; None if there is none.
+    """
+    if style == "none" or out is None:
+        return SilentDisplay()
+    width, _, device = os.environ.get(TERMINAL_VARIABLE, "").partition(" ")
+    theirs = "OMPI_COMM_WORLD_SIZE" in os.environ  # Open MPI's own launcher: isatty() of a rank says nothing
+    on_terminal = width != "0" if width else out.isatty() and not theirs
+    rate = RateEstimator(steps, samples_per_step, first_step)
+    if style == "bar" or (style == "auto" and on_terminal):
+        from rich.console import Console
+
+        file = cast("TextIO", SafeOutput(out))  # rich would end the program over a closed pipe
+        console = Console(file=file, force_terminal=True, width=(int(width) or None) if width.isdigit() else None)
+        return BarDisplay(console, rate, epochs, steps, first_step, device)
+    return LineDisplay(out, rate, epochs)
+
+
+def format_duration(seconds: float) -> str:
+    """Format seconds for people: 45 s, 3:20, 2:05:09."""
+    if not math.isfinite(seconds):
+        return "?"
+    whole = max(0, round(seconds))
+    if whole < 60:
+        return f"{whole} s"
+    hours, rest = divmod(whole, 3600)
+    return f"{hours}:{rest // 60:02d}:{rest % 60:02d}" if hours else f"{rest // 60}:{rest % 60:02d}"
+
+
+def _format_time_left(seconds: float) -> str:
+    """Return the time left as the end of a line; empty if it is unknown."""
+    return "" if math.isnan(seconds) else f"  {format_duration(seconds)} left"
+
+
+def wrap_fields(line: str, width: int) -> str:
+    """Break a line into rows of a given width, but only at the two spaces between its fields."""
+    first, *fields = line.split("  ")
+    rows = [first]
+    for field in fields:
+        if len(rows[-1]) + 2 + len(field) <= width:
+            rows[-1] += f"  {field}"
+        else:
+            rows.append(f"    {field}")
+    return "\n".join(rows)

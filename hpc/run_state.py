@@ -1,0 +1,180 @@
+"""State of a run on one rank, as plain data."""
+
+import math
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from structlearn.hpc.components import Components
+from structlearn.hpc.files.record import Record
+from structlearn.hpc.methods.final_model import selected_plan_of
+from structlearn.hpc.methods.lr_scheduler import LRSchedule, Patience, build_early_stopping
+from structlearn.hpc.methods.torch_state import copy_to_host, get_rng_states, split_state_dict
+from structlearn.hpc.methods.weight_averaging import RunSwaAverage, find_weight_average, split_average_state
+from structlearn.hpc.task.evaluation import UNKNOWN_SCORE, Score
+from structlearn.hpc.task.loss_buffer import LossBuffer
+from structlearn.hpc.task.recurrent_state import RecurrentState
+from structlearn.methods.swa import steps_before_averaging
+from structlearn.seeding import seed_for
+from structlearn.structure import Plan
+
+
+@dataclass
+class RunProgress:
+    """Progress of a run."""
+
+    epoch: int = 0
+    """Epochs finished."""
+    step: int = 0
+    """Steps taken."""
+    seconds: float = 0.0
+    """Seconds of training, summed over all attempts of the run."""
+    ended_by: str = ""
+    """Reason why the run is done (epochs, early_stopping, diverged, pruned); empty while it is not."""
+
+
+@dataclass
+class RunState:
+    """Progress, schedules and record of a run. Checkpoints store it together with the state of the components."""
+
+    steps_per_epoch: int
+    """Steps in one epoch."""
+    schedule: LRSchedule
+    patience: Patience | None
+    losses: LossBuffer
+    recurrent_state: RecurrentState
+    keeps_selected: bool
+    """Whether this rank keeps ``selected_weights``: rank 0, which writes them, or all ranks under fault tolerance."""
+    record: Record = field(default_factory=Record)
+    progress: RunProgress = field(default_factory=RunProgress)
+    local_steps: int = 0
+    """Steps taken by this rank: the same on all ranks, except with asynchronous strategies."""
+    completed_epochs: int = 0
+    """Epochs that are complete, including record and any checkpoint; ``progress.epoch`` is incremented earlier."""
+    last_saved: tuple[int, int] = (-1, -1)
+    """Step and epoch of the newest checkpoint."""
+    done_at_other_world_size: bool = False
+    """Whether the restored run was already finished, with another number of ranks. Its record then gets no new rows."""
+    selected_weights: dict[str, torch.Tensor] | None = None
+    """Weights of the selected model, on the host: those of the record's ``answer_epoch``.
+
+    None: the current model is selected; it is copied once the run is done.
+    """
+    selected_plan: Plan = field(default_factory=Plan)
+    """Channels of the selected model; more may have been pruned since."""
+    rollback: tuple[dict[str, Any], dict[str, Any], list[tuple[int, float]]] | None = None
+    """Under fault tolerance: the state before the last epoch's end, and consensus errors not yet recorded."""
+
+    @classmethod
+    def new(cls, components: Components) -> "RunState":
+        """Return the initial state of a run."""
+        config, steps = components.config, components.feed.steps_per_epoch
+        patience = build_early_stopping(config.early_stopping) if config.early_stopping else None
+        schedule, losses = LRSchedule(config.schedule, config.epochs, steps), LossBuffer(steps, components.device)
+        keeps_answer = components.comm.rank == 0 or config.compute.fault_tolerance == "shrink"
+        return cls(steps, schedule, patience, losses, RecurrentState(components.model), keeps_answer)
+
+    @property
+    def best(self) -> Score:
+        """Validation score of the best model so far."""
+        if not self.record.selected_epoch:
+            return UNKNOWN_SCORE
+        row = self.record.selected_row()
+        return Score(row["valid_loss"], row["valid_accuracy"])
+
+    def first_epoch(self, components: Components) -> int:
+        """Return the number of epochs before the current lottery ticket level; 0 in all other runs."""
+        return max(0, len(self.record.sparsity) - 1) * components.config.epochs
+
+    def schedule_swa(self, components: Components) -> None:
+        """Tell the SWA average at which step it starts. Call it before training continues."""
+        if isinstance(mean := find_weight_average(components.training), RunSwaAverage):
+            first = self._swa_start_step(components)
+            mean.schedule_start(first - self.progress.step, due=self.progress.epoch >= first // self.steps_per_epoch)
+
+    def _swa_start_step(self, components: Components) -> int:
+        """Return the step of the run after which SWA starts averaging."""
+        assert components.config.swa is not None
+        within = steps_before_averaging(components.config.swa.start, components.config.epochs * self.steps_per_epoch)
+        return self.first_epoch(components) * self.steps_per_epoch + within
+
+    def start_level(self, components: Components) -> None:
+        """Start a sparsity level like a new run: reset the schedule, the random numbers and the model selection."""
+        components.pruning.record(self.record)
+        self.schedule = LRSchedule(components.config.schedule, components.config.epochs, self.steps_per_epoch)
+        self.record.selected_epoch, self.selected_weights = 0, None
+        self.recurrent_state.reset()
+        torch.manual_seed(seed_for(components.config.seed, "forward", components.comm.rank))
+
+    def select_model(self, components: Components, valid: Score = UNKNOWN_SCORE, *, best: bool) -> None:
+        """Keep a copy of the evaluated model if it is now the selected one, as the best or as the last model.
+
+        Args:
+            components: the run's, while the model holds the evaluation weights.
+            valid: its validation score.
+            best: whether it is the best model so far.
+        """
+        if components.config.swa is not None and self.record.selected_epoch and not best and math.isfinite(valid.loss):
+            plain = (
+                self._swa_start_step(components) // self.steps_per_epoch
+            )  # SWA beats these epochs, which pruning does not know
+            best = plain < self.progress.epoch and (self.record.selected_epoch <= plain or valid.beats(self.best))
+        if components.config.answer == "last":
+            best, self.record.selected_epoch, self.selected_weights = False, 0, None
+        if best:
+            self.record.selected_epoch = self.progress.epoch
+        if self.keeps_selected and (best or (self.progress.ended_by and not self.record.selected_epoch)):
+            self.selected_weights = None  # first, so that there are never two copies
+            self.selected_weights, self.selected_plan = (
+                copy_to_host(components.model.state_dict()),
+                components.pruning.plan,
+            )
+
+    def checkpoint_state(self, components: Components) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return (the state shared by all ranks, the state of this rank), including that of the components."""
+        parameters, buffers = split_state_dict(components.model)
+        network = {"parameters": parameters, "optimizer": components.optimizer.state_dict()}
+        shared = {
+            "place": dict(vars(self.progress)),
+            "record": self.record.state_dict(),
+            "schedule": self.schedule.state_dict(),
+            "patience": self.patience.state_dict() if self.patience else None,
+            "samples": components.fingerprint,
+            "data": components.data,
+            "probe": components.probe,
+            "sources": components.sources,
+            "epoch_steps": self.steps_per_epoch * components.exchange.num_workers,
+            "answer": self.selected_weights,
+            "answer_plan": self.selected_plan.as_dict(),
+            "pruning": components.pruning.state_dict(),
+        }
+        per_rank = {
+            "buffers": buffers,
+            "exchange": components.exchange.state_dict(),
+            "losses": self.losses.state_dict(),
+            "taken": self.local_steps,
+            "random": get_rng_states(components.device),
+        }
+        if carried := self.recurrent_state.state_dict():
+            per_rank["carried"] = carried
+        average = find_weight_average(components.training)
+        if any(acting := [{} if each is average else each.state_dict() for each in components.training.acting]):
+            per_rank["acting"] = acting
+        of_all, of_rank = split_average_state(components.training, replicated=components.exchange.replicated)
+        shared |= of_all
+        per_rank |= of_rank
+        (shared if components.exchange.replicated else per_rank)["network"] = network
+        return shared, per_rank
+
+    def load_shared_state(self, shared: dict[str, Any]) -> None:
+        """Restore the progress, the record and the schedules from a shared state."""
+        self.progress = RunProgress(**shared["place"])
+        self.completed_epochs = self.progress.epoch
+        self.record.load_state_dict(shared["record"])
+        selected = shared["answer"] or shared["pruning"].get("best")  # where earlier versions had it until the end
+        self.selected_weights = selected if self.keeps_selected and self.record.selected_epoch else None
+        self.selected_plan = selected_plan_of(shared)
+        self.schedule.load_state_dict(shared["schedule"])
+        if self.patience is not None and shared["patience"] is not None:  # early stopping may be new
+            self.patience.load_state_dict(shared["patience"])

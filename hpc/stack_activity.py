@@ -1,0 +1,75 @@
+"""Classify what a rank is doing from a call stack: the stack of an error, or of a rank that hangs.
+
+Inspecting the stack after the fact adds no cost to a training step.
+"""
+
+import sys
+import sysconfig
+from collections.abc import Iterable, Sequence
+from enum import StrEnum
+from linecache import getline
+from pathlib import Path
+from types import FrameType
+from typing import Final
+
+Stack = Sequence[tuple[FrameType, int]]
+"""Frames with their line numbers, the outermost first."""
+
+
+class Activity(StrEnum):
+    """What a rank is doing."""
+
+    WAITING = "waiting for other ranks"
+    IMPORT = "importing a module"
+    CHECKPOINT = "saving or loading a checkpoint"
+    EVALUATION = "evaluating"
+    OPTIMIZER = "taking an optimizer step"
+    BATCH = "loading a batch"
+    STEP = "computing a training step"
+    DATA = "reading the data"
+    MODEL = "building the model"
+    OTHER = "working"
+
+
+_ENGINE: Final = "structlearn.hpc.engine"
+_ACTIVITY_RULES: Final = (
+    (Activity.WAITING, "structlearn.hpc.comm.mpi_communicator:MpiCommunicator._wait"),
+    (Activity.WAITING, "structlearn.hpc.exchange.messages.progress_thread:Transport._until"),
+    (Activity.IMPORT, "importlib"),
+    (Activity.CHECKPOINT, "structlearn.hpc.files.checkpoints.manager"),
+    (Activity.CHECKPOINT, "structlearn.hpc.recovery.resume"),
+    (Activity.EVALUATION, "structlearn.hpc.task.evaluation"),
+    (Activity.OPTIMIZER, _ENGINE, "torch.optim"),
+    (Activity.BATCH, _ENGINE, "structlearn.hpc.data"),
+    (Activity.STEP, _ENGINE),
+    (Activity.MODEL, "structlearn.hpc.methods.build_training"),
+    (Activity.DATA, "structlearn.hpc.data"),
+    (Activity.DATA, "structlearn.hpc.images"),
+    (Activity.MODEL, "structlearn.hpc.run:build_components"),
+)
+"""The first rule whose modules or functions are all on the stack applies."""
+
+
+def classify_stack(stack: Stack) -> Activity:
+    """Return the activity that a call stack belongs to."""
+    names = [f"{_module_name(frame)}:{frame.f_code.co_qualname}" for frame, _ in stack]
+    for activity, *needed in _ACTIVITY_RULES:
+        if all(any(name.startswith(prefix) for name in names) for prefix in needed):
+            return Activity(activity)
+    return Activity.OTHER
+
+
+def find_user_line(stacks: Iterable[Stack]) -> str:
+    """Return the innermost line of the user's code in the first stack that has one, in parentheses; or ""."""
+    installed = (sysconfig.get_path("purelib"), sysconfig.get_path("platlib"))
+    for stack in stacks:
+        for frame, number in reversed(stack):
+            package, path = _module_name(frame).partition(".")[0], frame.f_code.co_filename
+            library = package in sys.stdlib_module_names or path.startswith(installed) or "-packages" in path
+            if not library and package not in {"structlearn", "__main__", ""}:
+                return f" ({Path(path).name}, line {number}: {getline(path, number).strip()})"
+    return ""
+
+
+def _module_name(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__", ""))

@@ -1,0 +1,58 @@
+"""Signals that request a resumable stop, and the signal that ends a process together with its parent."""
+
+import ctypes
+import os
+import signal
+import sys
+from types import FrameType
+from typing import Final, Self
+
+STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGINT)
+
+
+class StopRequest:
+    """A flag that signals set; the loop reads it between steps. A second Ctrl-C ends the process at once.
+
+    Use it as a context manager: it installs the signal handlers on entry and restores them on exit.
+
+    Args:
+        last: whether the process exits after this context, which takes a while with torch and MPI. Signals are then
+            ignored from the exit on: the exit code is already known, and another signal must not change it.
+    """
+
+    def __init__(self, *, last: bool = False) -> None:
+        self._last = last
+        self.requested = False
+        self.name = ""
+        self._previous_handlers: dict[int, object] = {}
+
+    def __enter__(self) -> Self:
+        self._previous_handlers = {number: signal.signal(number, self._handle_signal) for number in STOP_SIGNALS}
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for number, before in self._previous_handlers.items():
+            handler = signal.SIG_IGN if self._last else before
+            if handler is not None:  # None: a handler installed outside Python, which cannot be restored
+                signal.signal(number, handler)  # type: ignore[arg-type]
+
+    def _handle_signal(self, number: int, _frame: FrameType | None) -> None:
+        if number == signal.SIGINT and self.requested and self.name == "SIGINT":
+            if sys.stderr is not None:  # descriptor 2 may belong to another file
+                os.write(2, b"interrupted twice: ending without a checkpoint\n")
+            os._exit(130)
+        self.requested, self.name = True, signal.Signals(number).name
+
+
+def end_with_parent(parent: int | None = None, by: signal.Signals = signal.SIGKILL) -> None:
+    """Ask Linux to end this process when its parent dies, however it dies.
+
+    Args:
+        parent: the parent's process id, if known: the parent may have died just before this call.
+        by: the signal that ends this process.
+    """
+    if sys.platform == "linux":
+        pr_set_pdeathsig = 1
+        ctypes.CDLL(None).prctl(pr_set_pdeathsig, by, 0, 0, 0)
+        if parent is not None and os.getppid() != parent:
+            os.kill(os.getpid(), by)

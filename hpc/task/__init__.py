@@ -1,0 +1,1 @@
+"""The task of a run: its loss, its metrics, and evaluation."""

@@ -1,0 +1,82 @@
+"""The loss of one optimizer step whose batch is split over ranks and gradient accumulation steps."""
+
+from typing import Final
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.task.loss_buffer import NO_LOSS
+from structlearn.hpc.task.objective import ForwardFn, Objective
+
+_OPERATION: Final = "add up the weights of the batches"
+
+
+class GradientAccumulator:
+    """Scales the losses of a step's batches, so that their gradients add up to the gradient of the global batch.
+
+    In a plain mean all batches count equally. In a weighted mean each counts by its weight, the denominator of its
+    mean. The total weight is known only at the last batch, so the earlier gradients are weighted sums until then. They
+    are divided right before the last backward pass, during which the all-reduce starts.
+
+    Args:
+        objective: the loss.
+        model: the model whose gradients accumulate.
+        batches: number of batches of this rank in the step.
+        comm: the ranks that average their gradients in this step.
+    """
+
+    def __init__(self, objective: Objective, model: nn.Module, batches: int, comm: Communicator) -> None:
+        self._objective, self._model, self._batches, self._comm = objective, model, batches, comm
+        self._losses: list[Tensor] = []
+        self._weights: list[Tensor] = []
+        self._total: Tensor | None = None
+        """The total weight of a rank's batches, averaged over the ranks."""
+
+    def add(self, forward: ForwardFn, inputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the scaled loss of the next batch, to call ``backward`` on. Collective for the last one."""
+        objective = self._objective
+        if objective.batch_reduction == "mean":
+            total_loss, loss = objective(forward, inputs, targets)
+            self._losses.append(loss)
+            return total_loss / self._batches if self._batches > 1 else total_loss
+        changed = objective.regularizers.targets(targets)
+        outputs = objective.compute_outputs(forward, inputs)
+        if objective.batch_reduction == "sum":
+            loss = objective.loss(outputs, changed) * (self._batches * self._comm.size)
+            self._losses.append(loss.detach())
+            return objective.regularizers.added(loss, changed) / self._batches
+        weight = objective.weight(outputs, changed, given=targets)
+        empty = weight == 0  # the mean over nothing is nan, and so may be its gradient
+        loss = torch.where(empty, 0.0, objective.loss(torch.where(empty, outputs.detach(), outputs), changed))
+        self._losses.append(loss.detach())
+        self._weights.append(weight)
+        penalty = objective.regularizers.added(torch.zeros_like(loss), changed)
+        if len(self._weights) < self._batches:
+            return (loss + penalty) * weight.to(loss.dtype)
+        loss_share, penalty_share = self._normalize()
+        return loss * loss_share.to(loss.dtype) + penalty * penalty_share.to(loss.dtype)
+
+    def _normalize(self) -> tuple[Tensor, Tensor]:
+        """Divide the gradients so far by the total weight. Return the last batch's shares of loss and regularizers."""
+        last = self._weights[-1]
+        means = torch.stack([torch.stack(self._weights).sum(), last])
+        if self._comm.size > 1:
+            sums = means.cpu()
+            self._comm.all_reduce_(sums, _OPERATION)
+            means = sums.to(last.device) / self._comm.size
+        self._total, mean_last = means
+        empty = self._total == 0
+        total = torch.where(empty, 1.0, self._total)
+        if self._batches > 1:
+            for parameter in self._model.parameters():
+                if parameter.grad is not None:
+                    parameter.grad.div_(total)
+        return last / total, torch.where(empty, 1.0, mean_last / total)
+
+    def loss(self) -> Tensor:
+        """Return this rank's loss of the step; the mean over the ranks is that of the global batch."""
+        if self._total is None:
+            return torch.stack(self._losses).mean() if self._batches > 1 else self._losses[0]
+        loss = (torch.stack(self._weights) / self._total * torch.stack(self._losses)).sum()
+        return torch.where(self._total == 0, NO_LOSS, loss)

@@ -1,0 +1,71 @@
+"""Training losses since the last evaluation, kept on the device so that no step synchronizes with it."""
+
+import math
+from typing import Any, Final
+
+import torch
+
+from structlearn.hpc.comm.communicator import Communicator
+
+NO_LOSS: Final = torch.finfo(torch.float32).max
+"""Stands for the loss of a step in which all targets were ignored; nan would mean that the run has diverged."""
+
+
+class LossBuffer:
+    """A buffer with one loss for each step; ranks may have taken different numbers of steps.
+
+    Args:
+        steps: expected number of steps; the buffer grows if there are more.
+        device: where the losses are.
+    """
+
+    def __init__(self, steps: int, device: torch.device) -> None:
+        self._values = torch.zeros(steps, device=device)
+        self._count = 0
+
+    def add(self, loss: torch.Tensor) -> None:
+        """Add the loss of a step, a scalar on the device."""
+        if self._count == len(self._values):
+            self._values = torch.cat([self._values, torch.zeros_like(self._values)])
+        self._values[self._count].copy_(loss)
+        self._count += 1
+
+    def last(self) -> float:
+        """Return the latest loss, or nan if there is none. Synchronizes with the device."""
+        loss = float(self._values[self._count - 1]) if self._count else NO_LOSS
+        return math.nan if loss == NO_LOSS else loss
+
+    def reduce_and_reset(self, comm: Communicator, every: int | None) -> tuple[float, list[float]]:
+        """Return (mean over all steps of all ranks, means over windows of ``every`` steps), and reset. Collective.
+
+        Every batch has the same number of samples, so the mean over batches is the mean over samples. A window's mean
+        is over the ranks that have completed it.
+        """
+        local = self._values[: self._count].double().cpu()
+        spans = (
+            [float(_drop_empty_steps(span).mean()) for span in local.split(every) if len(span) == every]
+            if every
+            else []
+        )
+        everyone = comm.all_gather(
+            [float(_drop_empty_steps(local).sum()), len(_drop_empty_steps(local)), spans], "average the training loss"
+        )
+        self._count = 0
+        longest = max(len(theirs) for _, _, theirs in everyone)
+        at = [[theirs[index] for _, _, theirs in everyone if index < len(theirs)] for index in range(longest)]
+        mean = sum(total for total, _, _ in everyone) / max(1, sum(count for _, count, _ in everyone))
+        return mean, [sum(values) / len(values) for values in at]
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the losses so far."""
+        return {"values": self._values[: self._count]}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore what :meth:`state_dict` returned."""
+        self._count = 0
+        for loss in state["values"].to(self._values.device):
+            self.add(loss)
+
+
+def _drop_empty_steps(losses: torch.Tensor) -> torch.Tensor:
+    return losses[losses != NO_LOSS]

@@ -1,0 +1,192 @@
+"""Adapt a run's objective to its custom loss and to ignored targets."""
+
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn.functional import one_hot
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.optimizer import Sync
+from structlearn.hpc.data import BatchLoader, DataSet, TensorSamples, constant_baseline
+from structlearn.hpc.data.ignored_targets import labelled_fraction
+from structlearn.hpc.data.standardization import loss_targets
+from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.run_folder import SAMPLES_FILE, is_resumable
+from structlearn.hpc.task.custom_loss import build_custom_loss
+from structlearn.hpc.task.loss_reduction import Reduction, detect_reduction, preserve_loss_state, trial_targets
+from structlearn.hpc.task.objective import Objective
+from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+
+_MAX_SAMPLES_READ: Final = 128
+"""Number of samples to read for their targets, if targets are not in memory."""
+_CONSTANT_VALUES: Final = 1 << 20
+"""Maximum number of output values on which the best constant prediction is fitted."""
+_LARGE_TARGET_FACTOR: Final = 100.0
+"""Magnitude of unstandardized targets above which a run warns about them."""
+
+
+def adapt_objective(
+    objective: Objective, config: Config, dataset: DataSet, feed: BatchLoader, output: Tensor | None, comm: Communicator
+) -> Objective:
+    """Return the objective with what it needs to know of the targets and of a custom loss. Collective.
+
+    Args:
+        objective: the objective for the run's task and loss.
+        config: the run.
+        dataset: its samples.
+        feed: their batches.
+        output: the model's output for one sample, without values; None: it has the usual shape for the task.
+        comm: the ranks.
+
+    Raises:
+        ConfigError: the optimizer cannot ignore targets.
+    """
+    objective = replace(objective, padded=labelled_fraction(dataset.train) < 1)
+    if objective.padded and objective.mixture is not None:
+        raise ConfigError(
+            f"optimizer.name: {config.optimizer.name} cannot ignore targets of {IGNORE_INDEX} (padding, or samples without "
+            f"a label); take another optimizer, such as adam or sgd, or give only labelled samples without padding"
+        )
+    if objective.criterion is None:
+        return objective
+    targets = trial_targets(_sample_targets(config, dataset, feed).to(objective.device), objective.classes)
+    if output is None:
+        output = torch.empty(*targets.shape[1:], *[dataset.outputs] * (dataset.task != "regression"))
+    found = detect_reduction(objective.criterion, output, targets)
+    if len(set(comm.all_gather(found.kind, "compare the reductions of the loss"))) > 1:  # a loss that draws at random
+        found = Reduction("unknown")
+    if found.kind in {"sum", "joint"} and comm.all_gather(_began_as_mean(config), "look for a checkpoint")[0]:
+        found = replace(found, kind="unknown")
+    soft = None
+    if found.kind == "weighted" and not targets.is_floating_point() and output.dim() == targets.dim():
+        some = targets[targets.reshape(len(targets), -1).amax(1) >= 0].clamp(min=0)
+        some = some[:: 1 + len(some) * output.numel() // 2**22]
+        soft = detect_reduction(objective.criterion, output, one_hot(some, output.shape[-1]).float())
+    return replace(objective, reduction=found, soft_reduction=soft)
+
+
+def _began_as_mean(config: Config) -> bool:
+    """Return whether a run resumes from a version that averaged every loss over batches.
+
+    Such a run keeps averaging: a sum over all samples would never beat its best validation loss, and would change its
+    step size.
+    """
+    run_dir = Path(config.run_dir)
+    return is_resumable(run_dir) and not (run_dir / SAMPLES_FILE).exists()
+
+
+def _sample_targets(config: Config, dataset: DataSet, feed: BatchLoader) -> Tensor:
+    """Return training targets as the loss gets them, the same on every rank."""
+    train = dataset.train
+    if isinstance(train, TensorSamples):
+        return loss_targets(trial_targets(train.targets), dataset.scaler)
+    if dataset.task == "classification" and train.strata is not None:
+        return torch.from_numpy(train.strata).long()
+    index = np.linspace(0, len(train) - 1, min(_MAX_SAMPLES_READ, len(train))).astype(np.int64)
+    batches = np.array_split(index, -(-len(index) // config.data.batch_size))
+    return torch.cat([targets for _, targets in feed.indexed_batches(batches)])
+
+
+def constant_scores(objective: Objective, config: Config, dataset: DataSet, plain: Mapping[str, Any]) -> dict[str, Any]:
+    """Return ``plain``, the result of ``DataSet.constant``, adapted to a custom loss of classes.
+
+    The class that the loss ignores is left out, and ``custom_loss`` is its lowest value for a constant output. With
+    class weights, a model that has learned may be less accurate than the most frequent class: only its loss shows it.
+    """
+    found = dict(plain)
+    if objective.reduction is None or dataset.task == "regression":
+        return found
+    for name, part in (("valid", dataset.valid), ("test", dataset.test)):
+        if name in found:
+            classes = np.asarray(part.targets.numpy() if isinstance(part, TensorSamples) else part.strata)
+            found[name] = constant_baseline.majority_class_scores(classes[classes != objective.reduction.ignored_class])
+            if math.isfinite(lowest := _constant_loss(objective, config, torch.from_numpy(classes).long())):
+                found[name]["custom_loss"] = lowest
+    return found
+
+
+def _constant_loss(objective: Objective, config: Config, targets: Tensor) -> float:
+    """Return the lowest custom loss for log-probabilities that are the same for all samples; nan if it is not found.
+
+    It is found on the host: on a GPU, a loss that needs probabilities would end the process with an assertion.
+    """
+    assert objective.reduction is not None
+    host, samples = torch.device("cpu"), len(targets)
+    loss = objective.criterion if objective.device == host else build_custom_loss(config.loss, host, objective.task)
+    assert loss is not None
+    most = max(2, _CONSTANT_VALUES // (targets[0].numel() * objective.outputs))
+    if objective.is_joint and samples > min(most, objective.reduction.joint_samples):
+        return math.nan
+    targets = targets[:: -(-samples // most)]
+    logits = torch.zeros(objective.outputs, requires_grad=True)
+    optimizer = torch.optim.LBFGS([logits], max_iter=30, line_search_fn="strong_wolfe")
+
+    def closure() -> Tensor:
+        value = loss(logits.log_softmax(0).repeat(*targets.shape, 1), targets.clone())
+        (logits.grad,) = torch.autograd.grad(value, logits)
+        return value.detach()
+
+    with preserve_loss_state(loss, host):
+        try:
+            if not closure().isfinite():  # the loss takes probabilities
+                return math.nan
+            optimizer.step(closure)
+            return float(closure()) * (samples / len(targets) if objective.batch_reduction == "sum" else 1)
+        except (RunError, RuntimeError):  # or outputs of another shape
+            return math.nan
+
+
+def loss_notes(objective: Objective, config: Config, dataset: DataSet, ranks: int) -> Iterator[str]:
+    """Yield messages for the user about how the loss treats targets and batches."""
+    found = objective.reduction
+    if any(labelled_fraction(part) < 1 for part in dataset.parts().values()):
+        ignoring = "the accuracy" if found and found.uses_unlabelled else "the loss and the accuracy"
+        yield f"data: targets of {IGNORE_INDEX} (padding, or no label) are ignored in {ignoring}"
+    if config.loss is None or found is None:
+        yield from _multi_label_note(dataset)
+        return
+    name = f"loss.name: {config.loss.name}"
+    if found.uses_unlabelled:
+        yield f"{name} does not ignore targets of {IGNORE_INDEX}; if they are padding, mask them out in the loss"
+    if found.ignored_class is not None:
+        yield f"{name} ignores the class {dataset.labels[found.ignored_class]}, so the accuracy leaves it out, too"
+    if dataset.scaler is not None:
+        yield (
+            f"{name} gets standardized targets (mean 0, standard deviation 1), and its values are in these units; if "
+            f"it needs the targets as given, start a run with data.standardize_targets: false"
+        )
+    elif dataset.task == "regression" and isinstance(dataset.train, TensorSamples):
+        typical = float(trial_targets(dataset.train.targets).abs().median())
+        if typical > _LARGE_TARGET_FACTOR:
+            yield (
+                f"{name} gets the targets as given, of a size near {typical:.3g}; if training is slow or diverges, "
+                f"and the loss allows it, set data.standardize_targets: true"
+            )
+    splits = [f"accumulate: {config.accumulate}"] * (config.accumulate > 1)
+    splits += [f"{ranks} ranks"] * (ranks > 1 and isinstance(config.exchange, Sync))
+    if splits and found.kind in {"joint", "unknown"}:
+        why = "is no mean or sum over samples" if found.kind == "joint" else "may be no plain mean over samples"
+        yield (
+            f"{name} {why}: with {' and '.join(splits)}, a step averages the loss over batches of "
+            f"{config.data.batch_size}, which differs from the loss of one large batch; for that, raise "
+            f"data.batch_size on a single rank with accumulate: 1"
+        )
+
+
+def _multi_label_note(dataset: DataSet) -> Iterator[str]:
+    """Yield a sentence if a regression's targets look like several labels for each sample."""
+    if dataset.task != "regression" or dataset.outputs < 2 or not isinstance(dataset.train, TensorSamples):
+        return
+    targets = dataset.train.targets
+    if ((targets == 0) | (targets == 1)).all():
+        yield (
+            "data: all targets are 0 or 1, and are scored as numbers, by the mean squared error; for multi-label "
+            "classification, set loss.name: torch.nn:BCEWithLogitsLoss"
+        )

@@ -1,0 +1,1 @@
+"""Uses of a finished run: evaluation, prediction, export, latency, spectra and loss landscapes."""

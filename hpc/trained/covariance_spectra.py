@@ -1,0 +1,170 @@
+"""Eigenvalues of the covariance of a trained model's activations or gradients (``structlearn spectrum``)."""
+
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import cached_property
+from math import ceil
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+from structlearn import spectrum
+from structlearn.alrao import Alrao
+from structlearn.checks import check_choice
+from structlearn.hpc import data
+from structlearn.hpc.console import print_line
+from structlearn.hpc.data.calibration_batch import FixedBatches
+from structlearn.hpc.data.custom.rng import seeded_global_rngs
+from structlearn.hpc.data.dataset import PartName
+from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
+from structlearn.hpc.task.custom_loss import build_custom_loss
+from structlearn.hpc.trained.trained_model import TrainedModel
+from structlearn.seeding import make_generator, seed_for
+from structlearn.spectrum import denoising, sample_covariance
+from structlearn.spectrum.model_features import FeatureRows, Layer
+
+DEFAULT_SAMPLES: Final = 2000
+"""Default number of samples, if the data have that many."""
+WHOLE_MODEL: Final = "all"
+"""The layer name that stands for the whole model."""
+
+
+class RunSpectra:
+    """A run's final model and a subset of its samples, without augmentation.
+
+    Args:
+        run_dir: the run's folder; it is not modified.
+        part: the split to draw samples from.
+        samples: how many to draw; None: `DEFAULT_SAMPLES`, or all if there are fewer.
+        seed: seeds the choice of samples and the training of the autoencoder.
+
+    Attributes:
+        available: number of samples in the split.
+        samples: number of samples drawn.
+        batches: these samples.
+
+    Raises:
+        RunError: the run has not ended, or its data have changed.
+        ConfigError: there is no run, or it has too few samples.
+    """
+
+    def __init__(self, run_dir: Path, part: PartName = "train", samples: int | None = None, seed: int = 0) -> None:
+        self._network = network = TrainedModel(run_dir)
+        config, self._seed = network.config.data, seed
+        dataset = network.data(config)
+        if dataset is None:
+            raise RunError(
+                f"data: the samples of {config.name} are not those that the run was trained on; put them back"
+            )
+        source = dataset.parts()[part]
+        if len(source) < (samples or 1):
+            wanted = f"--samples: got {samples:,}, but the" if len(source) else "--part: the"
+            raise ConfigError(
+                f"{wanted} run has {len(source):,} samples in the part {part}; take fewer, or another part"
+            )
+        self.available, self.samples = len(source), samples or min(DEFAULT_SAMPLES, len(source))
+        config = replace(config, batch_size=min(config.batch_size, self.samples), placement="host")
+        feed = data.build_loader(
+            replace(dataset, train=source, scaler=network.scaler), config, network.device, seed=0, rank=0,
+            world_size=1, cores=count_cpu_cores(),
+        )  # fmt: skip
+        order = make_generator(seed, "spectrum", 1).permutation(len(source))[: self.samples]
+        self.batches = FixedBatches(feed, np.array_split(order, -(-self.samples // config.batch_size)))
+        self.title = f"{network.config.model.name} on {config.name}"
+        self._prefix = "model." if isinstance(network.model, Alrao) else ""
+
+    @cached_property
+    def layers(self) -> dict[str, Layer]:
+        """The model's modules in the order in which they return, named as without Alrao; the whole model is last."""
+        ((inputs, _),) = self.batches.loader.indexed_batches(self.batches.indices[:1])
+        found = spectrum.layers(self._network.model, inputs)
+        whole, prefix = found.pop(""), self._prefix
+        return {name.removeprefix(prefix): each for name, each in found.items() if name.startswith(prefix)} | {
+            WHOLE_MODEL: whole
+        }
+
+    def last_hidden(self) -> str:
+        """Return the layer that returns before the last one with parameters: `features` in a built-in model."""
+        names = list(self.layers)
+        inner = [name for name in names[:-1] if not any(other.startswith(f"{name}.") for other in names)]
+        output = next((name for name in reversed(inner) if self.layers[name].parameters), None)
+        before = names[: names.index(output)] if output else []
+        return next((name for name in reversed(before) if self.layers[name].units), WHOLE_MODEL)
+
+    def rows(self, layer: str, *, gradients: bool, flat: bool = False) -> FeatureRows:
+        """Return a layer's activations, or the gradients of the loss (without penalties) for its parameters."""
+        network, name = self._network, "" if layer == WHOLE_MODEL else self._prefix + layer
+        if not gradients:
+            return spectrum.activations(network.model, self.batches, name, flat=flat)
+        loss = network.objective(build_custom_loss(network.config.loss, network.device, network.about["task"])).loss
+        return spectrum.gradients(
+            network.model, self.batches, name, loss=loss, sparse=network.config.sparsity is not None
+        )
+
+    def measure(
+        self, layers: Sequence[str], estimator: str, *, gradients: bool, flat: bool, memory_gb: float
+    ) -> list[dict[str, Any]]:
+        """Return the spectrum of each layer as plain values. All layers are checked before the first is measured.
+
+        Raises:
+            ConfigError: a layer is unknown, has nothing to measure, or is too large.
+            RunError: its values are not finite.
+        """
+        names = list(dict.fromkeys(layers)) or [WHOLE_MODEL if gradients else self.last_hidden()]
+        size = "parameters" if gradients else "values" if flat else "units"
+        for name, p in [(name, self._count_features(name, estimator, size)) for name in names]:
+            if p > self.samples and (gigabytes := 4e-9 * p * self.samples) > memory_gb:
+                print_line(
+                    f"structlearn: {name}: its {gigabytes:,.2f} GB of values are computed up to "
+                    f"{1 + ceil(gigabytes / memory_gb):,} times; more --memory-gb, fewer --samples or a smaller "
+                    f"--layer is quicker",
+                    sys.stderr,
+                )
+        found = []
+        for name in names:
+            try:
+                with seeded_global_rngs(
+                    seed_for(self._seed, "spectrum", 2)
+                ):  # a network may draw in evaluation mode, too
+                    rows = self.rows(name, gradients=gradients, flat=flat)
+                    found.append(
+                        _spectrum_to_dict(
+                            name, spectrum.estimate(rows, estimator, seed=self._seed, memory_gb=memory_gb)
+                        )
+                    )
+            except ValueError as error:
+                raise RunError(f"{name}: {error}") from error
+        return found
+
+    def _count_features(self, name: str, estimator: str, size: str) -> int:
+        """Return the number of a layer's features. Raises ConfigError if they cannot be measured."""
+        try:
+            check_choice("layer", name, self.layers)
+        except ValueError as error:
+            raise ConfigError(f"--layer: {str(error).partition('; use one of')[0]}; --list shows the layers") from None
+        if not (p := getattr(self.layers[name], size)):
+            why = "has no trained parameters" if size == "parameters" else "has not one output for each sample"
+            raise ConfigError(f"--layer: {name} {why}; --list shows the layers that have")
+        try:
+            sample_covariance.check_size(p, self.samples)
+            if estimator == "autoencoder":
+                denoising.check_size(p, self.samples - 1)
+        except ValueError as error:
+            raise ConfigError(f"{name}: {error}") from None
+        return int(p)
+
+
+def _spectrum_to_dict(layer: str, found: spectrum.Spectrum) -> dict[str, Any]:
+    """Return a spectrum as plain values. Equal eigenvalues beyond the rank, possibly millions, share a `count`."""
+    first = np.diff(found.eigenvalues, prepend=np.nan) != 0
+    first[: found.rank + 1] = True
+    indices = np.flatnonzero(first)
+    return {
+        "layer": layer, "features": len(found.sample), "dead": found.dead, "rank": found.rank,
+        "effective_samples": found.effective_samples, "warnings": list(found.warnings),
+        "sample": found.sample[indices].tolist(), "estimate": found.eigenvalues[indices].tolist(),
+        "count": np.diff(indices, append=len(first)).tolist(),
+    }  # fmt: skip

@@ -1,0 +1,187 @@
+"""The file formats of an export: how each is written, and how a written file is run."""
+
+import io
+import json
+import logging
+import os
+import warnings
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from structlearn.batch_norm_merging import MergedBatchNorm
+from structlearn.hpc.errors import RunError
+from structlearn.hpc.files.safetensors_state import from_flat_state, to_flat_state
+from structlearn.hpc.methods.pretrained.load_weights import BATCH_NORMS_KEY, METADATA_KEY, encode_merged_norms
+from structlearn.hpc.run_folder import write_atomically
+from structlearn.output_equivalence import ReferenceOutputs, preserve_model_state
+from structlearn.torch_utils.backend_precision import consistent_cudnn_switches
+
+ONNX_INLINE_BYTES: Final = 2**31 - 2**26
+"""Largest size of the weights inside an ONNX file: protobuf holds 2 GiB, and the graph needs some of that."""
+
+
+class ExportableModel(NamedTuple):
+    """A run's trained model, ready for export: plain layers, on the CPU, in evaluation mode."""
+
+    model: nn.Module
+    example: Tensor
+    """A batch of zeros, (2, *input_shape)."""
+    metadata: dict[str, Any]
+    """Metadata about the model and the data."""
+    notes: tuple[str, ...]
+    """Messages for the user, one sentence each."""
+    merged: Mapping[str, MergedBatchNorm]
+    """BatchNorms that were merged into the layers before them."""
+    reference: ReferenceOutputs
+    """Outputs of the run's own model, which a file must reproduce."""
+    is_plain: bool
+    """False if the layers that methods have added could not be folded, and are still in the model."""
+
+
+class ExportFormat(NamedTuple):
+    """A file format."""
+
+    write: Callable[[ExportableModel, Path], None]
+    """Writes the file, and any others that it needs into the same folder."""
+    run: Callable[[ExportableModel, Path], list[Tensor]]
+    """Loads the file, and returns its outputs for the inputs of the reference."""
+
+
+def write_pt2(network: ExportableModel, path: Path) -> None:
+    """Write a torch.export program for batches of any size; use it as `torch.export.load(FILE).module()(x)`."""
+    file = io.BytesIO()
+    torch.export.save(
+        _export_program(network), file, extra_files={f"{METADATA_KEY}.json": json.dumps(network.metadata)}
+    )
+    write_atomically(path, file.getvalue())
+
+
+def run_pt2(network: ExportableModel, path: Path) -> list[Tensor]:
+    """Return the outputs of a program that :func:`write_pt2` has just written."""
+    with path.open("rb") as file:
+        return network.reference.outputs_of(torch.export.load(file).module())
+
+
+def write_onnx(network: ExportableModel, path: Path) -> None:
+    """Write an ONNX model with `input` (batch, ...) and `output` (batch, ...); large weights go to FILE.data."""
+    import onnx
+
+    program = torch.onnx.export(
+        _export_program(network),
+        (),
+        dynamo=True,
+        input_names=["input"],
+        output_names=["output"],
+        dynamic_shapes=({0: "batch"},),
+        verbose=False,
+    )
+    assert program is not None
+    program.model.metadata_props[METADATA_KEY] = json.dumps(network.metadata)
+    weights = [each.const_value for each in program.model.graph.initializers.values()]
+    if sum(each.nbytes for each in weights if each is not None) > ONNX_INLINE_BYTES:
+        program.save(path, external_data=True)
+        for written in path.parent.iterdir():
+            with written.open("rb") as file:
+                os.fsync(file.fileno())
+        model = onnx.load(path, format="protobuf", load_external_data=False)
+    else:
+        model = program.model_proto
+    batch = model.graph.input[0].type.tensor_type.shape.dim[0].dim_param  # torch 2.6 keeps a name of its own
+    for value in (*model.graph.input, *model.graph.output, *model.graph.value_info):
+        for axis in value.type.tensor_type.shape.dim:
+            if batch and axis.dim_param == batch:
+                axis.dim_param = "batch"
+    write_atomically(path, model.SerializeToString())
+
+
+def run_onnx(network: ExportableModel, path: Path) -> list[Tensor]:
+    """Return the outputs of an ONNX model, by ONNX Runtime.
+
+    Where that is not installed or lacks a kernel (float64, bfloat16), the slower evaluator of `onnx` runs the model.
+    """
+    inputs, outputs = {"input": network.reference.inputs.numpy()}, None
+    with suppress(Exception):  # its errors have no common class
+        import onnxruntime
+
+        options = onnxruntime.SessionOptions()
+        options.intra_op_num_threads, options.log_severity_level = torch.get_num_threads(), 4
+        outputs = onnxruntime.InferenceSession(path, options, ["CPUExecutionProvider"]).run(None, inputs)
+    if outputs is None:
+        import onnx
+        from onnx.reference import ReferenceEvaluator
+
+        outputs = ReferenceEvaluator(onnx.load(path, format="protobuf")).run(None, inputs)
+    return [torch.from_numpy(np.array(each, np.float64)) for each in outputs]
+
+
+def write_safetensors(network: ExportableModel, path: Path) -> None:
+    """Write parameters and buffers by name, with metadata that describes their model.
+
+    The metadata also lets a run that starts from the file recover the merged BatchNorms.
+    """
+    from safetensors.torch import save
+
+    if not network.is_plain:
+        raise RunError(
+            "the layers that the run's methods have added cannot be folded into this network without changing its "
+            "outputs, so its weights alone are not the trained network; take --format pt2 or onnx"
+        )
+    tensors, metadata = to_flat_state(network.model.state_dict())
+    metadata[METADATA_KEY] = json.dumps(network.metadata)
+    if network.merged:
+        metadata[BATCH_NORMS_KEY] = encode_merged_norms(network.merged)
+    write_atomically(path, save(tensors, metadata))
+
+
+def run_safetensors(network: ExportableModel, path: Path) -> list[Tensor]:
+    """Load a file's weights into the network, and return its outputs."""
+    from safetensors import safe_open
+
+    with safe_open(path, "pt") as file:
+        tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118  not a dict
+        network.model.load_state_dict(from_flat_state(tensors, file.metadata()))
+    return network.reference.outputs_of(network.model)
+
+
+EXPORT_FORMATS: Final[Mapping[str, ExportFormat]] = {
+    "pt2": ExportFormat(write_pt2, run_pt2),
+    "onnx": ExportFormat(write_onnx, run_onnx),
+    "safetensors": ExportFormat(write_safetensors, run_safetensors),
+}
+
+
+def _export_program(network: ExportableModel) -> torch.export.ExportedProgram:
+    """Return the ``torch.export`` program, with a dynamic batch size, from which both pt2 and ONNX are made.
+
+    Both formats thus trace the model in the same way. TorchScript and tracing-based ONNX export are deprecated.
+    """
+    try:
+        shapes = ({0: torch.export.Dim("batch")},)
+        with preserve_model_state(network.model):
+            return torch.export.export(network.model, (network.example,), dynamic_shapes=shapes, strict=False)
+    except Exception as error:
+        reason = str(error).strip().partition("\n")[0]
+        raise RunError(
+            f"torch.export cannot follow this network's forward pass for batches of any size ({reason}); "
+            f"take --format safetensors, which holds the weights alone"
+        ) from error
+
+
+@contextmanager
+def export_context() -> Iterator[None]:
+    """Silence torch's log messages and warnings during an export, and let it read its own backend switches."""
+    log = logging.getLogger("torch.onnx")
+    level = log.level
+    log.setLevel(logging.ERROR)
+    try:
+        with warnings.catch_warnings(), consistent_cudnn_switches():
+            warnings.simplefilter("ignore")
+            yield
+    finally:
+        log.setLevel(level)

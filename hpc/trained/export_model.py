@@ -1,0 +1,153 @@
+"""Export a run's trained model to a file that can be used without this package.
+
+Scaling layers, Alrao's switch and heads, residual scales and BatchNorms are folded away first, so the file holds plain
+torch layers at their pruned size. It is moved into place only if it reproduces the outputs of the run's model.
+"""
+
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final, NamedTuple
+
+from torch import nn
+
+from structlearn import __version__
+from structlearn.alrao import Alrao
+from structlearn.batch_norm_merging import MergedBatchNorm, merge_batch_norms
+from structlearn.hpc.config.loading import compute_run_id
+from structlearn.hpc.errors import RunError
+from structlearn.hpc.methods.build_model import describe_model
+from structlearn.hpc.methods.final_model import load_finished_run
+from structlearn.hpc.run_folder import sync_folder
+from structlearn.hpc.trained.export_formats import EXPORT_FORMATS, ExportableModel, export_context
+from structlearn.output_equivalence import ReferenceOutputs
+from structlearn.output_rescaling import rescale_by_hook, rescale_outputs
+from structlearn.torch_utils.backend_precision import full_precision
+from structlearn.training import plain
+
+_DOMINANT_HEAD_POSTERIOR: Final = 0.999
+"""Posterior above which Alrao's best head is considered equivalent to the mixture of all heads."""
+
+
+class ExportResult(NamedTuple):
+    """Result of an export."""
+
+    bytes: int
+    parameters: int
+    notes: tuple[str, ...]
+    """Messages for the user, one sentence each, for example about damaged checkpoints that were skipped."""
+
+
+def export_run(run_dir: Path, kind: str, out: Path) -> ExportResult:
+    """Write a run's trained model to a file, after checking that the file reproduces the model's outputs.
+
+    Args:
+        run_dir: the run's folder; it is not modified.
+        kind: the file format, a key of EXPORT_FORMATS.
+        out: the file; an existing one is replaced.
+
+    Raises:
+        RunError: the run has not ended, its checkpoints are damaged, the format cannot hold the model, or the file
+            cannot be written.
+        ConfigError: there is no run.
+    """
+    network = load_exportable(run_dir)
+    try:
+        out.parent.mkdir(parents=True, exist_ok=True)
+        with TemporaryDirectory(".tmp", f".{out.name}.", out.parent) as folder:
+            staged = Path(folder, out.name)
+            notes = [*network.notes, *_write_checked(network, kind, staged)]
+            size = sum(each.stat().st_size for each in staged.parent.iterdir())
+            for weights in set(staged.parent.iterdir()) - {staged}:
+                out.unlink(missing_ok=True)  # an earlier graph must never meet these weights
+                weights.replace(out.with_name(weights.name))
+                notes.append(f"the weights are in {out.with_name(weights.name)}; keep that file beside {out.name}")
+            staged.replace(out)
+        sync_folder(out.parent)
+    except OSError as error:
+        raise RunError(f"{out} cannot be written ({error.strerror or error}); choose another --out") from None
+    return ExportResult(size, sum(parameter.numel() for parameter in network.model.parameters()), tuple(notes))
+
+
+def _write_checked(network: ExportableModel, kind: str, path: Path) -> list[str]:
+    """Write a file, run it, and return any notes. Raises RunError if its outputs differ from the model's."""
+    others, reference = " or ".join(name for name in EXPORT_FORMATS if name != kind), network.reference
+    try:
+        with export_context():
+            EXPORT_FORMATS[kind].write(network, path)
+        with export_context(), full_precision():
+            difference = reference.error(EXPORT_FORMATS[kind].run(network, path))
+    except (RunError, OSError):
+        raise
+    except Exception as error:
+        raise RunError(
+            f"this network cannot be written as {kind} and run again ({_root_cause(error)}); take --format {others}"
+        ) from error
+    if difference <= reference.tolerance:
+        return []
+    if reference.is_random and kind == "onnx":
+        return ["the network draws random numbers in evaluation mode, so the file's outputs could not be compared"]
+    raise RunError(
+        f"as {kind} this network gives other outputs than the run's model (by {difference:.2g} of the largest output; "
+        f"rounding explains {reference.tolerance:.2g}), so no file is written; take --format {others}"
+    )
+
+
+def _root_cause(error: BaseException) -> str:
+    """Return the first line of the error at the root of a chain of causes."""
+    while error.__cause__ is not None:
+        error = error.__cause__
+    return f"{type(error).__name__}: {str(error).strip()}".partition("\n")[0][:300]
+
+
+def load_exportable(run_dir: Path) -> ExportableModel:
+    """Load the trained model from a run's newest intact checkpoint, as plain layers. Raises as :func:`export_run`."""
+    finished = load_finished_run(run_dir, plain=False)
+    trained, scaler, notes = finished.model, finished.scaler, finished.skipped_checkpoints
+    if isinstance(trained, Alrao):
+        if (posterior := float(trained.switch.posterior().max())) < _DOMINANT_HEAD_POSTERIOR:
+            notes += (
+                f"the file has Alrao's best head (posterior {posterior:.3f}); evaluate and predict mix all heads",
+            )
+        trained = trained.best()
+    merged: dict[str, MergedBatchNorm] = {}
+    with full_precision():
+        try:
+            reference = ReferenceOutputs(trained, finished.example)
+        except Exception as error:
+            raise RunError(
+                f"{run_dir}: the network fails on the CPU ({_root_cause(error)}), where an export is compared with it; let "
+                f"its forward pass take the device from its inputs"
+            ) from error
+        model = trained
+        with suppress(ValueError):  # a switch behind a layer with shared weights
+            model = plain(trained)
+        if scaler is not None:
+            reference.rescale(scaler.std, scaler.mean)
+            if model is not trained:
+                rescale_outputs(model, scaler.std, scaler.mean)
+        if is_plain := model is not trained and reference.matches(model):
+            merge_batch_norms(model, finished.example, merged)
+        else:
+            model = trained
+            if scaler is not None:
+                rescale_by_hook(model, scaler.std, scaler.mean)
+    metadata = {
+        "version": __version__,
+        "run_id": compute_run_id(finished.config),
+        "model": describe_model(finished.config.model),
+        "widths": layer_widths(model),
+        "data": finished.data,
+    }
+    return ExportableModel(model, finished.example, metadata, notes, merged, reference, is_plain)
+
+
+def layer_widths(model: nn.Module) -> dict[str, int]:
+    """Return the number of output channels or neurons of each layer, by layer name."""
+    sizes = ("out_features", "out_channels", "hidden_size")
+    return {
+        name: int(getattr(module, size))
+        for name, module in model.named_modules()
+        for size in sizes
+        if isinstance(getattr(module, size, None), int)
+    }

@@ -1,0 +1,181 @@
+"""One rank of ``structlearn landscape``, from its start to its exit code. It imports torch after the ranks have met.
+
+python -m structlearn.hpc.trained.landscape.landscape_rank JSON     joins the ranks of a launcher; see :func:`rank_command`
+"""
+
+import json
+import os
+import sys
+import time
+import traceback
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from typing import Final, TextIO
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.sections.optimizer import Compute
+from structlearn.hpc.console import message_stream, print_line
+from structlearn.hpc.errors import EXIT_STOPPED, RANK_LOST_MESSAGE, RunError
+from structlearn.hpc.locks.fence import write_fence
+from structlearn.hpc.locks.lease import Lease
+from structlearn.hpc.machine.launcher import RANKS_VARIABLE
+from structlearn.hpc.process_setup import set_up_process
+from structlearn.hpc.resource_errors import explain_memory_error
+from structlearn.hpc.run_folder import LOCK_FILE
+from structlearn.hpc.stop_signals import StopRequest, end_with_parent
+from structlearn.hpc.trained.landscape.request import LandscapeRequest
+from structlearn.hpc.trained.landscape.result_file import LANDSCAPE_FILE, LandscapeResult
+
+LOCK_TIMEOUT_S = 5.0
+"""Seconds that a killed command may take to release its folder."""
+PROGRESS_INTERVAL_S: Final = 10.0
+"""Seconds between lines on the progress."""
+
+
+def run_landscape_rank(
+    request: LandscapeRequest, folder: Path, compute: Compute, stop: StopRequest, *, as_json: bool = False
+) -> int:
+    """Measure a landscape on the ranks that this process belongs to. Collective over them.
+
+    Args:
+        request: the runs and options.
+        folder: the result's. Only rank 0 uses it; a result that is there is completed.
+        compute: device and deadline.
+        stop: set by signals, also those that came before.
+        as_json: keep standard output free.
+
+    Returns:
+        0 if the result is whole, 75 if it was stopped. An error ends all ranks at once; a rank that is alone raises it.
+    """
+    comm = connect_ranks(compute.deadline_s)
+    try:
+        whole = _measure_landscape(request, folder, compute, comm, stop, None if comm.rank else message_stream(as_json))
+        comm.barrier("write the result")
+    except Exception as error:
+        if isinstance(comm, SingleProcess):
+            raise
+        return _end_all(error, comm)
+    comm.set_exit_deadline()
+    return 0 if whole else EXIT_STOPPED
+
+
+def _measure_landscape(
+    request: LandscapeRequest, folder: Path, compute: Compute, comm: Communicator, stop: StopRequest, out: TextIO | None
+) -> bool:
+    set_up_process("structlearn.hpc.trained.landscape.point_evaluator")
+    from structlearn.hpc.accelerator import device_setup
+    from structlearn.hpc.trained.landscape import path_training, work_sharing
+    from structlearn.hpc.trained.landscape.point_evaluator import PointEvaluator
+
+    device_setup.configure_torch(compute, comm)
+    evaluator = PointEvaluator(request, device_setup.select_device(compute, comm), comm)
+    result, told = evaluator.result, time.monotonic()
+    inputs = comm.all_gather([result.inputs["weights"], result.inputs["data"]], "compare the runs")
+    if others := [rank for rank, theirs in enumerate(inputs) if theirs != inputs[0]]:
+        raise RunError(f"rank {others[0]} has read other weights or samples than rank 0; give all ranks the same files")
+
+    def tell(text: str) -> None:
+        print_line(f"{folder}: {text}", out)
+
+    def keep() -> None:
+        nonlocal told
+        result.write(folder)
+        if time.monotonic() - told >= PROGRESS_INTERVAL_S:
+            told = time.monotonic()
+            tell(f"{len(result.scores):,} of {len(result.points()):,} points")
+
+    with ExitStack() as stack:
+        if comm.rank == 0:
+            stack.enter_context(_lock_result_folder(folder))
+            if earlier := LandscapeResult.read(folder):
+                result.check_same(earlier, folder)
+                result.axes, result.marks = earlier.axes, earlier.marks  # another device may round them differently
+                if evaluator.bend is None or (folder / path_training.BEND_FILE).exists() or not earlier.missing():
+                    result.scores = earlier.scores  # a path that is trained again may be another
+            else:
+                (folder / path_training.BEND_FILE).unlink(missing_ok=True)  # without a result, its origin is unknown
+                result.write(folder)
+        known = None if comm.rank else [result.axes, result.marks, list(result.scores.items())]
+        result.axes, marks, done = comm.all_gather(known, "read the result")[0]
+        result.marks, result.scores = list(map(tuple, marks)), {tuple(point): score for point, score in done}
+        if not result.missing():
+            return True
+        tell(f"{len(result.missing()):,} points to measure, on {result.samples:,} samples and {comm.size} rank(s)")
+        if evaluator.bend and not path_training.train_path(evaluator, folder, tell, comm, stop):
+            return False
+        return work_sharing.measure_in_rounds(
+            result, partial(evaluator.score, stop=stop), keep, comm, stop, compute.deadline_s
+        )
+
+
+@contextmanager
+def _lock_result_folder(folder: Path) -> Iterator[None]:
+    """Lock the folder of a result. A process that was suspended and has lost it fails before its next write."""
+    with ExitStack() as stack:
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+            lease = stack.enter_context(Lease(folder / LOCK_FILE))
+        except OSError as error:
+            raise RunError(f"{folder}: cannot be written to ({error.strerror}); choose a folder with --out") from None
+        if not lease.acquire(LOCK_TIMEOUT_S):
+            raise RunError(f"{folder}: another command is measuring this landscape; wait for it, or end it")
+
+        def check() -> None:
+            if not lease.is_still_held():
+                raise RunError(f"{folder}: another command has taken over while this one was suspended; wait for it")
+
+        for left in (
+            *folder.glob(f".{LANDSCAPE_FILE}.*.tmp"),
+            *folder.glob(".bend.safetensors.*.tmp"),
+        ):  # of a killed command
+            left.unlink(missing_ok=True)
+        with write_fence(check):
+            yield
+
+
+def _end_all(error: Exception, comm: Communicator) -> int:
+    """Report an error of this rank, and end all ranks."""
+    code, message = 1, "".join(traceback.format_exception(error))
+    error = explain_memory_error(error) or error
+    if isinstance(error, RunError):
+        code, message = error.exit_code, str(error)
+    elif comm.is_rank_failure(error):
+        code, message = EXIT_STOPPED, RANK_LOST_MESSAGE
+    elif isinstance(error, OSError):
+        message = str(error)
+    if comm.rank:
+        time.sleep(2.0)  # an error of all ranks is reported by rank 0, which ends this one meanwhile
+    remedy = "; run the same command again to go on" if code == EXIT_STOPPED else ""
+    print_line(f"structlearn: rank {comm.rank}: {message}{remedy}", sys.stderr)
+    comm.abort(code)
+    return code
+
+
+def rank_command(request: LandscapeRequest, folder: Path, compute: Compute, *, as_json: bool) -> list[str]:
+    """Return the command line of a rank."""
+    given = json.dumps([asdict(request), str(folder), asdict(compute), as_json])
+    return [sys.executable, "-m", "structlearn.hpc.trained.landscape.landscape_rank", given]
+
+
+def main() -> int:
+    """The command line of a rank."""
+    if RANKS_VARIABLE in os.environ:  # these ranks must not outlive the command that started them
+        end_with_parent()
+    with StopRequest(last=True) as stop:
+        request, folder, compute, as_json = json.loads(sys.argv[1])
+        try:
+            return run_landscape_rank(
+                LandscapeRequest(**request), Path(folder), Compute(**compute), stop, as_json=as_json
+            )
+        except RunError as error:
+            print_line(f"structlearn: {error}", sys.stderr)
+            return error.exit_code
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,99 @@
+"""Inference latency of a run's trained model, in its exported form. Reports read the result from a file."""
+
+import json
+import math
+import platform
+import re
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.hpc.console import print_line
+from structlearn.hpc.run_folder import load_frozen_config, read_status, write_atomically
+from structlearn.hpc.trained.export_model import load_exportable
+
+LATENCY_FILE: Final = "inference.json"
+LATENCY_BATCH_SIZE: Final = 256
+MIN_CALLS, MIN_SECONDS = 3, 0.2
+"""Least number of calls, and least time, of a measurement. The quickest call counts: other programs only add time."""
+MAX_CPU_SAMPLE_MS, MAX_CPU_SAMPLE_VALUES = 20.0, 1 << 16
+"""A CPU gets no batch if one sample takes longer, or has more numbers: it may be that of a login node."""
+
+
+def record_latency(run_dir: Path, *, again: bool) -> dict[str, Any]:
+    """Measure the latency, store it in the run's folder, and return it. Problems are reported on standard error.
+
+    Args:
+        run_dir: the folder of a finished run.
+        again: replace an earlier measurement of this model.
+
+    Returns:
+        The result of :func:`measure_latency`; empty if the model cannot be timed.
+    """
+    path, status = run_dir / LATENCY_FILE, read_status(run_dir)
+    network = {"epochs": status.get("epoch"), "answer_epoch": status.get("answer_epoch", status.get("epoch"))}
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        stored = json.loads(path.read_bytes())
+        if not again and {key: stored[key] for key in network} == network and stored["ms"] > 0:
+            return {key: stored[key] for key in ("device", "ms", "batch", "batch_ms")}
+    try:
+        exportable, config = load_exportable(run_dir), load_frozen_config(run_dir)
+        gpu = config is not None and config.compute.device != "cpu" and torch.cuda.is_available()
+        found = measure_latency(exportable.model, exportable.example, gpu=gpu)
+    except Exception as error:  # noqa: BLE001 - a user's network may raise anything, and its scores still count
+        print_line(f"structlearn: {run_dir}: no inference time ({type(error).__name__}: {error})", sys.stderr)
+        return {}
+    try:
+        write_atomically(path, json.dumps(network | found) + "\n")
+    except OSError as error:
+        print_line(f"structlearn: {path} cannot be written ({error.strerror}), so reports lack this time", sys.stderr)
+    return found
+
+
+def measure_latency(model: nn.Module, example: Tensor, *, gpu: bool = False) -> dict[str, Any]:
+    """Time a model on a GPU, or on one CPU thread.
+
+    Returns:
+        `device`: its name; `ms`: for one sample; `batch_ms`: for `batch` samples, None if that is too expensive.
+    """
+    threads, batch_ms = torch.get_num_threads(), None
+    if gpu:
+        model, example = model.cuda(), example.cuda()
+    torch.set_num_threads(1)
+    try:
+        single_ms = _fastest_call_ms(model, example, 1)
+        if gpu or (single_ms <= MAX_CPU_SAMPLE_MS and example[0].numel() <= MAX_CPU_SAMPLE_VALUES):
+            with suppress(torch.OutOfMemoryError):
+                batch_ms = _fastest_call_ms(model, example, LATENCY_BATCH_SIZE)
+    finally:
+        torch.set_num_threads(threads)
+    device = torch.cuda.get_device_name() if gpu else f"{_processor_name()}, 1 thread"
+    return {"device": device, "ms": single_ms, "batch": LATENCY_BATCH_SIZE, "batch_ms": batch_ms}
+
+
+@torch.no_grad()
+def _fastest_call_ms(model: nn.Module, example: Tensor, samples: int) -> float:
+    """Return the milliseconds of the fastest call, with inputs that are already on the device."""
+    inputs = example.new_zeros(samples, *example.shape[1:])
+    if inputs.is_floating_point():
+        inputs.normal_(generator=torch.Generator(inputs.device).manual_seed(0))
+    model(inputs)  # loads kernels
+    least, calls, until = math.inf, 0, time.perf_counter() + MIN_SECONDS
+    while (began := time.perf_counter()) < until or calls < MIN_CALLS:
+        model(inputs)
+        if inputs.is_cuda:
+            torch.cuda.synchronize()
+        least, calls = min(least, time.perf_counter() - began), calls + 1
+    return float(f"{1e3 * least:.4g}")
+
+
+def _processor_name() -> str:
+    with suppress(OSError):
+        if found := re.search(r"^model name\s*: (.+)", Path("/proc/cpuinfo").read_text(encoding="utf-8"), re.MULTILINE):
+            return found[1].strip()
+    return platform.processor() or platform.machine()

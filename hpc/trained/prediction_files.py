@@ -1,0 +1,133 @@
+"""Predictions as csv and npz files, written batch by batch so that the probabilities are never all in memory."""
+
+import csv
+import io
+import re
+import zipfile
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import closing
+from itertools import chain
+from pathlib import Path
+from typing import Any, BinaryIO, Final, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+from numpy.lib import format as npy
+
+from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.run_folder import open_atomically
+
+Arrays = dict[str, npt.NDArray[Any]]
+FORMULA_PATTERN: Final = re.compile(r"(?![-+](?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?\Z)(?:\s*[=+\-@]|[\t\r])", re.ASCII)
+"""Matches non-numeric text that spreadsheets treat as a formula. ``analysis`` has the same pattern."""
+_MAX_CELLS_IN_MEMORY: Final = 1 << 16
+"""Maximum number of cells held as Python objects while a csv file is written."""
+
+
+class PredictionBatches(NamedTuple):
+    """Predictions in batches, which can be read once."""
+
+    samples: int
+    """Number of rows in all batches together."""
+    outputs: npt.NDArray[Any]
+    """Names of the classes or targets."""
+    batches: Iterable[Arrays]
+    """Arrays with a row for each sample of a batch."""
+
+    def concatenate(self) -> Arrays:
+        """Return all batches concatenated, plus `outputs`."""
+        predictions: Arrays = {}
+        start = 0
+        for batch in self.batches:
+            rows = slice(start, start := start + len(next(iter(batch.values()))))
+            for key, values in batch.items():
+                if key not in predictions:
+                    predictions[key] = np.empty((self.samples, *values.shape[1:]), values.dtype)
+                predictions[key][rows] = values
+        return predictions | {"outputs": self.outputs}
+
+
+def write_batches(predictions: PredictionBatches, out: Path) -> None:
+    """Write predictions as .npz, or else as csv. On an error, an existing file is left unchanged.
+
+    Raises:
+        ConfigError: an array has too many axes for a csv file.
+        RunError: the file cannot be written.
+    """
+    try:
+        out.parent.mkdir(parents=True, exist_ok=True)
+        with open_atomically(out) as file:
+            (_write_npz if out.suffix.lower() == ".npz" else _write_csv)(predictions, file)
+    except OSError as error:
+        raise RunError(f"{out} cannot be written ({error.strerror or error}); choose another --out") from None
+
+
+def _write_npz(predictions: PredictionBatches, file: BinaryIO) -> None:
+    """Write the probabilities while they are computed, and then the other arrays."""
+
+    def others(archive: zipfile.ZipFile) -> Generator[Arrays, None, None]:
+        batches = iter(predictions.batches)
+        first = next(batches)
+        if "probabilities" not in first:
+            yield from chain([first], batches)
+            return
+        form = npy.header_data_from_array_1_0(first["probabilities"])
+        with archive.open("probabilities.npy", "w", force_zip64=True) as member:
+            npy.write_array_header_1_0(
+                member,
+                {**form, "fortran_order": False, "shape": (predictions.samples, *first["probabilities"].shape[1:])},
+            )
+            for batch in chain([first], batches):
+                member.write(batch["probabilities"].tobytes())
+                yield {key: values for key, values in batch.items() if key != "probabilities"}
+
+    with zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED) as archive, closing(others(archive)) as rest:
+        for key, values in predictions._replace(batches=rest).concatenate().items():
+            with archive.open(f"{key}.npy", "w", force_zip64=True) as member:
+                npy.write_array(member, values, allow_pickle=False)
+
+
+def _write_csv(predictions: PredictionBatches, file: BinaryIO) -> None:
+    """Write a column for each array, or for each class, target or position of one with two axes."""
+    names: list[str] = []
+    for batch in predictions.batches:
+        if not names:
+            names = list(_column_names(batch, predictions.outputs.tolist()))
+            file.write(_csv_lines([names]))
+        arrays, step = (
+            [values.reshape(len(values), -1) for values in batch.values()],
+            1 + _MAX_CELLS_IN_MEMORY // len(names),
+        )
+        for top in range(0, len(arrays[0]), step):
+            rows = zip(*(values[top : top + step].tolist() for values in arrays), strict=True)
+            file.write(_csv_lines(map(chain.from_iterable, rows)))
+
+
+def _csv_lines(rows: Iterable[Iterable[Any]]) -> bytes:
+    text = io.StringIO()
+    csv.writer(text, lineterminator="\n").writerows(map(_format_cell, row) for row in rows)
+    return text.getvalue().encode()
+
+
+def _column_names(batch: Arrays, outputs: list[str]) -> Iterator[str]:
+    for key, values in batch.items():
+        if values.ndim == 1:
+            yield key
+        elif values.ndim == 2:
+            of_outputs = key == "probabilities" or "prediction" in batch
+            names = outputs if of_outputs and len(outputs) == values.shape[1] else range(values.shape[1])
+            yield from (f"{key}.{name}" for name in names)
+        else:
+            raise ConfigError(
+                f"--out: {key} is {values.shape[1:]} for each sample, which no csv file has; give a file .npz"
+            )
+
+
+def _format_cell(value: Any) -> Any:
+    """Format a cell. Text that looks like a formula gets a leading apostrophe, so that it stays text."""
+    if isinstance(value, float):
+        return f"{value:.10g}"
+    if not isinstance(value, str):
+        return value
+    text = value.replace("\r\n", "\n").replace("\r", "\n")  # csv may leave \r without quotes, where it begins a row
+    return f"'{text}" if FORMULA_PATTERN.match(value) else text

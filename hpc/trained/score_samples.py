@@ -1,0 +1,206 @@
+"""Evaluate a run's trained model on the run's held-out samples or on other data (``structlearn evaluate``)."""
+
+import math
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from structlearn.hpc import data as datasets
+from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.loading import config_to_dict, set_dotted_key, validate_config
+from structlearn.hpc.config.sections.data import CustomData, DataConfig, TextFiles
+from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.config.user_input import normalize_input
+from structlearn.hpc.config.user_paths import expand_user_path
+from structlearn.hpc.console import print_line
+from structlearn.hpc.data.custom.map_style import FINGERPRINT_SAMPLES, MapStyleSamples
+from structlearn.hpc.data.dataset import DataSet, PartName, RawDataset, Samples, TensorSamples
+from structlearn.hpc.data.input_conversion import input_converter
+from structlearn.hpc.data.loading.batch_loader import Batch
+from structlearn.hpc.data.tables.column_encoding import canonical_label, match_labels
+from structlearn.hpc.data.tables.target_classes import spell_as_trained
+from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.images.image_folder import format_some
+from structlearn.hpc.task import evaluation as scoring
+from structlearn.hpc.task.custom_loss import build_custom_loss
+from structlearn.hpc.trained.trained_model import TrainedModel
+from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+
+
+def evaluate(run_dir: Path | str, data: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    """Evaluate a run's trained model on its validation and test samples, or on other data.
+
+    Other data are normalized like the run's, and their columns and classes are matched by name. Their validation and
+    test splits are scored; without such splits, all their samples count as the test split.
+
+    Args:
+        run_dir: the run's folder; it is not modified.
+        data: keys of the section `data` that differ from the run's, such as {"root": "others.csv"}.
+
+    Returns:
+        `test_loss`, `test_accuracy`, `test_top5_accuracy` and `test_samples`, and the same for `valid`. Metrics that do
+        not apply, such as the accuracy of a regression, are None. With a custom loss, `test_task_loss` is the
+        cross-entropy or the mean squared error.
+
+    Raises:
+        RunError: the run has not ended, or its data have changed.
+        ConfigError: there is no run, or the data do not fit the model.
+    """
+    network = TrainedModel(expand_user_path(run_dir))
+    values = config_to_dict(network.config)
+    for key, value in (data or {}).items():
+        set_dotted_key(values, f"data.{key}", value)
+    config = validate_config(normalize_input(values)).data
+    objective = network.objective(build_custom_loss(network.config.loss, network.device, network.about["task"]))
+    found: dict[str, Any] = {"run_dir": str(run_dir)}
+    for part, (count, batches) in _splits_to_score(network, config, given=bool(data)).items():
+        score = scoring.evaluate_model(network.model, batches, objective, SingleProcess(), part)
+        numbers = {"samples": count, **score._asdict()}
+        if objective.criterion is None:  # it is the loss itself
+            del numbers["task_loss"]
+        found |= {f"{part}_{key}": value if math.isfinite(value) else None for key, value in numbers.items()}
+    return found
+
+
+def _splits_to_score(
+    network: TrainedModel, config: DataConfig, *, given: bool
+) -> dict[PartName, tuple[int, Iterator[Batch]]]:
+    """Return the number of samples and the batches of each split that is scored."""
+    try:
+        run_data = network.data(config)
+    except (ConfigError, RunError):
+        if not given:
+            raise
+        run_data = None  # too few to be split, say
+    if run_data is not None and (not given or _has_same_encoding(run_data, network.about)):
+        held_out: dict[PartName, Samples] = {"valid": run_data.valid, "test": run_data.test}
+        return {
+            name: (len(part), network.batches(part, config, network.scaler)) for name, part in held_out.items() if part
+        }
+    if not given:
+        raise RunError(
+            f"data: the samples of {config.name} are not those that the run was trained on, so its test samples are "
+            f"not known; put the data back, or name others to score, for example with --data.root"
+        )
+    source = datasets.read_dataset(config, network.about["split"]["data_seed"], about=network.about)
+    for note in source.notes if isinstance(config, CustomData | ImageFolders) else ():
+        print_line(f"structlearn: {note}", sys.stderr)
+    published: dict[PartName, Samples | None] = {"valid": source.valid, "test": source.test}
+    parts = {name: part for name, part in published.items() if part} or {"test": source.train}
+    numbers = _output_indices(source, parts.values(), config, network.about)
+    parts = {name: _convert_samples(part, name, network, source, numbers) for name, part in parts.items()}
+    for name, part in parts.items():
+        if count := network.count_trained_on(part):
+            print_line(
+                f"structlearn: {count:,} of these {len(part):,} {name} samples were trained on, so the score is too "
+                f"good; without other data, evaluate scores the run's own held-out samples",
+                sys.stderr,
+            )
+        elif len(part) == network.about["split"].get("samples"):
+            print_line(
+                f"structlearn: these {len(part):,} {name} samples are as many as the run had in all. If they are "
+                f"edited or resized copies of those, the score includes training samples and is too good",
+                sys.stderr,
+            )
+    classes = None if source.task == "regression" else numbers.to(network.device)
+    return {
+        name: (len(part), _renumber_batches(network.batches(part, config, network.scaler), classes, config))
+        for name, part in parts.items()
+    }
+
+
+def _has_same_encoding(run_data: DataSet, about: Mapping[str, Any]) -> bool:
+    """Return whether samples with the run's checksum also have its classes, column order, categories and offsets."""
+    known = tuple(about["labels"])
+    numbers_only = all(map(str.isdecimal, known)) and set(run_data.labels).isdisjoint(known)
+    same_labels = numbers_only or run_data.labels == known or spell_as_trained(run_data.labels, known) == known
+    names = [(run_data.details.get(key, []), about.get(key, [])) for key in ("columns", "input_names", "target_names")]
+    reordered = any(ours != theirs and set(ours) == set(theirs) for ours, theirs in names)
+    columns = zip(run_data.details.get("encoding", ()), about.get("encoding", ()), strict=False)
+    recoded = any(ours.get(key) != theirs.get(key) for ours, theirs in columns for key in ("minus", "values"))
+    return same_labels and not reordered and not recoded
+
+
+def _output_indices(
+    source: RawDataset, scored: Iterable[Samples], config: DataConfig, about: Mapping[str, Any]
+) -> Tensor:
+    """Return the model's index for each class of other data; in a regression, the target column for each output.
+
+    Raises:
+        ConfigError: the task differs, or the model does not know a class of the `scored` samples.
+    """
+    known: list[str] = about["labels"]
+    if source.task != about["task"]:
+        raise ConfigError(f"data: this is a {source.task}, but the network was trained for a {about['task']}")
+    if source.task == "regression":
+        if len(source.labels) != len(known) or (source.labels != tuple(known) and not getattr(config, "target", None)):
+            raise ConfigError(
+                f"data.target: the targets are {', '.join(source.labels)}, but the network answers with "
+                f"{', '.join(known)}; name the columns that hold these"
+            )
+        columns = match_labels(known, [canonical_label(label) for label in source.labels])
+        renamed = (i for i in range(len(known)) if i not in columns)  # they keep their order
+        return torch.tensor([column if column >= 0 else next(renamed) for column in columns])
+    position = {name: i for i, name in reversed(list(enumerate(known)))}
+    numbers = list(range(len(known))) if list(source.labels) == known else [position.get(x, -1) for x in source.labels]
+    used = _used_classes(scored, len(numbers), text=isinstance(config, TextFiles))
+    if unknown := [source.labels[i] for i in used if numbers[i] < 0]:
+        raise ConfigError(
+            f"data: the network does not know the class {unknown[0]!r} ({len(unknown)} of {len(used)} are "
+            f"unknown); it was trained on {format_some(known)}; leave the others out, or call them as in training"
+        )
+    return torch.tensor(numbers)
+
+
+def _used_classes(parts: Iterable[Samples], count: int, *, text: bool) -> list[int]:
+    """Return the classes that occur in samples, or all `count` if unknown. For text, input tokens count too."""
+    used = set[int]()
+    for part in parts:
+        if not isinstance(part, TensorSamples):
+            used.update(range(count) if part.strata is None else np.unique(part.strata).tolist())
+        elif text or part.targets.dim() == 1:
+            used.update(part.targets.unique().tolist(), part.inputs[0, :1].tolist() if text else ())
+        else:
+            used.update(range(count))
+    return sorted(used - {IGNORE_INDEX})
+
+
+def _convert_samples(part: Samples, name: str, network: TrainedModel, source: RawDataset, numbers: Tensor) -> Samples:
+    """Return samples of other data, converted to the dtype and target order used in training.
+
+    Raises:
+        ConfigError: their shape differs.
+    """
+    about, what = network.about, f"data: the inputs of {name!r}"
+    if isinstance(part, MapStyleSamples):
+        examples = torch.cat(
+            [
+                part.select(torch.tensor([i])).read_evenly_spaced(1).inputs.flatten()
+                for i in range(len(part))[:FINGERPRINT_SAMPLES]
+            ]
+        )
+        return part.with_converter(input_converter(examples, network.config.data, about, what))
+    if not isinstance(part, TensorSamples):
+        return part
+    if list(part.inputs.shape[1:]) != list(about["input_shape"]):
+        raise ConfigError(
+            f"data: a sample is {tuple(part.inputs.shape[1:])}, but the network takes {tuple(about['input_shape'])}; "
+            f"make them alike"
+        )
+    inputs = input_converter(part.inputs, network.config.data, about, what)(part.inputs)
+    return TensorSamples(inputs, part.targets[..., numbers] if source.task == "regression" else part.targets)
+
+
+def _renumber_batches(batches: Iterator[Batch], numbers: Tensor | None, config: DataConfig) -> Iterator[Batch]:
+    """Yield batches with classes, and the tokens of a text, mapped to the model's indices."""
+    for inputs, targets in batches:
+        if numbers is None:
+            yield inputs, targets
+        else:
+            renumbered = torch.where(targets == IGNORE_INDEX, IGNORE_INDEX, numbers[targets.clamp(min=0)])
+            yield numbers[inputs] if isinstance(config, TextFiles) else inputs, renumbered

@@ -1,0 +1,236 @@
+"""The interface behind ``--cluster``, and its three backends: SLURM, this machine, and the current process."""
+
+import os
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final, Literal, Protocol
+
+from structlearn.hpc.config.halving_rung import RUNG_VARIABLE
+from structlearn.hpc.console import print_line
+from structlearn.hpc.errors import EXIT_STOPPED, RunError
+from structlearn.hpc.run_folder import read_status
+from structlearn.jobs.clusters import local, slurm
+from structlearn.jobs.clusters.local_runner import train_command
+from structlearn.jobs.clusters.slurmjob import SlurmJob
+from structlearn.jobs.ranks.job_controller import classify_attempt, newest_checkpoint_name
+from structlearn.jobs.sweep import job_names
+from structlearn.jobs.sweep.attempts import Attempt, append_attempt
+from structlearn.jobs.sweep.halving_state import HalvingState
+from structlearn.jobs.sweep.provenance import code_version
+from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.run_queue import RunQueue
+from structlearn.jobs.sweep.run_states import RunStatus, SchedulerState, newest_jobs, read_run_states
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
+
+ClusterName = Literal["slurm", "local", "debug"]
+
+JobRunDirs = Sequence[Sequence[Path]]
+"""For each job, the folders of its runs."""
+
+
+class ClusterBackend(Protocol):
+    """A backend that accepts jobs and reports their states."""
+
+    def submit(self, jobs: JobRunDirs, resources: Resources, logs: Path, name: str) -> Iterator[list[str]]:
+        """Submit jobs, and yield their names in order, one batch at a time as the backend accepts them.
+
+        The caller records each batch before it requests the next. Raises RunError.
+        """
+
+    def preview(self, resources: Resources, logs: Path, name: str, count: int) -> str:
+        """Return what would be submitted for `count` jobs."""
+
+    def job_states(self, names: Sequence[str], logs: Path) -> dict[str, SchedulerState] | None:
+        """Return the states of the jobs that are pending or running; None if unknown. Jobs write into `logs`."""
+
+    def pending_reasons(self, names: Sequence[str]) -> dict[str, str]:
+        """Return why jobs are pending, by job name, where this is known."""
+
+    def cancel(self, names: Sequence[str]) -> None:
+        """Cancel jobs; a run that is training stops at a checkpoint. Raises RunError."""
+
+
+class SlurmBackend:
+    """Submits jobs to SLURM."""
+
+    def submit(self, jobs: JobRunDirs, resources: Resources, logs: Path, name: str) -> Iterator[list[str]]:
+        """Submit one array, or several if SLURM's limit on the size of arrays requires it."""
+        mpi = resources.mpi or detect_mpi_plugin()
+        return slurm.submit_jobs([SlurmJob(run_dirs, resources, mpi) for run_dirs in jobs], resources, logs, name)
+
+    def preview(self, resources: Resources, logs: Path, name: str, count: int) -> str:
+        """Return the batch script that sbatch would receive."""
+        return slurm.preview_scripts(resources, logs, name, count)
+
+    def job_states(self, names: Sequence[str], logs: Path) -> dict[str, SchedulerState] | None:
+        """Query squeue for the jobs that are pending or running."""
+        return slurm.query_job_states(names) if names else {}
+
+    def pending_reasons(self, names: Sequence[str]) -> dict[str, str]:
+        """Query squeue for the reasons why the jobs are pending."""
+        return slurm.query_pending_reasons(names)
+
+    def cancel(self, names: Sequence[str]) -> None:
+        """Cancel the jobs with scancel."""
+        slurm.cancel_jobs(names)
+
+
+class LocalBackend:
+    """Runs jobs in the background on this machine."""
+
+    def submit(self, jobs: JobRunDirs, resources: Resources, logs: Path, name: str) -> Iterator[list[str]]:
+        """Start a background process, which starts the jobs."""
+        yield local.submit_jobs(jobs, resources, logs)
+
+    def preview(self, resources: Resources, logs: Path, name: str, count: int) -> str:
+        """Return the command of each run, and how many jobs run at the same time."""
+        return local.preview_jobs(resources, count)
+
+    def job_states(self, names: Sequence[str], logs: Path) -> dict[str, SchedulerState] | None:
+        """Return the states of pending and running jobs, from their lock files; None if these cannot be read."""
+        try:
+            return local.query_job_states(names, logs)
+        except RunError:
+            return None
+
+    def pending_reasons(self, names: Sequence[str]) -> dict[str, str]:
+        """Return no reasons: a local job only ever waits for cores or GPUs."""
+        return {}
+
+    def cancel(self, names: Sequence[str]) -> None:
+        """Cancel the jobs; running ones receive SIGTERM."""
+        local.cancel_jobs(names)
+
+
+class DebugBackend:
+    """Trains the runs one by one in the current process, and prints their output."""
+
+    def submit(self, jobs: JobRunDirs, resources: Resources, logs: Path, name: str) -> Iterator[list[str]]:
+        """Train each run once, without restarts. A signal stops the current run and skips the remaining ones."""
+        code = 0
+        for number, run_dirs in enumerate(jobs):
+            yield [f"debug-{number}"]
+            for run_dir, rung in RunQueue(run_dirs, "debug", f"debug-{number}", None)() if code != EXIT_STOPPED else ():
+                run_resources = (
+                    resources if run_dir in run_dirs else SweepFolder(run_dir.parent).runs()[run_dir.name].resources
+                )
+                if (code := self._train_run(run_dir, run_resources.ranks, f"debug-{number}", rung)) == EXIT_STOPPED:
+                    break
+
+    @staticmethod
+    def _train_run(run_dir: Path, ranks: int, job: str, rung: int) -> int:
+        from structlearn.jobs.ranks.start_training import (
+            run_training,  # one rank trains in this process, which then loads torch
+        )
+
+        began, config, mpi_ranks = time.time(), run_dir / "config.yaml", ranks if ranks > 1 else None
+        error_line, os.environ[RUNG_VARIABLE] = "", str(rung)
+        try:
+            code = run_training(
+                config, ["--run_dir", str(run_dir)], ranks=mpi_ranks, progress="auto", as_json=False,
+                print_config=False, print_schema=False,
+            )  # fmt: skip
+        except RunError as error:
+            print_line(f"structlearn: {error}", sys.stderr)
+            code, error_line = error.exit_code, str(error).partition("\n")[0]
+        finally:
+            del os.environ[RUNG_VARIABLE]
+        how, reason = classify_attempt(
+            run_dir, began, code, stop_requested=code == EXIT_STOPPED, last_output=error_line
+        )
+        append_attempt(
+            run_dir,
+            Attempt(job, began, time.time(), code, how, reason, newest_checkpoint_name(run_dir), code_version()),
+        )
+        return code
+
+    def preview(self, resources: Resources, logs: Path, name: str, count: int) -> str:
+        """Return the command of each run."""
+        return " ".join(train_command(Path("RUN"), resources.ranks)) + "\n"
+
+    def job_states(self, names: Sequence[str], logs: Path) -> dict[str, SchedulerState] | None:
+        """Return no states: no job is ever pending, and a running one is recognized by its heartbeat."""
+        return {}
+
+    def pending_reasons(self, names: Sequence[str]) -> dict[str, str]:
+        """Return no reasons: no job is ever pending."""
+        return {}
+
+    def cancel(self, names: Sequence[str]) -> None:
+        """Raise RunError: only the user who started the command can interrupt it."""
+        raise RunError("--cluster debug makes runs in the command that was started: end that, with Ctrl-C")
+
+
+BACKENDS: Final[dict[ClusterName, ClusterBackend]] = {
+    "slurm": SlurmBackend(),
+    "local": LocalBackend(),
+    "debug": DebugBackend(),
+}
+
+
+def detect_mpi_plugin() -> str:
+    """Return srun's --mpi value for the MPI library that mpi4py loads here. The library is loaded in a subprocess."""
+    program = "from mpi4py import rc; rc.initialize = False; from mpi4py import MPI; print(MPI.Get_library_version())"
+    try:
+        done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
+    except subprocess.TimeoutExpired:
+        done = None
+    if done is None or done.returncode:
+        raise RunError(
+            "resources.mpi: mpi4py does not load here, so it is not known which plugin of srun suits its MPI library; "
+            "set resources.mpi, for example to pmi2 (MPICH) or pmix (Open MPI)"
+        )
+    return mpi_plugin_for(done.stdout)
+
+
+def mpi_plugin_for(library: str) -> str:
+    """Return srun's --mpi value for an MPI library, given the version string that the library reports.
+
+    Cray's MPICH has its own plugin from version 8 on (SLURM's MPI guide; the plugin is in 20.11 to 26.05).
+    """
+    if (cray := re.search(r"CRAY MPICH version (\d+)", library)) and int(cray[1]) >= 8:
+        return "cray_shasta"
+    return "pmix" if "Open MPI" in library else "pmi2"
+
+
+def query_run_states(folder: SweepFolder) -> list[RunStatus]:
+    """Return the state of every run of a sweep, from its folder and from the clusters that hold its jobs."""
+    halving = HalvingState.read(folder)  # read first, so that each assigned run's job is in the submission log
+    names: dict[tuple[str, str], list[str]] = {}
+    jobs_by_run = newest_jobs(folder.submissions())
+    if (
+        len({job_names.split_job_name(job)[1] for _, job in jobs_by_run.values()}) > 1
+    ):  # skip clusters that are no longer needed
+        jobs_by_run = {
+            run: job for run, job in jobs_by_run.items() if read_status(folder.run_dir(run)).get("state") != "done"
+        }
+    for cluster, job in jobs_by_run.values():
+        names.setdefault((cluster, job_names.split_job_name(job)[1]), []).append(job)
+    known: dict[str, SchedulerState] = {}
+    unreachable: set[str] = set()
+    for (cluster, _), jobs in names.items():
+        reply = BACKENDS[cluster].job_states(list(dict.fromkeys(jobs)), folder.logs)  # type: ignore[index]
+        known |= reply or {}
+        unreachable.update(jobs if reply is None else ())
+    states = read_run_states(folder, known, unreachable=unreachable)
+    return halving.adjust_states(states, live=bool(known or unreachable)) if halving else states
+
+
+def query_pending_reasons(folder: SweepFolder, states: Sequence[RunStatus]) -> dict[str, str]:
+    """Return why pending runs are waiting, by run id, where the cluster gives a reason."""
+    newest = newest_jobs(folder.submissions())
+    jobs = {
+        state.id: newest[state.id] for state in states if state.kind == "pending" and state.job and state.id in newest
+    }
+    by_job = {
+        (cluster, job): why
+        for cluster in dict.fromkeys(cluster for cluster, _ in jobs.values())
+        for job, why in BACKENDS[cluster]
+        .pending_reasons([name for where, name in jobs.values() if where == cluster])
+        .items()  # type: ignore[index]
+    }
+    return {run: by_job[job] for run, job in jobs.items() if job in by_job}

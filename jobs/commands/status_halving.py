@@ -1,0 +1,81 @@
+"""The halving section of ``structlearn status``: the rungs, and the best setting so far."""
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+from typing import Any
+
+from rich import box
+from rich.console import Group
+from rich.table import Table
+from rich.text import Text
+
+from structlearn.jobs.sweep.halving_rule import LOSSES_DIFFER, Rung, mean_score
+from structlearn.jobs.sweep.halving_state import HalvingState
+from structlearn.jobs.sweep.run_states import RunStatus
+
+
+def summarize_halving(halving: HalvingState, states: Sequence[RunStatus]) -> dict[str, Any]:
+    """Return the rule, the rungs, and the best setting of the highest rung that has one, as plain values."""
+    planned = {run: trial.epochs for run, trial in halving.trials.items() if not trial.aside}
+    labels = {state.id: state.label for state in states}
+    standing = halving.refresh_and_decide(states)
+    competing = [halving.trials[run] for run in planned]
+    comparable = not any(trial.incomparable for trial in competing)
+    rungs: list[dict[str, Any]] = [
+        {
+            "epochs": rung.epochs,
+            "reached": len(rung.ranked),
+            "promoted": len(rung.promoted),
+            "best": _best_setting(halving.rule.metric, rung, level, labels) if comparable else None,
+        }
+        for level, rung in enumerate(standing.rungs)
+    ]
+    return asdict(halving.rule) | {
+        "rungs": rungs,
+        "best": next((rung["best"] for rung in reversed(rungs) if rung["best"]), None),
+        "epochs_trained": sum(state.epoch for state in states if state.id in planned),
+        "epochs_without": sum(planned.values()),
+        **({"note": LOSSES_DIFFER} if any(trial.loss_column != "valid_loss" for trial in competing) else {}),
+    }
+
+
+def _best_setting(metric: str, rung: Rung, level: int, labels: Mapping[str, str]) -> dict[str, Any] | None:
+    setting = rung.ranked[0] if rung.ranked else []
+    lost, accuracy, loss = mean_score(setting, level)
+    if lost >= 1:
+        return None
+    label = labels.get(setting[0].id, "")
+    return {
+        "label": re.sub(r"(^| )seed=\d+", "", label).strip() if len(setting) > 1 else label,
+        "runs": [trial.id for trial in setting],
+        "epochs": rung.epochs,
+        "metric": metric if accuracy else "valid_loss",  # custom data may turn out to be a regression
+        "score": accuracy if accuracy and metric == "valid_accuracy" else loss,
+    }
+
+
+def render_halving(about: Mapping[str, Any]) -> Group:
+    """Render the result of :func:`summarize_halving` for the terminal."""
+    head = (
+        f"halving by {about['metric']}: 1 in {about['factor']} settings goes on; "
+        f"{about['epochs_trained']:,} of {about['epochs_without']:,} epochs trained"
+    )
+    head += f"\n{about['note']}" if "note" in about else ""
+    table = Table(box=box.SIMPLE, pad_edge=False, padding=(0, 1, 0, 0))
+    for name in ("epochs", "reached", "promoted", "best"):
+        table.add_column(name, justify="right", no_wrap=True)
+    table.add_column("", overflow="fold")
+    for rung in about["rungs"]:
+        promoted = "" if rung is about["rungs"][-1] else f"{rung['promoted']:,}"
+        cells = (_format_score(rung["best"]), Text(rung["best"]["label"])) if rung["best"] else ()
+        table.add_row(f"{rung['epochs']:,}", f"{rung['reached']:,}", promoted, *cells)
+    if not (best := about["best"]):
+        return Group(Text(head), table)
+    return Group(
+        Text(head), table, Text(f"best so far: {_format_score(best)}  {best['label']}  ({', '.join(best['runs'])})")
+    )
+
+
+def _format_score(best: Mapping[str, Any]) -> str:
+    return f"{100 * best['score']:.2f} %" if best["metric"] == "valid_accuracy" else f"loss {best['score']:.4g}"

@@ -1,0 +1,298 @@
+"""The loop inside a job: trains its runs one after another, restarts them after failures, and sets the exit code."""
+
+import math
+import os
+import re
+import signal
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+from structlearn.hpc.config.halving_rung import RUNG_VARIABLE, paused_epoch
+from structlearn.hpc.errors import EXIT_STOPPED, OUT_OF_MEMORY_ADVICE, RunError
+from structlearn.hpc.run_folder import (
+    LOGS_DIR,
+    complete_checkpoints,
+    is_locked,
+    is_resumable,
+    read_status,
+    write_final_status,
+)
+from structlearn.hpc.stop_signals import StopRequest
+from structlearn.jobs.ranks import fork_server
+from structlearn.jobs.sweep.attempts import Attempt, append_attempt, has_given_up, is_cancelled, read_attempts
+from structlearn.jobs.sweep.log_tail import OUTPUT_LOG, read_last_line
+from structlearn.jobs.sweep.provenance import code_version
+from structlearn.jobs.sweep.run_queue import RunQueue
+
+DONE: Final = 0
+FAILED: Final = 1
+RESTART_DELAY_S: Final = 5.0
+"""Seconds to wait before restarting a failed run, in case the cause is temporary."""
+LINGER_S: Final = 60.0
+"""Seconds that a run's launcher may outlive rank 0. If a node fails and returns before the scheduler notices, srun
+waits for its ranks forever.
+"""
+FIRST_HEARTBEAT_S: Final = 1800.0
+"""Timeout for the ranks' first heartbeat. All of their own timeouts are shorter."""
+KILL_DELAY_S: Final = 10.0
+"""Seconds between SIGTERM and SIGKILL for a launcher that does not exit."""
+UNLOCK_TIMEOUT_S: Final = 60.0
+"""Seconds that a run's folder may stay locked after its ranks exit. After that, another process is using it."""
+POLL_S: Final = 2.0
+"""Seconds between two polls of the folder of a training run."""
+_STOP_SIGNAL_CODES: Final = frozenset({128 + signal.SIGUSR1, 128 + signal.SIGUSR2})
+"""Exit codes of ranks that a scheduler's stop signal killed before they had installed their signal handlers."""
+
+CommandFactory = Callable[[Path], Sequence[str]]
+"""Maps a run's folder to the command that launches its ranks and waits for them."""
+
+
+class JobController:
+    """Trains the runs of one job.
+
+    A run is restarted until it is done, stopped or cancelled, or has failed three times identically without progress
+    (``failed_repeatedly``). A run with an invalid configuration (exit code 2) is not restarted. If one run fails, the
+    job continues with the others.
+
+    Args:
+        run_dirs: the folders of the job's runs, with their frozen configurations.
+        command: returns the command that launches a run.
+        job: the job's name in the scheduler, for the attempt log.
+        env: the ranks' environment.
+        owns_run: returns whether a run folder still belongs to this job, and has not been given to a newer one.
+        is_healthy: returns whether this job can launch another run. If a node is lost, the job is requeued.
+        seconds: the time after which ranks are signalled to stop, and no more runs are launched.
+        extension: called when that time is up; returns the extra seconds that the job has been granted since.
+        outage: called with the last output line of a command that failed before its ranks wrote a heartbeat. If the
+            scheduler was down, it waits for it and returns True, and the attempt does not count.
+        run_queue: yields the runs to train, each with the rung at which it pauses; None trains `run_dirs` to the end.
+    """
+
+    def __init__(
+        self,
+        run_dirs: Sequence[Path],
+        command: CommandFactory,
+        job: str,
+        env: dict[str, str] | None = None,
+        owns_run: Callable[[Path], bool] = lambda _: True,
+        is_healthy: Callable[[], bool] = lambda: True,
+        seconds: float = math.inf,
+        *,
+        extension: Callable[[], float] = lambda: 0.0,
+        outage: Callable[[str], bool] = lambda _: False,
+        run_queue: RunQueue | None = None,
+    ) -> None:
+        self._run_queue = run_queue or (lambda _: iter([(run_dir, 0) for run_dir in run_dirs]))
+        self._command, self._job, self._env = command, job, env
+        self._owns_run, self._is_healthy, self._code_version = owns_run, is_healthy, code_version()
+        self._deadline, self._extension, self._outage = time.monotonic() + seconds, extension, outage
+
+    def __call__(self) -> int:
+        """Train the runs; return the job's exit code.
+
+        The code is 0 if nothing is left to do, 75 if the job was stopped and should be restarted, and 1 if any run
+        failed.
+        """
+        codes = []
+        with StopRequest() as stop:
+            try:
+                for run_dir, rung in self._run_queue(lambda: stop.requested or self._is_out_of_time()):
+                    codes.append(self._train_run(run_dir, rung, stop))
+                    if codes[-1] == EXIT_STOPPED:
+                        return EXIT_STOPPED
+            except RunError:
+                if stop.requested or self._is_out_of_time():  # while it waited for the sweep's lock
+                    return EXIT_STOPPED
+                raise
+        return FAILED if FAILED in codes else DONE
+
+    def _train_run(self, run_dir: Path, rung: int, stop: StopRequest) -> int:
+        """Train one run until it finishes, reaches its rung or is stopped; return 0, 1 or 75."""
+        while (end := self._final_code(run_dir, rung)) is None and not stop.requested and not self._is_out_of_time():
+            if not _wait_for_unlock(run_dir, stop):
+                break  # another process trains there, or a file server still waits for a node that is lost
+            attempt = self._start_attempt(run_dir, rung, stop)
+            if attempt is None:
+                continue
+            append_attempt(run_dir, attempt)
+            end = self._final_code(run_dir, rung)
+            if attempt.how == "stopped" or (end is None and not self._is_healthy()):
+                break
+            if end is None:
+                _interruptible_sleep(RESTART_DELAY_S, stop)
+        return EXIT_STOPPED if end is None else end
+
+    def _is_out_of_time(self) -> bool:
+        """Return whether the job's training time is up."""
+        if time.monotonic() >= self._deadline:
+            self._deadline = time.monotonic() + self._extension()
+        return time.monotonic() >= self._deadline
+
+    def _final_code(self, run_dir: Path, rung: int) -> int | None:
+        """Return the exit code of a run that must not be launched (again); None if it may be."""
+        attempts, status = read_attempts(run_dir), read_status(run_dir)
+        if status.get("state") == "done" or 0 < rung <= paused_epoch(status):
+            return DONE
+        if has_given_up(attempts):
+            return FAILED
+        return DONE if is_cancelled(attempts) or not self._owns_run(run_dir) else None
+
+    def _start_attempt(self, run_dir: Path, rung: int, stop: StopRequest) -> Attempt | None:
+        """Launch a run once, and return the outcome; None if the scheduler was down and started no ranks."""
+        began, output = time.time(), run_dir / LOGS_DIR / OUTPUT_LOG
+        before = output.stat().st_size if output.exists() else 0
+        env = {**(os.environ if self._env is None else self._env), RUNG_VARIABLE: str(rung)}
+        step = RunProcess(run_dir, began, self._command(run_dir), env)
+        code = step.wait(stop, self._is_out_of_time)
+        stop_requested, last_output = step.stop_sent or stop.requested, read_last_line(output, before)
+        silent = read_status(run_dir).get("heartbeat", 0) < began
+        if silent and not stop_requested and code not in _STOP_SIGNAL_CODES and self._outage(last_output):
+            return None
+        how, reason = classify_attempt(run_dir, began, code, stop_requested=stop_requested, last_output=last_output)
+        return Attempt(
+            self._job,
+            began,
+            time.time(),
+            code,
+            how,
+            reason,
+            newest_checkpoint_name(run_dir),
+            self._code_version,
+            socket.gethostname(),
+        )
+
+
+class RunProcess:
+    """The subprocess that launches a run's ranks and waits for them.
+
+    Args:
+        run_dir: the run's folder.
+        began: Unix time at which the attempt began.
+        line: the command.
+        env: the command's environment.
+    """
+
+    def __init__(self, run_dir: Path, began: float, line: Sequence[str], env: dict[str, str] | None) -> None:
+        self._run_dir, self._began, self.stop_sent, self._seen = run_dir, began, False, False
+        output = run_dir / LOGS_DIR / OUTPUT_LOG
+        output.parent.mkdir(exist_ok=True)
+        with output.open("ab") as file:
+            self._child = fork_server.start_process(line, env, file, bound=True)
+
+    def wait(self, stop: StopRequest, late: Callable[[], bool] = lambda: False) -> int:
+        """Wait for the command, and return its exit code.
+
+        The ranks are signalled to stop if this process is, if the job's time is up (`late`), or if the run is
+        cancelled.
+        """
+        next_poll, ended_at = 0.0, None
+        while True:
+            try:
+                code = self._child.wait(timeout=0.5)
+            except subprocess.TimeoutExpired:
+                if not self.stop_sent and (stop.requested or late()):
+                    self._send_stop()
+                if (now := time.monotonic()) < next_poll:
+                    continue
+                next_poll = now + POLL_S
+                if is_cancelled(read_attempts(self._run_dir)):
+                    self._send_stop()
+                ended_at = (ended_at or now) if self._have_ranks_ended() else None
+                if ended_at is not None and now - ended_at > LINGER_S:
+                    self._terminate()
+            else:
+                return code if code >= 0 else 128 - code
+
+    def _send_stop(self) -> None:
+        if not self.stop_sent:
+            self._child.send_signal(signal.SIGUSR1)
+            self.stop_sent = True
+
+    def _have_ranks_ended(self) -> bool:
+        """Return whether the ranks have exited or never started, from their status and the local processes."""
+        status = read_status(self._run_dir)
+        fresh = status.get("heartbeat", 0) >= self._began
+        if fresh and status.get("state") in {"done", "failed", "stopped"}:
+            return True
+        named = fresh and status.get("host") == socket.gethostname() and Path("/proc", str(status.get("pid"))).exists()
+        here = named or has_local_rank(self._run_dir)
+        self._seen = self._seen or here
+        if self._seen:  # ranks that were never seen may be in another container
+            return not here
+        return not fresh and time.time() - self._began > FIRST_HEARTBEAT_S
+
+    def _terminate(self) -> None:
+        """Send SIGTERM to the command, and SIGKILL if it does not exit."""
+        self._child.send_signal(signal.SIGTERM)
+        try:
+            self._child.wait(timeout=KILL_DELAY_S)
+        except subprocess.TimeoutExpired:
+            self._child.send_signal(signal.SIGKILL)
+
+
+def classify_attempt(
+    run_dir: Path, began: float, code: int, *, stop_requested: bool, last_output: str = ""
+) -> tuple[str, str]:
+    """Return (how an attempt ended: done, paused, stopped or failed; the reason), from the status or the exit code.
+
+    If the ranks could not write their status (killed, out of memory), this function writes it for them, including
+    `last_output`, the last line that they printed.
+    """
+    status = read_status(run_dir)
+    fresh = status.get("heartbeat", 0) >= began
+    if fresh and status.get("state") == "done":
+        return "done", ""
+    if fresh and "exit_code" in status:  # the ranks reported the failure themselves
+        return ("stopped" if stop_requested else "failed"), str(status.get("error", "")).partition("\n")[0]
+    if fresh and status.get("state") == "stopped":
+        return "paused" if paused_epoch(status) else "stopped", ""
+    taken = is_locked(run_dir)  # by another process, which owns the status
+    if stop_requested or code in _STOP_SIGNAL_CODES:
+        if not taken:
+            write_final_status(run_dir, "stopped", "stopped while the ranks were starting", EXIT_STOPPED)
+        return "stopped", ""
+    reason = f"the ranks ended with code {code}: {last_output or 'they were killed, or had no memory left'}"
+    if code == 128 + signal.SIGKILL or re.search(r"oom.kill|out.of.memory", last_output, re.IGNORECASE):
+        reason += f". {OUT_OF_MEMORY_ADVICE}"
+    if not taken:
+        write_final_status(run_dir, "stopped" if is_resumable(run_dir) else "failed", reason, code or FAILED)
+    return "failed", reason
+
+
+def _wait_for_unlock(run_dir: Path, stop: StopRequest) -> bool:
+    """Wait until a run's folder is unlocked, and return whether it is. Killed ranks take a moment to release it."""
+    until = time.monotonic() + UNLOCK_TIMEOUT_S
+    while is_locked(run_dir):
+        if time.monotonic() > until or stop.requested:
+            return False
+        time.sleep(0.2)
+    return True
+
+
+def has_local_rank(run_dir: Path) -> bool:
+    """Return whether a rank of a run is alive on this machine, even if it has sent no heartbeat yet."""
+    # A rank that was started before an upgrade may have the second name.
+    words = [b"\0".join((b"-m", name, os.fsencode(run_dir), b"")) for name in (b"structlearn.hpc.rank", b"hpc.rank")]
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
+        try:
+            line = path.read_bytes()
+        except OSError:  # it has ended
+            continue
+        if line.partition(b"\0")[2].startswith(tuple(words)):  # srun's command line contains them too, but later
+            return True
+    return False
+
+
+def newest_checkpoint_name(run_dir: Path) -> str:
+    """Return the name of the newest complete checkpoint; empty if there is none."""
+    return max((path.name for path in complete_checkpoints(run_dir)), default="")
+
+
+def _interruptible_sleep(seconds: float, stop: StopRequest) -> None:
+    until = time.monotonic() + seconds
+    while time.monotonic() < until and not stop.requested:
+        time.sleep(0.1)

@@ -1,0 +1,217 @@
+"""``structlearn.train``: train a run from a script or a notebook, in separate processes.
+
+python -m structlearn.jobs.ranks.python_api PID CONFIG RANKS PROGRESS     is the subprocess that the call starts
+
+The caller's process neither loads MPI nor changes its signal handlers. It validates the configuration, shows the run's
+output, and reads the result from the run's folder.
+"""
+
+import codecs
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Mapping
+from pathlib import Path, PurePath
+from types import FunctionType
+from typing import Any, Final, get_args
+
+from structlearn.hpc.config.checks.all_checks import check_config
+from structlearn.hpc.config.loading import load_raw_values, set_dotted_key
+from structlearn.hpc.config.run_config import ProgressMode
+from structlearn.hpc.config.user_paths import expand_user_path
+from structlearn.hpc.console import print_line
+from structlearn.hpc.errors import EXIT_STOPPED, OUT_OF_MEMORY_ADVICE, ConfigError, RunError
+from structlearn.hpc.machine.launcher import RANKS_VARIABLE, detect_launch
+from structlearn.hpc.run_folder import (
+    CONFIG_FILE,
+    RECORD_FILE,
+    check_can_resume,
+    freeze_config,
+    is_resumable,
+    read_status,
+    resolve_run_config,
+)
+from structlearn.hpc.stop_signals import end_with_parent
+from structlearn.jobs.ranks.mpi_launch import without_launcher_variables
+from structlearn.jobs.ranks.start_training import is_done_without_checkpoint, run_training, summary_from_status
+
+_TAIL_CHARS: Final = 1 << 16
+"""Number of characters at the end of the output that are searched for an error message."""
+
+
+def train(
+    config: Mapping[str, Any] | str | Path | None = None,
+    *,
+    ranks: int = 1,
+    progress: ProgressMode = "auto",
+    **keys: Any,
+) -> dict[str, Any]:
+    """Train one run, as ``structlearn train`` does, and return its summary.
+
+    It works in a script, in a notebook and in a test::
+
+        summary = structlearn.train("digits.yaml", ranks=2, epochs=3, **{"optimizer.lr": 0.1})
+        print(summary["test_accuracy"])
+
+    Training runs in separate processes, which can import the same modules as the caller. Calling it again with the same
+    configuration resumes the run. If the calling process is killed, the run stops at a checkpoint.
+
+    Args:
+        config: the configuration, as a dict or as the path of a YAML file; None: all defaults.
+        ranks: number of MPI ranks on this machine.
+        progress: what to show while training: auto (a bar on a terminal and lines elsewhere), bar, plain or none.
+        **keys: configuration keys, possibly dotted, that override those in `config`. As on the command line, a section
+            is replaced as a whole.
+
+    Returns:
+        The JSON object of ``structlearn train --json``: `state`, `test_accuracy`, `run_dir` and more; and `record`, the
+        path of the run's record.
+
+    Raises:
+        ConfigError: the configuration is invalid; nothing has been started.
+        RunError: the run has failed.
+        KeyboardInterrupt: Ctrl-C, or a notebook's stop button. The run has written a checkpoint, unless a second
+            interrupt killed it.
+    """
+    _check_not_a_rank()
+    if not isinstance(ranks, int) or isinstance(ranks, bool) or ranks < 1:
+        raise ConfigError(f"ranks: got {ranks!r}; give 1 or more")
+    if progress not in get_args(ProgressMode):
+        raise ConfigError(f"progress: got {progress!r}; give one of {', '.join(get_args(ProgressMode))}")
+    settled = resolve_run_config(_config_values(config, keys))
+    check_config(settled, ranks, ranks)
+    if not is_done_without_checkpoint(Path(settled.run_dir)):
+        check_can_resume(settled)
+        freeze_config(settled)
+    return _train_in_subprocess(Path(settled.run_dir), ranks, progress)
+
+
+def _check_not_a_rank() -> None:
+    """Raise ConfigError if this process is itself a rank."""
+    if RANKS_VARIABLE in os.environ:
+        raise ConfigError(
+            "structlearn.train was called by a rank of a run, which has imported the script that starts runs; put the "
+            "functions that the configuration names into a file of their own, or the call under if __name__ == "
+            '"__main__":'
+        )
+    if (launcher := detect_launch()) is not None and launcher.has_peers:
+        raise ConfigError(
+            f"structlearn.train starts its own ranks, but this process is one of {launcher.ranks} that a launcher has "
+            f"started ({launcher.variable}); start the script without mpiexec or srun, or use the command structlearn "
+            f"train there"
+        )
+
+
+def _config_values(config: Mapping[str, Any] | str | Path | None, keys: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the plain values of a configuration, with `keys` applied as overrides."""
+    if isinstance(config, Mapping):
+        values = _to_plain_value(config)
+    elif config is None or isinstance(config, str | Path):
+        values = load_raw_values(None if config is None else expand_user_path(config))
+    else:
+        raise ConfigError(f"got {type(config).__name__}, but a configuration is a dict, or the path of a YAML file")
+    for key, value in keys.items():
+        set_dotted_key(values, key, _to_plain_value(value))
+    return values  # type: ignore[no-any-return]
+
+
+def _to_plain_value(value: Any) -> Any:
+    """Convert a value to YAML's types: paths, functions and classes become names, numpy values become Python's."""
+    match value:
+        case Mapping():
+            return {key: _to_plain_value(each) for key, each in value.items()}
+        case list() | tuple():
+            return [_to_plain_value(each) for each in value]
+        case PurePath():
+            return str(value)
+        case type() | FunctionType():
+            if value.__module__ == "__main__":
+                raise ConfigError(
+                    f"{value.__qualname__} is defined in this script or notebook, which the run does not load; put it "
+                    f"into a file of its own, such as mine.py, and give 'mine:{value.__qualname__}'"
+                )
+            return f"{value.__module__}:{value.__qualname__}"
+    return value.tolist() if hasattr(value, "tolist") else value
+
+
+def _train_in_subprocess(run_dir: Path, ranks: int, progress: str) -> dict[str, Any]:
+    """Train the run whose configuration is frozen in a folder, and return its summary."""
+    began = time.time()
+    options = [str(os.getpid()), str(run_dir / CONFIG_FILE), str(ranks), progress]
+    code, interrupts, output_tail = _run_and_stream(
+        [sys.executable, "-m", __name__, *options], _subprocess_environment(ranks)
+    )
+    if interrupts:
+        how = "ended at once" if interrupts > 1 else "stopped"
+        action = "go on from its last checkpoint" if is_resumable(run_dir) else "start over"
+        raise KeyboardInterrupt(f"the run in {run_dir} has {how}; make the same call again to {action}")
+    status = read_status(run_dir)
+    fresh = status.get("heartbeat", 0) >= began
+    if code == 0 or (code == EXIT_STOPPED and fresh and "error" not in status):
+        return {**summary_from_status(run_dir), "record": str(run_dir / RECORD_FILE)}
+    _, known, message = f"\n{output_tail}".rpartition("\nstructlearn: ")
+    if fresh and "error" in status:
+        message = status["error"]
+    elif not known:
+        message = f"{run_dir}: the run has ended with exit code {code}, and did not say why; see its output"
+        message += f". {OUT_OF_MEMORY_ADVICE}" if code == -signal.SIGKILL else ""
+    raise (ConfigError if code == ConfigError.exit_code else RunError)(message.strip())
+
+
+def _subprocess_environment(ranks: int) -> dict[str, str]:
+    """Return the run's environment, in which its processes have the same import path as this one."""
+    path = os.pathsep.join(os.path.abspath(folder) for folder in sys.path)  # noqa: PTH100 - an empty text is this folder
+    return without_launcher_variables(os.environ) | {
+        "PYTHONPATH": path,
+        "PYTHONSAFEPATH": "1",
+        RANKS_VARIABLE: str(ranks),
+    }
+
+
+def _run_and_stream(program: list[str], environment: Mapping[str, str]) -> tuple[int, int, str]:
+    """Run a program and show its output. Return its exit code, the number of interrupts, and the end of its output.
+
+    On a terminal, the program writes to standard output directly, so that it can draw a progress bar. A notebook shows
+    only what this process writes. The program gets its own process group; otherwise a terminal's Ctrl-C would reach it
+    in addition to the signal sent from here.
+    """
+    pipe = subprocess.PIPE
+    direct = sys.stdout is sys.__stdout__
+    outputs = {"stdout": None, "stderr": pipe} if direct else {"stdout": pipe, "stderr": subprocess.STDOUT}
+    decoder, output_tail, interrupts = codecs.getincrementaldecoder("utf-8")("replace"), "", 0
+    with subprocess.Popen(program, env=environment, stdin=subprocess.DEVNULL, process_group=0, **outputs) as child:
+        read, out = (child.stderr, sys.stderr) if direct else (child.stdout, sys.stdout)
+        assert read is not None
+        while True:
+            try:
+                while content := os.read(read.fileno(), _TAIL_CHARS):
+                    text = decoder.decode(content)
+                    output_tail = (output_tail + text)[-_TAIL_CHARS:]
+                    out.write(text)
+                    out.flush()
+                return child.wait(), interrupts, output_tail
+            except KeyboardInterrupt:
+                interrupts += 1
+                child.send_signal(signal.SIGTERM if interrupts == 1 else signal.SIGKILL)
+            except BaseException:  # for example, the output cannot be written
+                child.terminate()
+                raise
+
+
+def main() -> int:
+    """Train as the command line does, and stop if the parent process exits."""
+    parent, config, ranks, progress = sys.argv[1:]
+    end_with_parent(int(parent), signal.SIGTERM)
+    try:
+        return run_training(
+            Path(config), (), ranks=int(ranks), progress=progress, as_json=False, print_config=False, print_schema=False
+        )
+    except RunError as error:
+        print_line(f"structlearn: {error}", sys.stderr)
+        return error.exit_code
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,213 @@
+"""Asynchronous successive halving (ASHA, Li 2020): the ``sweep.halving`` section, and the promotion rule.
+
+The rule is a pure function that stores no decisions: a run's progress shows whether it was promoted. So the rule may be
+changed, runs may be added, and a process may die at any moment.
+"""
+
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from operator import itemgetter
+from typing import Annotated, Final, Literal, NamedTuple
+
+from pydantic import Field
+
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.errors import ConfigError
+from structlearn.methods.options import Count, section
+from structlearn.methods.sparsity import ticket
+
+MAX_TRIALS: Final = 20_000
+"""Maximum number of runs under halving: jobs decide one at a time, and each decision scans all runs."""
+
+
+@section
+class Halving:
+    """Successive halving: runs pause at rungs, and only the best go on ([how](halving.md))."""
+
+    metric: Literal["valid_accuracy", "valid_loss"] = "valid_accuracy"
+    """Score by which settings are compared, as the mean over their seeds. Of equal accuracies the lower loss wins.
+    Where `loss` varies, the cross-entropy or the mean squared error stands for the loss."""
+    factor: Annotated[Count, Field(ge=2, le=100)] = 3
+    """One in so many settings goes on from a rung, and the next rung is at so many times the epochs."""
+    from_epochs: Count = 1
+    """Epochs that every run trains: the first rung. It is a multiple of `evaluation.every_epochs`."""
+
+    def rungs(self, epochs: int) -> list[int]:
+        """Return the rungs below a number of epochs."""
+        found, rung = [], self.from_epochs
+        while rung < epochs:
+            found.append(rung)
+            rung *= self.factor
+        return found
+
+    def problems(self, configs: Sequence[Config]) -> Iterator[str]:
+        """Yield a message for each reason why these runs cannot be compared at rungs."""
+        if self.from_epochs >= (most := max(config.epochs for config in configs)):
+            yield (
+                f"sweep.halving.from_epochs: got {self.from_epochs}, but no run has more than {most} epoch(s), so none "
+                f"would pause; make it smaller than epochs"
+            )
+        if any(isinstance(config.sparsity, ticket) for config in configs):
+            yield "sweep.halving: the runs of sparsity.name: ticket begin anew at each level; leave halving out"
+        if any(config.data.validation == 0 for config in configs):
+            yield (
+                f"sweep.halving: it compares runs by {self.metric}, but data.validation is 0; hold some samples out, "
+                f"for example data.validation: 0.1"
+            )
+        if self.metric == "valid_accuracy" and any(getattr(each.data, "task", "") == "regression" for each in configs):
+            yield "sweep.halving.metric: a regression has no valid_accuracy; give valid_loss"
+        for key in ("name", "target", "task"):
+            if len({getattr(config.data, key, None) for config in configs}) > 1:
+                yield f"sweep.halving: data.{key} varies, so scores cannot be compared; make a sweep for each value"
+                break
+        if self.from_epochs % (every := math.lcm(*{config.evaluation.every_epochs for config in configs})):
+            yield (
+                f"sweep.halving.from_epochs: got {self.from_epochs}, but not all runs are evaluated then "
+                f"(evaluation.every_epochs); give a multiple of {every}"
+            )
+
+
+def losses_differ(configs: Sequence[Config]) -> bool:
+    """Return whether the runs use different loss functions, so that their validation losses are not comparable."""
+    measures = [each.loss and (each.loss, getattr(each.data, "standardize_targets", False)) for each in configs]
+    return any(each != measures[0] for each in measures)
+
+
+LOSSES_DIFFER: Final = (
+    "the loss varies over the runs, so its values cannot be compared: halving uses the cross-entropy or the mean "
+    "squared error in its place, and stops no run if the outputs of a regression are no predictions of its targets"
+)
+
+
+def check_trial_count(runs: int) -> None:
+    """Raise ConfigError if a sweep has too many runs for halving."""
+    if runs > MAX_TRIALS:
+        raise ConfigError(f"sweep.halving: got {runs:,} runs, and {MAX_TRIALS:,} are allowed; make several sweeps")
+
+
+Score = Sequence[float] | None
+"""Validation accuracy (0 in a regression) and loss; None if the loss is unknown or not finite."""
+
+
+@dataclass
+class Trial:
+    """A run that takes part in halving. The field names are stored in ``halving.json``.
+
+    Attributes:
+        id: the run's id.
+        setting: a key shared by the runs that differ only in their seeds.
+        epochs: the planned number of epochs.
+        needs: a key shared by the runs that have the same resources.
+        epoch: the number of epochs it had trained when a job last released it.
+        until: the epoch up to which a job is to train it; 0 if no job has it.
+        done: whether it has finished, possibly by early stopping.
+        out: whether it has failed or is cancelled. No other run waits for it.
+        scores: its score at each rung that it has reached, followed by that of its selected model if it is done.
+        unread: whether its record could not be read. It ranks last until reading succeeds.
+        aside: whether it was removed from the sweep file. It does not compete, and stays at its next rung.
+        loss_column: the column of its record with the loss by which it is compared.
+        incomparable: whether the ranking depends on that loss, but its record lacks it.
+    """
+
+    id: str
+    setting: str
+    epochs: int
+    needs: str = ""
+    epoch: int = 0
+    until: int = 0
+    done: bool = False
+    out: bool = False
+    scores: list[Score] = field(default_factory=list)
+    unread: bool = False
+    aside: bool = False
+    loss_column: str = "valid_loss"
+    incomparable: bool = False
+
+    def score(self, level: int) -> Score:
+        """Return the score at rung number `level`. A final score holds for all later rungs, a divergence for all."""
+        return self.scores[-1] and self.scores[min(level, len(self.scores) - 1)]
+
+
+Setting = Sequence[Trial]
+
+
+class Rung(NamedTuple):
+    """The settings at a rung, or at the end."""
+
+    epochs: int
+    ranked: list[Setting]
+    """Settings with a run that has reached it, best first."""
+    promoted: list[Setting]
+    """Settings that are promoted from it, or have been."""
+
+
+class HalvingDecision(NamedTuple):
+    """The result of applying the halving rule."""
+
+    rungs: list[Rung]
+    """All rungs; the last is the end of the longest runs."""
+    due: dict[str, int]
+    """Runs that should train, with the epoch at which they pause: highest rung first, and within a rung best first."""
+
+
+def apply_halving_rule(rule: Halving, trials: Iterable[Trial]) -> HalvingDecision:
+    """Return which runs should train, and up to which epoch.
+
+    A setting is promoted from a rung when all its runs have reached it, and it is among the best n // factor of the n
+    settings there. Once no more settings can arrive, the best one is promoted even if n is smaller than the factor. If
+    some runs cannot be compared, all are promoted.
+    """
+    settings: dict[str, list[Trial]] = {}
+    aside = {}
+    for trial in trials:
+        if not trial.aside:
+            settings.setdefault(trial.setting, []).append(trial)
+        elif trial.until:
+            aside[trial.id] = max(trial.until, rule.from_epochs)
+    field: list[Setting] = list(settings.values())
+    end = max(trial.epochs for setting in field for trial in setting)
+    factor = 1 if any(trial.incomparable for setting in field for trial in setting) else rule.factor
+    rungs, due = [], dict[str, int]()
+    for level, epochs in enumerate([*rule.rungs(end), end]):
+        for setting in field:
+            for trial in setting:
+                if not (trial.done or trial.out) and (trial.until or trial.epoch < epochs):
+                    due.pop(trial.id, None)
+                    due[trial.id] = epochs
+        coming = {trial.setting for setting in field for trial in setting if trial.id in due and trial.epoch < epochs}
+        merits = [(merit, setting) for setting in field if (merit := _ranking_key(rule, setting, level))]
+        ranked = [setting for _, setting in sorted(merits, key=itemgetter(0))]
+        quota = max(len(ranked) // factor, 0 if due else 1)
+        best = [each for each in ranked[:quota] if each[0].setting not in coming and not all(run.out for run in each)]
+        past = [each for each in field if _was_promoted(each, epochs, epochs * rule.factor)]
+        field = list({each[0].setting: each for each in best + past}.values()) if epochs < end else []
+        rungs.append(Rung(epochs, ranked, field))
+    return HalvingDecision(rungs, dict(sorted((due | aside).items(), key=itemgetter(1), reverse=True)))
+
+
+def _was_promoted(setting: Setting, rung: int, following: int) -> bool:
+    """Return whether a setting was already promoted from a rung. A run abandoned between two rungs competes again."""
+    return any(run.until > rung or run.epoch >= following or (run.done and run.epoch > rung) for run in setting)
+
+
+def _ranking_key(rule: Halving, setting: Setting, level: int) -> tuple[float, float, float, str] | None:
+    """Return the sort key of a setting at a rung, best first; None if none of its runs has reached the rung."""
+    there = [run for run in setting if run.done or level < len(run.scores)]
+    if not there:
+        return None
+    diverged, accuracy, loss = mean_score(there, level)
+    return diverged, -accuracy if rule.metric == "valid_accuracy" else 0.0, loss, setting[0].setting
+
+
+def mean_score(setting: Setting, level: int) -> tuple[float, float, float]:
+    """Return the fraction of a setting's runs at a rung that diverged, and the mean accuracy and loss of the others.
+
+    The fraction is infinite if all runs at the rung have failed or are cancelled.
+    """
+    scores = [run.score(level) for run in setting if not run.out and (run.done or level < len(run.scores))]
+    finite = list(filter(None, scores))
+    if not finite:
+        return 1.0 if scores else math.inf, 0.0, 0.0
+    accuracy, loss = map(math.fsum, zip(*finite, strict=True))
+    return 1 - len(finite) / len(scores), accuracy / len(finite), loss / len(finite)

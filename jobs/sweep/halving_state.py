@@ -1,0 +1,231 @@
+"""The persistent state of successive halving, in ``sweep/halving.json``: the rule, and each run's scores at the rungs.
+
+It is modified under the sweep's lock, and replaced atomically. Scores are cached from the runs' records, so that a
+decision reads one file instead of thousands. Scores that a killed job did not copy are copied by the next command.
+"""
+
+import hashlib
+import json
+import math
+from collections.abc import Collection, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from structlearn.hpc.config.halving_rung import paused_epoch
+from structlearn.hpc.config.loading import run_identity
+from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.hdf5_unlocked import open_unlocked
+from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, read_status, write_atomically
+from structlearn.jobs.sweep.attempts import needs_manual_retry, read_attempts
+from structlearn.jobs.sweep.expansion import SweepRun
+from structlearn.jobs.sweep.halving_rule import (
+    Halving,
+    HalvingDecision,
+    Score,
+    Trial,
+    apply_halving_rule,
+    check_trial_count,
+    losses_differ,
+)
+from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.run_states import RunStatus
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
+
+
+@dataclass
+class HalvingState:
+    """The trials of a sweep under halving, by run id. Changes stay in memory until :meth:`save`."""
+
+    folder: SweepFolder
+    rule: Halving
+    trials: dict[str, Trial] = field(default_factory=dict)
+    parallel: dict[str, int] = field(default_factory=dict)
+    """`resources.parallel` for each :func:`resources_key`."""
+
+    @classmethod
+    def read(cls, folder: SweepFolder) -> "HalvingState | None":
+        """Load a sweep's halving state; None if it does not use halving. Raises ConfigError if the file is damaged."""
+        try:
+            values = json.loads(folder.halving_file.read_bytes())
+            trials = {each["id"]: Trial(**each) for each in values["trials"]}
+            return cls(folder, Halving(**values["rule"]), trials, values["parallel"]) if trials else None
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        except (OSError, ValueError, KeyError, TypeError) as error:
+            raise ConfigError(
+                f"{folder.halving_file}: cannot be read ({error}); submit the sweep again with this file moved away: it is "
+                f"made anew from the runs' records"
+            ) from None
+
+    def save(self) -> None:
+        """Write the file. The caller must hold the sweep's lock."""
+        values = {"rule": asdict(self.rule), "parallel": self.parallel, "trials": list(map(vars, self.trials.values()))}
+        write_atomically(self.folder.halving_file, json.dumps(values, separators=(",", ":")) + "\n")
+
+    def decide(self) -> HalvingDecision:
+        """Apply the halving rule to the trials as they are in memory."""
+        return apply_halving_rule(self.rule, self.trials.values())
+
+    def enroll(self, rule: Halving, runs: Sequence[SweepRun], states: Sequence[RunStatus]) -> None:
+        """Let exactly these runs compete, under a possibly new rule. Raises ConfigError if there are too many."""
+        named = {run.id for run in runs}
+        check_trial_count(len(self.trials.keys() | named))
+        differ = losses_differ([run.config for run in runs])
+        columns = {run.id: "valid_task_loss" if differ and run.config.loss else "valid_loss" for run in runs}
+        other_rungs = replace(rule, metric=self.rule.metric) != self.rule
+        for old in self.trials.values():
+            other_loss = old.loss_column != columns.get(old.id, old.loss_column) or (differ and rule != self.rule)
+            if other_rungs or other_loss:  # its scores are read again
+                self.trials[old.id] = Trial(old.id, old.setting, old.epochs, old.needs, until=min(old.until, 1))
+        self.rule, live = rule, {state.id for state in states if state.kind in {"pending", "running"}}
+        for run in runs:
+            if run.id not in self.trials:
+                setting = _short_hash(run_identity(run.config) | {"seed": None, "ranks": run.resources.ranks})
+                self.trials[run.id] = Trial(run.id, setting, run.config.epochs, until=int(run.id in live))
+            needs = self.trials[run.id].needs = resources_key(run.resources)
+            self.trials[run.id].loss_column = columns[run.id]
+            self.parallel[needs] = run.resources.parallel
+        for trial in self.trials.values():
+            trial.aside = trial.id not in named
+
+    def refresh_trial(self, trial: Trial) -> None:
+        """Update a trial from its run folder. Its job releases it if it is at its rung, done, failed or cancelled."""
+        run_dir = self.folder.run_dir(trial.id)
+        status = read_status(run_dir)
+        done, paused = status.get("state") == "done", paused_epoch(status)
+        trial.done, trial.out = (
+            done,
+            not done and (needs_manual_retry(read_attempts(run_dir)) or not (run_dir / CONFIG_FILE).exists()),
+        )
+        if done or trial.out or paused >= trial.until:
+            scores, selected_epoch, trial.incomparable = _read_scores(
+                run_dir / RECORD_FILE, trial.loss_column, self.rule.metric
+            )
+            trial.until, trial.epoch = 0, int(status.get("epoch", 0)) if done or paused else max(scores, default=0)
+            trial.unread = bool(trial.epoch) and not scores
+            rungs = self.rule.rungs(trial.epoch if done else min(trial.epoch + 1, trial.epochs))
+            trial.scores = [scores.get(rung) for rung in rungs]
+            if done:
+                trial.scores.append(None if status.get("ended_by") == "diverged" else scores.get(selected_epoch))
+            else:  # it may have died between its last epoch and its end
+                trial.epoch = min(trial.epoch, trial.epochs - 1)
+
+    def refresh_changed(self, states: Sequence[RunStatus]) -> None:
+        """Refresh the trials whose run folders may have changed."""
+        for state in states:
+            if (trial := self.trials.get(state.id)) is None:
+                continue
+            moved = (trial.epoch, trial.done) != (state.epoch, state.kind == "done")
+            if moved or trial.out or state.cancelled or state.error or trial.unread:
+                self.refresh_trial(trial)
+
+    def refresh_and_decide(self, states: Sequence[RunStatus]) -> HalvingDecision:
+        """Refresh the trials and apply the rule. If the whole sweep is cancelled, its runs keep their ranking."""
+        self.refresh_changed(states)
+        back = {state.id for state in states if state.cancelled} if self.folder.halted_file.exists() else set()
+        return apply_halving_rule(
+            self.rule, (replace(run, out=False) if run.id in back else run for run in self.trials.values())
+        )
+
+    def adjust_states(self, states: Sequence[RunStatus], *, live: bool) -> list[RunStatus]:
+        """Return the run states adjusted for halving. `live` is whether any job of the sweep is pending or running.
+
+        A promoted run that the next free job will take is pending, and has no job.
+        """
+        due, live = self.refresh_and_decide(states).due, live and not self.folder.halted_file.exists()
+
+        def refined(state: RunStatus) -> RunStatus:
+            trial = self.trials.get(state.id)
+            if trial is None or trial.until or trial.out or trial.done or not trial.scores or state.kind == "running":
+                return state
+            if state.id not in due:
+                return replace(state, kind="paused", error="")
+            return replace(state, kind="pending" if live else "stopped", job="")
+
+        return list(map(refined, states))
+
+    def claim_runs(self, states: Sequence[RunStatus], wanted: Collection[str], *, promote: bool = True) -> list[str]:
+        """Return the runs that need a new job, most urgent first, and mark them as assigned.
+
+        Args:
+            states: the states of all runs.
+            wanted: runs without a job that the user wants trained, even if they failed or were cancelled.
+            promote: also return other promoted runs that no job has taken.
+        """
+        self.refresh_changed(states)
+        for run in self.trials.keys() & wanted:
+            trial = self.trials[run]
+            trial.out = False
+            if trial.aside and not trial.scores:
+                trial.until = self.rule.from_epochs
+        idle = {state.id for state in states if promote and state.kind != "running"}
+        free = {*wanted, *(run for run, trial in self.trials.items() if run in idle and not trial.until)}
+        chosen = {run: rung for run, rung in self.decide().due.items() if run in free}
+        for run, rung in chosen.items():
+            self.trials[run].until = rung
+        return [*chosen, *(run for run in wanted if run not in self.trials)]
+
+
+def plan_halving(
+    folder: SweepFolder,
+    rule: Halving | None,
+    runs: Sequence[SweepRun],
+    states: Sequence[RunStatus],
+    missing: Sequence[str],
+) -> tuple[HalvingState | None, list[str]]:
+    """Return the halving state after a submission (None if no run is under halving), and the runs that need a job.
+
+    Args:
+        folder: the sweep's folder, which is not modified.
+        rule: the submission's rule; None trains its runs to the end, even if they are paused.
+        runs: the submission's runs.
+        states: the states of all runs in the folder.
+        missing: the submission's runs that have no job, and are neither done nor failed.
+    """
+    halving, named = HalvingState.read(folder), {run.id for run in runs}
+    if rule is not None:
+        halving = halving or HalvingState(folder, rule)
+        halving.enroll(rule, runs, states)
+        return halving, halving.claim_runs(states, missing)
+    if halving is None or halving.trials.keys() <= named:
+        return None, list(missing)
+    halving.claim_runs(states, missing, promote=False)
+    for trial in halving.trials.values():
+        if trial.id in named and not (trial.done or trial.out):
+            trial.until = trial.epochs
+    return halving, list(missing)
+
+
+def resources_key(resources: Resources) -> str:
+    """Return a hash of resources. A job can train any run whose resources have the same key as its own."""
+    return _short_hash(asdict(resources))
+
+
+def _short_hash(values: dict[str, Any]) -> str:
+    return hashlib.blake2b(json.dumps(values, sort_keys=True).encode(), digest_size=6).hexdigest()
+
+
+def _read_scores(record: Path, loss_column: str, metric: str) -> tuple[dict[int, Score], int, bool]:
+    """Return a record's scores by epoch, its selected epoch, and whether it lacks a loss that the ranking needs.
+
+    An unreadable record has no scores.
+    """
+    try:
+        with open_unlocked(record) as file:
+            table = file["epochs"]
+            epochs, accuracies, valid_losses = (
+                table[name][()].tolist() for name in ("epoch", "valid_accuracy", "valid_loss")
+            )
+            losses = table[loss_column][()].tolist() if loss_column in table else [math.nan] * len(valid_losses)
+            selected_epoch = int(file.attrs.get("answer_epoch", max(epochs, default=0)))
+        rows = list(zip(epochs, accuracies, valid_losses, losses, strict=True))
+    except (OSError, KeyError, ValueError, RuntimeError):
+        return {}, 0, False
+    scores: dict[int, Score] = dict.fromkeys(epochs)
+    lacking = False
+    for epoch, accuracy, valid_loss, loss in rows:
+        if math.isfinite(valid_loss):
+            scores[epoch] = [accuracy if math.isfinite(accuracy) else 0.0, math.inf if math.isnan(loss) else loss]
+            lacking |= math.isnan(loss) and (metric == "valid_loss" or math.isnan(accuracy))
+    return scores, selected_epoch, lacking

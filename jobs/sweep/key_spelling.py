@@ -1,0 +1,68 @@
+"""Match keys and values that are spelled differently in different parts of a sweep file (SGD and sgd, 01 and 1)."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import fields
+from typing import Any, Final
+
+from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.user_input import fold_spelling, match_spelling, normalize_input
+from structlearn.hpc.config.yaml_io import UnquotedWord
+from structlearn.hpc.errors import ConfigError
+
+_SECTIONS: Final = (*(each.name for each in fields(Config)), *SWEEP_SECTIONS)
+
+
+def normalize_section_names(values: Mapping[Any, Any]) -> dict[str, Any]:
+    """Normalize the section name at the start of each key. Raises ConfigError if two keys then coincide."""
+    found = {}
+    for key, value in values.items():
+        first, dot, rest = str(key).partition(".")
+        spelled = (match_spelling(first, _SECTIONS) or first) + dot + rest
+        if spelled in found:
+            raise ConfigError(f"{spelled} is given for the second time, as {key}; keep one")
+        found[spelled] = value
+    return found
+
+
+def check_distinct_keys(varied: Mapping[str, Any], values: Mapping[str, Any]) -> None:
+    """Raise ConfigError if two varied keys are spellings of one key. Options of custom functions are case-sensitive."""
+    custom = {
+        key.partition(".")[0] for key, value in [*values.items(), *varied.items()] if _names_custom_code(key, value)
+    }
+    seen: dict[str, str] = {}
+    for key in varied:
+        first = seen.setdefault(key.replace("-", "_") if key.partition(".")[0] in custom else fold_spelling(key), key)
+        if first != key:
+            raise ConfigError(f"sweep: {first} and {key} are the same key; leave one of them")
+
+
+def _names_custom_code(key: str, value: Any) -> bool:
+    if isinstance(value, list):
+        return any(_names_custom_code(key, each) for each in value)
+    if isinstance(value, Mapping):
+        return ":" in str(value.get("name"))
+    return key.endswith(".name") and ":" in str(value)
+
+
+def normalize_exclude_rule(rule: Mapping[str, Any], varied: Mapping[str, Sequence[Any]]) -> dict[str, Any]:
+    """Return an `exclude` rule with its keys and values spelled as in the grid, zip or random search."""
+    found = {}
+    for word, value in normalize_section_names(rule).items():
+        key = match_spelling(word, varied) or word
+        column, plain = varied.get(key, ()), _canonical_value(value)
+        found[key] = (
+            value if value in column else next((each for each in column if _canonical_value(each) == plain), plain)
+        )
+    return found
+
+
+def _canonical_value(value: Any) -> Any:
+    """Return a value in a form that is equal for all its spellings: SGD and sgd, 01 and 1, yes and true."""
+    if isinstance(value, Mapping):
+        return {_canonical_value(key): _canonical_value(each) for key, each in value.items()}
+    if isinstance(value, list):
+        return [_canonical_value(each) for each in value]
+    if isinstance(value, UnquotedWord):
+        value = normalize_input(value, int)
+    return fold_spelling(value) if isinstance(value, str) else value

@@ -1,0 +1,161 @@
+"""Random search (Bergstra and Bengio 2012): parse a search space, and sample a reproducible sequence of settings.
+
+Each value is derived from a hash of the seed, its key and the index of the draw. Run ids depend on it, so it must stay
+the same for years, which numpy does not promise for its generators. Numbers are rounded, because machines differ in the
+last bit of exp.
+"""
+
+import hashlib
+import math
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final
+
+from structlearn.hpc.config.user_input import fold_spelling, match_spelling, normalize_input
+from structlearn.hpc.errors import ConfigError
+
+DIGITS: Final = 4
+"""Significant digits of a drawn number, not counting those that all numbers of its interval have in common."""
+MAX_BOUND: Final = 1e15
+MAX_DRAWS_PER_SETTING: Final = 20
+"""Draws per requested setting after which a search space counts as exhausted."""
+
+
+def _uniform_quantile(low: float, high: float, fraction: float) -> float:
+    return round(low + fraction * (high - low), DIGITS - math.ceil(math.log10(high - low)))
+
+
+def _log_uniform_quantile(low: float, high: float, fraction: float) -> float:
+    common = max(0, -math.ceil(math.log10((high - low) / high)))
+    return float(f"{low ** (1 - fraction) * high**fraction:.{DIGITS + common}g}")
+
+
+def _integer_quantile(low: float, high: float, fraction: float) -> float:
+    return low + math.floor(fraction * (high + 1 - low))
+
+
+def _log_integer_quantile(low: float, high: float, fraction: float) -> float:
+    return math.floor(low * math.pow((high + 1) / low, fraction))
+
+
+QUANTILES: Final[dict[str, Callable[[float, float, float], float]]] = {
+    "log_uniform": _log_uniform_quantile, "uniform": _uniform_quantile, "integer": _integer_quantile, "log_integer": _log_integer_quantile,
+}  # fmt: skip
+DISTRIBUTIONS: Final = (*QUANTILES, "choice")
+
+_Sampler = Callable[[str], Any]
+"""Maps a string that identifies seed, draw and key to a value."""
+
+
+def flatten_space(space: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a search space with dotted keys instead of sections, so that a draw keeps the file's other keys.
+
+    Raises:
+        ConfigError: a key is given both nested and dotted.
+    """
+    found = {}
+    for section, whole in space.items():
+        varies = any(_iter_distributions(whole))
+        for key, value in iter_leaves(section, whole) if varies else [(section, whole)]:
+            if key in found:
+                raise ConfigError(f"sweep.random: {key} is given twice; keep one")
+            found[key] = {"choice": [value]} if varies and not any(_iter_distributions(value)) else value
+    return found
+
+
+def iter_leaves(key: str, value: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the values and distributions in a section by their dotted keys; any other value as it is."""
+    if isinstance(value, Mapping) and value and not _parse_distribution(value):
+        for word, inner in value.items():
+            yield from iter_leaves(f"{key}.{word}", inner)
+    else:
+        yield key, value
+
+
+def sample_settings(space: Mapping[str, Any], runs: int, seed: int) -> list[dict[str, Any]]:
+    """Return the first `runs` distinct settings in a seed's sequence.
+
+    Args:
+        space: for each key a distribution, or a list or section that contains distributions.
+        runs: the number of settings.
+        seed: selects the sequence.
+
+    Raises:
+        ConfigError: a distribution is invalid, or the space has too few settings.
+    """
+    if problems := [
+        f"sweep.random: {key}: {each}" for key, value in space.items() for each in _distribution_problems(value)
+    ]:
+        raise ConfigError(problems)
+    draws = [(key, fold_spelling(key), _make_sampler(value)) for key, value in space.items()]
+    found: dict[str, dict[str, Any]] = {}
+    for number in range(MAX_DRAWS_PER_SETTING * runs):
+        setting = {key: draw(f"{seed} {number} {name}") for key, name, draw in draws}
+        found.setdefault(repr(setting), setting)
+        if len(found) == runs:
+            return list(found.values())
+    raise ConfigError(
+        f"sweep.runs: got {runs:,}, but sweep.random gives only {len(found):,} different setting(s); ask for fewer, "
+        f"widen the space, or repeat each with sweep.seeds"
+    )
+
+
+def _parse_distribution(value: Any) -> tuple[str, Any] | None:
+    """Return the kind and the arguments of a distribution; None for any other value."""
+    if isinstance(value, Mapping) and len(value) == 1:
+        ((word, given),) = value.items()
+        if kind := match_spelling(str(word), DISTRIBUTIONS):
+            return kind, given if kind == "choice" else normalize_input(given, list[float])
+    return None
+
+
+def _iter_distributions(value: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the distributions in a value, at any depth."""
+    if found := _parse_distribution(value):
+        yield found
+    for each in value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ():
+        yield from _iter_distributions(each)
+
+
+def _distribution_problems(value: Any) -> Iterator[str]:
+    if not (distributions := list(_iter_distributions(value))):
+        allowed = ", ".join(f"{{{kind}: [low, high]}}" for kind in QUANTILES)
+        yield f"got {value!s:.80}, which is no distribution; write one of {allowed}, {{choice: [a, b, ...]}}"
+    for kind, given in distributions:
+        if wanted := _expected_arguments(kind, given):
+            yield f"{kind}: got {given!s:.80}; give {wanted}"
+
+
+def _expected_arguments(kind: str, given: Any) -> str:
+    """Return a description of valid arguments for a distribution; empty if `given` is valid."""
+    if kind == "choice":
+        return "" if isinstance(given, list) and given else "a list of one value or more"
+    types, what = ({int}, "whole numbers") if kind.endswith("integer") else ({int, float}, "numbers")
+    if not isinstance(given, list) or len(given) != 2 or not types.issuperset(map(type, given)):
+        return f"two {what}, [low, high]"
+    if not all(abs(each) <= MAX_BOUND for each in given):
+        return f"numbers from {-MAX_BOUND:g} to {MAX_BOUND:g}"
+    if kind.startswith("log") and min(given) <= 0:
+        return "two numbers above 0: the bounds themselves, not their logarithms"
+    return "" if given[0] < given[1] else "[low, high], the first below the second"
+
+
+def _make_sampler(value: Any) -> _Sampler:
+    """Return the function that replaces each distribution in a value by a draw from it."""
+    match _parse_distribution(value):
+        case ("choice", given):
+            options = [_make_sampler(each) for each in given]
+            return lambda text: options[int(_hash_to_unit_interval(text) * len(options))](f"{text}.")
+        case (kind, (low, high)):
+            return lambda text: min(max(QUANTILES[kind](low, high, _hash_to_unit_interval(text)), low), high)
+    if isinstance(value, Mapping):
+        keys = [(key, fold_spelling(str(key)), _make_sampler(each)) for key, each in value.items()]
+        return lambda text: {key: draw(f"{text}.{name}") for key, name, draw in keys}
+    if isinstance(value, list):
+        items = [_make_sampler(each) for each in value]
+        return lambda text: [draw(f"{text}.{index}") for index, draw in enumerate(items)]
+    return lambda _: value
+
+
+def _hash_to_unit_interval(text: str) -> float:
+    """Hash a string to a uniformly distributed number in [0, 1)."""
+    return int.from_bytes(hashlib.blake2b(text.encode(errors="replace"), digest_size=6).digest()) / 2**48

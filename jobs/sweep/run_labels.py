@@ -1,0 +1,54 @@
+"""Short labels that distinguish the runs of a sweep, such as "lr=0.1 seed=2"."""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+
+def make_labels(combinations: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return a label for each combination, with the values that it sets: "lr=0.1 seed=2"."""
+    short = _short_keys(list(dict.fromkeys(key for chosen in combinations for key in chosen)))
+    texts = {key: _format_column([chosen.get(key) for chosen in combinations]) for key in short}
+    return [
+        " ".join(f"{short[key]}={texts[key][number]}" for key in chosen) or "the only run"
+        for number, chosen in enumerate(combinations)
+    ]
+
+
+def _short_keys(keys: Sequence[str]) -> dict[str, str]:
+    """Return a short name for each dotted key: its last component, or the whole key if that would be ambiguous.
+
+    A key that ends in `.name` is named by its section.
+    """
+    found = {}
+    for key in keys:
+        words = key.split(".")
+        if words[-1] == "name" and len(words) > 1:
+            words = words[:-1]
+        found[key] = words[-1]
+    often = Counter(found.values())
+    return {key: word if often[word] == 1 else key for key, word in found.items()}
+
+
+def _format_column(values: Sequence[Any]) -> list[str]:
+    """Format all values of one key. A section is shown by its name, plus its options if the name is not unique."""
+    named: dict[str, set[str]] = {}
+    for value in values:
+        if isinstance(value, Mapping):
+            named.setdefault(str(value.get("name")), set()).add(_format_value(value))
+    alone = {name for name, texts in named.items() if len(texts) == 1}
+    return [
+        str(value["name"]) if isinstance(value, Mapping) and "name" in value and str(value["name"]) in alone
+        else _format_value(value)
+        for value in values
+    ]  # fmt: skip
+
+
+def _format_value(value: Any) -> str:
+    """Format a value as a short string without spaces."""
+    if isinstance(value, float):
+        return f"{value:g}"
+    if isinstance(value, Mapping):
+        rest = ",".join(f"{key}={_format_value(each)}" for key, each in value.items() if key != "name")
+        return f"{value.get('name', '')}({rest})" if rest else str(value.get("name", ""))
+    return (",".join(map(_format_value, value)) or "none") if isinstance(value, list) else str(value)

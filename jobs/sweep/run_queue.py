@@ -1,0 +1,145 @@
+"""Choose the next run for a job: those it was submitted with, and under halving promoted runs that no job has taken.
+
+Halving has no process of its own. A job that brings a run to a rung becomes free just when another run may be promoted,
+so promotions do not wait in the scheduler's queue. Between two runs, a job:
+
+1. locks the sweep, and copies the scores of the run it has just trained into the halving state;
+2. applies the rule, takes the run that goes to the highest rung, and logs this as a submission;
+3. saves the state and unlocks;
+4. starts ``commands/promote.py`` if promoted runs remain that no job is about to take.
+
+Ranks learn their rung from an environment variable, so it is not part of a run's identity.
+"""
+
+import contextlib
+import subprocess
+import sys
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from importlib import import_module
+from pathlib import Path
+from typing import Final
+
+from structlearn.hpc.config.halving_rung import paused_epoch
+from structlearn.hpc.console import print_line
+from structlearn.hpc.run_folder import read_status
+from structlearn.jobs.sweep.halving_state import HalvingState, resources_key
+from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.sweep_folder import Submission, SweepFolder
+
+LOCK_TIMEOUT_S: Final = 1800.0
+"""Seconds that a job waits for the sweep's lock: a thousand jobs may start together."""
+
+Assignment = tuple[Path, int]
+"""A run's folder, and the epoch at which it pauses; 0 trains it to the end."""
+
+
+@dataclass
+class RunQueue:
+    """Yields the runs for one job. The caller finishes each before it requests the next.
+
+    Attributes:
+        run_dirs: the folders of the runs that the job was submitted with.
+        cluster: the cluster's name.
+        job: the job's name in the scheduler.
+        resources: the job's resources. None for ``--cluster debug``, which trains any run and already holds the lock.
+        owns_run: returns whether a run still belongs to this job.
+        env: the environment in which further jobs are submitted; None inherits this process's.
+    """
+
+    run_dirs: Sequence[Path]
+    cluster: str
+    job: str
+    resources: Resources | None
+    owns_run: Callable[[Path], bool] = lambda _: True
+    env: Mapping[str, str] | None = None
+    _submitting: "subprocess.Popen[bytes] | None" = field(default=None, init=False)
+
+    def __call__(self, stopping: Callable[[], bool] = lambda: False) -> Iterator[Assignment]:
+        """Yield the assignments. Raises RunError if waiting for the sweep's lock times out or `stopping` ends it."""
+        folder, assigned = SweepFolder(self.run_dirs[0].parent), deque(self.run_dirs)
+        last: Assignment | None = None
+        while last := self._next_assignment(folder, assigned, last, stopping):
+            yield last
+            if last[1] and paused_epoch(read_status(last[0])):  # the rule may have changed meanwhile
+                assigned.appendleft(last[0])
+        if self._submitting:  # the subprocess would be killed with the job
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._submitting.wait(LOCK_TIMEOUT_S)
+
+    def _next_assignment(
+        self, folder: SweepFolder, assigned: deque[Path], last: Assignment | None, stopping: Callable[[], bool]
+    ) -> Assignment | None:
+        """Record the result of the last assignment, and return the next; None if the job has nothing left to do."""
+        halving = folder.halving_file.exists() or (last is not None and last[1])
+        if halving and last:
+            import_module("h5py")  # for the record; on a network file system, too slow to do under the lock
+        with folder.locked(LOCK_TIMEOUT_S, stopping) if halving and self.resources else contextlib.nullcontext():
+            if not halving or (state := HalvingState.read(folder)) is None:
+                return (assigned.popleft(), 0) if assigned else None
+            last_id = last[0].name if last else ""
+            for trial in state.trials.values():
+                if trial.unread or trial.id == last_id:
+                    state.refresh_trial(trial)
+            while assigned and not self._is_still_due(state, assigned[0]):
+                assigned.popleft()
+            assignment, due = self._take_most_urgent(state, assigned)
+            state.save()
+        if self.resources and runs_needing_jobs(state, due):
+            self._request_jobs(folder)
+        return assignment
+
+    def _is_still_due(self, state: HalvingState, run_dir: Path) -> bool:
+        """Return whether this job still has to train one of the runs it was submitted with."""
+        if (trial := state.trials.get(run_dir.name)) is None:
+            return True
+        state.refresh_trial(trial)
+        return bool(trial.until) and self.owns_run(run_dir)
+
+    def _take_most_urgent(self, state: HalvingState, assigned: deque[Path]) -> tuple[Assignment | None, dict[str, int]]:
+        """Take the run that goes to the highest rung, on ties the job's own; return it and all runs that are due."""
+        folder, needs = state.folder, self.resources and resources_key(self.resources)
+        while True:
+            due = state.decide().due
+            rung = due.get(assigned[0].name, 0) if assigned else 0
+            higher = (state.trials[run] for run in due if due[run] > rung)
+            trial = next((each for each in higher if not each.until and needs in {None, each.needs}), None)
+            if trial is None or folder.halted_file.exists():
+                break
+            state.refresh_trial(trial)  # the user may have cancelled it, or trained it by hand
+            if not (trial.out or trial.done):
+                folder.append_submission(
+                    Submission(time.time(), self.cluster, {self.job: [trial.id]}, {"folder": str(Path.cwd())})
+                )
+                trial.until = due[trial.id]
+                return (folder.run_dir(trial.id), trial.until), due
+        if rung:
+            state.trials[assigned[0].name].until = rung
+        return ((assigned.popleft(), rung) if assigned else None), due
+
+    def _request_jobs(self, folder: SweepFolder) -> None:
+        """Submit jobs for promoted runs in a subprocess. If that fails, they wait for a free job or for `retry`."""
+        line = [sys.executable, "-m", "structlearn.jobs.commands.promote", str(folder.path), self.cluster]
+        try:
+            if self._submitting:
+                self._submitting.wait(LOCK_TIMEOUT_S)
+            self._submitting = subprocess.Popen(line, env=self.env, stdin=subprocess.DEVNULL)
+        except (OSError, subprocess.TimeoutExpired) as error:
+            print_line(f"structlearn: no jobs were made for promoted runs: {error}", sys.stderr)
+
+
+def runs_needing_jobs(state: HalvingState, due: Mapping[str, int]) -> list[str]:
+    """Return the promoted runs that need new jobs, as far as `resources.parallel` allows.
+
+    No job is needed while runs with the same resources are training toward the first rung: theirs will be free soon.
+    """
+    trials, found = [state.trials[run] for run in due], []
+    taken = Counter(trial.needs for trial in trials if trial.until)
+    soon = {trial.needs for trial in trials if 0 < trial.until <= state.rule.from_epochs}
+    for trial in trials:
+        if not trial.until and trial.needs not in soon and taken[trial.needs] < state.parallel[trial.needs]:
+            taken[trial.needs] += 1
+            found.append(trial.id)
+    return [] if state.folder.halted_file.exists() else found

@@ -1,0 +1,229 @@
+"""Derive the state of each run (pending, running, lost, ...) from its folder, and from the scheduler if it responds."""
+
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Final, Literal
+
+from structlearn.hpc.run_folder import process_state, read_status, watch_locks
+from structlearn.jobs.sweep import job_names
+from structlearn.jobs.sweep.attempts import CANCELLED, RETRIED, Attempt, has_given_up, is_cancelled, read_attempts
+from structlearn.jobs.sweep.log_tail import read_last_line
+from structlearn.jobs.sweep.sweep_folder import PlannedRun, Submission, SweepFolder
+
+StateKind = Literal["new", "pending", "running", "stopped", "lost", "failed", "paused", "done"]
+STATE_KINDS: Final[tuple[StateKind, ...]] = ("new", "pending", "running", "stopped", "lost", "failed", "paused", "done")
+HEARTBEAT_TIMEOUT_S: Final = 120.0
+"""Seconds without a heartbeat after which a run no longer counts as running, unless a scheduler says that it is."""
+_NUM_THREADS: Final = 16
+"""Number of threads that read files. On a network file system they mostly wait for the server."""
+_RUNS_PER_TASK: Final = 32
+"""Number of runs in one task of the thread pool."""
+
+SchedulerState = Literal["pending", "running"]
+"""State of a job in a scheduler. Finished jobs are not listed."""
+
+
+@dataclass(frozen=True)
+class RunStatus:
+    """The state of one run. The field names are keys of ``status --json``.
+
+    Attributes:
+        id: the run's id.
+        label: the run's values of the keys that vary over the sweep.
+        kind: "new": never submitted, or its jobs ended before it began. "pending": its job has not launched it yet.
+            "running": its ranks are starting or training. "stopped": stopped on request; a pending job or `structlearn
+            retry` resumes it. "lost": it was running, and its processes are gone. "failed". "paused": halving has left
+            it at a rung. "done".
+        job: the name of its most recent job in the scheduler; empty if there is none.
+        epoch: the number of epochs trained.
+        epochs: the number of epochs planned; 0 if not known yet.
+        samples_per_second: recent throughput; None unless it is training.
+        seconds_left: estimated from its speed so far; None unless it is training.
+        accuracy: the test accuracy; None unless it is done.
+        error: the first line of the error.
+        failed: how a finished run failed to learn: "diverged" or "chance"; empty if it learned, or if that is unknown.
+        starts: the number of attempts.
+        stops: how often it was preempted or reached its time limit, and could resume.
+        host: the machine on which its last completed attempt began.
+        starting: whether it is running, but has not begun to train in this attempt.
+        cancelled: whether it is unfinished, was cancelled, and has not been submitted since.
+    """
+
+    id: str
+    label: str
+    kind: StateKind
+    job: str = ""
+    epoch: int = 0
+    epochs: int = 0
+    samples_per_second: float | None = None
+    seconds_left: float | None = None
+    accuracy: float | None = None
+    error: str = ""
+    failed: str = ""
+    starts: int = 0
+    stops: int = 0
+    host: str = ""
+    starting: bool = False
+    cancelled: bool = False
+
+
+def count_states(states: Sequence[RunStatus]) -> dict[str, int]:
+    """Return the number of runs in each state that occurs."""
+    found = Counter(state.kind for state in states)
+    return {kind: found[kind] for kind in STATE_KINDS if found[kind]}
+
+
+def newest_jobs(submissions: list[Submission]) -> dict[str, tuple[str, str]]:
+    """Return (cluster, the name of its newest job in the scheduler) for each submitted run."""
+    found = {}
+    for submission in submissions:
+        for job, runs in submission.jobs.items():
+            for run in runs:
+                found[run] = submission.cluster, job
+    return found
+
+
+def read_run_states(
+    folder: SweepFolder,
+    scheduled: Mapping[str, SchedulerState] | None,
+    now: float | None = None,
+    *,
+    unreachable: Collection[str] = (),
+) -> list[RunStatus]:
+    """Return the state of every run of a sweep, in the sweep's order.
+
+    Args:
+        folder: the sweep's folder.
+        scheduled: the job states in the scheduler; None if it was not queried or did not respond.
+        now: the current Unix time.
+        unreachable: the jobs on clusters that did not respond.
+    """
+    runs, jobs = folder.runs(), newest_jobs(folder.submissions())
+    at = time.time() if now is None else now
+
+    def one(run: PlannedRun, run_dir: Path, status: Mapping[str, Any]) -> RunStatus:
+        _, job = jobs.get(run.id, ("", ""))
+        job_state = scheduled.get(job) if scheduled is not None else None
+        known = scheduled is not None and job not in unreachable
+        doing = "" if status.get("state") == "done" else process_state(run_dir)
+        state = derive_run_state(run, job, status, read_attempts(run_dir), job_state, known=known, now=at, doing=doing)
+        if state.kind == "new" and (log := find_job_log(folder, job)) is not None:  # its job ended before the run began
+            return replace(state, error=read_last_line(log, 0))
+        return state
+
+    def if_done(run: PlannedRun) -> RunStatus | None:
+        """Return the state of a finished run, which locks cannot change; for any other, start watching its locks."""
+        run_dir = folder.run_dir(run.id)
+        if (status := read_status(run_dir)).get("state") == "done":
+            return one(run, run_dir, status)
+        watch_locks([run_dir])
+        return None
+
+    def watched(run: PlannedRun) -> RunStatus:
+        run_dir = folder.run_dir(run.id)
+        return one(run, run_dir, read_status(run_dir))
+
+    found = _map_in_threads(if_done, list(runs.values()))
+    found |= _map_in_threads(watched, [run for run in runs.values() if run.id not in found])
+    return [found[name] for name in runs]
+
+
+def _map_in_threads(
+    state: Callable[[PlannedRun], RunStatus | None], runs: Sequence[PlannedRun]
+) -> dict[str, RunStatus]:
+    """Call `state` for all runs in a thread pool; return the results that are not None, by run id."""
+    parts = [runs[start : start + _RUNS_PER_TASK] for start in range(0, len(runs), _RUNS_PER_TASK)]
+    with ThreadPoolExecutor(_NUM_THREADS) as pool:
+        return {each.id: each for part in pool.map(lambda part: list(map(state, part)), parts) for each in part if each}
+
+
+def find_job_log(folder: SweepFolder, job: str) -> Path | None:
+    """Return the file with a job's own output, from before and between its runs; None if there is none."""
+    files = (
+        job_names.job_log_path(folder.logs, job),
+        folder.logs / f"{job}.log",
+    )  # written by submitit; by --cluster local
+    return next((file for file in files if job and file.exists()), None)
+
+
+def derive_run_state(
+    run: PlannedRun,
+    job: str,
+    status: Mapping[str, Any],
+    attempts: list[Attempt],
+    job_state: SchedulerState | None,
+    *,
+    known: bool,
+    now: float,
+    doing: Literal["", "starting", "running"] = "",
+) -> RunStatus:
+    """Return the state of one run.
+
+    Args:
+        run: the run.
+        job: its most recent job.
+        status: the content of its status file.
+        attempts: its attempt log.
+        job_state: the job's state in the scheduler.
+        known: whether the scheduler responded.
+        now: the current Unix time.
+        doing: what its processes are doing, according to the locks on its folder.
+    """
+    reported = status.get("state")
+    if (doing == "starting" and reported != "done") or (doing and reported == "running"):
+        kind: StateKind = "running"
+    elif is_cancelled(attempts) and reported != "running":  # its job, if any, trains other runs
+        kind = _state_kind("", status, None, given_up=has_given_up(attempts), known=True, now=now)
+    else:
+        kind = _state_kind(job, status, job_state, given_up=has_given_up(attempts), known=known, now=now)
+    starting = kind == "running" and (doing == "starting" or status.get("doing") == "starting")
+    trains = kind == "running" and not starting
+    finished = [each for each in attempts if each.how not in {RETRIED, CANCELLED}]
+    under_way = status.get("started", 0) > max((each.ended for each in finished), default=0)  # not in the history yet
+    error = str(status.get("error", "")).partition("\n")[0] if kind in {"failed", "lost", "stopped"} else ""
+    return RunStatus(
+        id=run.id,
+        label=run.label,
+        kind=kind,
+        job=job,
+        epoch=int(status.get("epoch", 0)),
+        epochs=int(status.get("epochs", 0)),
+        samples_per_second=status.get("samples_per_second") if trains else None,
+        seconds_left=status.get("seconds_left") if trains else None,
+        accuracy=status.get("test_accuracy") if kind == "done" else None,
+        error=error,
+        failed=_learning_failure(status) if kind == "done" else "",
+        starts=len(finished) + under_way,
+        stops=sum(each.how == "stopped" for each in finished),
+        host=finished[-1].host if finished else "",
+        starting=starting,
+        cancelled=kind != "done" and is_cancelled(attempts),
+    )
+
+
+def _learning_failure(status: Mapping[str, Any]) -> str:
+    """Return how a finished run failed to learn. Status files of earlier versions only record divergence."""
+    return str(status.get("failed") or ("diverged" if status.get("ended_by") == "diverged" else ""))
+
+
+def _state_kind(
+    job: str, status: Mapping[str, Any], job_state: SchedulerState | None, *, given_up: bool, known: bool, now: float
+) -> StateKind:
+    reported = status.get("state")
+    if reported == "done":
+        return "done"
+    if reported == "running" and job_state != "pending":
+        alive = (
+            job_state == "running" or now - status.get("heartbeat", 0) < HEARTBEAT_TIMEOUT_S
+        )  # perhaps started by hand
+        return "running" if alive else "lost"
+    if given_up:  # even if its job is still running: it trains other runs
+        return "failed"
+    if job_state is not None or (job and not known and reported is None):
+        return "pending"  # its job will launch or restart it, possibly after other runs
+    kinds: dict[Any, StateKind] = {"failed": "failed", "stopped": "stopped", "running": "lost"}
+    return kinds.get(reported, "new")

@@ -1,0 +1,127 @@
+"""Weight initialization schemes: He (Kaiming), edge of chaos, Glorot (Xavier), orthogonal, normal, LSUV."""
+
+from __future__ import annotations
+
+from math import sqrt
+from typing import TYPE_CHECKING, Final
+
+import torch
+from torch import nn
+
+from structlearn.checks import check_choice
+from structlearn.initialisation.data_dependent import measure_first_input, scale_to_unit_variance
+from structlearn.initialisation.edge_of_chaos_solver import edge_of_chaos
+from structlearn.initialisation.find_layers import NORM_LAYERS, fan_in, find_activation, find_linear_layers
+from structlearn.initialisation.meanfield import MeanField
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from structlearn.initialisation.edge_of_chaos_solver import Edge
+    from structlearn.initialisation.find_layers import Layer, Layers
+    from structlearn.initialisation.meanfield import Activation
+    from structlearn.torch_utils.example_inputs import Example
+
+STARTS: Final[Mapping[str, tuple[str, ...]]] = {
+    "he": ("activation",),
+    "edge": ("batch", "activation", "bias"),
+    "glorot": (),
+    "orthogonal": ("activation",),
+    "normal": (),
+    "lsuv": ("batch",),
+}
+"""The initialization schemes, each with the arguments of :func:`initialise` that it uses."""
+NORMAL_STD: Final = 0.01
+"""Standard deviation of the weights in the scheme `normal`."""
+
+
+def initialise(
+    network: nn.Module,
+    start: str,
+    batch: Example | None = None,
+    *,
+    activation: Activation | None = None,
+    bias: float | None = None,
+    output: bool = False,
+) -> nn.Module:
+    """Initialize the weights and biases of a model's linear layers and convolutions in place, and return the model.
+
+    Values are drawn from torch's global generator. Other layers are unchanged. Biases are 0, except with `edge`.
+
+    - `he`: N(0, gain^2 / fan_in), with the gain at which the activation preserves a variance of 1.
+    - `edge`: weights and biases from :func:`edge_of_chaos`. The first layer is scaled by the mean square of its
+      input, so that the variance starts at its fixed point.
+    - `glorot`: uniform, with the variance 2 / (fan_in + fan_out).
+    - `orthogonal`: orthogonal rows (or columns, if they are fewer), with the mean square of `he`.
+    - `normal`: N(0, 0.01^2).
+    - `lsuv`: orthogonal; then each layer is divided by the standard deviation of its outputs on the batch.
+
+    Args:
+        network: Any module, on any device.
+        start: The scheme, one of `STARTS`.
+        batch: Typical inputs, or a tuple or dict of the model's arguments, for `edge` and `lsuv`.
+        activation: The function between the layers, for `he`, `edge` and `orthogonal`. By default, the single kind of
+            activation module in the model.
+        bias: Standard deviation of the biases, for `edge`; see :func:`edge_of_chaos`.
+        output: Initialize the output layer too. By default it keeps its weights.
+
+    Raises:
+        ValueError: an argument is missing or unused by this scheme, or the scheme does not suit the model.
+    """
+    check_choice("start", start, STARTS)
+    for name, given in (("batch", batch), ("activation", activation), ("bias", bias)):
+        if given is not None and name not in STARTS[start]:
+            takers = ", ".join(each for each, needs in STARTS.items() if name in needs)
+            raise ValueError(f"the start {start} does not depend on {name}, which is for {takers}; leave it out")
+    if batch is None and "batch" in STARTS[start]:
+        raise ValueError(f"the start {start} measures the data; give a batch: initialise(network, {start!r}, inputs)")
+    layers = find_linear_layers(network, output=output)
+    if activation is None and "activation" in STARTS[start]:
+        activation = find_activation(network)
+    if start == "edge":
+        assert activation is not None
+        assert batch is not None
+        _init_on_edge(network, layers, batch, edge_of_chaos(activation, bias))
+        return network
+    gain = 1.0 if activation is None else MeanField(activation).variance(1.0, 1.0, 0.0) ** -0.5
+    for layer in layers.values():
+        _init_layer(layer, start, gain)
+    if batch is not None:
+        scale_to_unit_variance(network, layers, batch)
+    return network
+
+
+@torch.no_grad()
+def _init_layer(layer: Layer, start: str, gain: float) -> None:
+    weight = layer.weight
+    match start:
+        case "he":
+            weight.normal_(std=gain / sqrt(fan_in(layer)))
+        case "glorot":
+            fan_out = len(weight) // getattr(layer, "groups", 1) * weight[0, 0].numel()
+            bound = sqrt(6 / (fan_in(layer) + fan_out))
+            weight.uniform_(-bound, bound)
+        case "normal":
+            weight.normal_(std=NORMAL_STD)
+        case _:  # orthogonal_ needs a contiguous tensor of 32 bits or more
+            tall = sqrt(max(1.0, len(weight) / fan_in(layer)))
+            weight.copy_(nn.init.orthogonal_(torch.empty(weight.shape, device=weight.device), gain * tall))
+    if layer.bias is not None:
+        layer.bias.zero_()
+
+
+@torch.no_grad()
+def _init_on_edge(network: nn.Module, layers: Layers, batch: Example, edge: Edge) -> None:
+    without = [name for name, layer in layers.items() if layer.bias is None]
+    if edge.bias and without and not any(isinstance(each, NORM_LAYERS) for each in network.modules()):
+        raise ValueError(
+            f"the edge of chaos of this activation needs biases of deviation {edge.bias:g}, and the layer {without[0]} "
+            f"has none; give it biases, or take the start lsuv"
+        )
+    first, square = measure_first_input(network, layers, batch)
+    for name, layer in layers.items():
+        of_weights = edge.q - (0.0 if layer.bias is None else edge.bias**2)
+        variance = of_weights / square if name == first else edge.weight**2
+        layer.weight.normal_(std=sqrt(variance / fan_in(layer)))
+        if layer.bias is not None:
+            layer.bias.normal_(std=edge.bias)

@@ -1,0 +1,45 @@
+"""A heuristic that detects from a model's weights whether it is pretrained."""
+
+import math
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from torch import Tensor, nn
+
+MARGIN: Final = 3.0
+"""An n x m matrix of independent weights with standard deviation s has a spectral norm above s (sqrt(n) + sqrt(m) + t)
+with a probability of at most exp(-t^2 / 2). This is t; at this margin the real probability is far below the bound.
+"""
+STEPS: Final = 20
+"""Steps of the power iteration. A direction 1.2 times stronger than all others is found to within a thousandth."""
+
+
+def has_learnt(model: "nn.Module") -> bool:
+    """Return whether a model appears to have been trained.
+
+    Training leaves directions in which a layer's weights are stronger than independent draws can be. After five epochs
+    on the digits every model has at least one such layer; with torch's default initialization it has none.
+    """
+    from torch.nn import Parameter
+
+    for module in model.modules():
+        if int(getattr(module, "num_batches_tracked", None) or 0) > 0:
+            return True
+        weight = getattr(module, "weight", None)
+        if isinstance(weight, Parameter) and weight.dim() > 1 and weight.numel() > 1:
+            matrix = weight.detach().flatten(1).float()
+            limit = sum(math.sqrt(side) for side in matrix.shape) + MARGIN
+            if _spectral_norm(matrix) > limit * float(matrix.std()):
+                return True
+    return False
+
+
+def _spectral_norm(matrix: "Tensor") -> float:
+    """Estimate the spectral norm from below, by power iteration; the exact value can take minutes."""
+    import torch
+
+    generator = torch.Generator().manual_seed(0)
+    vector = torch.randn(matrix.shape[1], generator=generator).to(matrix)
+    for _ in range(STEPS):
+        vector = matrix.T @ (matrix @ (vector / vector.norm()))
+    return math.sqrt(float(vector.norm()))

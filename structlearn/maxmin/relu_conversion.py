@@ -1,0 +1,185 @@
+"""Conversion of any model from ReLU to MaxMin, at equal width or with equally many parameters."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Literal
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.checks import check_choice
+from structlearn.maxmin.functional_activations import forward_rejecting_functionals
+from structlearn.maxmin.new_channel_tracing import widen_for_maxmin
+from structlearn.maxmin.parameter_matching import match_parameter_count
+from structlearn.maxmin.reinitialization import reinitialize_weights as draw_anew
+from structlearn.models.activations import MaxMin
+from structlearn.structure import Structure
+from structlearn.structure.label_tracker import find_tensors
+from structlearn.structure.verify import OUTPUT_TOLERANCE
+from structlearn.torch_utils.example_inputs import Example, example_arguments
+from structlearn.torch_utils.model_copy import copy_model
+from structlearn.torch_utils.train_eval_modes import restore_modes
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+
+@dataclass(frozen=True)
+class Conversion:
+    """A model that was converted to MaxMin.
+
+    Attributes:
+        model: The new model.
+        activations: The names of the activations that are now MaxMin.
+        parameters_before: The number of parameters before.
+        parameters: The number of parameters now.
+        factor: The factor on the widths of the hidden layers; 1 if they are unchanged.
+    """
+
+    model: nn.Module
+    activations: tuple[str, ...]
+    parameters_before: int
+    parameters: int
+    factor: float
+
+
+def convert(
+    model: nn.Module,
+    example: Example,
+    *,
+    keep: Literal["width", "parameters"] = "width",
+    activations: tuple[type[nn.Module], ...] = (nn.ReLU,),
+    skip: Collection[str] = (),
+    hold: Sequence[str] = (),
+    draw: bool | None = None,
+) -> Conversion:
+    """Return a copy of a model with MaxMin, `concat(relu(x), relu(-x))`, for each ReLU (Blot 2018, chapter 3).
+
+    Layers that take a MaxMin's channels are widened to twice as many: linear layers, also after a flatten,
+    convolutions, and BatchNorms. A depthwise convolution returns twice as many, too. An example is traced to find these
+    layers, so this works for any forward pass whose activations are modules.
+
+    At equal width the model's output stays the same, up to rounding, since the weights of new channels are zero (Blot
+    2018, section 3.3.4). They still learn, because their inputs are not zero. This is for models that have been
+    trained. To train from the start, as Blot does, give `draw=True`: MaxMin and ReLU then start alike.
+
+    Args:
+        model: The model. It is not changed.
+        example: A batch for the model, or a tuple or dict of its arguments, on its device.
+        keep: What stays equal: "width", the number of units in each layer; or "parameters", their total number (Blot
+            2018, table 3.1). With "parameters" all hidden widths are multiplied by one factor, and the layers get new
+            initial weights. The difference that is left is at most half of the parameters of one unit in some layer.
+        activations: The classes of modules to replace. The model's function can stay the same only for ReLU; with
+            others all layers get new initial weights.
+        skip: Names of modules that stay as they are, with all their submodules.
+        hold: For "parameters": layers that keep their widths. Blot varies the numbers of convolutional filters, and
+            keeps the numbers of units in hidden linear layers.
+        draw: Whether all layers get new initial weights (:func:`structlearn.maxmin.reinitialization.reinitialize_weights`); by default only if the
+            function cannot stay the same.
+
+    Raises:
+        ValueError: there is nothing to replace; an activation is called as a function; new channels reach something
+            that cannot be widened, such as the identity shortcut of a ResNet; there are no such widths.
+    """
+    check_choice("keep", keep, ("width", "parameters"))
+    if keep == "width" and hold:
+        raise ValueError(f"hold={tuple(hold)!r} is for keep='parameters': at equal width all layers keep theirs")
+    same = activations == (nn.ReLU,)
+    if draw is None:
+        draw = keep == "parameters" or not same
+    elif not draw and (keep == "parameters" or not same):
+        why = "with other widths" if keep == "parameters" else "of activations other than nn.ReLU"
+        raise ValueError(f"draw=False keeps the network's function, but {why} it cannot stay; leave draw out")
+    arguments = example_arguments(model, example)
+    _check_no_regularizers(model)
+    trial = copy_model(model)
+    names = _find_activations(trial, activations, skip)
+    left = [name for name, _ in trial.named_modules() if _is_inside(name, skip)]
+    before = _call_seeded(forward_rejecting_functionals, trial, arguments, activations, left)
+    _replace_activations(trial, names)
+    after = _call_seeded(widen_for_maxmin, trial, arguments, names)
+    _check_outputs(find_tensors(before), find_tensors(after), function=same)
+    factor, count = 1.0, _count_parameters(model)
+    if draw or keep == "parameters":
+        structure = Structure(trial, example)
+        if keep == "parameters":
+            plan, factor = match_parameter_count(structure, count, hold)
+            structure.apply(plan)
+        draw_anew(trial, structure)
+    modes = {name: module.training for name, module in model.named_modules()}
+    restore_modes({module: modes[name] for name, module in trial.named_modules()})
+    return Conversion(trial, tuple(names), count, _count_parameters(trial), factor)
+
+
+def _check_no_regularizers(model: nn.Module) -> None:
+    """Raise ValueError if regularizers are attached to the model, because their state has its current sizes."""
+    for module in model.modules():
+        for hook in [*module._forward_pre_hooks.values(), *module._forward_hooks.values()]:  # noqa: SLF001
+            owner = getattr(hook, "__self__", hook)
+            where = getattr(owner, "__module__", "")
+            if where.startswith("structlearn.regularizers"):
+                raise ValueError(
+                    "regularisers are attached to this network, and MaxMin changes its sizes; convert it first, then "
+                    "attach them"
+                )
+
+
+def _find_activations(model: nn.Module, activations: tuple[type[nn.Module], ...], skip: Collection[str]) -> list[str]:
+    """Return the names of the activations to replace by MaxMin."""
+    modules = dict(model.named_modules())
+    for name in skip:
+        check_choice("module to skip", name, modules)
+    found = [name for name, module in modules.items() if name and isinstance(module, activations)]
+    found = [name for name in found if not _is_inside(name, skip)]
+    if not found:
+        kinds = ", ".join(f"nn.{kind.__name__}" for kind in activations)
+        raise ValueError(
+            f"the network has no activation to replace: no module in it is one of {kinds}; name those that it has: "
+            f"activations=(nn.GELU,), say"
+        )
+    return found
+
+
+def _is_inside(name: str, wholes: Collection[str]) -> bool:
+    return any(name == whole or (whole and name.startswith(f"{whole}.")) for whole in wholes)
+
+
+def _replace_activations(model: nn.Module, names: Sequence[str]) -> None:
+    """Replace modules by MaxMin, wherever they are held."""
+    new = {id(model.get_submodule(name)): MaxMin() for name in names}
+    for parent in list(model.modules()):
+        for key, child in parent._modules.items():  # noqa: SLF001  only this lists a module twice that is held twice
+            if id(child) in new:
+                setattr(parent, key, new[id(child)].eval())
+
+
+def _call_seeded(function: Any, model: nn.Module, arguments: tuple[Any, ...], *more: Any) -> Any:
+    """Call a function with a fixed seed, and restore the random state afterwards."""
+    where = [each.device for each in model.parameters() if each.device.type == "cuda"][:1]
+    with torch.random.fork_rng(where):
+        torch.manual_seed(0)
+        return function(model, arguments, *more)
+
+
+def _check_outputs(before: list[Tensor], after: list[Tensor], *, function: bool) -> None:
+    """Raise ValueError if the output has another shape or, with `function`, other values."""
+    for one, other in zip(before, after, strict=True):
+        if one.shape != other.shape:
+            raise ValueError(
+                f"the network's answer, of shape {tuple(one.shape)}, has the shape {tuple(other.shape)} with MaxMin: "
+                f"it comes from an activation; leave that one as it is: skip=(its name,)"
+            )
+        if not function or not one.is_floating_point() or not one.numel():
+            continue
+        scale = float(one.abs().max())
+        if not float((one - other).abs().max()) <= max(OUTPUT_TOLERANCE, 32 * torch.finfo(one.dtype).eps) * scale:
+            raise ValueError(
+                "with MaxMin and zeros for all new weights the network's answer changes: its forward pass counts on "
+                "its channels in a way that is not seen (numbers written down in it, parts chosen by their place); "
+                "take sizes from tensors there, or leave activations as they are: skip=(their names,)"
+            )
+
+
+def _count_parameters(model: nn.Module) -> int:
+    return sum(each.numel() for each in model.parameters())

@@ -1,0 +1,166 @@
+"""Checks that a simplified or exported model computes what the original does."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any, Final
+
+import torch
+from torch import Tensor, nn
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+NUM_TEST_SAMPLES: Final = 6
+TOLERANCE: Final = 1e-3
+"""Largest difference that counts as rounding in float32, relative to the largest output."""
+FULL_PRECISION: Final = (torch.float32, torch.float64)
+"""Types of weights that a factor can be folded into; in 16 bits the rounding changes predictions."""
+_MASK_SIZE: Final = 9e3
+"""Size from which outputs may be masked logits, which models set to -1e4 or below."""
+_PERTURBATION: Final = 1e-5
+"""Relative change of the inputs that shows how much a model amplifies rounding."""
+
+
+def is_unmodified(module: nn.Module) -> bool:
+    """Return whether calling a module runs the `forward` of its class and nothing else: no hooks, no replacement."""
+    return not (module._forward_hooks or module._forward_pre_hooks or "forward" in vars(module))  # noqa: SLF001
+
+
+@contextmanager
+def preserve_model_state(model: nn.Module) -> Iterator[None]:
+    """Undo what a forward pass or a trace does to a model's attributes and buffers, and to the random state."""
+    stores = [store for each in model.modules() for store in (vars(each), each._buffers) if isinstance(store, dict)]  # noqa: SLF001
+    before = [dict(store) for store in stores]
+    try:
+        copies = {buffer: buffer.clone() for buffer in model.buffers()}
+        for store in stores:
+            store.update({name: copies.get(each, each) for name, each in store.items() if isinstance(each, Tensor)})
+        with torch.random.fork_rng(_cuda_indices(model)):
+            yield
+    finally:
+        for store, values in zip(stores, before, strict=True):
+            store.clear()
+            store.update(values)
+
+
+class ReferenceOutputs:
+    """The outputs of a model on test inputs, which another form of the model must reproduce.
+
+    Args:
+        model: The model, in evaluation mode. It is not changed, nor is torch's random state.
+        example: A batch that it takes. In place of a tensor, random ones like it are used where the model takes them.
+        call: Calls a model with a batch.
+
+    Attributes:
+        inputs: The test inputs.
+        is_random: Whether the model draws random numbers even in evaluation mode.
+        tolerance: The largest result of :meth:`error` that rounding explains, for this model's types and sensitivity.
+    """
+
+    def __init__(
+        self, model: nn.Module, example: Any, call: Callable[[nn.Module, Any], Any] = lambda model, x: model(x)
+    ) -> None:
+        self._call = call
+        self.inputs, outputs = self._find_test_inputs(model, example)
+        self._expected = [_to_cpu_double(each) for each in outputs]
+        self._scales = [_error_scales(each) for each in self._expected]
+        self.is_random = self.error(self._compute_outputs(model, self.inputs, seed=1)) > TOLERANCE
+        types = {each.dtype for each in (*model.parameters(), *outputs)} & {torch.float16, torch.bfloat16}
+        self.tolerance = max([TOLERANCE, *(16 * torch.finfo(each).eps for each in types)])
+        if isinstance(self.inputs, Tensor) and self.inputs.is_floating_point():
+            noise = torch.randn(self.inputs.shape, generator=torch.Generator().manual_seed(1)).to(self.inputs)
+            amplified = self.error(self._compute_outputs(model, self.inputs * (1 + _PERTURBATION * noise)))
+            if math.isfinite(amplified):
+                self.tolerance = max(self.tolerance, 4 * amplified)
+
+    def _find_test_inputs(self, model: nn.Module, example: Any) -> tuple[Any, list[Tensor]]:
+        """Return the first random batch whose outputs are finite, with these; otherwise the example, with its own."""
+        for inputs in _random_batches(model, example) if isinstance(example, Tensor) else ():
+            with suppress(Exception):  # a model may take only some values or batch sizes
+                outputs = self._compute_outputs(model, inputs)
+                if not any(each.isnan().any() for each in outputs):
+                    return inputs, outputs
+        return example, self._compute_outputs(model, example)
+
+    def rescale(self, scale: Tensor, shift: Tensor) -> None:
+        """Expect `scale * output + shift` from now on."""
+        self._expected = [each * scale + shift for each in self._expected]
+        self._scales = [each * scale.abs() for each in self._scales]
+
+    def outputs_of(self, model: nn.Module) -> list[Tensor]:
+        """Return a model's outputs for the test inputs."""
+        return self._compute_outputs(model, self.inputs)
+
+    def error(self, outputs: Sequence[Tensor]) -> float:
+        """Return the largest difference from the expected outputs, relative to the largest of these."""
+        if [each.shape for each in outputs] != [each.shape for each in self._expected]:
+            return math.inf
+        largest = 0.0
+        for output, expected, scale in zip(outputs, self._expected, self._scales, strict=True):
+            found = _to_cpu_double(output)
+            last_digits = 16 * torch.finfo(torch.float32).eps  # matter where a shift is far larger than the scale
+            same = torch.isclose(found, expected, rtol=last_digits, atol=0, equal_nan=True)
+            errors = torch.where(same, 0, (found - expected).abs() / scale)
+            largest = max(largest, float(errors.nan_to_num(math.inf, math.inf).max()))
+        return largest
+
+    def matches(self, model: nn.Module, tolerance: float | None = None) -> bool:
+        """Return whether a model runs and gives the expected outputs, by default within :attr:`tolerance`."""
+        try:
+            outputs = self.outputs_of(model)
+        except Exception:  # noqa: BLE001  a forward pass may raise any error
+            return False
+        return self.error(outputs) <= (self.tolerance if tolerance is None else tolerance)
+
+    @torch.no_grad()
+    def _compute_outputs(self, model: nn.Module, inputs: Any, seed: int = 0) -> list[Tensor]:
+        with preserve_model_state(model):
+            for generator in (
+                torch.default_generator,
+                *(torch.cuda.default_generators[n] for n in _cuda_indices(model)),
+            ):
+                generator.manual_seed(seed)
+            return list(_iter_tensors(self._call(model, inputs.clone() if isinstance(inputs, Tensor) else inputs)))
+
+
+def _error_scales(outputs: Tensor) -> Tensor:
+    """Return the size that differences are relative to: the largest output, but masked logits only for themselves."""
+    sizes = outputs.abs().nan_to_num(0, 0, 0)
+    largest = sizes.max()
+    if largest < _MASK_SIZE:
+        return largest
+    masked = sizes >= 0.99 * largest
+    return torch.where(masked, largest, sizes.masked_fill(masked, 0).max())
+
+
+def _cuda_indices(model: nn.Module) -> set[int]:
+    return {each.device.index for each in model.parameters() if each.is_cuda}
+
+
+def _random_batches(model: nn.Module, example: Tensor) -> Iterator[Tensor]:
+    """Yield batches like an example, from those with the widest range of values to those that most models take."""
+    generator = torch.Generator().manual_seed(0)
+    tokens = min((each.num_embeddings for each in model.modules() if isinstance(each, nn.Embedding)), default=128)
+    for shape in ((NUM_TEST_SAMPLES, *example.shape[1:]), example.shape):
+        if example.is_floating_point() or example.is_complex():
+            yield torch.randn(shape, generator=generator).to(example)
+            yield torch.rand(shape, generator=generator).to(example)
+        else:
+            yield torch.randint(tokens, shape, generator=generator).to(example)
+            yield torch.randint(2, shape, generator=generator).to(example)
+
+
+def _iter_tensors(outputs: Any) -> Iterator[Tensor]:
+    if isinstance(outputs, Tensor):
+        if outputs.numel():
+            yield outputs
+    elif isinstance(outputs, Mapping | tuple | list):
+        for each in outputs.values() if isinstance(outputs, Mapping) else outputs:
+            yield from _iter_tensors(each)
+
+
+def _to_cpu_double(output: Tensor) -> Tensor:
+    return output.to("cpu", torch.complex128 if output.is_complex() else torch.float64, copy=True)

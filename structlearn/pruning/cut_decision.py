@@ -1,0 +1,92 @@
+"""A pruning decision as plain data, made by one process and applied by all.
+
+Ranks on different CPUs round differently, so they would prune different units if each decided for itself.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from structlearn.structure import Plan
+from structlearn.structure.bias_absorption import absorb_into_biases
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from torch import Tensor
+
+    from structlearn.pruning.pruner import Pruner
+    from structlearn.structure import Structure
+    from structlearn.torch_utils.example_inputs import Example
+
+
+@dataclass(frozen=True)
+class Decision:
+    """A pruning plan together with the bias shifts that precede it, as plain data."""
+
+    plan: Plan = field(default_factory=Plan)
+    """The units to keep."""
+    shifts: Mapping[str, tuple[float, ...]] = field(default_factory=dict)
+    """Values added to biases and running means before the cut: the absorbed contribution of the removed units."""
+    head: int | None = None
+    """Index of the only Alrao head to keep; None leaves the heads unchanged."""
+
+    def __bool__(self) -> bool:
+        return bool(self.plan) or self.head is not None
+
+    @torch.no_grad()
+    def shift(self, structure: Structure) -> dict[str, Tensor]:
+        """Add the shifts to a model's tensors, right before the cut, and return them as tensors."""
+        tensors = structure.tensors()
+        shifts = {name: tensors[name].new_tensor(values) for name, values in self.shifts.items()}
+        for name, shift in shifts.items():
+            tensors[name].add_(shift)
+        return shifts
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the decision as plain values for JSON."""
+        shifts = {name: list(values) for name, values in self.shifts.items()}
+        return {"plan": self.plan.as_dict(), "shifts": shifts, "head": self.head}
+
+    @staticmethod
+    def from_dict(values: Mapping[str, Any]) -> Decision:
+        """Rebuild a decision from what :meth:`as_dict` returned."""
+        shifts = {name: tuple(numbers) for name, numbers in values["shifts"].items()}
+        return Decision(Plan.from_dict(values["plan"]), shifts, values["head"])
+
+
+@torch.no_grad()
+def decide_cut(pruner: Pruner, samples: Example | None) -> tuple[Decision, int]:
+    """Decide how to prune the current model, without changing it.
+
+    The bias shifts are computed from this model and returned as plain numbers. The other processes add the same numbers
+    to their models, so the mean of all models is the pruned consensus. That would not hold if each process computed the
+    shifts from its own weights.
+
+    Args:
+        pruner: The pruning method.
+        samples: Typical inputs, used to measure what the removed units still contribute, so that the next biases can
+            absorb it. If None, that contribution is lost.
+
+    Returns:
+        The decision, and the number of sets that keep one unit only because they would otherwise be empty.
+    """
+    plan, floor = pruner.judge()
+    return Decision(
+        plan, absorption_shifts(pruner.structure, plan, samples) if plan and samples is not None else {}
+    ), len(floor)
+
+
+@torch.no_grad()
+def absorption_shifts(structure: Structure, plan: Plan, samples: Example) -> dict[str, tuple[float, ...]]:
+    """Return the shifts by which biases and running means absorb the removed units. The model is not changed."""
+    tensors = {name: tensor for name, tensor in structure.tensors().items() if tensor.dim() == 1}
+    before = {name: tensor.clone() for name, tensor in tensors.items()}
+    changed = absorb_into_biases(structure, plan, samples).into
+    shifts = {name: tuple((tensors[name] - before[name]).tolist()) for name in changed}
+    for name in changed:
+        tensors[name].copy_(before[name])
+    return shifts

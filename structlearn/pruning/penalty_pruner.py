@@ -1,0 +1,74 @@
+"""Base class of the methods that push weights towards zero by a penalty."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from typing import TYPE_CHECKING
+
+from structlearn.checks import check_positive
+from structlearn.penalties.proximal_step import apply_proximal_step
+from structlearn.pruning.pruner import Pruner
+
+if TYPE_CHECKING:
+    from torch import Tensor
+    from torch.optim import Optimizer
+
+    from structlearn.penalties import Penalty
+    from structlearn.structure import Structure
+
+
+class PenaltyPruner(Pruner):
+    """A pruning method with a penalty on some of the parameters.
+
+    Args:
+        structure: Structure of the model that is trained.
+        strength: lambda. In every step, the objective is the batch's mean loss plus `strength` times the penalty.
+        threshold: Threshold for pruning a unit, as defined by each method.
+        proximal: Apply the penalty by a proximal step after each optimizer step, with the same step size, instead of
+            adding it to the gradient (:mod:`structlearn.penalties.proximal_step`). Only proximal steps produce exact
+            zeros; with subgradients, weights hover around 0. For plain SGD this is the proximal gradient method, and
+            with momentum it has the same fixed points. Other optimizers are refused: they scale each parameter's step
+            differently, so the proximal step would correspond to a different penalty.
+        patience: Epochs without improvement that end a phase.
+        min_factor: See :class:`structlearn.pruning.Pruner`.
+
+    Raises:
+        ValueError: a number is out of range, or the model has no prunable unit.
+    """
+
+    def __init__(
+        self,
+        structure: Structure,
+        *,
+        strength: float,
+        threshold: float,
+        proximal: bool,
+        patience: int,
+        min_factor: float | None = None,
+    ) -> None:
+        super().__init__(structure, patience=patience, min_factor=min_factor)
+        self.strength = check_positive("strength", strength, zero=True)
+        self.threshold = check_positive("threshold", threshold, zero=True)
+        self.proximal = proximal
+        self._built: tuple[int, Penalty] | None = None
+
+    @abstractmethod
+    def _build_penalty(self) -> Penalty:
+        """Return the penalty for the model's current shape; called again after each cut."""
+
+    def _current_penalty(self) -> Penalty:
+        version = self.structure.version
+        if self._built is None or self._built[0] != version:
+            self._built = version, self._build_penalty()
+        return self._built[1]
+
+    def _penalty(self) -> Tensor:
+        return self.strength * self._current_penalty().value()
+
+    def _regularise(self) -> None:
+        if not self.proximal:
+            self._current_penalty().add_gradient(self.strength)
+
+    def _after_step(self, optimizer: Optimizer) -> None:
+        if self.proximal:
+            apply_proximal_step(optimizer, self._current_penalty(), self.strength * self.share)

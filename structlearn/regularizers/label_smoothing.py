@@ -1,0 +1,80 @@
+"""Label smoothing: targets that leave some probability to every class."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import torch
+
+from structlearn.checks import check_count, check_share
+from structlearn.regularizers.output_layer import are_probabilities, find_output_layer
+from structlearn.regularizers.regularizer import Regularizer
+
+if TYPE_CHECKING:
+    from torch import Tensor, nn
+
+IGNORE_INDEX: Final = -100
+"""The label that torch's losses ignore."""
+
+
+class LabelSmoothing(Regularizer):
+    """Label smoothing: a fraction of each target is spread evenly over all classes.
+
+    Targets become probabilities: 1 - rate + rate / C for the right class, and rate / C for each other one of C classes.
+    With them, the cross-entropy is that of `torch.nn.functional.cross_entropy(..., label_smoothing=rate)`.
+
+    Args:
+        model: A model that predicts classes.
+        rate: The fraction.
+        classes: The number of classes; by default that of the output layer.
+
+    Raises:
+        ValueError: the rate is not in [0, 1), or there are fewer than two classes. In :meth:`targets`: the targets are
+            neither classes nor their probabilities.
+    """
+
+    def __init__(self, model: nn.Module, rate: float = 0.1, *, classes: int | None = None) -> None:
+        super().__init__(model)
+        self.rate = check_share("rate", rate, zero=True)
+        self._axis, self._dtype = -1, torch.float32
+        if classes is None:
+            output = find_output_layer(model)
+            classes, self._axis = output.classes, output.axis
+            self._dtype = torch.promote_types(output.layer.weight.dtype, torch.float32)
+        self.classes = check_count("classes", classes)
+        if self.classes < 2:
+            raise ValueError(f"label smoothing needs at least 2 classes, got {self.classes}; leave it out")
+
+    def targets(self, targets: Tensor) -> Tensor:
+        """Return smooth targets in training, otherwise the targets themselves.
+
+        Args:
+            targets: Classes, integers; or the classes' probabilities, shaped as the model's output.
+        """
+        if not self.model.training or not self.rate:
+            return targets
+        if not targets.is_floating_point():
+            return self._smooth_labels(targets)
+        if not are_probabilities(targets, self.classes, self._axis):
+            raise ValueError(
+                f"label smoothing needs targets of whole numbers, or a probability for each of {self.classes} classes, "
+                f"got {targets.dtype} of the shape {tuple(targets.shape)}; leave it out for regression"
+            )
+        return targets * (1 - self.rate) + self.rate / self.classes
+
+    def _smooth_labels(self, targets: Tensor) -> Tensor:
+        """Return probabilities for classes.
+
+        Ignored examples get all zeros, and the others are scaled up, so that the loss is the mean over these.
+        """
+        axis = self._axis % (targets.dim() + 1)
+        low, counted = self.rate / self.classes, targets != IGNORE_INDEX
+        shape = (*targets.shape[:axis], self.classes, *targets.shape[axis:])
+        smooth = torch.full(shape, low, dtype=self._dtype, device=targets.device)
+        smooth.scatter_(axis, (targets * counted).long().unsqueeze(axis), 1 - self.rate + low)
+        share = counted.to(self._dtype)
+        return smooth.mul_((share / share.mean().clamp(min=torch.finfo(self._dtype).tiny)).unsqueeze(axis))
+
+    def remove(self) -> None:
+        """Turn the smoothing off; nothing is attached to the model."""
+        self.rate = 0.0

@@ -1,0 +1,171 @@
+"""Discovery of a model's rectifiers (ReLU and its relatives, as modules or functions), and of their inputs."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+
+from structlearn.models.activations import MaxMin
+from structlearn.torch_utils.example_inputs import Example, arguments_to_device, call_with_arguments, example_arguments
+from structlearn.torch_utils.model_copy import copy_model
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+RECTIFIERS: Final = (
+    nn.ReLU, nn.ReLU6, nn.LeakyReLU, nn.RReLU, nn.PReLU, nn.ELU, nn.CELU, nn.SELU, nn.SiLU, nn.GELU, nn.Mish,
+    nn.Softplus, MaxMin,
+)  # fmt: skip
+"""Activations whose input shows by its sign whether a unit has found its pattern."""
+
+RECTIFIER_FUNCTIONS: Final = frozenset(
+    {
+        torch.relu, torch.relu_, Tensor.relu, Tensor.relu_, nn.functional.relu, nn.functional.relu_,
+        nn.functional.relu6, nn.functional.leaky_relu, nn.functional.leaky_relu_, nn.functional.prelu, torch.prelu,
+        nn.functional.rrelu, nn.functional.rrelu_, torch.rrelu, torch.rrelu_, nn.functional.elu, nn.functional.elu_,
+        nn.functional.celu, nn.functional.celu_, torch.celu, torch.celu_, nn.functional.selu, nn.functional.selu_,
+        torch.selu, torch.selu_, nn.functional.silu, nn.functional.gelu, nn.functional.mish, nn.functional.softplus,
+    }
+)  # fmt: skip
+"""The same activations as functions. Clamps and thresholds are left out, since they have other uses, too."""
+
+_CHANNELS_LAST_LAYERS: Final = (nn.Linear, nn.Bilinear, nn.LayerNorm, nn.RNNBase, nn.Embedding, nn.MultiheadAttention)
+"""Layers that have their units on the last axis."""
+
+
+@dataclass
+class RectifierCalls:
+    """Calls of rectifiers in one forward pass of an example.
+
+    Attributes:
+        modules: For each rectifying module, by name, the (units, axis) of its calls, in their order.
+        functions: The (units, axis) of calls of functions outside these modules.
+    """
+
+    modules: dict[str, list[tuple[int, int]]] = field(default_factory=dict)
+    functions: list[tuple[int, int]] = field(default_factory=list)
+
+
+def find_rectifier_calls(model: nn.Module, example: Example) -> RectifierCalls:
+    """Run an example through a copy of the model, on the meta device if possible, and return calls of rectifiers.
+
+    Raises:
+        ValueError: the model cannot be copied, or cannot be run with the example.
+    """
+    arguments = example_arguments(model, example)
+    where = next((each.device for each in [*model.parameters(), *model.buffers()]), torch.device("cpu"))
+    for device, training in (("meta", True), (None, True)):  # training may call more, and may want larger batches
+        with contextlib.suppress(Exception):  # the last attempt, below, reports the error
+            return _trace_copy(model, arguments, device, where, training=training)
+    try:
+        return _trace_copy(model, arguments, None, where, training=False)
+    except AmbiguousError:
+        raise
+    except Exception as error:
+        problem = f"the network cannot be run with the example: {error}; give a batch as it takes it"
+        raise ValueError(problem) from error
+
+
+def _trace_copy(
+    model: nn.Module, arguments: tuple[Any, ...], device: str | None, where: torch.device, *, training: bool
+) -> RectifierCalls:
+    with torch.random.fork_rng([where] if where.type == "cuda" else []):  # training draws random numbers
+        return _observe_forward(
+            copy_model(model, device, training=training), arguments_to_device(arguments, device or where)
+        )
+
+
+class AmbiguousError(ValueError):
+    """The units could be on either of two axes."""
+
+
+def _observe_forward(model: nn.Module, arguments: tuple[Any, ...]) -> RectifierCalls:
+    observer = _Observer()
+    for name, module in model.named_modules():
+        if isinstance(module, RECTIFIERS):
+            module.register_forward_pre_hook(partial(observer.enter, name))
+            module.register_forward_hook(observer.leave)
+        elif next(module.children(), None) is None and next(module.parameters(), None) is not None:
+            module.register_forward_hook(observer.on_layer_output)
+    with torch.no_grad(), RectifierFunctionMode(observer.on_function_call):
+        call_with_arguments(model, arguments)
+    return observer.found
+
+
+class _Observer:
+    """Records the inputs of rectifiers, and the axis of their units.
+
+    This is the axis of the layer that returned the last tensor of the same shape.
+    """
+
+    def __init__(self) -> None:
+        self.found = RectifierCalls()
+        self._axes: dict[tuple[int, ...], int] = {}
+        self._kinds: dict[tuple[int, ...], set[int]] = {}
+        self._inside = 0
+
+    def enter(self, name: str, _: nn.Module, inputs: tuple[Any, ...]) -> None:
+        """Record a call of a rectifying module."""
+        self.found.modules.setdefault(name, []).append(self._units_and_axis(inputs[0]))
+        self._inside += 1
+
+    def leave(self, *_: Any) -> None:
+        """Note that a rectifying module has returned."""
+        self._inside -= 1
+
+    def on_function_call(self, y: Tensor, _: bool) -> Tensor:
+        """Record a call of a rectifying function, and return its input."""
+        if not self._inside:
+            self.found.functions.append(self._units_and_axis(y))
+        return y
+
+    def on_layer_output(self, layer: nn.Module, _: Any, output: Any) -> None:
+        """Record the axis of the units in a layer's output."""
+        first = output[0] if isinstance(output, tuple) else output
+        if isinstance(first, Tensor):
+            axis = -1 if isinstance(layer, _CHANNELS_LAST_LAYERS) else 1
+            self._axes[tuple(first.shape)] = axis
+            self._kinds.setdefault(tuple(first.shape), set()).add(axis)
+
+    def _units_and_axis(self, y: Tensor) -> tuple[int, int]:
+        if len(self._kinds.get(tuple(y.shape), ())) > 1 and y.dim() > 2 and y.shape[1] == y.shape[-1]:
+            raise AmbiguousError(
+                f"of a value of shape {tuple(y.shape)} before a rectifier it cannot be seen which axis has the units, "
+                f"for layers of both kinds make such; give an example whose length differs from its channels"
+            )
+        axis = self._axes.get(tuple(y.shape), 1) if y.dim() > 2 else 1
+        return y.shape[axis], axis
+
+
+class RectifierFunctionMode(TorchFunctionMode):
+    """Passes the input of each rectifying function to a callback, before the function runs.
+
+    Args:
+        see: Called with the function's input, and whether the function overwrites it; returns the input to use.
+    """
+
+    def __init__(self, see: Callable[[Tensor, bool], Tensor]) -> None:
+        super().__init__()
+        self._see = see
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = dict(kwargs or {})
+        if func in RECTIFIER_FUNCTIONS:
+            given, *others = args or (kwargs.pop("input"),)
+            with torch._C.DisableTorchFunction():  # noqa: SLF001  its public name is for subclasses of Tensor
+                args = self._see(given, _is_inplace(func, others, kwargs)), *others
+        return func(*args, **kwargs)
+
+
+def _is_inplace(func: Any, others: list[Any], options: dict[str, Any]) -> bool:
+    """Return whether a function overwrites its input, by its name or by an option, which may be a positional argument.
+
+    RReLU's `training` is mistaken for this option, which does no harm.
+    """
+    return func.__name__.endswith("_") or options.get("inplace", False) or any(each is True for each in others)

@@ -1,0 +1,58 @@
+"""Targeted dropout: only small weights drop out, so that they can be pruned later (Gomez et al. 2019)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import torch
+
+from structlearn.alrao import Heads
+from structlearn.checks import check_share
+from structlearn.regularizers.shadow import WEIGHT_LAYERS, Shadow, Shadowed, chosen
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from torch import Tensor, nn
+
+
+class TargetedDropout(Shadowed):
+    """Targeted dropout: of each unit's incoming weights, the smallest are 0 with probability `rate`.
+
+    A unit is a row of a linear layer, or a filter of a convolution. Each batch has one mask, and its own candidates: a
+    weight that grows stops being one. The other weights are not scaled up, and evaluation uses all weights.
+
+    Args:
+        model: The model.
+        share: The fraction of a unit's weights that are candidates, rounded down. Weights that tie with the smallest
+            non-candidate are not candidates.
+        rate: The probability that a candidate drops out.
+        layers: Names of linear layers, convolutions, or Alrao's heads; by default all of these.
+
+    Raises:
+        ValueError: the share or the rate is not in [0, 1), or a layer cannot be masked.
+    """
+
+    def __init__(
+        self, model: nn.Module, share: float = 0.5, rate: float = 0.5, *, layers: Iterable[str] | None = None
+    ) -> None:
+        self.share, self.rate = check_share("share", share, zero=True), check_share("rate", rate, zero=True)
+        super().__init__(
+            model,
+            chosen(model, layers, WEIGHT_LAYERS, "targeted dropout"),
+            _TargetedDropoutHooks(self.share, self.rate),
+        )
+
+
+class _TargetedDropoutHooks(Shadow):
+    def __init__(self, share: float, rate: float) -> None:
+        super().__init__()
+        self._share, self._rate = share, rate
+
+    def changed(self, layer: nn.Module, weight: Tensor) -> Tensor:
+        """Return the weight with some of each unit's smallest entries at 0."""
+        sizes = weight.detach().abs().flatten(2 if isinstance(layer, Heads) else 1)
+        candidates = min(int(self._share * sizes.shape[-1] + 1e-9), sizes.shape[-1] - 1)  # 0.29 * 100 is below 29
+        least_safe = sizes.kthvalue(candidates + 1, keepdim=True).values
+        dropped = (sizes < least_safe) & (torch.rand(sizes.shape, device=sizes.device) < self._rate)
+        return weight * ~dropped.view(weight.shape)

@@ -1,0 +1,140 @@
+"""Three rules that decide from a switch's sign and size when its channel dies (ShrinkNets draft, section 3.5.1).
+
+A rule is called after each optimizer step. It never synchronizes with the device, and has no loop over channels.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+import torch
+
+from structlearn.checks import check_choice, check_positive, check_share
+from structlearn.shrinknets.switch_layer import ALIVE_THRESHOLD
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from torch import Tensor
+
+    from structlearn.shrinknets.switch_layer import Switch
+
+    Tensors = list[Tensor] | tuple[Tensor, ...]
+
+
+class Rule(ABC):
+    """A rule that decides from their theta which channels die."""
+
+    @torch.no_grad()
+    def __call__(self, switches: Sequence[Switch]) -> None:
+        """Mark the channels that die, in place, and set theta of all dead ones to 0, as momentum may have moved it.
+
+        If all channels of a switch were dead, nothing would pass through the layer. In this case the channel with the
+        largest |theta| stays alive, and `held` becomes 1.
+        """
+        if not switches:
+            return
+        thetas = [switch.theta.detach() for switch in switches]
+        alive = [switch.alive for switch in switches]
+        dies = self._dies(thetas, [switch.mean for switch in switches], [switch.variance for switch in switches])
+        best = _argmax_mask(torch._foreach_mul(torch._foreach_abs(thetas), alive))
+        torch._foreach_add_(alive, 1 - ALIVE_THRESHOLD)  # a mean over ranks that is below ALIVE means dead
+        torch._foreach_floor_(alive)
+        torch._foreach_addcmul_(alive, alive, dies, value=-1)
+        nobody = torch._foreach_neg(torch._foreach_max(alive))
+        torch._foreach_add_(nobody, 1.0)
+        torch._foreach_add_(alive, torch._foreach_mul(best, nobody))
+        torch._foreach_maximum_([switch.held for switch in switches], nobody)
+        torch._foreach_mul_(thetas, alive)
+
+    @abstractmethod
+    def _dies(self, thetas: Tensors, means: Tensors, variances: Tensors) -> Tensors:
+        """Return for each switch 1 where a channel dies and 0 elsewhere; update `means` and `variances` in place."""
+
+
+@dataclass(frozen=True)
+class Threshold(Rule):
+    """A channel dies when `|theta| < level`. This depends on the scale of theta, as the ShrinkNets draft says."""
+
+    level: float = 1e-3
+
+    def __post_init__(self) -> None:
+        check_positive("level of the rule threshold", self.level)
+
+    def _dies(self, thetas: Tensors, means: Tensors, variances: Tensors) -> Tensors:
+        missing = torch._foreach_neg(torch._foreach_abs(thetas))
+        torch._foreach_add_(missing, self.level)
+        return _to_positive_mask(missing)
+
+
+@dataclass(frozen=True)
+class SignChange(Rule):
+    """A channel dies as soon as the sign of theta differs from that at the start."""
+
+    def _dies(self, thetas: Tensors, means: Tensors, variances: Tensors) -> Tensors:
+        return _to_positive_mask(torch._foreach_abs(torch._foreach_sub(torch._foreach_sign(thetas), means)))
+
+
+@dataclass(frozen=True)
+class SignVariance(Rule):
+    """A channel dies when the running variance of theta's sign is above `level`.
+
+    After each step, with `s` the sign: `d = s - m`, `v = g v + (1 - g) d^2`, `m = g m + (1 - g) s` (v takes the old m).
+    One lasting change of sign kills, too: after 16 steps with g = 0.99, after 2 with 0.9, at once with 0.
+
+    Args:
+        memory: g, at least 0 and below 1. The authors use 0.99, 0.9 and 0.
+        level: The largest variance of a living channel.
+    """
+
+    memory: float = 0.99
+    level: float = 0.5
+
+    def __post_init__(self) -> None:
+        check_share("memory of the rule sign_variance", self.memory, zero=True)
+        check_positive("level of the rule sign_variance", self.level)
+
+    def _dies(self, thetas: Tensors, means: Tensors, variances: Tensors) -> Tensors:
+        signs = torch._foreach_sign(thetas)
+        apart = torch._foreach_sub(signs, means)
+        torch._foreach_mul_(variances, self.memory)
+        torch._foreach_addcmul_(variances, apart, apart, value=1 - self.memory)
+        torch._foreach_lerp_(means, signs, 1 - self.memory)
+        return _to_positive_mask(torch._foreach_sub(variances, self.level))
+
+
+RULES: Final[dict[str, type[Rule]]] = {
+    "threshold": Threshold,
+    "sign_change": SignChange,
+    "sign_variance": SignVariance,
+}
+
+
+def rule(name: str, **options: float) -> Rule:
+    """Return the rule called `name`.
+
+    Args:
+        name: A key of `RULES`.
+        **options: `level` (threshold, sign_variance), `memory` (sign_variance).
+    """
+    check_choice("killing rule", name, RULES)
+    for option in options:
+        check_choice(f"option of {name}", option, getattr(RULES[name], "__dataclass_fields__", {}))
+    return RULES[name](**options)
+
+
+def _to_positive_mask(values: Tensors) -> Tensors:
+    """Set values above 0 to 1 and others to 0, in place (torch has no comparison of many tensors at once)."""
+    torch._foreach_sign_(values)
+    torch._foreach_clamp_min_(values, 0.0)
+    return values
+
+
+def _argmax_mask(sizes: Tensors) -> Tensors:
+    """Return 1 at each tensor's largest value, if that is above 0, and 0 elsewhere."""
+    behind = torch._foreach_sub(sizes, torch._foreach_max(sizes))  # 0 for the largest, below for others
+    torch._foreach_sign_(behind)
+    torch._foreach_add_(behind, 1.0)
+    return torch._foreach_mul(behind, torch._foreach_sign(sizes))

@@ -1,0 +1,168 @@
+"""Decide which layers get a switch, and attach the switches."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Any, Final, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _NormBase
+
+from structlearn.checks import check_choice
+from structlearn.shrinknets.fold import LINEAR_LAYERS
+from structlearn.shrinknets.switch_layer import SWITCH_INITS, Switch, attach_switch
+from structlearn.structure import Structure
+from structlearn.structure.label_tracker import find_tensors
+from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
+from structlearn.torch_utils.train_eval_modes import evaluating
+
+NORM_LAYERS: Final = (_NormBase, nn.GroupNorm)
+
+
+def adopt(model: nn.Module, example: Example, *, init: str = "positive") -> nn.Module:
+    """Add switches to a model in place. Its modules and parameters keep their names.
+
+    A switch goes after a BatchNorm and before the activation, or after a linear layer or convolution that has no
+    BatchNorm. More precisely, it follows each of these layers whose output reaches the next layer (or a recurrent one)
+    without passing another normalization, which would cancel the switch's scale. So a depthwise convolution's BatchNorm
+    gets a switch but the BatchNorm before it does not, and in a DenseNet the BatchNorm at the start of each layer does.
+
+    Some units get no switch and are never killed: the model's outputs and all other unprunable units; terms of a sum (a
+    residual network keeps the width of its shortcuts); recurrent cells; and units that reach some layer by a path on
+    which no switch can be placed.
+
+    Switches start with random factors (:class:`Switch`), so the model's function changes.
+
+    Args:
+        model: Any model.
+        example: A batch of inputs, or a tuple or dict of the model's arguments, on its device.
+        init: "positive" (U(0, 1]), "uniform" (U(-1, 1)) or "normal" (N(0, 1)).
+
+    Raises:
+        ValueError: no switch can be placed, or the model already has switches.
+    """
+    check_choice("init of switches", init, SWITCH_INITS)
+    if any(isinstance(module, Switch) for module in model.modules()):
+        raise ValueError("this network has switches already; adopt one that has none")
+    modules = dict(model.named_modules())
+    for name in (found := find_switch_layers(model, example)):
+        layer = modules[name]
+        assert isinstance(layer.weight, Tensor)
+        switch = Switch(len(layer.weight), axis=-1 if isinstance(layer, nn.Linear) else 1, init=init)
+        attach_switch(layer, switch.to(layer.weight).train(layer.training))
+    if not found:
+        raise ValueError(
+            "there is no place for a switch in this network: it needs a hidden linear layer or convolution whose units "
+            "are in no sum with others"
+        )
+    return model
+
+
+def find_switch_layers(model: nn.Module, example: Example) -> list[str]:
+    """Return the names of the layers that get a switch on their output, in model order."""
+    example = example_arguments(model, example)
+    structure = Structure(model, example)
+    modules = dict(model.named_modules())
+    units = _find_unit_layers(structure, modules)
+    open_to, points = _eligible_sets(structure, modules), {}
+    for name in _points_reaching_consumers(model, example, units.points, units.takers):
+        points[name] = units.points[name]
+    while blocked := {each for name, sets in points.items() if not sets <= open_to for each in sets & open_to}:
+        open_to -= blocked
+    return [name for name, sets in points.items() if sets and sets <= open_to]
+
+
+class _UnitLayers(NamedTuple):
+    """Names of the layers that output units, and of those that use them."""
+
+    points: dict[str, set[str]]
+    """Layers that a switch may follow, with the sets of their output units; "" stands for units in no set."""
+    takers: set[str]
+    """Layers that use units as inputs, where the units' paths end."""
+
+
+def _find_unit_layers(structure: Structure, modules: dict[str, nn.Module]) -> _UnitLayers:
+    """Find the layers that output units, and those that use them."""
+    given: dict[str, set[str]] = {}
+    known: dict[str, int] = {}
+    takers = set()
+    for name, coupled in structure.sets.items():
+        for place in coupled.places:
+            owner, _, key = place.tensor.rpartition(".")
+            if place.role == "in":
+                takers.add(owner)
+            elif key == "weight" and place.axis == 0 and _outputs_units(modules[owner], place.role):
+                given.setdefault(owner, set()).add(name)
+                known[owner] = known.get(owner, 0) + int((place.units >= 0).sum())
+    points = {}
+    for name, module in modules.items():
+        if (
+            isinstance(module, (*LINEAR_LAYERS, *NORM_LAYERS))
+            and isinstance(module.weight, Tensor)
+            and not _is_depthwise(module)
+        ):
+            whole = known.get(name, 0) == len(module.weight)
+            points[name] = given[name] if whole else {*given.get(name, ()), ""}
+    return _UnitLayers(points, takers)
+
+
+def _outputs_units(module: nn.Module, role: str) -> bool:
+    return isinstance(module, NORM_LAYERS) if role == "along" else isinstance(module, LINEAR_LAYERS)
+
+
+def _is_depthwise(module: nn.Module) -> bool:
+    """Return whether a layer is a depthwise convolution: its channels are still the units of the layer before."""
+    return isinstance(module, LINEAR_LAYERS) and 1 < int(getattr(module, "groups", 1)) == module.in_channels
+
+
+def _eligible_sets(structure: Structure, modules: dict[str, nn.Module]) -> set[str]:
+    """Return the sets whose units come from one linear layer or convolution, and go into plain layers only."""
+    found = set()
+    for name, coupled in structure.sets.items():
+        producers = {place.tensor.rpartition(".")[0] for place in coupled.places if place.role == "out"}
+        takers = {place.tensor.rpartition(".")[0] for place in coupled.places if place.role == "in"}
+        alone = len(producers) == 1 and all(isinstance(modules[producer], LINEAR_LAYERS) for producer in producers)
+        if alone and not any(next(modules[taker].children(), None) for taker in takers):
+            found.add(name)
+    return found
+
+
+def _points_reaching_consumers(
+    model: nn.Module, example: Example, points: dict[str, set[str]], takers: set[str]
+) -> list[str]:
+    """Return the points whose output reaches a consuming layer, or the model's output, without passing another point.
+
+    The example is run with the autograd graph detached after each point. A point reaches a consumer exactly if its
+    gradient is not None. Unlike torch.fx, this works with any forward pass.
+    """
+    modules = dict(model.named_modules())
+    begun: list[tuple[str, Tensor]] = []
+    arrived: list[Tensor] = []
+
+    def begin(name: str) -> Any:
+        def hook(_module: nn.Module, _inputs: Any, output: Tensor) -> Tensor:
+            leaf = output.detach().requires_grad_()
+            begun.append((name, leaf))
+            return leaf.clone()  # what follows may work in place
+
+        return hook
+
+    def arrive(_module: nn.Module, inputs: tuple[Any, ...], named: dict[str, Any]) -> None:
+        arrived.extend(
+            each.clone() for each in (*inputs, *named.values()) if isinstance(each, Tensor) and each.requires_grad
+        )
+
+    with ExitStack() as stack:
+        for name in points:
+            stack.callback(modules[name].register_forward_hook(begin(name)).remove)
+        for name in takers:
+            stack.callback(modules[name].register_forward_pre_hook(arrive, with_kwargs=True).remove)
+        stack.enter_context(evaluating(model))
+        stack.enter_context(torch.enable_grad())
+        model_output = call_with_arguments(model, example_arguments(model, example))
+    ends = [*arrived, *(each for each in find_tensors(model_output) if each.requires_grad)]
+    gradients = torch.autograd.grad([each.sum() for each in ends], [leaf for _, leaf in begun], allow_unused=True)
+    return list(
+        dict.fromkeys(name for (name, _), gradient in zip(begun, gradients, strict=True) if gradient is not None)
+    )

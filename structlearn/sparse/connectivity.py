@@ -1,0 +1,129 @@
+"""Find which units and weights of a masked model still lie on a path from the inputs to the outputs."""
+
+from __future__ import annotations
+
+from itertools import product
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from structlearn.structure import Plan
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from structlearn.sparse.prunable_layers import ByLayer, PrunableLayer
+    from structlearn.structure import Structure
+    from structlearn.structure.label_tracker import Role
+
+
+class _MaskAxis(NamedTuple):
+    """One of the first two axes of a mask: the unit of each entry (-1 if it is never removed), and the axis' role."""
+
+    units: Tensor
+    role: Role | None = None
+
+
+class Connectivity:
+    """The graph of a model's units and the weights between them, in the model's current shape.
+
+    A unit is *live* if it has a kept weight from a live unit and a kept weight to a live unit. Inputs, outputs and all
+    other unprunable units count as live. A weight is live if both of its units are.
+
+    Args:
+        structure: The model's structure.
+        layers: The masked layers. All other layers are densely connected.
+    """
+
+    def __init__(self, structure: Structure, layers: Mapping[str, PrunableLayer]) -> None:
+        self._widths = structure.widths
+        count = sum(self._widths.values())
+        self._mask_axes = {
+            name: [_MaskAxis(torch.full((n,), -1)) for n in layer.shape[:2]] for name, layer in layers.items()
+        }
+        self._densely_connected = {role: torch.zeros(count + 1, dtype=torch.bool) for role in ("out", "in")}
+        """Units that a layer without a mask computes, and those that one uses. The last entry stands for -1."""
+        names, tensors = {layer.path: name for name, layer in layers.items()}, structure.tensors()
+        for each in structure.axes:
+            units, name = torch.from_numpy(np.array(each.units)), names.get(each.tensor)
+            if name is not None and 0 <= (axis := each.axis - layers[name].skipped) < 2:
+                self._mask_axes[name][axis] = _MaskAxis(units, each.role)
+            elif each.role == "in" or (each.role == "out" and tensors[each.tensor].dim() > 1):  # no bias
+                self._densely_connected[each.role][units] = True
+
+    def live(self, masks: ByLayer) -> dict[str, int]:
+        """Return the number of live weights of each layer."""
+        links = self._propagate_liveness(masks, constants=True)[1]
+        return {name: int(each.sum()) for name, each in links.items()}
+
+    def plan(self, masks: ByLayer, *, constants: bool) -> Plan:
+        """Return the plan that removes dead units; a set that has no other keeps its first one.
+
+        Args:
+            masks: The weights that are kept.
+            constants: Also remove units that are used, but that no weight leads into: their output is constant.
+        """
+        live = self._propagate_liveness(masks, constants=constants)[0][:-1].split(list(self._widths.values()))
+        sets = zip(self._widths, live if self._widths else (), strict=True)
+        kept = {name: tuple(each.nonzero().flatten().tolist()) or (0,) for name, each in sets}
+        return Plan({name: units for name, units in kept.items() if len(units) < self._widths[name]})
+
+    def _propagate_liveness(self, masks: ByLayer, *, constants: bool) -> tuple[Tensor, ByLayer]:
+        """Return which units are live, and the number of live weights between each two entries of a layer's axes."""
+        links = {name: mask.reshape(*mask.shape[:2], -1).sum(2, dtype=torch.int32) for name, mask in masks.items()}
+        live = torch.ones_like(self._densely_connected["in"])
+        while True:
+            has = {role: each.clone() for role, each in self._densely_connected.items()} | {"along": live.clone()}
+            for name, ends in self._mask_axes.items():
+                for axis, (units, role) in enumerate(ends):
+                    linked = links[name].any(1 - axis)
+                    if role == "along":  # a depthwise filter: a unit passes if one of its filters has a weight
+                        has[role][units] &= torch.zeros_like(live).index_fill_(0, units[linked] % len(live), 1)[units]
+                    elif role is not None:
+                        has[role][units[linked]] = True
+            now = live & has["in"] & (has["out"] & has["along"] if constants else True)
+            now[-1] = True
+            if now.equal(live):
+                return live, links
+            live = now
+            for name, (rows, columns) in self._mask_axes.items():
+                links[name] *= live[rows.units][:, None] & live[columns.units]
+
+    def path(self, scores: ByLayer) -> ByLayer:
+        """Return masks of a few weights that are live by themselves, with at least one in every layer.
+
+        The path goes through the unit of each coupled set whose best weights have the highest scores. Of a filter it
+        takes the center, which never falls on padding alone.
+        """
+        centres = {name: _filter_centers(each) for name, each in scores.items()}
+        worth = torch.zeros(len(self._densely_connected["in"]), dtype=torch.float64)
+        for name, ends in self._mask_axes.items():
+            for axis, end in enumerate(ends):
+                best = centres[name].amax(1 - axis).double().clamp(min=1e-30).log()
+                tops = torch.full_like(worth, -torch.inf).scatter_reduce_(0, end.units % len(worth), best, "amax")
+                worth += tops.nan_to_num(neginf=0.0)
+        chosen, start = [-1], 0
+        for width in self._widths.values():
+            chosen.append(start + int(worth[start : start + width].argmax()))
+            start += width
+        found = {name: torch.zeros(each.shape, dtype=torch.bool) for name, each in scores.items()}
+        for name, ends in self._mask_axes.items():
+            for rows, columns in product(*(_entries_of_units(end.units, chosen) for end in ends)):
+                row, column = divmod(int(centres[name][rows][:, columns].argmax()), len(columns))
+                _filter_centers(found[name])[rows[row], columns[column]] = True
+        return found
+
+
+def _filter_centers(values: Tensor) -> Tensor:
+    """Return a view of the middle entry of each filter, (rows, columns)."""
+    for side in values.shape[2:]:
+        values = values.select(2, side // 2)
+    return values
+
+
+def _entries_of_units(units: Tensor, chosen: list[int]) -> list[Tensor]:
+    """Return the entries of each of the chosen units that an axis has."""
+    present = set(units.tolist())
+    return [(units == unit).nonzero().flatten() for unit in chosen if unit in present]

@@ -1,0 +1,100 @@
+"""Find the layers whose individual weights can be pruned."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from torch import Tensor, nn
+
+from structlearn.alrao import Alrao, Heads
+from structlearn.checks import check_choice
+from structlearn.torch_utils.reductions import upcast
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from structlearn.structure import Cut
+
+PRUNABLE_TYPES: Final = (
+    nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTranspose3d, Heads,
+)  # fmt: skip
+MASK_ATTRIBUTE: Final = "sparsity_mask"
+"""Name of a pruned layer's attribute that is 1 where a weight is kept, and 0 elsewhere."""
+
+ByLayer = dict[str, Tensor]
+"""Scores or masks by layer name, on the CPU, shaped like the layers' weights."""
+
+
+@dataclass(frozen=True)
+class PrunableLayer:
+    """A linear layer or a convolution. All of Alrao's output layers are one layer, with one mask.
+
+    Attributes:
+        module: The layer.
+        path: Name of its weight among the model's parameters.
+    """
+
+    module: nn.Module
+    path: str
+
+    @property
+    def weight(self) -> Tensor:
+        """The parameter."""
+        return self.module.get_parameter("weight")
+
+    @property
+    def skipped(self) -> int:
+        """Number of leading weight axes that a mask lacks: 1 for Alrao's heads, otherwise 0."""
+        return int(isinstance(self.module, Heads))
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """Shape of a mask."""
+        return tuple(self.weight.shape[self.skipped :])
+
+    def copies(self, values: Tensor) -> Tensor:
+        """Return values in the weight's shape as (copies of the layer, *shape of a mask)."""
+        return values if self.skipped else values[None]
+
+    def squares(self) -> float:
+        """Return the sum of the squared weights of one copy."""
+        weights = self.copies(upcast(self.weight.detach()))
+        return float(weights.square().sum()) / len(weights)
+
+    def select(self, cut: Cut, values: Tensor) -> Tensor:
+        """Cut values that broadcast to a mask as the weight was cut."""
+        return cut.select(self.path, values[None])[0] if self.skipped else cut.select(self.path, values)
+
+
+def prunable_layers(model: nn.Module, names: Iterable[str] | None = None) -> dict[str, PrunableLayer]:
+    """Return the layers that have trainable weights, named as they are without Alrao. A shared weight is listed once.
+
+    Without `names`, a layer that shares its weight with an embedding is left out.
+
+    Raises:
+        ValueError: there is no such layer, or a name is unknown.
+    """
+    paths = {parameter: path for path, parameter in model.named_parameters() if parameter.requires_grad}
+    found = {}
+    for name, module in (model.model if isinstance(model, Alrao) else model).named_modules():
+        weight = dict(module.named_parameters(recurse=False)).get("weight")
+        if isinstance(module, PRUNABLE_TYPES) and weight is not None and weight.numel() and weight in paths:
+            found[name] = PrunableLayer(module, paths.pop(weight))
+    if names is None:
+        tied = {each.weight for each in model.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag)}
+        found = {name: layer for name, layer in found.items() if layer.weight not in tied}
+    if not found:
+        raise ValueError("it prunes trainable weights of linear layers and convolutions, and this network has none")
+    if names is None:
+        return found
+    wanted = [names] if isinstance(names, str) else list(names)
+    for name in wanted:
+        check_choice("layer to prune", name, found)
+    return {name: layer for name, layer in found.items() if name in wanted}
+
+
+def apply_layer_mask(layer: nn.Module, weight: Tensor) -> Tensor:
+    """Apply a layer's mask, if it has one, to a tensor that replaces its weight for one forward pass."""
+    mask: Tensor | None = layer.__dict__.get(MASK_ATTRIBUTE)
+    return weight if mask is None else weight * mask.to(weight)

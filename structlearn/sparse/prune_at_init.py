@@ -1,0 +1,183 @@
+"""Pruning at initialization: once, before the first step, by a score or by masks that are given."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal, get_args
+
+import torch
+from torch import Tensor
+
+from structlearn.checks import check_choice, check_count, check_share
+from structlearn.seeding import make_generator
+from structlearn.sparse import weight_scores
+from structlearn.sparse.mask_selection import MaskChoice, Scope, count_kept, demote_pruned, keep_counts, select_masks
+from structlearn.sparse.sparsifier import Sparsifier, broadcast_choice
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from structlearn.process_group import Collectives
+    from structlearn.sparse.prunable_layers import ByLayer
+    from structlearn.sparse.weight_scores import Batches, Criterion
+    from structlearn.structure import Structure
+
+Score = Literal["snip", "obd", "magnitude", "random"]
+Control = Literal["none", "shuffle", "reinitialise"]
+
+
+class PruneAtInit(Sparsifier):
+    """Pruning before the first step, optionally with one of the two ablations of Frankle 2021.
+
+    Args:
+        structure: The model's structure.
+        control: "shuffle": each layer keeps the same number of weights, at random positions. "reinitialise": the same
+            positions with other initial values. These are a random permutation of the layer's weights, so they follow
+            its initial distribution, whatever that is.
+        seed: Random seed. If None, it is drawn from torch's global generator.
+        **options: Those of :class:`Sparsifier`.
+    """
+
+    def __init__(
+        self, structure: Structure, *, control: Control = "none", seed: int | None = None, **options: Any
+    ) -> None:
+        super().__init__(structure, **options)
+        check_choice("control", control, get_args(Control))
+        self._control, self._seed = control, int(torch.randint(2**62, ())) if seed is None else seed
+
+    @abstractmethod
+    def _select_masks(self, batches: Batches, criterion: Criterion, processes: Collectives) -> MaskChoice:
+        """Return the method's masks, before any `control` is applied."""
+
+    def _choose(self, batches: Batches, criterion: Criterion, processes: Collectives) -> MaskChoice:
+        self._seed = processes.agree(self._seed)
+        choice = self._select_masks(batches, criterion, processes)
+        if self._control != "shuffle":
+            return choice
+        shuffled = weight_scores.random_scores(self.masks.layers, make_generator(self._seed, "sparsity", 1))
+        return select_masks(shuffled, count_kept(choice.masks), self._connectivity())
+
+    def _reset_weights(self) -> dict[str, float]:
+        squares = super()._reset_weights()
+        if self._control == "reinitialise":
+            rng = make_generator(self._seed, "sparsity", 2)
+            for weight in (layer.weight for layer in self.masks.layers.values()):
+                order = torch.from_numpy(rng.permutation(weight.numel())).to(weight.device)
+                weight.copy_(weight.flatten()[order].view(weight.shape))
+        return squares
+
+
+class Scored(PruneAtInit):
+    """Keeps the weights with the highest scores.
+
+    Args:
+        structure: The model's structure.
+        score: "snip": |w dL/dw|; "obd": H_ii w^2 / 2; "magnitude": |w|; "random".
+        share: The sparsity: the fraction of weights to prune.
+        scope: "global": one threshold for all layers; "layer": each layer loses that fraction.
+        rounds: For snip and obd, how many times the weights are scored. Each round prunes the same fraction of the
+            remaining weights.
+        **options: Those of :class:`PruneAtInit`.
+
+    Raises:
+        ValueError: an argument is out of range.
+    """
+
+    def __init__(
+        self,
+        structure: Structure,
+        score: Score,
+        *,
+        share: float = 0.9,
+        scope: Scope = "global",
+        rounds: int = 1,
+        **options: Any,
+    ) -> None:
+        super().__init__(structure, **options)
+        check_choice("score", score, get_args(Score))
+        check_choice("scope", scope, get_args(Scope))
+        if check_count("rounds", rounds) > 1 and score not in {"snip", "obd"}:
+            raise ValueError(f"rounds are for snip and obd: scores by {score} do not change as others go; give 1")
+        self._score, self._share, self._rounds = score, check_share("share", share, zero=True), rounds
+        self._scope = scope
+
+    def _select_masks(self, batches: Batches, criterion: Criterion, processes: Collectives) -> MaskChoice:
+        layers, wiring, sizes = self.masks.layers, self._connectivity(), self.masks.sizes
+        shares = [(1 - self._share) ** (done / self._rounds) for done in range(1, self._rounds + 1)]
+        keeps = [keep_counts({name: share * size for name, size in sizes.items()}, self._scope) for share in shares]
+        if self._score == "magnitude":
+            return select_masks(
+                _check_nonzero_scores(weight_scores.magnitude_scores(self.model, layers)), keeps[0], wiring
+            )
+        if self._score == "random":
+            return select_masks(
+                weight_scores.random_scores(layers, make_generator(self._seed, "sparsity", 0)), keeps[0], wiring
+            )
+        batches = list(batches) if self._rounds > 1 and iter(batches) is batches else batches
+        score = (
+            weight_scores.snip_scores if self._score == "snip" else partial(weight_scores.obd_scores, seed=self._seed)
+        )
+        choice = select_masks(
+            _check_nonzero_scores(score(self.model, layers, batches, criterion, processes)), keeps[0], wiring
+        )
+        whole = {name: layer.weight.detach().clone() for name, layer in layers.items() if self._rounds > 1}
+        for keep in keeps[1:]:
+            before = broadcast_choice(choice, processes)
+            try:
+                for name, layer in layers.items():
+                    layer.weight.detach().mul_(before.masks[name].to(layer.weight))
+                found = score(self.model, layers, batches, criterion, processes)
+            finally:
+                for name, layer in layers.items():
+                    layer.weight.detach().copy_(whole[name])
+            masks, guarded = select_masks(demote_pruned(found, before.masks), keep, wiring)
+            choice = MaskChoice(masks, {name: max(count, before.guarded[name]) for name, count in guarded.items()})
+        return choice
+
+
+class Given(PruneAtInit):
+    """Keeps the weights marked by given masks, such as those of a lottery ticket.
+
+    Args:
+        structure: The model's structure.
+        masks: Returns a mask for each pruned layer, by layer name, in the form of :attr:`Masks.whole`.
+        **options: Those of :class:`PruneAtInit`.
+    """
+
+    def __init__(self, structure: Structure, masks: Callable[[], Mapping[str, Tensor]], **options: Any) -> None:
+        super().__init__(structure, **options)
+        self._given = masks
+
+    def _select_masks(self, batches: Batches, criterion: Criterion, processes: Collectives) -> MaskChoice:
+        given, masks = self._given(), dict(self.masks.kept)
+        if not given:
+            raise ValueError("no mask is given; give one for each layer that is pruned, by the layer's name")
+        for name, mask in given.items():
+            check_choice("layer to prune", name, masks)
+            if _linear_shape(mask) != _linear_shape(masks[name]):
+                raise ValueError(
+                    f"the mask of {name} has the shape {tuple(mask.shape)}, its weight {tuple(masks[name].shape)}; "
+                    f"give masks of a network of the same sizes"
+                )
+            if not ((mask == 0) | (mask == 1)).all():
+                raise ValueError(f"the mask of {name} has other values than 0 and 1; give 1 for a weight that is kept")
+            masks[name] = mask.to("cpu", torch.bool).reshape(masks[name].shape)
+        return select_masks(
+            {name: mask.float() for name, mask in masks.items()}, count_kept(masks), self._connectivity()
+        )
+
+
+def _check_nonzero_scores(found: ByLayer) -> ByLayer:
+    """Return the scores. Raise ValueError if all of a layer's are 0, since it would lose its weights for no reason."""
+    if silent := [name for name, each in found.items() if not each.any()]:
+        raise ValueError(
+            f"all weights of {len(silent)} layer(s) have the score 0 ({', '.join(silent[:3])}), as where a layer or "
+            f"the scale behind it starts at 0, or is not used; name the others in layers, or take another score"
+        )
+    return found
+
+
+def _linear_shape(mask: Tensor) -> tuple[int, ...]:
+    """Return a mask's shape, treating a 1 x 1 convolution as a linear layer."""
+    return tuple(mask.shape[:2] if mask.shape[2:].numel() == 1 else mask.shape)

@@ -1,0 +1,208 @@
+"""Track the channel labels of every tensor in a forward pass."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from types import ModuleType
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+import numpy as np
+from torch import Tensor
+
+from structlearn.structure.label_union_find import FIRST_FREE_LABEL, Labels, LabelUnionFind
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+Role = Literal["out", "in", "along"]
+_ROLE_PRIORITY: Final = {"along": 0, "out": 1, "in": 2}
+
+
+@dataclass
+class TensorAxes:
+    """The channel labels of one tensor.
+
+    Attributes:
+        labels: The labels of each axis, or None if its entries are not units. In a tensor that depends on the input
+            (`data`), None marks a batch, spatial or input-channel axis; in a constant, it matches any axis of that
+            length.
+        data: Whether the tensor depends on the model's input. A labeled tensor that does not is computed from
+            parameters.
+    """
+
+    labels: list[Labels | None]
+    data: bool
+
+    @property
+    def weight(self) -> bool:
+        """Whether the tensor is computed from parameters alone."""
+        return not self.data and any(each is not None for each in self.labels)
+
+
+class LabelTracker:
+    """Holds the labels of all tensors in a forward pass, for the operator rules to read and update.
+
+    Args:
+        same: The union-find of labels.
+    """
+
+    def __init__(self, same: LabelUnionFind) -> None:
+        self.same = same
+        self.owner: list[tuple[str, int]] = []
+        """Parameters' axes, as (name, axis), in the order of their labels."""
+        self.starts: list[int] = []
+        """The first label of each of these axes."""
+        self.roles: dict[tuple[str, int], Role] = {}
+        """The role of each axis, in the order in which roles were first seen."""
+        self.why: list[str] = []
+        """Reasons why entries are never cut; the index of a reason is the label of these entries."""
+        self._axis_by_labels: dict[int, tuple[Labels, tuple[str, int]]] = {}
+        """The labels that were made for an axis, and that axis, by the array's id."""
+        self._axes_by_tensor: dict[int, tuple[Tensor, TensorAxes]] = {}
+
+    def own(self, name: str, tensor: Tensor) -> TensorAxes:
+        """Give fresh labels to every axis of a parameter or buffer, except unprunable axes of length one."""
+        labels: list[Labels | None] = []
+        for axis, size in enumerate(tensor.shape):
+            own = None
+            if size > 1:
+                self.owner.append((name, axis))
+                self.starts.append(len(self.same))
+                own = self.same.fresh(size)
+                self._axis_by_labels[id(own)] = own, (name, axis)
+            labels.append(own)
+        return self.put(tensor, TensorAxes(labels, data=False))
+
+    def put(self, tensor: Tensor, axes: TensorAxes) -> TensorAxes:
+        """Record the axes of a tensor."""
+        self._axes_by_tensor[id(tensor)] = tensor, axes  # the tensor, too: without it another one could get its id
+        return axes
+
+    def get(self, tensor: Tensor | None) -> TensorAxes:
+        """Return the labels of a tensor. An unknown tensor predates the forward pass, and is never pruned."""
+        known = self._axes_by_tensor.get(id(tensor))
+        if known is not None or tensor is None:
+            return known[1] if known is not None else TensorAxes([], data=False)
+        why = "they meet a tensor that is neither a parameter nor a buffer"
+        return TensorAxes([self.tied(size, why) if size > 1 else None for size in tensor.shape], data=False)
+
+    def aliases(self, tensor: Tensor) -> list[tuple[Tensor, TensorAxes]]:
+        """Return the other tensors that share a tensor's memory."""
+        storage = tensor.untyped_storage()._cdata  # noqa: SLF001  what identifies memory on the meta device, too
+        return [
+            (other, axes)
+            for other, axes in self._axes_by_tensor.values()
+            if other is not tensor and other.untyped_storage()._cdata == storage  # noqa: SLF001
+        ]
+
+    def mark(self, labels: Labels | None, role: Role) -> None:
+        """Assign a role to the parameter axes that these labels were created for.
+
+        If an axis gets several roles (tied weights), "in" takes precedence over "out".
+        """
+        if labels is None or not self.starts:
+            return
+        for key in self._owning_axes(labels):
+            before = self.roles.get(key)
+            if before is None or _ROLE_PRIORITY[role] > _ROLE_PRIORITY[before]:
+                self.roles[key] = role
+
+    def _owning_axes(self, labels: Labels) -> list[tuple[str, int]]:
+        """Return the axes that these labels were made for."""
+        if (whole := self._axis_by_labels.get(id(labels))) is not None:
+            return [whole[1]]
+        numbers = np.unique(np.searchsorted(self.starts, labels[labels >= FIRST_FREE_LABEL], side="right")) - 1
+        return [self.owner[number] for number in numbers]
+
+    def free(self, labels: Labels | None) -> bool:
+        """Return whether any of these labels is still prunable, as far as is known."""
+        return labels is not None and bool((self.same.find(labels) >= FIRST_FREE_LABEL).any())
+
+    def tie(self, labels: Sequence[Labels | None], why: str) -> None:
+        """Fix these labels, so that they are never pruned, for the reason `why`."""
+        for each in labels:
+            if each is not None:
+                self.same.unite(each, self.tied(1, why))
+
+    def lose(self, axes: TensorAxes, axis: int, size: int, why: str) -> Labels | None:
+        """Fix an axis whose labels an operator cannot carry over, and return the labels of the resulting axis.
+
+        An axis computed from parameters gets fixed labels, since None would mark it as a constant.
+        """
+        self.tie([axes.labels[axis]], why)
+        return None if axes.data or axes.labels[axis] is None or size == 1 else self.tied(size, why)
+
+    def tied(self, size: int, why: str) -> Labels:
+        """Return `size` labels for entries that are never pruned."""
+        if why not in self.why:
+            self.why.append(why)
+        return np.full(size, min(self.why.index(why), FIRST_FREE_LABEL - 1))
+
+    def meet(self, places: Sequence[tuple[TensorAxes, int]], why: str) -> Labels | None:
+        """Unite the labels of axes that must match, and return the labels to use from here on."""
+        found = [labels for axes, axis in places if (labels := axes.labels[axis]) is not None]
+        if not found:
+            return None
+        for other in found[1:]:
+            self.same.unite(found[0], other)
+        if any(axes.data and axes.labels[axis] is None for axes, axis in places):
+            self.tie(found, why)
+        return found[0]
+
+
+@dataclass(frozen=True)
+class OperatorCall:
+    """One call of an operator.
+
+    Attributes:
+        name: The operator's name, such as aten.mm.
+        args: Its positional arguments.
+        kwargs: Its keyword arguments.
+        results: The tensors that it returned.
+    """
+
+    name: str
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+    results: list[Tensor]
+
+    def argument(self, place: int, name: str, default: Any) -> Any:
+        """Return an argument that is given by position or by name."""
+        return self.args[place] if len(self.args) > place else self.kwargs.get(name, default)
+
+    def of(self, *args: Any) -> OperatorCall:
+        """Return the same call with only these arguments."""
+        return OperatorCall(self.name, args, {}, self.results)
+
+    @property
+    def tensors(self) -> list[Tensor]:
+        """The tensors among its arguments."""
+        return find_tensors(self.args, self.kwargs)
+
+
+def find_tensors(*values: Any) -> list[Tensor]:
+    """Return the tensors among values, including those in lists, mappings and objects."""
+    found: list[Tensor] = []
+    seen: set[int] = set()
+    waiting = list(reversed(values))
+    while waiting:
+        value = waiting.pop()
+        if isinstance(value, Tensor):
+            found.append(value)
+            continue
+        inside = _children(value)
+        if inside and id(value) not in seen:
+            seen.add(id(value))
+            waiting.extend(reversed(inside))
+    return found
+
+
+def _children(value: Any) -> list[Any]:
+    if isinstance(value, list | tuple | set | frozenset):
+        return list(value)
+    if isinstance(value, Mapping):
+        return list(value.values())
+    if isinstance(value, type | ModuleType) or not hasattr(value, "__dict__"):
+        return []
+    return list(vars(value).values())

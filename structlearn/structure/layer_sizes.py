@@ -1,0 +1,79 @@
+"""Update the size attributes of layers (`out_features`, `groups`, ...) after their tensors were pruned."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from torch import nn
+from torch.nn.modules.batchnorm import _NormBase
+from torch.nn.modules.conv import _ConvNd
+
+if TYPE_CHECKING:
+    from structlearn.structure.cut import Cut
+
+
+def update_layer_sizes(model: nn.Module, cut: Cut) -> None:
+    """Update the size attributes of all layers whose tensors a cut has changed."""
+    modules = dict(model.named_modules())
+    for name in dict.fromkeys(name.rpartition(".")[0] for name in cut.names):
+        set_sizes(modules[name], depthwise=f"{name}.weight" in cut.along)
+
+
+def set_sizes(module: nn.Module, *, depthwise: bool) -> None:
+    """Set a layer's attributes to the sizes of its weights: `out_features`, `num_features`, `groups`, ...
+
+    Args:
+        module: The layer.
+        depthwise: Whether it is a convolution that loses groups, not channels of each group.
+    """
+    _reapply_prune_masks(module)
+    match module:
+        case nn.Linear():
+            module.out_features, module.in_features = module.weight.shape
+        case _ConvNd():
+            _set_conv_sizes(module, depthwise=depthwise)
+        case _NormBase():
+            values = module.weight if module.weight is not None else module.running_mean
+            if values is not None:
+                module.num_features = len(values)
+        case nn.GroupNorm() if module.num_groups == module.num_channels and module.weight is not None:
+            module.num_groups = module.num_channels = len(module.weight)
+        case nn.PReLU():
+            module.num_parameters = len(module.weight)
+        case nn.Embedding() | nn.EmbeddingBag():
+            module.embedding_dim = module.weight.shape[1]
+        case nn.RNNBase():
+            _set_rnn_sizes(module)
+        case nn.RNNCellBase():
+            module.input_size, module.hidden_size = module.weight_ih.shape[1], module.weight_hh.shape[1]
+        case _:
+            pass
+
+
+def _reapply_prune_masks(module: nn.Module) -> None:
+    """Recompute weights masked by `torch.nn.utils.prune`, which caches the product of weight and mask."""
+    for key, original in module.named_parameters(recurse=False):
+        name = key.removesuffix("_orig")
+        if name != key and hasattr(module, f"{name}_mask"):
+            setattr(module, name, original * getattr(module, f"{name}_mask"))
+
+
+def _set_rnn_sizes(module: nn.RNNBase) -> None:
+    weights = dict(module.named_parameters(recurse=False))
+    rows, columns = weights["weight_ih_l0"].shape
+    module.input_size = columns
+    module.hidden_size = rows // {"LSTM": 4, "GRU": 3}.get(module.mode, 1)
+    if module.proj_size:
+        module.proj_size = len(weights["weight_hr_l0"])
+    module.flatten_parameters()
+
+
+def _set_conv_sizes(module: _ConvNd, *, depthwise: bool) -> None:
+    first, second = module.weight.shape[:2]
+    outputs_per_group = module.out_channels // module.groups  # outputs of a group
+    if module.transposed:
+        module.in_channels, module.groups = first, first if depthwise else module.groups
+        module.out_channels = second * module.groups
+    else:
+        module.out_channels, module.groups = first, first // outputs_per_group if depthwise else module.groups
+        module.in_channels = second * module.groups

@@ -1,0 +1,118 @@
+"""Rules for operators that leave channels in place (pointwise, pooling, padding, softmax), and for unknown ones."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from structlearn.structure.label_tracker import LabelTracker, OperatorCall, TensorAxes
+from structlearn.structure.operator_rules.rule_registry import register_rule
+
+if TYPE_CHECKING:
+    from structlearn.structure.label_union_find import Labels
+
+
+def unknown_op_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    """Handle an operator that has no rule: its arguments are never cut."""
+    given = [tracker.get(each) for each in call.tensors]
+    for axes in given:
+        tracker.tie(axes.labels, f"{call.name} needs all of it")
+    data = any(axes.data or axes.weight for axes in given)
+    return [TensorAxes([None] * result.dim(), data) for result in call.results]
+
+
+@register_rule(
+    "hardswish", "hardswish_", "_prelu_kernel", "log_sigmoid_forward", "rrelu_with_noise"
+)  # torch tags the others
+def pointwise_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    """Handle pointwise operators with broadcasting, which couple the same channel of all arguments.
+
+    Examples are a residual sum, a scale and an activation.
+    """
+    given = [(each, tracker.get(each)) for each in call.tensors]
+    given.sort(key=lambda pair: -pair[0].dim())  # a weight times its scale keeps the weight's labels
+    data = any(axes.data for _, axes in given)
+    results = []
+    for result in call.results:
+        labels: list[Labels | None] = []
+        for axis, size in enumerate(result.shape):
+            back = axis - result.dim()
+            matching = [(axes, back) for each, axes in given if each.dim() >= -back and each.shape[back] == size]
+            labels.append(tracker.meet(matching, "it meets an axis of the input") if size > 1 else None)
+        weights = [axes for _, axes in given if axes.weight]
+        if data or len(weights) > 1:  # of a weight and its scale, the next product says what the weight is for
+            for axes in weights:
+                for each in axes.labels:
+                    tracker.mark(each, "along")
+        results.append(TensorAxes(labels, data))
+    return results
+
+
+def same_axes_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    """Keep axes in place. An axis whose length changes (height, width) has no labels, or is never pruned."""
+    axes = tracker.get(call.args[0])
+    results = []
+    for result in call.results:
+        labels: list[Labels | None] = [None] * result.dim()
+        if result.dim() == call.args[0].dim():
+            for axis, (before, after) in enumerate(zip(call.args[0].shape, result.shape, strict=True)):
+                if before == after:
+                    labels[axis] = axes.labels[axis]
+                else:
+                    labels[axis] = tracker.lose(axes, axis, after, f"{call.name} changes their number")
+        results.append(TensorAxes(labels, axes.data))
+    return results
+
+
+def spatial_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    """Handle operators that mix neighbors along the last axes, which are spatial positions and never units.
+
+    The number of these axes is read from the operator's name.
+    """
+    axes = tracker.get(call.args[0])
+    dimensions = next(int(each) for each in "123" if f"{each}d" in call.name)
+    tracker.tie(axes.labels[-dimensions:], f"{call.name} mixes neighbours")
+    return same_axes_rule(tracker, call)
+
+
+@register_rule("constant_pad_nd")
+def _pad_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    axes = tracker.get(call.args[0])
+    tracker.tie(axes.labels[len(axes.labels) - len(call.args[1]) // 2 :], "others are put beside them")
+    return same_axes_rule(tracker, call)
+
+
+register_rule(
+    "clone", "detach", "alias", "contiguous", "_to_copy", "lift_fresh", "lift_fresh_copy", "native_dropout",
+    "bernoulli", "bernoulli_", "normal_", "uniform_", "random_", "exponential_", "zeros_like", "ones_like",
+    "empty_like", "full_like", "rand_like", "randn_like",
+)(same_axes_rule)  # fmt: skip
+register_rule(
+    "_adaptive_avg_pool1d", "_adaptive_avg_pool2d", "_adaptive_avg_pool3d", "_upsample_nearest_exact2d",
+    "adaptive_avg_pool1d", "adaptive_max_pool2d", "adaptive_max_pool3d", "avg_pool1d", "avg_pool2d", "avg_pool3d",
+    "fractional_max_pool2d", "max_pool2d_with_indices", "max_pool3d_with_indices", "mkldnn_max_pool2d",
+    "reflection_pad1d", "reflection_pad2d", "reflection_pad3d", "replication_pad1d", "replication_pad2d",
+    "replication_pad3d", "upsample_bicubic2d", "upsample_bilinear2d", "upsample_linear1d", "upsample_nearest1d",
+    "upsample_nearest2d",
+)(spatial_rule)  # fmt: skip
+
+
+@register_rule("_softmax", "_log_softmax", "softmax", "log_softmax", "logcumsumexp", "cumsum", "cumprod")
+def _softmax_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    axes = tracker.get(call.args[0])
+    tracker.tie([axes.labels[call.args[1]]], f"{call.name} is over them")
+    return same_axes_rule(tracker, call)
+
+
+@register_rule("copy_")
+def _copy_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    """Handle `copy_`: source and destination have the same units, as the destination may be a view or a buffer."""
+    return pointwise_rule(tracker, call.of(*call.args[:2]))
+
+
+@register_rule(
+    "empty", "zeros", "ones", "full", "rand", "randn", "arange", "new_empty", "new_zeros", "new_ones", "new_full",
+    "scalar_tensor", "empty_strided", "new_empty_strided", "eye", "linspace", "fill_", "zero_",
+)  # fmt: skip
+def _factory_rule(_: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    """Handle factory functions: the new constant can have any length."""
+    return [TensorAxes([None] * result.dim(), data=False) for result in call.results]

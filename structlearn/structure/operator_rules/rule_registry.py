@@ -1,0 +1,26 @@
+"""The registry that maps operator names to their channel rules."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from structlearn.structure.label_tracker import LabelTracker, OperatorCall, TensorAxes
+
+    Rule = Callable[[LabelTracker, OperatorCall], list[TensorAxes]]
+    """Returns the axes of a call's results; the tracker knows those of its arguments."""
+
+OPERATOR_RULES: Final[dict[str, Rule]] = {}
+
+
+def register_rule(*names: str) -> Callable[[Rule], Rule]:
+    """Register a function as the rule for operators. Names without a namespace, such as "mm", are ATen's."""
+
+    def register(function: Rule) -> Rule:
+        full = [name if "." in name else f"aten.{name}" for name in names]
+        OPERATOR_RULES.update(dict.fromkeys(full, function))
+        return function
+
+    return register

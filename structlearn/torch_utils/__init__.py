@@ -1,0 +1,1 @@
+"""Helpers for any ``nn.Module``: modes, copies, example inputs, precision, averaging, restoring state."""

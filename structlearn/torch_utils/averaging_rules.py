@@ -1,0 +1,90 @@
+"""Which tensors of a model are averaged, and how. These rules hold for averages over steps (EMA, SWA) and over ranks.
+
+- Parameters and persistent buffers with floating-point or complex values are averaged, in float32 or wider.
+- A tensor that is equal in all averaged models is a constant (a mask, a table, a frozen weight) and stays
+  bit-identical. Arithmetic would change it: it rounds, ``-inf - -inf`` is NaN, and ``finfo.min + finfo.min`` overflows.
+- Spectral norm's vectors are refitted to the averaged weights (:mod:`structlearn.torch_utils.spectral_norm`).
+- All other buffers (integer, bool, 8-bit, sparse, non-persistent) keep the model's values.
+"""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.torch_utils.spectral_norm import spectral_norms
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+
+def is_averaged(tensor: Tensor) -> bool:
+    """Return whether a tensor's dtype and layout allow an average."""
+    numbers = tensor.is_floating_point() or tensor.is_complex()
+    return numbers and tensor.element_size() > 1 and tensor.layout == torch.strided
+
+
+def averaged_buffers(model: nn.Module) -> dict[str, Tensor]:
+    """Return the buffers that are averaged, by name. A shared buffer appears under each of its names."""
+    return {
+        f"{prefix}.{name}".strip("."): buffer
+        for prefix, module in model.named_modules()
+        for name, buffer in module.named_buffers(recurse=False)
+        if is_averaged(buffer) and name not in module._non_persistent_buffers_set  # noqa: SLF001
+    }
+
+
+def averaged_tensors(model: nn.Module) -> dict[str, Tensor]:
+    """Return the parameters and buffers that are averaged, by name; tied ones once."""
+    parameters = {name: each for name, each in model.named_parameters() if is_averaged(each)}
+    first_names: dict[Tensor, str] = {}
+    for name, tensor in (parameters | averaged_buffers(model)).items():
+        first_names.setdefault(tensor, name)
+    return {name: tensor for tensor, name in first_names.items()}
+
+
+def real_view(tensor: Tensor) -> Tensor:
+    """Return a tensor's memory as real numbers, without gradient; a complex tensor gets a last axis of length 2."""
+    if tensor.is_complex():
+        return torch.view_as_real(tensor.detach().conj() if tensor.is_conj() else tensor.detach())
+    return tensor.detach() if tensor.requires_grad else tensor
+
+
+def is_constant(own: Tensor, other: Tensor) -> Tensor:
+    """Return whether `other` equals `own` in `other`'s dtype, ignoring non-finite entries, as a bool on the device."""
+    return ((other == own.to(other)) | ~other.isfinite()).all().to(own.device)
+
+
+@contextmanager
+def keeping_constants(tensors: Sequence[Tensor], others: Sequence[Tensor]) -> Iterator[None]:
+    """On exit, restore constant tensors, and any entries that mixing with `others` has made infinite or NaN.
+
+    Does not synchronize with the device.
+
+    Args:
+        tensors: Buffers and frozen parameters that are changed in place inside the context.
+        others: The values that each is mixed with or replaced by; they are read on exit.
+    """
+    originals = [each.clone() for each in tensors]
+    yield
+    for tensor, original, other in zip(tensors, originals, others, strict=True):
+        torch.where(is_constant(original, other) | ~tensor.isfinite(), original, tensor, out=tensor)
+
+
+@torch.no_grad()
+def load_average(model: nn.Module, averages: Mapping[str, Tensor]) -> None:
+    """Load averages over steps, by tensor name, into the model that they came from or into a copy of it."""
+    tensors = averaged_tensors(model)
+    norms = [(norm, [each.clone() for each in norm.vectors]) for norm in spectral_norms(model)]
+    for name, average in averages.items():
+        tensor = tensors[name]
+        if tensor.requires_grad:
+            tensor.copy_(average)
+        elif tensor.shape == average.shape and not is_constant(tensor, average):
+            tensor.copy_(average.where(average.isfinite(), tensor))
+    for norm, before in norms:
+        if not all(map(torch.equal, norm.vectors, before)):
+            norm.refit()

@@ -1,0 +1,62 @@
+"""Temporarily change torch's backend precision flags, and restore the user's settings afterwards."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, contextmanager
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+@contextmanager
+def override_attribute(owner: Any, name: str, value: object) -> Iterator[None]:
+    """Set one attribute, such as a backend flag, inside the context.
+
+    `torch.backends.cudnn.flags` is no substitute: it sets all flags, and raises once a program has used
+    `fp32_precision`.
+    """
+    before = getattr(owner, name)
+    setattr(owner, name, value)
+    try:
+        yield
+    finally:
+        setattr(owner, name, before)
+
+
+@contextmanager
+def full_precision() -> Iterator[None]:
+    """Compute float32 at full precision, since the rounding of TF32 and bfloat16 kernels depends on layer sizes.
+
+    cuDNN is disabled, because its TF32 flags cannot be reset to their default.
+    """
+    backends: Any = torch.backends
+    with ExitStack() as stack:
+        stack.enter_context(override_attribute(backends.cudnn, "enabled", value=False))
+        if hasattr(backends, "fp32_precision"):  # from torch 2.9
+            for parent in (backends, backends.cudnn):  # first: a switch that is not set reads as its parent
+                stack.enter_context(override_attribute(parent, "fp32_precision", "none"))
+            for switch in (backends.cuda.matmul, backends.mkldnn.matmul, backends.mkldnn.conv, backends.mkldnn.rnn):
+                stack.enter_context(override_attribute(switch, "fp32_precision", "ieee"))
+        stack.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
+        torch.set_float32_matmul_precision("highest")  # torch requires the older switch to agree
+        yield
+
+
+@contextmanager
+def consistent_cudnn_switches() -> Iterator[None]:
+    """Make cuDNN's `fp32_precision` flags agree with `allow_tf32`, which torch.export reads and otherwise fails on."""
+    backends: Any = torch.backends
+    with ExitStack() as stack:
+        parents = [backends, backends.cudnn]
+        leaves: list[Any] = [getattr(backends.cudnn, name, None) for name in ("conv", "rnn")]
+        for switches, precision in ((parents, "none"), (leaves, "tf32"), (leaves, "ieee")):
+            try:
+                _ = backends.cudnn.allow_tf32
+            except RuntimeError:
+                for switch in switches:
+                    if switch.fp32_precision != precision:
+                        stack.enter_context(override_attribute(switch, "fp32_precision", precision))
+        yield

@@ -1,0 +1,84 @@
+"""Recompute BatchNorm running statistics for weights that they were not collected with, such as averaged ones."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm
+
+from structlearn.torch_utils.example_inputs import Example, arguments_to_device, call_with_arguments, example_arguments
+from structlearn.torch_utils.train_eval_modes import evaluating
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable
+
+
+def tracking_batch_norms(model: nn.Module) -> dict[str, Any]:
+    """Return the BatchNorm layers that track running statistics, by name."""
+    layers = model.named_modules()
+    return {name: each for name, each in layers if isinstance(each, _BatchNorm) and each.track_running_stats}
+
+
+@torch.no_grad()
+def recompute_batch_norm_statistics(
+    model: nn.Module,
+    inputs: Iterable[Example],
+    *,
+    frozen: Collection[str] = (),
+    total: Callable[[Tensor], Tensor] = lambda sums: sums,
+) -> None:
+    """Set each BatchNorm's running statistics to their mean over `inputs`. All else, including RNG state, is unchanged.
+
+    The other layers run in evaluation mode, as they will when the statistics are used: dropout would raise the
+    variances. A BatchNorm that no batch reaches keeps its statistics.
+
+    Args:
+        model: The model.
+        inputs: The batches; they are not read if there is no BatchNorm.
+        frozen: Names of BatchNorm layers that keep their statistics.
+        total: An all-reduce that sums a tensor over processes, if each process has different batches.
+    """
+    norms = tracking_batch_norms(model)
+    if not norms:
+        return
+    device = next(iter(norms.values())).running_mean.device
+    before = {name: (norm.momentum, [each.clone() for each in _running_buffers(norm)]) for name, norm in norms.items()}
+    sums = {norm: torch.zeros(1 + 2 * len(norm.running_mean), dtype=torch.float64) for norm in norms.values()}
+
+    def collect(norm: Any, *_: Any) -> None:
+        sums[norm] += _accumulated_sums(norm)
+        norm.num_batches_tracked.zero_()
+
+    # A running mean in 16 bits stops moving after a few hundred batches: those are collected after each call.
+    hooks = [norm.register_forward_hook(collect) for norm in sums if norm.running_mean.element_size() < 4]
+    with evaluating(model), torch.random.fork_rng([device] if device.type == "cuda" else []):
+        try:
+            for name, norm in norms.items():
+                norm.training, norm.momentum = name not in frozen, None  # None: all batches count alike
+                norm.num_batches_tracked.zero_()
+            for batch in inputs:
+                call_with_arguments(model, arguments_to_device(example_arguments(model, batch), device))
+            for norm in sums:
+                collect(norm)
+        finally:
+            for hook in hooks:
+                hook.remove()
+            for name, norm in norms.items():
+                norm.training, (norm.momentum, buffers) = False, before[name]
+                torch._foreach_copy_(_running_buffers(norm), buffers)
+    totals = total(torch.cat(list(sums.values()))).split(list(map(len, sums.values())))
+    for norm, found in zip(sums, totals, strict=True):
+        if found[0]:
+            torch._foreach_copy_([norm.running_mean, norm.running_var], (found[1:] / found[0]).chunk(2))
+
+
+def _running_buffers(norm: Any) -> list[Tensor]:
+    return [norm.running_mean, norm.running_var, norm.num_batches_tracked]
+
+
+def _accumulated_sums(norm: Any) -> Tensor:
+    """Return the number of a BatchNorm's batches, the sums of their means, and those of their variances."""
+    means = torch.cat([norm.running_mean.new_ones(1), norm.running_mean, norm.running_var])
+    return means.cpu().double() * int(norm.num_batches_tracked)

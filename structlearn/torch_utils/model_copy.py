@@ -1,0 +1,97 @@
+"""Fast throwaway copies of a model, optionally on the meta device, so that trial passes never change the original."""
+
+from __future__ import annotations
+
+import copy
+from collections import OrderedDict
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.torch_utils.train_eval_modes import eval_modules, set_train_mode
+
+_IMMUTABLE_TYPES: Final = frozenset({bool, int, float, str, type(None)})
+
+
+def copy_model(model: nn.Module, device: str | None = None, *, training: bool = False) -> nn.Module:
+    """Return a copy of a model, in evaluation mode by default. With `device="meta"` no values are copied.
+
+    With `training`, the copy is in training mode, except for modules that the user has put in `eval()`.
+
+    Hooks that are methods of an object with `structural = False` are dropped: they act only in training, and do not
+    affect the structure.
+
+    Raises:
+        ValueError: the model cannot be copied.
+    """
+    memo: dict[int, Any] = {}
+    modules = list(model.modules())
+    for module in modules:
+        _seed_memo(module, device, memo)
+    try:
+        for module in reversed(modules):  # layers before their containers
+            if (plain := _fast_copy(module, memo)) is not None:
+                memo[id(module)] = plain
+        other = copy.deepcopy(model, memo)
+    except Exception as error:
+        raise ValueError(
+            f"the network cannot be copied, and only a copy of it is tried out: {error}; make what has no copy (a "
+            f"lock, an open file, a generator) in the forward pass, or keep it outside of the network"
+        ) from error
+    if training:
+        set_train_mode(other, eval_modules(model))
+    else:
+        other.eval()
+    for module in other.modules():
+        _drop_training_hooks(module._forward_pre_hooks)  # noqa: SLF001  torch has no other list of them
+        _drop_training_hooks(module._forward_hooks)  # noqa: SLF001
+    return other
+
+
+def _seed_memo(module: nn.Module, device: str | None, memo: dict[int, Any]) -> None:
+    """Put into `memo` the attributes that `deepcopy` would refuse, copy slowly, or copy with unwanted values."""
+    for value in vars(module).values():
+        kind = type(value)
+        if kind is OrderedDict or kind is dict or kind is set:
+            if not value:
+                memo[id(value)] = kind()  # a module has a dozen
+        elif kind not in _IMMUTABLE_TYPES and isinstance(value, Tensor) and not value.is_leaf:
+            memo[id(value)] = value.detach().clone()  # computed by a hook, such as a masked weight
+    if device is not None:
+        for parameter in module._parameters.values():  # noqa: SLF001  parameters(recurse=False) is slow
+            if parameter is not None:
+                memo[id(parameter)] = nn.Parameter(torch.empty_like(parameter, device=device), requires_grad=False)
+        for buffer in module._buffers.values():  # noqa: SLF001
+            if buffer is not None:
+                memo[id(buffer)] = torch.empty_like(buffer, device=device)
+
+
+def _fast_copy(module: nn.Module, memo: dict[int, Any]) -> nn.Module | None:
+    """Copy a built-in torch module that holds only constants and objects in `memo`. Return None for other modules.
+
+    The result equals that of `deepcopy`, which would take longer than the traced forward pass.
+    """
+    kind = type(module)
+    if not kind.__module__.startswith("torch.nn.modules."):
+        return None
+    state = {}
+    for key, value in vars(module).items():
+        held = type(value)
+        if id(value) in memo:
+            state[key] = memo[id(value)]
+        elif held in _IMMUTABLE_TYPES or (held is tuple and _IMMUTABLE_TYPES.issuperset(map(type, value))):
+            state[key] = value
+        elif held is dict and all(each is None or id(each) in memo for each in value.values()):
+            state[key] = memo[id(value)] = {name: memo.get(id(each)) for name, each in value.items()}
+        else:
+            return None
+    other = kind.__new__(kind)
+    other.__setstate__(state)
+    return other
+
+
+def _drop_training_hooks(hooks: dict[int, Any]) -> None:
+    for number, hook in list(hooks.items()):
+        if not getattr(getattr(hook, "__self__", None), "structural", True):
+            del hooks[number]

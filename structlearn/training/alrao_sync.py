@@ -1,0 +1,33 @@
+"""Synchronization of Alrao's head likelihoods across the ranks of a torch.distributed group."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from torch import distributed
+
+from structlearn.process_group import broadcast_value as broadcast_value  # noqa: PLC0414 - offered here, too
+from structlearn.process_group import is_distributed
+from structlearn.step_hook import Acting
+
+if TYPE_CHECKING:
+    from structlearn.alrao import Alrao
+
+
+class EvidenceAllReduce(Acting):
+    """A step hook that all-reduces :attr:`structlearn.alrao.Alrao.evidence` before each step.
+
+    DistributedDataParallel only averages gradients. Without this hook each rank would weight the heads by its own
+    batches, and the replicas would diverge, permanently once a single rank disables a unit.
+
+    Args:
+        model: The model, wrapped in Alrao.
+    """
+
+    def __init__(self, model: Alrao) -> None:
+        self._model = model
+
+    def regularise(self) -> None:
+        """Sum the evidence over all ranks."""
+        if is_distributed():
+            distributed.all_reduce(self._model.evidence)

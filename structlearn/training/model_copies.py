@@ -1,0 +1,47 @@
+"""The user's copies of a model, such as an AveragedModel or a teacher, which are pruned together with it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from structlearn.alrao import Alrao
+from structlearn.structure.cut_copies import cut_copy, find_model_copy
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from torch import Tensor, nn
+
+    from structlearn.structure import Cut
+
+
+class ModelCopies:
+    """Copies of a model from which the same units and Alrao heads are removed as from the model."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        self._copies: list[nn.Module] = []
+
+    def add(self, holder: nn.Module) -> None:
+        """Register a copy, or a wrapper around one. Raise ValueError if its shapes differ from the model's."""
+        parameters = dict(self._model.named_parameters())
+        inner = find_model_copy(holder, parameters)
+        for name, parameter in inner.named_parameters():
+            if parameter.shape != parameters[name].shape:
+                raise ValueError(
+                    f"the copy's {name} has the shape {tuple(parameter.shape)}, the network's "
+                    f"{tuple(parameters[name].shape)}; add a copy right after it is made, before the next cut"
+                )
+        if inner not in self._copies:
+            self._copies.append(inner)
+
+    def follow(self, cut: Cut, shifts: Mapping[str, Tensor]) -> None:
+        """Remove from each copy the units that were pruned from the model."""
+        for each in self._copies:
+            cut_copy(each, cut, shifts)
+
+    def keep(self, head: int) -> None:
+        """Remove all of Alrao's heads but one from each copy."""
+        for each in self._copies:
+            assert isinstance(each, Alrao)
+            each.keep(head)

@@ -1,0 +1,102 @@
+"""The optimizer hooks that call all methods before and after each step."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from torch import Tensor, nn
+    from torch.optim import Optimizer
+
+    from structlearn.pruning import Pruner
+    from structlearn.regularizers import Regularizers
+    from structlearn.step_hook import Acting
+
+
+class OptimizerHooks:
+    """Pre-step and post-step hooks on an optimizer, which call the methods' step hooks.
+
+    At that point the gradients are final: accumulated, averaged over ranks, and clipped by the user. So a penalty is
+    applied once per step, at the right scale.
+
+    A GradScaler skips steps with infinite gradients. With a fused optimizer that happens on the device; proximal steps
+    and weight averages still run after such a step, because detecting it would synchronize with the device.
+
+    Args:
+        optimizer: The optimizer.
+        regularizers: The regularizers whose terms the loss must include.
+        pruner: The pruner, if any. Its `factor` multiplies the learning rate of each step.
+        acting: The other step hooks, in the order in which they are called.
+    """
+
+    def __init__(
+        self, optimizer: Optimizer, regularizers: Regularizers, pruner: Pruner | None, acting: Sequence[Acting]
+    ) -> None:
+        self._regularizers, self._pruner = regularizers, pruner
+        self._hooks: list[Acting] = [*([] if pruner is None else [pruner]), *acting]
+        self._saved_lrs: list[Any] = []
+        self._device = next(_iter_parameters(optimizer)).device
+        optimizer.register_step_pre_hook(self._pre_step)
+        optimizer.register_step_post_hook(self._post_step)
+
+    def _pre_step(self, optimizer: Optimizer, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        """Run the pre-step hooks now, or, if there is a closure, after it has computed the gradients."""
+        closure = args[1] if len(args) > 1 else named.get("closure")
+        if closure is None:
+            self._prepare_step(optimizer)
+            return None
+
+        def computed() -> Any:
+            loss = closure()
+            self._prepare_step(optimizer)
+            return loss
+
+        return ((args[0], computed, *args[2:]), named) if len(args) > 1 else (args, {**named, "closure": computed})
+
+    def _prepare_step(self, optimizer: Optimizer) -> None:
+        self._check_step(optimizer)
+        _unscale_gradients(optimizer)
+        shares = [share for each in self._hooks if (share := each.regularise()) is not None]
+        for each in self._hooks:
+            each.share = math.prod(shares, start=1.0)
+        if self._pruner is not None and self._pruner.factor != 1:
+            self._saved_lrs = [group["lr"] for group in optimizer.param_groups]
+            for group in optimizer.param_groups:
+                group["lr"] = group["lr"] * self._pruner.factor
+
+    def _check_step(self, optimizer: Optimizer) -> None:
+        """Raise RuntimeError if gradients or regularizer terms are missing, or the model has changed its device."""
+        if all(each.grad is None for each in _iter_parameters(optimizer)):
+            raise RuntimeError("no parameter has a gradient; call run.loss(outputs, targets).backward() first")
+        if self._regularizers.each and not self._regularizers.heard:
+            missing = ", ".join(type(each).__name__ for each in self._regularizers.each)
+            raise RuntimeError(
+                f"the loss of this step did not come from run.loss(outputs, targets), which {missing} needs"
+            )
+        self._regularizers.heard = False
+        if self._device != (now := next(_iter_parameters(optimizer)).device):
+            raise RuntimeError(f"the network went from {self._device} to {now} after run.optimizer(); move it before")
+
+    def _post_step(self, optimizer: Optimizer, _args: tuple[Any, ...], _named: dict[str, Any]) -> None:
+        for each in self._hooks:
+            each.after_step(optimizer)
+        for group, rate in zip(optimizer.param_groups, self._saved_lrs, strict=False):
+            group["lr"] = rate
+        self._saved_lrs = []
+
+
+def _iter_parameters(optimizer: Optimizer) -> Iterator[nn.Parameter]:
+    return (each for group in optimizer.param_groups for each in group["params"])
+
+
+def _unscale_gradients(optimizer: Any) -> None:
+    """Unscale the gradients: a GradScaler leaves this to fused optimizers, but the methods need it done first."""
+    scale: Tensor | None = getattr(optimizer, "grad_scale", None)
+    if scale is not None:
+        torch._foreach_mul_([each.grad for each in _iter_parameters(optimizer) if each.grad is not None], 1 / scale)
+        optimizer.grad_scale = None

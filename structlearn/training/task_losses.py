@@ -1,0 +1,81 @@
+"""The default loss function of each task."""
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from torch import Tensor
+from torch.nn.functional import cross_entropy, mse_loss
+
+Criterion = Callable[[Any, Any], Tensor]
+
+
+def _sequence_loss(outputs: Tensor, targets: Tensor) -> Tensor:
+    return cross_entropy(outputs.flatten(0, -2), targets.flatten(0, outputs.dim() - 2))  # classes, or probabilities
+
+
+def _regression_loss(outputs: Tensor, targets: Tensor) -> Tensor:
+    if outputs.shape != targets.shape:  # torch would compare every answer with every target
+        raise ValueError(
+            f"the network answers with the shape {tuple(outputs.shape)}, and the targets have {tuple(targets.shape)}; "
+            f"give both one shape: targets[:, None], say"
+        )
+    return mse_loss(outputs, targets)
+
+
+TASK_LOSSES: Final[Mapping[str, Criterion]] = {
+    "classification": cross_entropy,
+    "sequence": _sequence_loss,
+    "regression": _regression_loss,
+}
+
+
+class InferredTaskLoss:
+    """The cross-entropy for a training without an explicit task; the class axis is inferred from the shapes.
+
+    torch expects classes on axis 1, while a sequence model has them last. If the shapes fit both, the last unambiguous
+    batch decides; without one it is an error. Float targets must be probabilities, as they would otherwise indicate a
+    regression. Only the first batch of them is checked, because the check synchronizes with the device.
+    """
+
+    def __init__(self) -> None:
+        self._task: str | None = None
+        self._probabilities_seen = False
+
+    def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the loss of a batch."""
+        return self.criterion(outputs, targets)(outputs, targets)
+
+    def criterion(self, outputs: Tensor, targets: Tensor) -> Criterion:
+        """Return the loss function for these outputs and targets. Raise ValueError if it is ambiguous."""
+        if outputs.dim() > 1 and not targets.is_floating_point():
+            fitting = [task for task, axis in _class_axes(outputs) if outputs.select(axis, 0).shape == targets.shape]
+        elif outputs.dim() and targets.shape == outputs.shape and not (self._probabilities_seen or targets.is_meta):
+            fitting = [task for task, axis in _class_axes(outputs) if _are_probabilities(targets, axis)]
+            if not fitting:
+                raise ValueError(
+                    f"no task was given, so this is taken for a classification, but the {targets.dtype} targets of the "
+                    f"shape {tuple(targets.shape)} are not probabilities of classes; give "
+                    f'prepare(..., task="regression"), a criterion, or task="classification" if cross-entropy is meant'
+                )
+            self._probabilities_seen = True
+        else:
+            fitting = []
+        if len(fitting) == 1:
+            self._task = fitting[0]
+        elif fitting and self._task is None:
+            raise ValueError(
+                f"outputs of the shape {tuple(outputs.shape)} could have their classes on axis 1 or on the last axis; "
+                f'give prepare(..., task="sequence") for the last one, or task="classification" for axis 1'
+            )
+        return TASK_LOSSES[self._task or "classification"]
+
+
+def _class_axes(outputs: Tensor) -> list[tuple[str, int]]:
+    """Return the tasks that are possible for these outputs, each with its class axis."""
+    return [("classification", 1), ("sequence", -1)] if outputs.dim() > 2 else [("classification", -1)]
+
+
+def _are_probabilities(targets: Tensor, axis: int) -> bool:
+    """Return whether targets add up to 1 over an axis of two or more classes, or to 0 where they are padding."""
+    sums = targets.float().sum(axis)
+    return targets.shape[axis] > 1 and bool((targets >= 0).all() & ((sums == 0) | ((sums - 1).abs() < 0.02)).all())

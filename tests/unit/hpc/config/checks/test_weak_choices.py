@@ -1,0 +1,60 @@
+"""Weak choices are told when a run starts."""
+
+from typing import Any
+
+import pytest
+
+from structlearn.hpc.config.checks.weak_choices import weak_choice_warnings
+from structlearn.hpc.config.loading import resolve_config
+
+SUM = {"name": "downpour", "tau": 10, "updates": "sum"}
+DEEP = {"activation": "tanh", "widths": [8] * 6}
+
+
+@pytest.mark.parametrize(
+    ("values", "ranks", "words"),
+    [
+        ({"optimizer": {"name": "alrao-adam"}}, 1, "optimizer.name: alrao-adam"),
+        ({"pruning": {"name": "scalp"}, "optimizer": {"lr": 0.02}}, 1, "optimizer.lr: 0.02 is low"),
+        ({"pruning": {"name": "norm"}, "penalties": [{"name": "l2"}]}, 1, "penalties add to"),
+        ({"exchange": SUM}, 4, "steps of 4 ranks"),
+        ({"exchange": {**SUM, "master": "own"}}, 4, "steps of 3 ranks"),
+        ({"model": DEEP}, 1, "gradients grow through 6 layers of tanh"),
+        ({"model": {"name": "cnn", "activation": "sigmoid", "hidden": [8] * 3}}, 1, "gradients vanish through 6"),
+        ({"model": {"name": "alexnet", "activation": "tanh", "stem": "imagenet"}}, 1, "through 7 layers"),
+    ],
+)
+def test_weak_choices_are_told(values: dict[str, Any], ranks: int, words: str) -> None:
+    (text,) = weak_choice_warnings(resolve_config(values), ranks, 10_000)
+    assert words in text
+
+
+@pytest.mark.parametrize(
+    ("values", "ranks"),
+    [
+        ({}, 4),
+        ({"model": {"activation": "sigmoid"}}, 1),
+        ({"model": {"name": "alexnet", "activation": "tanh"}}, 1),
+        ({"model": {**DEEP, "activation": "relu"}}, 1),
+        ({"model": {**DEEP, "batch_norm": True}}, 1),
+        ({"model": {**DEEP, "initialisation": "edge"}}, 1),
+        ({"model": {**DEEP, "weights": "runs/other"}}, 1),
+        ({"model": DEEP, "pruning": {"name": "scala"}}, 1),
+        ({"pruning": {"name": "scala"}}, 1),
+        ({"pruning": {"name": "scalp"}, "optimizer": {"name": "adam"}}, 1),
+        ({"optimizer": {"name": "alrao"}}, 2),
+        ({"exchange": {"name": "downpour", "tau": 10}}, 4),
+        ({"exchange": SUM}, 1),
+        ({"exchange": SUM, "optimizer": {"momentum": 0.0}}, 4),
+    ],
+)
+def test_other_choices_are_not(values: dict[str, Any], ranks: int) -> None:
+    assert not list(weak_choice_warnings(resolve_config(values), ranks, 10_000))
+
+
+def test_a_short_run_is_told_where_scaled_layers_start_slowly() -> None:
+    scaled = {"pruning": {"name": "scala"}}
+    (text,) = weak_choice_warnings(resolve_config(scaled), 1, 400)
+    assert text.startswith("400 steps are few")
+    for values in ({}, scaled | {"optimizer": {"name": "adam"}}, scaled | {"optimizer": {"momentum": 0.9}}):
+        assert not list(weak_choice_warnings(resolve_config(values), 1, 400))

@@ -1,0 +1,128 @@
+"""Defaults that depend on other keys, and runs that began when defaults were others."""
+
+from pathlib import Path
+
+import pytest
+
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.derived_defaults import SCALED_LAYER_LRS
+from structlearn.hpc.config.loading import (
+    compute_run_id,
+    config_to_dict,
+    config_to_yaml,
+    flatten_keys,
+    load_config,
+    resolve_config,
+    run_identity,
+    validate_config,
+)
+from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, load_frozen_config, resolve_run_config
+
+
+@pytest.mark.parametrize("method", ["scala", "scalp"])
+def test_scaling_layers_train_with_the_rate_1(method: str) -> None:
+    optimizer = resolve_config({"pruning": {"name": method}}).optimizer
+    assert (optimizer.lr, optimizer.momentum) == (1.0, 0.0)
+
+
+def test_what_is_given_stays() -> None:
+    given = {"pruning": {"name": "scala"}, "optimizer": {"lr": 0.5}}
+    assert resolve_config(given) == validate_config(given)
+    momentum = resolve_config({"pruning": {"name": "scala"}, "optimizer": {"momentum": 0.5}}).optimizer
+    assert (momentum.lr, momentum.momentum) == (1.0, 0.5)
+    adam = resolve_config({"pruning": {"name": "scala"}, "optimizer": {"name": "adam", "lr": 0.5}}).optimizer
+    assert adam.lr == 0.5
+
+
+@pytest.mark.parametrize("optimizer", SCALED_LAYER_LRS)
+def test_scaling_layers_have_rates_for_every_optimizer(optimizer: str) -> None:
+    values = flatten_keys(
+        config_to_dict(resolve_config({"pruning": {"name": "scala"}, "optimizer": {"name": optimizer}}))
+    )
+    assert {key: values[key] for key in SCALED_LAYER_LRS[optimizer]} == SCALED_LAYER_LRS[optimizer]
+
+
+def test_large_inputs_have_a_lower_rate() -> None:
+    maxmin, dropout = {"model": {"activation": "maxmin"}}, {"regularizers": [{"name": "dropout"}]}
+    assert resolve_config({}).optimizer.lr == 0.02
+    assert resolve_config(maxmin).optimizer.lr == resolve_config(maxmin | dropout).optimizer.lr == 0.005
+    assert resolve_config(dropout).optimizer.lr == 0.01
+    assert resolve_config(maxmin | {"optimizer": {"lr": 0.1}}).optimizer.lr == 0.1
+
+
+def test_sigmoids_have_a_higher_rate_unless_weights_are_penalised_or_scaled() -> None:
+    sigmoid = {"model": {"activation": "sigmoid"}}
+    assert resolve_config(sigmoid).optimizer.lr == 0.1
+    for more in (
+        {"penalties": [{"name": "l2"}]},
+        {"regularizers": [{"name": "variational"}]},
+        {"pruning": {"name": "norm"}},
+    ):
+        assert resolve_config(sigmoid | more).optimizer.lr == 0.02
+    assert resolve_config(sigmoid | {"pruning": {"name": "scala"}}).optimizer.lr == 1.0
+
+
+def test_the_command_line_counts_as_given() -> None:
+    optimizer = load_config(None, ["--pruning.name", "scala", "--optimizer.lr", "0.3"]).optimizer
+    assert (optimizer.lr, optimizer.momentum) == (0.3, 0.9)
+
+
+def test_a_run_goes_on_with_the_defaults_that_it_began_with(tmp_path: Path) -> None:
+    values = {"pruning": {"name": "scala"}, "run_dir": str(tmp_path)}
+    earlier = validate_config(values)  # what an earlier version understood
+    (tmp_path / CONFIG_FILE).write_text(config_to_yaml(earlier), encoding="utf-8")
+    assert resolve_run_config(values).optimizer.lr == 1.0  # nothing has been trained in the folder
+    (tmp_path / RECORD_FILE).touch()
+    assert load_frozen_config(tmp_path) == resolve_run_config(values) == earlier
+    given = {**values, "optimizer": {"lr": 1.0}}
+    assert compute_run_id(resolve_run_config(given)) != compute_run_id(earlier)
+
+
+def test_a_folder_keeps_what_its_user_gave(tmp_path: Path) -> None:
+    begun = resolve_config({"accumulate": 4, "run_dir": str(tmp_path)})
+    (tmp_path / CONFIG_FILE).write_text(config_to_yaml(begun), encoding="utf-8")
+    (tmp_path / RECORD_FILE).touch()
+    assert resolve_run_config({"run_dir": str(tmp_path)}).accumulate == 1  # so that the difference is told
+
+
+def test_a_run_that_began_without_a_bound_on_steps_goes_on_so(tmp_path: Path) -> None:
+    values = {"optimizer": {"name": "alrao"}, "run_dir": str(tmp_path)}
+    lines = config_to_yaml(validate_config(values)).splitlines(keepends=True)
+    (tmp_path / CONFIG_FILE).write_text("".join(line for line in lines if "clip_units" not in line), encoding="utf-8")
+    (tmp_path / RECORD_FILE).touch()
+    assert resolve_run_config(values).optimizer.clip_units is None
+    assert resolve_run_config(values) == load_frozen_config(tmp_path)
+    assert resolve_config(values).optimizer.clip_units == 1.0
+    assert compute_run_id(resolve_config(values)) != compute_run_id(resolve_run_config(values))
+
+
+LISTS = {"penalties": [{"name": "l1"}], "regularizers": [{"name": "dropconnect"}, {"name": "shade"}]}
+
+
+def test_sections_in_lists_keep_what_they_meant_when_a_run_began(tmp_path: Path) -> None:
+    values = {**LISTS, "run_dir": str(tmp_path)}
+    written = flatten_lists(
+        config_to_yaml(validate_config(values)), {"share", "first_layer", "logits"}
+    )  # by a version without these keys
+    (tmp_path / CONFIG_FILE).write_text(written, encoding="utf-8")
+    (tmp_path / RECORD_FILE).touch()
+    begun = resolve_run_config(values)
+    assert begun == load_frozen_config(tmp_path)
+    assert begun.penalties[0].share == 1.0
+    assert begun.regularizers[0].first_layer
+    assert "share" not in str(run_identity(begun))
+    given = {**values, "penalties": [{"name": "l1", "share": 0.5}]}
+    assert resolve_run_config(given).penalties[0].share == 0.5
+
+
+def flatten_lists(text: str, without: set[str]) -> str:
+    return "".join(line for line in text.splitlines(keepends=True) if line.split(":")[0].strip(" -") not in without)
+
+
+def test_new_runs_have_a_tenth_of_a_priors_strength() -> None:
+    config = resolve_config(LISTS)
+    assert config.penalties[0].share == 0.1
+    assert resolve_config(yaml_io.parse_yaml(config_to_yaml(config), "")) == config
+    assert compute_run_id(config) != compute_run_id(
+        validate_config({**LISTS, "penalties": [{"name": "l1", "share": 1.0}]})
+    )

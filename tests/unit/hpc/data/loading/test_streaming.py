@@ -1,0 +1,124 @@
+"""Samples that are read when they are needed come in the order of those in memory, from threads that end."""
+
+import threading
+import time
+from concurrent.futures import Executor
+from itertools import islice
+
+import numpy as np
+import pytest
+import torch
+
+from structlearn.hpc.data.dataset import DataSet
+from structlearn.hpc.data.loading.lazy_samples import PendingBatch, RawBatch
+from structlearn.hpc.data.loading.sample_order import rank_batches
+from structlearn.hpc.data.loading.streaming import StreamingLoader
+
+
+class Numbers:
+    """Samples whose input is their number and, in training, the epoch."""
+
+    strata = None
+
+    def __init__(self, numbers, broken=None):
+        self.numbers, self.broken, self.read = torch.as_tensor(numbers), broken, []
+
+    def __len__(self):
+        return len(self.numbers)
+
+    def at(self, index):
+        return Numbers(self.numbers[index])
+
+    def fingerprint(self):
+        return str(self.numbers.tolist())
+
+    def one(self, number, epoch):
+        time.sleep(0.0002 * (number % 3))  # they end in another order than they began
+        if number == self.broken:
+            raise ValueError(f"sample {number} is broken")
+        self.read.append(number)
+        return [float(number), -1.0 if epoch is None else float(epoch)]
+
+    def begin(self, index, epoch, threads: Executor, to):
+        assert to.device.type == "cpu"
+        numbers = self.numbers[torch.from_numpy(index)].tolist()
+        tasks = [threads.submit(self.one, number, epoch) for number in numbers]
+        return PendingBatch(
+            tasks,
+            lambda: RawBatch(torch.tensor([task.result() for task in tasks]), torch.tensor(numbers), torch.ones(1)),
+        )
+
+    def finish(self, read, to, *, training):
+        return read.inputs * to.mean * (to.std if training else 1), read.targets
+
+
+def stream(train=range(23), valid=range(100, 703), rank=0, ranks=1, broken=None, **more):
+    parts = (Numbers(list(train), broken), Numbers(list(valid)), Numbers([]))
+    data = DataSet("numbers", "regression", *parts, (2,), 1, torch.tensor(1.0), torch.tensor(2.0), ("y",))
+    return StreamingLoader(data, 4, torch.device("cpu"), seed=3, rank=rank, world_size=ranks, threads=3, **more)
+
+
+def readers():
+    return [each for each in threading.enumerate() if each.name.startswith("structlearn-read")]
+
+
+@pytest.mark.parametrize("ahead", [0, 1, 5, 50])
+def test_batches_come_in_the_order_of_samples_in_memory(ahead):
+    feed = stream(rank=1, ranks=2, ahead=ahead)
+    for epoch in (0, 3):
+        order = rank_batches(23, 4, seed=3, epoch=epoch, rank=1, world_size=2)
+        batches = list(feed.epoch(epoch))
+        assert [targets.tolist() for _, targets in batches] == order.tolist()
+        assert all((inputs == torch.stack([2 * y, torch.full((4,), 2 * epoch)], 1)).all() for inputs, y in batches)
+
+
+def test_an_epoch_goes_on_from_any_step_and_into_the_next():
+    whole = [y.tolist() for _, y in islice(stream().batches(0), 12)]
+    assert [y.tolist() for _, y in islice(stream().batches(3), 9)] == whole[3:]
+
+
+def test_every_sample_of_an_evaluation_is_in_one_ranks_share():
+    shares = [list(stream(rank=rank, ranks=3).evaluation("valid")) for rank in range(3)]
+    assert torch.cat([y for share in shares for _, y in share]).tolist() == list(range(100, 703))
+    assert all((inputs[:, 1] == -1).all() for share in shares for inputs, _ in share)
+    assert sum(len(y) for _, y in stream(rank=2, ranks=3).evaluation("valid", whole=True)) == 603
+    assert [len(y) for _, y in stream().evaluation("valid", whole=True, batch_size=400)] == [400, 203]
+    assert list(stream().evaluation("test")) == []
+    assert list(stream(rank=None, ranks=1).evaluation("valid")) == []
+
+
+def test_an_error_in_a_thread_comes_out_in_the_place_of_its_batch():
+    order = rank_batches(23, 4, seed=3, epoch=0, rank=0, world_size=1)
+    batches = stream(broken=int(order[2, 1])).epoch(0)
+    assert [next(batches)[1].tolist() for _ in range(2)] == order[:2].tolist()
+    with pytest.raises(ValueError, match="is broken"):
+        next(batches)
+
+
+def test_an_epoch_that_is_left_early_reads_no_further():
+    feed = stream(train=range(4000), ahead=100)
+    batches = feed.epoch(0)
+    next(batches)
+    batches.close()
+    items = feed._parts["train"]
+    feed._threads.shutdown(wait=True)
+    assert len(items.read) < 101 * 4, "what had not begun was still read"
+    assert np.isin(items.read, range(4000)).all()
+
+
+def test_among_other_ranks_it_has_their_share():
+    assert [y.tolist() for _, y in stream().for_rank(1, 2).epoch(0)] == [
+        y.tolist() for _, y in stream(rank=1, ranks=2).epoch(0)
+    ]
+
+
+def test_its_threads_end_with_it():
+    before = set(readers())  # of earlier tests, which may end at any time
+    feed = stream()
+    list(feed.epoch(0))
+    own = set(readers()) - before
+    assert 1 <= len(own) <= 3  # a pool starts a thread only when none is idle
+    del feed
+    for each in own:
+        each.join(30)
+    assert not own & set(readers())

@@ -1,0 +1,238 @@
+"""Checkpoints and records that are written while the run goes on."""
+
+import errno
+import json
+import math
+import threading
+from concurrent.futures import ThreadPoolExecutor, wait
+
+import h5py
+import pytest
+import torch
+
+from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.engine import Engine
+from structlearn.hpc.errors import RankTimeoutError, RunError
+from structlearn.hpc.files import record_writer, writer_thread
+from structlearn.hpc.files.checkpoints import shard_markers, tensorfile
+from structlearn.hpc.files.checkpoints.manager import CheckpointManager
+from structlearn.hpc.files.checkpoints.snapshot import take_snapshot
+from structlearn.hpc.files.record import Record, RecordContents
+from structlearn.hpc.reporting.progress_display import SilentDisplay
+from structlearn.hpc.run import build_components
+from structlearn.hpc.run_folder import MANIFEST_FILE, complete_checkpoints, freeze_config
+from structlearn.hpc.stop_signals import StopRequest
+
+LIMIT_S = 120.0
+
+
+@pytest.fixture
+def disk(monkeypatch):
+    """No file of a checkpoint is written until this event is set."""
+    free, write = threading.Event(), tensorfile.write_state
+    monkeypatch.setattr(tensorfile, "write_state", lambda *given: free.wait(LIMIT_S) and write(*given))
+    yield free
+    free.set()
+
+
+def full(*_):
+    raise OSError(errno.ENOSPC, "No space left on device")
+
+
+def test_a_checkpoint_holds_the_state_as_it_was_when_it_began(tmp_path, disk):
+    checkpoints = CheckpointManager(tmp_path, SingleProcess(), "id", 2, print)
+    state = {"weight": torch.zeros(2, 3).t(), "half": torch.zeros((), dtype=torch.bfloat16), "list": []}
+    for step in range(3):
+        disk.clear()
+        checkpoints.async_save(step, 0, state, {})
+        state["weight"] += 1
+        state["half"] += 1
+        state["list"].append(step)
+        disk.set()
+        found = checkpoints.load().shared
+        assert (found["weight"].tolist(), found["half"], len(found["list"])) == ([[step] * 2] * 3, step, step)
+    checkpoints.close()
+
+
+def test_a_copy_takes_the_memory_of_the_one_before_where_it_fits():
+    first = take_snapshot({name: torch.zeros(4) for name in ("same", "cut", "type", "gone")}, {})
+    same = first.arrays["same"]
+    second = take_snapshot({"same": torch.ones(4), "cut": torch.ones(1), "type": torch.ones(4).long()}, first.arrays)
+    assert second.arrays["same"] is same
+    assert (same.sum(), second.arrays["cut"].shape, second.arrays["type"].dtype) == (4, (1,), "int64")
+    assert not first.arrays
+
+
+def test_a_disk_that_does_not_answer_is_an_error_and_completes_nothing_later(tmp_path, disk, monkeypatch):
+    monkeypatch.setattr(writer_thread, "MIN_DEADLINE_S", 0.0)
+    checkpoints = CheckpointManager(tmp_path, SingleProcess(), "id", 2, print, 0.01)
+    with pytest.raises(RunError, match=r"waited 0\.01 s for the disk to write .* raise compute\.deadline_s"):
+        checkpoints.save(1, 0, {}, {})
+    disk.set()
+    assert checkpoints._pending.completed.result(LIMIT_S) is False
+    assert not list(tmp_path.rglob(MANIFEST_FILE))
+
+
+# --- several ranks, each a thread --------------------------------------------------------------------------
+
+
+class Among(SingleProcess):
+    def __init__(self, rank, meeting, said):
+        self.rank, self.size, self._meeting, self._said = rank, len(said), meeting, said
+        self._thread = threading.current_thread()
+
+    def all_gather(self, value, what):
+        self._said[self.rank] = value
+        self.barrier(what)
+        heard = json.loads(json.dumps(self._said))
+        self.barrier(what)
+        return heard
+
+    def barrier(self, what):
+        assert threading.current_thread() is self._thread, f"a writer wants to {what}"
+        self._meeting.wait(LIMIT_S)
+
+
+def on_three(folder, body):
+    meeting, said = threading.Barrier(3), [None] * 3
+
+    def rank(number):
+        checkpoints = CheckpointManager(folder, Among(number, meeting, said), "id", 2, print)
+        try:
+            return body(checkpoints, number)
+        finally:
+            checkpoints.close(0.0)
+
+    with ThreadPoolExecutor(3) as pool:
+        return list(pool.map(rank, range(3)))
+
+
+@pytest.mark.parametrize("seen", [True, False])
+def test_receipts_complete_a_checkpoint_or_else_the_next_meeting_does(seen, tmp_path, monkeypatch):
+    if not seen:
+        monkeypatch.setattr(shard_markers, "write_marker", lambda *_: None)
+
+    def body(checkpoints, rank):
+        checkpoints.begin(1, 0, {}, rank)
+        return checkpoints.leave(LIMIT_S) if seen else checkpoints.finish()
+
+    on_three(tmp_path, body)
+    names = sorted(path.name for path in tmp_path.glob("*/*"))
+    assert names == [MANIFEST_FILE, "rank-0000.h5", "rank-0001.h5", "rank-0002.h5", "shared.h5"]
+    assert on_three(tmp_path, lambda checkpoints, _: checkpoints.load().own) == [0, 1, 2]
+
+
+def test_a_checkpoint_without_the_files_of_a_lost_rank_stays_incomplete(tmp_path):
+    def body(checkpoints, rank):
+        checkpoints.save(1, 0, {}, rank)
+        if rank != 2:
+            checkpoints.begin(2, 0, {}, rank)
+
+    on_three(tmp_path, body)
+    assert len(list(tmp_path.rglob(MANIFEST_FILE))) == 1
+    assert on_three(tmp_path, lambda checkpoints, _: checkpoints.load().step) == [1, 1, 1]
+
+
+@pytest.mark.parametrize("victim", [0, 2])
+def test_the_full_disk_of_one_rank_is_the_error_of_all(victim, tmp_path, monkeypatch):
+    write = tensorfile.write_state
+    monkeypatch.setattr(
+        tensorfile, "write_state", lambda path, state: full() if f"{victim}.h5" in path.name else write(path, state)
+    )
+
+    def body(checkpoints, rank):
+        checkpoints.begin(1, 0, {}, rank)
+        with pytest.raises(RunError, match=rf"step 1 could not be written \(rank {victim}: no space left"):
+            checkpoints.begin(2, 0, {}, rank)
+
+    on_three(tmp_path, body)
+    assert not list(tmp_path.iterdir())
+
+
+# --- in a run ----------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def engine(tmp_path):
+    config = validate_config({"epochs": 4, "model": {"name": "mlp", "widths": [8]}, "run_dir": str(tmp_path)})
+    freeze_config(config)
+    threads, before = torch.get_num_threads(), set(threading.enumerate())
+    yield Engine(build_components(config, SingleProcess(), StopRequest(), print))
+    torch.set_num_threads(threads)
+    assert set(threading.enumerate()) <= before
+
+
+def after_epoch(engine, epoch, act):
+    engine.reporter.show_epoch = lambda *_: act() if engine.state.place.epoch == epoch else None
+
+
+def recorded(run_dir):
+    with h5py.File(run_dir / "record.h5") as file:
+        return list(file["epochs/epoch"])
+
+
+@pytest.mark.parametrize(("owner", "said"), [(tensorfile, r"checkpoint of step \d+"), (RecordContents, r"record\.h5")])
+def test_a_writers_error_ends_the_run_at_the_next_step(owner, said, engine, monkeypatch):
+    monkeypatch.setattr(owner, "write", full)
+    parts = engine.parts
+    after_epoch(engine, 1, lambda: wait([parts.checkpoints._under_way.written, parts.record_file._writing], LIMIT_S))
+    with pytest.raises(RunError, match=f"{said} could not be written .*o space left"):
+        engine.run(SilentDisplay())
+    assert engine.state.place.step == engine.state.steps + 1
+
+
+def test_a_run_that_fails_leaves_its_last_checkpoint_and_all_rows(engine, tmp_path, monkeypatch):
+    monkeypatch.setattr(record_writer, "MIN_WRITE_INTERVAL_S", math.inf)
+
+    def fail():
+        engine.parts.record_file._wait()
+        assert recorded(tmp_path) == [1]
+        raise ConnectionError
+
+    after_epoch(engine, 3, fail)
+    with pytest.raises(ConnectionError):
+        engine.run(SilentDisplay())
+    assert max(complete_checkpoints(tmp_path)).name.endswith("epoch-00003")
+    assert recorded(tmp_path) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("error", [ValueError, RankTimeoutError])
+def test_a_rank_that_fails_gives_the_others_time_to_write_unless_one_is_missing(error, engine, monkeypatch):
+    def fail():
+        raise error("enough")
+
+    waits = []
+    monkeypatch.setattr(engine, "_train_until_pause", fail)
+    monkeypatch.setattr(engine.parts.checkpoints, "leave", waits.append)
+    with pytest.raises(error):
+        engine.run(SilentDisplay())
+    assert waits == [engine.parts.config.compute.deadline_s / 2 if error is ValueError else 1.0]
+
+
+def test_a_run_trains_while_the_disk_is_busy_and_a_stop_waits_for_it(engine, tmp_path, disk):
+    def step():
+        if engine.state.taken == engine.state.steps + 5:
+            assert not any(complete_checkpoints(tmp_path))
+            engine.parts.stop.requested = True
+            disk.set()
+
+    engine.reporter.show_step = step
+    assert engine.run(SilentDisplay()) == "stopped"
+    assert [int(path.name.split("-")[1]) - engine.state.steps for path in sorted(complete_checkpoints(tmp_path))] == [
+        0,
+        6,
+    ]
+
+
+def test_arrays_follow_a_table_and_earlier_ones_stay_as_they_are():
+    table, taken = Record()["steps"], []
+    for step in (1, 2, 3):
+        table.append(step=step, loss=0.0)
+        taken.append(table.arrays()["loss"])
+        table.columns["loss"][-1] += step
+    assert [each.tolist() for each in taken] == [[0], [1, 0], [1, 2, 0]]
+    table.clear()
+    for step in (4, 5, 6):
+        table.append(step=step, loss=0.0)
+    assert table.arrays()["step"].tolist() == [4, 5, 6]

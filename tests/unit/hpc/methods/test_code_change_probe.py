@@ -1,0 +1,200 @@
+"""A network of the user's own whose code was edited is noticed by what it computes."""
+
+import sys
+
+import h5py
+import pytest
+import torch
+from torch import nn
+
+from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.config.sections.model import CustomModel, Mlp
+from structlearn.hpc.config.source_checksums import custom_source_checksums
+from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.methods.code_change_probe import probe_model, probes_differ
+from structlearn.hpc.methods.final_model import load_finished_run
+from structlearn.hpc.rank import run_rank
+from structlearn.hpc.stop_signals import StopRequest
+
+OWN = CustomModel(name="net:build")
+CODE = """
+from torch import nn
+
+class Net(nn.Module):
+    def __init__(self, inputs, outputs):
+        super().__init__()
+        self.hidden, self.norm, self.head = nn.Linear(inputs, 16), nn.BatchNorm1d(16), nn.Linear(16, outputs)
+        self.drop = nn.Dropout(0.1)
+
+    def forward(self, x):
+        return self.head(self.drop(self.norm(self.hidden(x.flatten(1))).relu()))
+
+def build(input_shape, outputs):
+    return Net(input_shape.numel() if hasattr(input_shape, "numel") else 64, outputs)
+"""
+EDITS = {
+    "nothing": (("", ""), False),
+    "a comment": (("from torch", "# mine\nfrom torch"), False),
+    "another activation": ((".relu()", ".tanh()"), True),
+    "a residual": (("self.drop(", "x.flatten(1)[:, :16] + self.drop("), True),
+    "other initial weights": (("self.drop = ", "nn.init.zeros_(self.head.weight); self.drop = "), False),
+    "dropout": (("Dropout(0.1)", "Dropout(0.5)"), False),
+    "another size": (("16", "17"), True),
+}
+
+
+def built(code):
+    names = {}
+    exec(code, names)
+    return names["build"](torch.Size([1, 8, 8]), 10)
+
+
+@pytest.mark.parametrize(("edit", "seen"), EDITS.values(), ids=EDITS)
+def test_what_a_network_computes_tells_whether_its_code_has_changed(edit, seen):
+    example = torch.zeros(2, 1, 8, 8)
+    before, after = (probe_model(OWN, built(code), example) for code in (CODE, CODE.replace(*edit)))
+    assert before is not None
+    assert probes_differ(before, after) == seen
+
+
+def test_the_network_stays_as_it_was():
+    network = built(CODE)
+    network.norm.eval()
+    before = {name: value.clone() for name, value in network.state_dict().items()}
+    torch.manual_seed(3)
+    probe_model(OWN, network, torch.zeros(2, 1, 8, 8))
+    drawn = torch.rand(1)
+    torch.manual_seed(3)
+    assert torch.equal(drawn, torch.rand(1))
+    assert all(torch.equal(value, before[name]) for name, value in network.state_dict().items())
+    assert [each.training for each in (network, network.norm, network.drop)] == [True, False, True]
+
+
+class Counting(nn.Module):
+    """Remembers its calls, as no tensor does."""
+
+    def __init__(self):
+        super().__init__()
+        self.layer, self.calls = nn.Linear(3, 2), []
+
+    def forward(self, x):
+        self.calls.append(len(x))
+        return self.layer(x)
+
+
+def test_a_network_does_not_remember_the_call():
+    network = Counting()
+    assert probe_model(OWN, network, torch.zeros(2, 3)) is not None
+    assert network.calls == []
+
+
+class Odd(nn.Module):
+    """Outputs of several kinds, noise, and tokens as inputs."""
+
+    def __init__(self):
+        super().__init__()
+        self.table = nn.Embedding(5, 4)
+
+    def forward(self, x):
+        values = self.table(x)
+        return {"noisy": values + torch.randn_like(values), "all": (values, values.sum())}
+
+
+def test_odd_networks_are_probed_too():
+    tokens = torch.zeros(2, 3, dtype=torch.int64)
+    one, other = (probe_model(OWN, Odd(), tokens) for _ in range(2))
+    assert torch.equal(one, other)
+
+
+def test_what_is_not_known_has_not_changed():
+    assert probe_model(Mlp(), nn.Linear(3, 3), torch.zeros(2, 3)) is None
+    assert probe_model(OWN, nn.Linear(3, 3), torch.zeros(2, 4)) is None  # it cannot be called
+    assert not probes_differ(None, torch.ones(3))
+    assert not probes_differ(torch.ones(3), None)
+
+
+# --- runs ------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def edit(tmp_path, monkeypatch):
+    """Write the user's module, as if a new process would import it."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+
+    def write(old="", new=""):
+        (tmp_path / "net.py").write_text(CODE.replace(old, new))
+        sys.modules.pop("net", None)
+
+    write()
+    yield write
+    sys.modules.pop("net", None)
+
+
+def train(epochs, run_dir="run", **model):
+    config = validate_config({
+        "run_dir": run_dir, "epochs": epochs, "data": {"name": "digits", "train_size": 96},
+        "model": {"name": "net:build", **model},
+    })  # fmt: skip
+    assert run_rank(config, StopRequest(), progress="plain") == 0
+
+
+def test_a_run_whose_network_has_changed_is_refused(edit, capsys):
+    train(1)
+    edit(".relu()", ".tanh()")
+    with pytest.raises(AssertionError):
+        train(2)
+    assert "model.name: net:build computes something else than when this run was trained" in capsys.readouterr().err
+    with pytest.raises(ConfigError, match="run: net:build computes something else"):
+        load_finished_run(_path("run"))
+    train(1, "other", weights="run")
+    assert "its code has changed. Its weights are taken all the same" in capsys.readouterr().err
+    edit()
+    train(2)
+    load_finished_run(_path("run"))
+
+
+def _path(name):
+    from pathlib import Path
+
+    return Path(name)
+
+
+def test_an_edit_that_trains_otherwise_is_in_the_record(edit, capsys):
+    train(1)
+    edit("Dropout(0.1)", "Dropout(0.5)")
+    train(2)
+    assert "from epoch 2 on: epochs 2, before 1; code of net changed" in capsys.readouterr().out
+    with h5py.File("run/record.h5") as file:
+        assert list(file["changes/key"][()]) == [b"epochs", b"code of net"]
+
+
+# --- sources -----------------------------------------------------------------------------------------------
+
+
+def own(name):
+    return validate_config({"model": {"name": name}, "regularizers": [{"name": "elsewhere:Noise"}]})
+
+
+def test_sources_are_found_without_being_imported(edit, tmp_path):
+    (tmp_path / "mine" / "deep").mkdir(parents=True)
+    for name in ("__init__", "nets"):
+        (tmp_path / "mine" / "deep" / f"{name}.py").write_text("raise SystemExit(3)\n")
+    assert custom_source_checksums([own("mine.deep.nets:build"), own("net:build")]).keys() == {"mine.deep.nets", "net"}
+    assert custom_source_checksums([own("numpy:ones"), own("mine.deep.nowhere:build"), own("builtins:dict")]) == {}
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "same"),
+    [
+        ("class Net", "# A comment.\n\n\nclass Net", True),
+        ("outputs)\n", "outputs)  # as many as classes\n", True),
+        ("0.1", "0.2", False),
+        ("return", "return (", False),  # no program any more
+    ],
+)
+def test_comments_do_not_count(old, new, same, edit):
+    before = custom_source_checksums([own("net:build")])
+    edit(old, new)
+    assert (custom_source_checksums([own("net:build")]) == before) == same

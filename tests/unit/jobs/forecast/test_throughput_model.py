@@ -1,0 +1,144 @@
+"""The model of throughput against closed forms, and against ranks that are simulated message by message."""
+
+import math
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from structlearn.jobs.forecast import throughput_model
+from structlearn.jobs.forecast.recommendation import EXCHANGES, compare_exchanges, describe_recommendation
+from structlearn.jobs.forecast.throughput_model import Link, Workload
+
+LINK = Link(30e-6, 1e9)
+WORK = Workload(parameters=2_000_000, step_s=0.02, spread=0.2)
+
+
+def test_the_constants_are_those_of_the_exchanges() -> None:
+    from structlearn.hpc.comm import allreduce_bruck
+    from structlearn.hpc.config.sections.optimizer import Sync
+    from structlearn.hpc.exchange import strategy
+    from structlearn.hpc.exchange.messages import gradient_buckets, progress_thread
+
+    assert (throughput_model.OWN_MESSAGE_BYTES, throughput_model.AGREE_EVERY, throughput_model.POLLING_FRACTION) == (
+        gradient_buckets.MIN_UNPACKED_BYTES,
+        strategy.STOP_VOTE_EVERY,
+        progress_thread.DUTY_IDLE,
+    )
+    assert (throughput_model.RELAY_MIN_RANKS, throughput_model.RELAY_MAX_BYTES) == (
+        allreduce_bruck.MIN_RANKS,
+        allreduce_bruck.MAX_FORWARDED_BYTES,
+    )
+    assert Workload().bucket_mb == Sync().bucket_mb
+
+
+@pytest.mark.parametrize("sizes", [[400, 40], [40_000_000, 40], [2**19, 400] * 30])
+def test_sync_makes_as_many_means_as_its_buckets_have_pieces(sizes: list[int]) -> None:
+    from structlearn.hpc.exchange.messages.gradient_buckets import MIN_UNPACKED_BYTES, assign_buckets
+
+    pieces = sum(
+        math.ceil(sum(sizes[place] for place in each.indices) / 2**21)
+        for each in assign_buckets(sizes, 2**21, MIN_UNPACKED_BYTES)
+    )
+    assert (
+        Workload(sum(sizes) // 4, layers=sum(size >= MIN_UNPACKED_BYTES for size in sizes)).allreduces_per_step
+        == pieces
+    )
+
+
+@pytest.mark.parametrize(
+    ("ranks", "largest"),
+    [(1, 0), (2, math.pi**-0.5), (3, 1.5 * math.pi**-0.5), (4, 6 * math.pi**-1.5 * math.atan(2**0.5))],
+)
+def test_the_last_rank_is_the_maximum_of_normal_variables(ranks: int, largest: float) -> None:
+    assert throughput_model.slowest_rank_time(WORK, 9, ranks) == pytest.approx(0.02 * (9 + 0.2 * 3 * largest), rel=1e-9)
+
+
+def test_the_last_of_4096_ranks_is_as_drawn() -> None:
+    drawn = np.random.default_rng(0).normal(0.02, 0.004, (500, 4096)).max(1).mean()
+    assert throughput_model.slowest_rank_time(WORK, 1, 4096) == pytest.approx(drawn, rel=0.005)
+
+
+def test_a_slow_link_costs_the_bytes_or_the_messages_of_a_ring() -> None:
+    assert throughput_model.sync_step_time(WORK, Link(0, 1), 8) == pytest.approx(2 * 7 / 8 * 8e6)
+    assert throughput_model.persyn_step_time(WORK, Link(0, 1), 8) == pytest.approx(2 * 7 / 8 * 8e6 / 10)
+    assert throughput_model.sync_step_time(WORK, Link(1e6, 1e9), 8) == pytest.approx(5 * 2 * 7 * 1e6)
+
+
+@pytest.mark.parametrize("spread", [0.0, 0.05])
+def test_a_slow_rank_holds_up_all_but_gossip(spread: float) -> None:
+    (row,) = compare_exchanges(Workload(1, 1e4, spread, slowest=4, gpu=True), LINK, [4])
+    assert row.speedup == pytest.approx({"sync": 1, "persyn": 1, "gossip": 3.25})
+
+
+def averaged(clock: np.ndarray, size: float, link: Link) -> np.ndarray:
+    """Return when each rank has a mean that it starts at its clock."""
+    ranks, clock = len(clock), clock + throughput_model.MEAN_S
+    for adding in (size / throughput_model.MEMORY_BANDWIDTH, 0):
+        arrivals = []
+        for distance in range(1, ranks):
+            clock = clock + throughput_model.PEER_S / 2 + link.latency_s + size / ranks / link.bandwidth
+            arrivals.append(np.roll(clock, distance))
+        clock = np.max([clock, *arrivals], axis=0) + adding
+    return clock
+
+
+def simulated(name: str, work: Workload, link: Link, ranks: int, steps: int = 600) -> float:
+    """Return the seconds of a step, with a clock for each rank."""
+    draw = np.random.default_rng(1)
+    clock, free, usual = np.zeros(ranks), np.zeros(ranks), np.array([work.slowest] + [1] * (ranks - 1))
+    for step in range(1, steps + 1):
+        clock = clock + work.step_s * draw.normal(usual, work.spread)
+        if name == "sync":
+            for left in reversed(range(work.allreduces_per_step)):
+                ready = (
+                    clock
+                    - work.gpu * throughput_model.BACKWARD_FRACTION * work.step_s * left / work.allreduces_per_step
+                )
+                free = averaged(np.maximum(free, ready), work.size / work.allreduces_per_step, link)
+            clock = free
+        elif name == "persyn":
+            if step % work.tau == 0:
+                clock = (
+                    averaged(clock + work.size / throughput_model.MEMORY_BANDWIDTH, work.size, link)
+                    + work.size / throughput_model.MEMORY_BANDWIDTH
+                )
+            for power in range(ranks.bit_length() - 1 if ranks > 2 and step % 4 == 0 else 0):
+                clock = np.maximum(clock, clock[np.arange(ranks) ^ 2**power]) + link.latency_s
+        else:
+            for rank in np.flatnonzero((draw.random(ranks) < 1 / work.tau) & (free <= clock)):
+                clock[rank] += work.size / throughput_model.MEMORY_BANDWIDTH
+                free[rank] = clock[rank] + throughput_model.GOSSIP_NOTICE_S + link.seconds(work.size)
+                other = (rank + draw.integers(1, ranks)) % ranks
+                clock[other] += (
+                    work.size / throughput_model.MEMORY_BANDWIDTH
+                    + (not work.gpu) * work.size / throughput_model.TCP_BANDWIDTH
+                )
+    return float(ranks / (steps / clock).sum())
+
+
+@pytest.mark.parametrize("name", EXCHANGES)
+@pytest.mark.parametrize(
+    ("ranks", "work", "link"),
+    [
+        (2, WORK, LINK),
+        (8, replace(WORK, tau=3, slowest=1.2), LINK),
+        (16, replace(WORK, tau=1, bucket_mb=8), Link(1e-3, 1e8)),
+        (8, replace(WORK, gpu=True), LINK),
+        (8, replace(WORK, gpu=True, step_s=0.1), LINK),
+    ],
+)
+def test_simulated_ranks_take_the_expected_time(name: str, ranks: int, work: Workload, link: Link) -> None:
+    assert EXCHANGES[name](work, link, ranks) == pytest.approx(simulated(name, work, link, ranks), rel=0.02)
+
+
+def test_a_relayed_mean_sends_the_pieces_of_each_round() -> None:
+    distances = [2**power for power in range(6)]
+    pieces = sum(bool(row & each) for each in distances for row in range(64)) + sum(distances)
+    assert throughput_model.allreduce_time(6400, Link(1000, 1), 64) == pytest.approx(12 * 1000 + 100 * pieces)
+
+
+def test_a_closer_exchange_is_taken_while_it_is_nearly_as_quick() -> None:
+    rows = compare_exchanges(Workload(), Link(2e-6, 12e9), [2, 4, 256, 2**20])
+    assert rows[0].speedup["sync"] < rows[0].speedup["gossip"]
+    assert describe_recommendation(rows) == "sync on 2 to 4 ranks, persyn on 256 ranks, gossip on 1,048,576 ranks"

@@ -1,0 +1,75 @@
+"""A run that is a fork of a worker is the run that a new process makes. Queue, tokens and signals: test_local.py."""
+
+import json
+import runpy
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from structlearn.jobs.sweep.attempts import read_attempts
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
+
+differences = runpy.run_path(str(Path(__file__).parents[3] / "support" / "identical.py"))["differences"]
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="a worker needs Linux")
+
+MODEL = """
+import atexit, json, os, sys, torch
+log = open(f"{os.getpid()}.note", "w")  # never closed
+atexit.register(log.write, json.dumps([sys.orig_argv[3], hasattr(torch, "spoilt"), torch.get_num_threads()]))
+torch.spoilt = True
+def build(input_shape, outputs):
+    return torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Dropout(), torch.nn.Linear(64, outputs))
+"""
+STARTS = """
+import os, sys, library
+from structlearn.jobs.ranks import fork_server as worker
+worker.set_up_process = lambda *_: None
+{before}
+worker.preload_torch(1)
+{after}
+with open("said", "wb") as file:
+    child = worker.start_process([sys.executable, "-m", "structlearn.jobs", "--nonsense"], None, file, bound=True)
+print(type(child).__name__, child.wait(120))
+"""
+
+
+@pytest.mark.slow
+def test_runs_of_a_worker_have_the_same_bits_and_nothing_of_each_other(cold, train, tmp_path):
+    (tmp_path / "mine.py").write_text(MODEL)
+    (tmp_path / "sweep.yaml").write_text(
+        "{run_dir: s, epochs: 2, model: {name: 'mine:build'}, sweep: {seeds: [1, 2, 3]}, resources: {pack: 2}}"
+    )
+    env = cold | {"STRUCTLEARN_LOCAL": str(tmp_path / "tokens"), "OMP_NUM_THREADS": "2"}
+    line = [sys.executable, "-m", "structlearn.jobs", "submit", "sweep.yaml", "--cluster", "local"]
+    subprocess.run(line, cwd=tmp_path, env=env, check=True)
+    folder, until = SweepFolder(tmp_path / "s"), time.monotonic() + 360
+    run_dirs = [folder.run_dir(run) for run in folder.runs()]
+    while not all(map(read_attempts, run_dirs)):
+        assert time.monotonic() < until
+        time.sleep(0.1)
+    assert [(each.how, each.code) for run_dir in run_dirs for each in read_attempts(run_dir)] == [("done", 0)] * 3
+    assert [json.loads(path.read_text()) for path in tmp_path.glob("*.note")] == [["queue", False, 1]] * 3
+    for run_dir in run_dirs:
+        assert train(str(run_dir / "config.yaml"), "--run_dir", run_dir.name).returncode == 0
+        assert not differences(run_dir, tmp_path / run_dir.name)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "kind"),
+    [
+        ("", "", "Fork"),
+        ("", "os.utime('library.py', (0, 0))", "Popen"),
+        ("worker.set_up_process = lambda *_: __import__('absent')", "", "Popen"),
+        ("worker._GPU_DEVICE_FILES, driver = ('/dev/zero',), open('/dev/zero')", "", "Popen"),
+    ],
+    ids=["as a rule", "code has changed", "torch is broken", "a driver is open"],
+)
+def test_a_command_starts_anew_where_a_fork_would_be_wrong(before, after, kind, cold, tmp_path):
+    (tmp_path / "library.py").touch()
+    program = STARTS.format(before=before, after=after)
+    said = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, env=cold, text=True)
+    assert said.splitlines()[-1] == f"{kind} 2"
+    assert "--nonsense" in (tmp_path / "said").read_text()
