@@ -22,7 +22,7 @@ from measure import interleave, parser, publish, ratio, spread
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.files.checkpoints.state_tree import flatten_state
-from structlearn.hpc.run_folder import sync_folder
+from structlearn.hpc.locks.atomic_write import sync_folder
 from structlearn.models import build
 
 

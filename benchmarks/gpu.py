@@ -32,6 +32,7 @@ from structlearn import methods, models
 from structlearn.hpc.accelerator import device_setup as devices
 from structlearn.hpc.comm.connect import connect_ranks
 from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.config.sections.data_images import CustomImages, ImageAugment
 from structlearn.hpc.data import BatchLoader, build_loader, load_dataset
@@ -41,7 +42,6 @@ from structlearn.hpc.methods import build_optimizer
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
-from structlearn.hpc.run_folder import freeze_config
 from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command, rank_environment
 from structlearn.methods.method import Method
 

@@ -25,7 +25,8 @@ from typing import Any
 import numpy as np
 from measure import interleave, parser, publish
 
-from structlearn.hpc.config.loading import compute_run_id, config_to_yaml, validate_config
+from structlearn.hpc.config.identity import compute_run_id
+from structlearn.hpc.config.loading import config_to_yaml, validate_config
 from structlearn.hpc.files.record import COLUMNS, Record
 from structlearn.jobs.sweep.sweep_folder import RUNS_FILE, SweepFolder
 

@@ -20,11 +20,11 @@ from measure import interleave, parser, publish, ratio, spread
 from torch.nn.functional import cross_entropy
 
 from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.reporting.progress_display import open_display
 from structlearn.hpc.run import build_components
-from structlearn.hpc.run_folder import freeze_config
 
 EPOCHS, STEPS = 1000, 200
 

@@ -23,10 +23,10 @@ from measure import interleave, is_rank, on_ranks, one_core, parser, pin, publis
 from structlearn.hpc.callbacks.gradient_noise import MULTI_RANK_INTERVAL, SINGLE_RANK_INTERVAL
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.run import build_components
-from structlearn.hpc.run_folder import freeze_config
 
 BATCH = 32
 NETWORKS: dict[str, tuple[dict[str, Any], int]] = {

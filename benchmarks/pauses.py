@@ -29,13 +29,13 @@ from structlearn.hpc import data
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
 from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.files.record_writer import RecordWriter
 from structlearn.hpc.files.run_lock import lock_run_dir
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
-from structlearn.hpc.run_folder import freeze_config
 from structlearn.hpc.stop_signals import StopRequest
 
 # ruff: noqa: SLF001 - parts of the engine are what is measured

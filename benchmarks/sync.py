@@ -30,7 +30,7 @@ from structlearn import models
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
 from structlearn.hpc.comm.flat_buffer import FlatBuffer
-from structlearn.hpc.config.sections.optimizer import Sync as SyncConfig
+from structlearn.hpc.config.sections.exchange import Sync as SyncConfig
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.sync_ddp import SyncStrategy
 from structlearn.hpc.machine.launcher import detect_launch

@@ -15,7 +15,8 @@ from pydantic import TypeAdapter
 
 from structlearn.hpc.config.data_files.locate import PUBLISHED_DATASETS
 from structlearn.hpc.config.derived_defaults import REDUCED_LR, SCALED_LAYER_LRS, SIGMOID_LR
-from structlearn.hpc.config.loading import NON_IDENTITY_KEYS, config_json_schema
+from structlearn.hpc.config.identity import NON_IDENTITY_KEYS
+from structlearn.hpc.config.loading import config_json_schema
 from structlearn.hpc.config.resume_rules import CHANGEABLE_KEYS
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.yaml_limits import MAX_BYTES, MAX_DEPTH, MAX_VALUES

@@ -19,7 +19,7 @@ from typing import Any
 import h5py
 
 from structlearn.hpc.config import yaml_io
-from structlearn.hpc.config.loading import flatten_keys
+from structlearn.hpc.config.dotted_keys import flatten_keys
 
 
 def expand(values: dict[str, Any], name: str) -> list[tuple[str, int, dict[str, Any]]]:

@@ -19,6 +19,7 @@ from structlearn.hpc.comm.connect import connect_ranks
 from structlearn.hpc.comm.mpi_communicator import MpiCommunicator
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.comm.ulfm import UlfmCommunicator
+from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.errors import ConfigError, RunError
@@ -28,7 +29,7 @@ from structlearn.hpc.machine.launcher import RANKS_VARIABLE
 from structlearn.hpc.process_setup import set_up_process
 from structlearn.hpc.recovery.abort import abort_all_ranks, exit_on_device_failure
 from structlearn.hpc.recovery.stack_sampler import sampling_stack
-from structlearn.hpc.run_folder import load_frozen_config, read_status
+from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.stop_signals import StopRequest, end_with_parent
 
 if TYPE_CHECKING:

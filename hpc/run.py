@@ -22,13 +22,16 @@ from structlearn.hpc.callbacks.loss_smoothness import SmoothnessCallback
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.components import Components, StopFlag
 from structlearn.hpc.config.checks.weak_choices import weak_choice_warnings
+from structlearn.hpc.config.dotted_keys import flatten_keys
+from structlearn.hpc.config.frozen_config import check_can_resume, check_same_experiment, freeze_config
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG, requested_rung
-from structlearn.hpc.config.loading import compute_run_id, config_to_dict, config_to_yaml, flatten_keys
+from structlearn.hpc.config.identity import compute_run_id
+from structlearn.hpc.config.loading import config_to_dict, config_to_yaml
 from structlearn.hpc.config.resume_rules import ConfigChange, describe_changes
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.config.sections.data_images import ImageFolders
-from structlearn.hpc.config.sections.optimizer import Gossip, count_workers
+from structlearn.hpc.config.sections.exchange import Gossip, count_workers
 from structlearn.hpc.config.source_checksums import custom_source_checksums
 from structlearn.hpc.console import message_stream, print_line
 from structlearn.hpc.data import BatchLoader, DataSet
@@ -56,16 +59,7 @@ from structlearn.hpc.recovery.resume import reason_not_resumable, restore_checkp
 from structlearn.hpc.reporting.final_table import print_final_report
 from structlearn.hpc.reporting.learning_failure import detect_learning_failure
 from structlearn.hpc.reporting.progress_display import ProgressDisplay, SilentDisplay, open_display
-from structlearn.hpc.run_folder import (
-    CHECKPOINTS_DIR,
-    RECORD_FILE,
-    SAMPLES_FILE,
-    check_can_resume,
-    check_same_experiment,
-    freeze_config,
-    has_results,
-    is_resumable,
-)
+from structlearn.hpc.run_folder import CHECKPOINTS_DIR, RECORD_FILE, SAMPLES_FILE, has_results, is_resumable
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.hpc.task.objective import Objective

@@ -28,8 +28,8 @@ from structlearn.analysis.experiment import make_run_parser, save_measurements
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
 from structlearn.hpc.config import yaml_io
-from structlearn.hpc.config.sections.optimizer import Gossip as GossipSection
-from structlearn.hpc.config.sections.optimizer import PerSyn as PerSynSection
+from structlearn.hpc.config.sections.exchange import Gossip as GossipSection
+from structlearn.hpc.config.sections.exchange import PerSyn as PerSynSection
 from structlearn.hpc.exchange import Exchange, PauseSchedule
 from structlearn.hpc.exchange.gossip import GossipStrategy
 from structlearn.hpc.exchange.gossip_peers import GossipDraws

@@ -19,10 +19,11 @@ from structlearn.analysis.resumable_csv import ResumableCsv
 from structlearn.hpc import data
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config import yaml_io
-from structlearn.hpc.config.loading import compute_run_id
+from structlearn.hpc.config.frozen_config import load_frozen_config
+from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.data import InMemoryLoader
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
-from structlearn.hpc.run_folder import CHECKPOINTS_DIR, load_frozen_config
+from structlearn.hpc.run_folder import CHECKPOINTS_DIR
 from structlearn.hpc.trained import export_model
 
 HERE = Path(__file__).parent

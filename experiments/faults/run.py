@@ -31,10 +31,11 @@ from sklearn.datasets import load_digits
 
 from structlearn.analysis.resumable_csv import ResumableCsv
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.config.loading import compute_run_id
+from structlearn.hpc.config.frozen_config import load_frozen_config
+from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.exchange import push_sum
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
-from structlearn.hpc.run_folder import load_frozen_config, read_status
+from structlearn.hpc.run_folder import read_status
 
 HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE.parent))

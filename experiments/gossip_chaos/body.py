@@ -30,7 +30,8 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.mpi_communicator import MpiCommunicator
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.optimizer import Compute, Gossip
+from structlearn.hpc.config.sections.compute import Compute
+from structlearn.hpc.config.sections.exchange import Gossip
 from structlearn.hpc.exchange import push_sum
 from structlearn.hpc.exchange.messages.exchanged_tensors import weights_and_buffers
 from structlearn.hpc.exchange.messages.slices import slice_views

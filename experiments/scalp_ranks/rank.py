@@ -19,12 +19,12 @@ from torch.optim import Optimizer
 
 from structlearn.hpc.comm.connect import connect_ranks
 from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
-from structlearn.hpc.run_folder import freeze_config
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.pruning.cut_decision import Decision
 from structlearn.structure import Plan

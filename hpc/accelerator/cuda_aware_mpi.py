@@ -21,7 +21,7 @@ from structlearn.hpc.accelerator.device_setup import device_identity
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.flat_buffer import FlatBuffer
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.optimizer import Easgd, PerSyn, Sync
+from structlearn.hpc.config.sections.exchange import Easgd, PerSyn, Sync
 from structlearn.hpc.errors import RunError
 
 _TEST_SIZES: Final = (7, 2**22)

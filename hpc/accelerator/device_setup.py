@@ -9,7 +9,7 @@ from torch import nn
 
 from structlearn.hpc.accelerator.gpu_check import check_gpu
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.config.sections.optimizer import Compute
+from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores, count_cuda_devices, usable_cores
 

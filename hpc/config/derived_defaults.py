@@ -5,10 +5,10 @@ here, unless the file names the key. The configuration in a run's folder names e
 """
 
 from collections.abc import Collection, Mapping
-from dataclasses import replace
 from typing import Any, Final
 
 from structlearn import methods
+from structlearn.hpc.config.dotted_keys import replace_dotted_key
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import CustomData, Tabular, TextFiles
 from structlearn.hpc.config.sections.model import Lstm
@@ -98,9 +98,3 @@ def _derived_sgd_lr(config: Config) -> dict[str, float]:
         return {"optimizer.lr": REDUCED_LR["activation"]}
     dropped = any(isinstance(each, methods.dropout | methods.dropconnect) for each in config.regularizers)
     return {"optimizer.lr": REDUCED_LR["dropout"]} if dropped else {}
-
-
-def replace_dotted_key(section: Any, key: str, value: Any) -> Any:
-    """Return a copy of a section of the configuration with another value for a dotted key."""
-    name, _, rest = key.partition(".")
-    return replace(section, **{name: replace_dotted_key(getattr(section, name), rest, value) if rest else value})

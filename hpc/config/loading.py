@@ -1,6 +1,5 @@
 """Load a :class:`Config` from a YAML file and command-line overrides, and serialize it again."""
 
-import hashlib
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
@@ -16,15 +15,13 @@ from structlearn.hpc.config.derived_defaults import (
     UNTIL_EPOCH_KEY,
     apply_derived_defaults,
     derived_defaults,
-    replace_dotted_key,
 )
+from structlearn.hpc.config.dotted_keys import flatten_keys, replace_dotted_key
 from structlearn.hpc.config.error_messages import explain_validation_error
+from structlearn.hpc.config.overrides import parse_overrides, set_dotted_key
 from structlearn.hpc.config.pretrained_stem import STEM_KEY, stem_follows_weights, stem_for_weights
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.data import Tabular, TextFiles
-from structlearn.hpc.config.sections.data_images import CustomImages
-from structlearn.hpc.config.sections.model import BuiltinModel, default_norm
-from structlearn.hpc.config.user_input import match_spelling, normalize_input
+from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.errors import ConfigError
 from structlearn.methods.options import add_field_descriptions
 from structlearn.methods.unit_pruning import UnitPruning
@@ -81,71 +78,6 @@ def validate_config(values: Mapping[str, Any]) -> Config:
         raise ConfigError(explain_validation_error(error)) from None
 
 
-def parse_overrides(arguments: Sequence[str]) -> list[tuple[str, Any]]:
-    """Parse ``["--data.name", "digits", "--seed=3"]`` into pairs of dotted key and value. Values are read as YAML."""
-    pairs: list[tuple[str, Any]] = []
-    rest = list(arguments)
-    while rest:
-        word = rest.pop(0)
-        key, equals, value = word[2:].partition("=")
-        if not word.startswith("--") or not all(key.split(".")):
-            raise ConfigError(f"{word}: not understood; overrides have the form --KEY.SUBKEY VALUE")
-        if not equals:
-            if not rest or (rest[0].startswith("--")):
-                raise ConfigError(f"--{key}: no value follows; overrides have the form --KEY.SUBKEY VALUE")
-            value = rest.pop(0)
-        pairs.append((key, yaml_io.parse_yaml(value, f"--{key}")))
-    return pairs
-
-
-def set_dotted_key(values: dict[str, Any], dotted: str, value: Any) -> None:
-    """Set a dotted key, in any spelling. A new ``name`` clears its section, whose keys belong to the old choice."""
-    *path, last = dotted.split(".")
-    node = values
-    for depth, word in enumerate(path, 1):
-        key = _existing_key(node, word)
-        inner = node.get(key)
-        rest = dotted.split(".")[depth:]
-        if isinstance(inner, list) or (not inner and rest[0].isdigit()):
-            raise ConfigError(_list_override_message(dotted, ".".join(path[:depth]), rest, value))
-        if inner is None:
-            inner = {}
-        elif not isinstance(inner, dict):
-            where = ".".join(path[:depth])
-            raise ConfigError(f"--{dotted}: {where} is {inner!r} in the file, which has no keys below it")
-        node[key] = dict(inner)  # an alias, or another run of a sweep, may hold the same section
-        node = node[key]
-    key = _existing_key(node, last)
-    if key.lower() == "name" and key in node and not _is_same_choice(node[key], value):
-        node.clear()
-    node[key] = value
-
-
-def _is_same_choice(name: Any, other: Any) -> bool:
-    """Return whether two names select the same section. Names of custom functions are case-sensitive."""
-    return name == other or (":" not in str(other) and match_spelling(str(other), [str(name)]) is not None)
-
-
-def _existing_key(node: Mapping[str, Any], word: str) -> str:
-    """Return the spelling under which a section holds a key. Options of custom functions are case-sensitive."""
-    if word in node:
-        return word
-    known = [] if ":" in str(node.get("name")) else map(str, node)
-    return match_spelling(word, known) or word.replace("-", "_")
-
-
-def _list_override_message(dotted: str, where: str, rest: Sequence[str], value: Any) -> str:
-    """Return the error message for an override that addresses an element of a list."""
-    given = _format_value(value)
-    named = "" if rest[-1] == "name" else "name: ..., "
-    whole = f"[{{{named}{rest[-1]}: {given}}}]" if len(rest) > 1 or not rest[0].isdigit() else f"[{given}]"
-    return f"--{dotted}: {where} is a list, and a list is given whole, for example {where}: {whole}"
-
-
-def _format_value(value: Any) -> str:
-    return str(value) if isinstance(value, str | int | float) and not isinstance(value, bool) else json.dumps(value)
-
-
 def config_to_dict(config: Config) -> dict[str, Any]:
     """Convert a configuration to plain values (dicts, lists, numbers, strings)."""
     plain: dict[str, Any] = json.loads(json.dumps(asdict(config)))
@@ -177,47 +109,6 @@ def config_json_schema() -> dict[str, Any]:
         generated["$defs"][custom]["additionalProperties"] = True
     return {"$schema": "https://json-schema.org/draft/2020-12/schema"} | generated
 
-
-def flatten_keys(values: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Flatten nested mappings to ``{"data.name": "digits", ...}``. Lists and empty mappings stay single values."""
-    flat: dict[str, Any] = {}
-    for key, value in values.items():
-        if isinstance(value, Mapping) and value:
-            flat |= flatten_keys(value, f"{prefix}{key}.")
-        else:
-            flat[prefix + key] = value
-    return flat
-
-
-NON_IDENTITY_KEYS = frozenset(
-    {
-        "run_dir",
-        # Which of its networks the run ends with: all of them are the same.
-        "answer",
-        # How batches reach the device: they are the same, bit for bit.
-        "data.placement",
-        "data.prefetch",
-        "data.threads",
-        "data.stage",
-        # How runs of earlier versions find their images: the fingerprint shows whether these are the same.
-        "data.legacy_reader",
-        # How often checkpoints are written, and how many are kept.
-        "checkpoint.every_epochs",
-        "checkpoint.every_steps",
-        "checkpoint.keep",
-        # Which rank computes where, and how long it waits for the others.
-        "compute.share_devices",
-        "compute.deadline_s",
-        # How sums are sent: only rounding on a device differs. A run must be able to resume after a library's crash.
-        "compute.device_pointers",
-    }
-)
-"""Keys that do not change the results of a run: with other values it is the same experiment, and is resumed.
-
-``data.root`` may change too, except for the last part of its path if the data are a text, a table or `images`.
-``compute.threads`` may not, because it changes the order of sums, nor may ``record.every_steps``: the record would
-change its step half-way.
-"""
 
 NEWER: Final[Mapping[str, Any]] = {
     "accumulate": 1,
@@ -297,13 +188,6 @@ def _as_earlier(values: Mapping[str, Any], begun: Config | None = None) -> dict[
     return found
 
 
-def _known(entry: Any) -> Any:
-    """Return a section of a list without the newer keys that change nothing, or mean what earlier versions did."""
-    newer = NEWER_IN_LISTS.get(str(entry["name"]), {}) if isinstance(entry, dict) else {}
-    without = {key for key in newer if entry[key] == newer[key] or entry.get(INSTEAD.get(key, "")) is not None}
-    return {key: value for key, value in entry.items() if key not in without} if newer else entry
-
-
 def config_from_stored(values: Mapping[str, Any]) -> Config:
     """Return the configuration of a run's folder, which names every key that there was when the run began."""
     validate_config(values)
@@ -334,38 +218,3 @@ def resolve_for_resume(values: Mapping[str, Any], begun: Config) -> Config:
         if key in usual and key not in given and then.get(key, ...) == value:
             config = replace_dotted_key(config, key, value)
     return config
-
-
-def run_identity(config: Config) -> dict[str, Any]:
-    """Return the flat values that decide the result of a run."""
-    values = {key: value for key, value in flatten_keys(config_to_dict(config)).items() if key not in NON_IDENTITY_KEYS}
-    values = {key: value for key, value in values.items() if key not in NEWER or value != NEWER[key]}
-    values |= {key: [_known(each) for each in values[key]] for key in LISTS if key in values}
-    if isinstance(config.model, BuiltinModel) and config.model.norm == default_norm(config.model):
-        del values["model.norm"]
-    # The folder of the data does not matter: the run's fingerprint shows whether the data are the same. But only the
-    # name of a user's own file tells one experiment from another.
-    if isinstance(config.data, (TextFiles, Tabular)) and config.data.root is not None:
-        values["data.root"] = Path(config.data.root).name
-    elif isinstance(config.data, CustomImages):
-        values["data.root"] = Path(config.data.root).name.removesuffix(".h5")  # a folder and its packed file are alike
-    else:
-        values.pop("data.root", None)
-    return values
-
-
-def compute_run_id(config: Config) -> str:
-    """Return twelve hexadecimal digits that name the experiment: a hash of its :func:`run_identity`."""
-    canonical = json.dumps(run_identity(config), sort_keys=True, separators=(",", ":"))
-    return hashlib.blake2b(canonical.encode(), digest_size=6).hexdigest()
-
-
-def identity_differences(old: Config, new: Config) -> list[str]:
-    """Return one line for each key of :func:`run_identity` on which two configurations differ."""
-    before, after = run_identity(old), run_identity(new)
-    missing = "(not set)"
-    return [
-        f"{key}: {before.get(key, missing)!r} in the folder, {after.get(key, missing)!r} given"
-        for key in sorted(before.keys() | after.keys())
-        if before.get(key, missing) != after.get(key, missing)
-    ]

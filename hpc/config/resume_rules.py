@@ -4,7 +4,9 @@ import json
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
-from structlearn.hpc.config.loading import NON_IDENTITY_KEYS, config_to_dict, flatten_keys
+from structlearn.hpc.config.dotted_keys import flatten_keys
+from structlearn.hpc.config.identity import NON_IDENTITY_KEYS
+from structlearn.hpc.config.loading import config_to_dict
 from structlearn.hpc.config.run_config import Config
 
 CHANGEABLE_KEYS: Final = (

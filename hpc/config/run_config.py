@@ -2,84 +2,21 @@
 
 from typing import Literal
 
+from structlearn.hpc.config.sections.checkpoint import Checkpoint
+from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.data import DataConfig, Digits
+from structlearn.hpc.config.sections.evaluation import EarlyStopping, Evaluation
+from structlearn.hpc.config.sections.exchange import ExchangeConfig, Sync
+from structlearn.hpc.config.sections.loss import Loss
+from structlearn.hpc.config.sections.lr_schedule import ConstantSchedule, ScheduleConfig
 from structlearn.hpc.config.sections.model import Mlp, ModelConfig
-from structlearn.hpc.config.sections.optimizer import (
-    Checkpoint,
-    Compute,
-    ConstantSchedule,
-    EarlyStopping,
-    ExchangeConfig,
-    OptimizerConfig,
-    RecordConfig,
-    ScheduleConfig,
-    Sgd,
-    Sync,
-)
+from structlearn.hpc.config.sections.optimizer import OptimizerConfig, Sgd
 from structlearn.hpc.config.sections.pruning import NoPruning, PruningConfig, SparsityConfig, count_levels
+from structlearn.hpc.config.sections.record import RecordConfig
 from structlearn.hpc.config.sections.regularization import PenaltyConfig, RegularizerConfig
-from structlearn.methods.options import Count, Fraction, Natural, PathText, section
-from structlearn.methods.swa import START
-
-
-@section
-class Loss(CustomSection):
-    """A loss of your own; all keys but ``name`` are passed to it.
-
-    A function is called with a batch of answers, its targets, and these keys. A class, such as `torch.nn:HuberLoss`, is
-    made with the keys, and called with answers and targets. Either returns the loss as a scalar tensor: a mean, a
-    weighted mean or a sum ([more](data-and-models.md#a-loss-of-your-own)).
-
-    Targets are the numbers of the classes; regularisers and augmentations that change labels make them the
-    probabilities of all classes. Those of a regression have the shape of the answers. They are as given, unless
-    `data.standardize_targets` is true (the default for torch's MSE and L1): then the recorded loss is in those units.
-    """
-
-
-@section
-class Ema:
-    """An exponential moving average of the weights, which the run ends with.
-
-    After each step of the optimiser, a rank adds its network to the average, running statistics of BatchNorms included.
-    The average is what is evaluated, kept as the best network, and exported. Where ranks hold networks of their own, it
-    is the mean of their averages (with ``exchange: {name: none}``, that of rank 0).
-    """
-
-    decay: Fraction = 0.9999
-    """Weight of the past in each step. While there are few steps, it is smaller: n / (n + 9) at most after n steps."""
-
-
-@section
-class Swa:
-    """The plain mean of the weights over the last part of the run, which the run ends with (Izmailov and others 2018).
-
-    From its first step on, the mean is what is evaluated, kept as the best network, and exported; networks of earlier
-    epochs no longer count. Where ranks hold networks of their own, it is the mean of their means, as for ``ema``. It
-    gains most where the learning rate stays high. Not with ``ema`` or ``early_stopping``.
-    """
-
-    start: Fraction = START
-    """Share of the steps of all `epochs` that are not in the mean."""
-    samples: Count = 10_000
-    """Largest number of training samples on which the statistics of BatchNorms are measured anew for the mean, after
-    each of its epochs; rounded up to a batch for each rank."""
-
-
-@section
-class Evaluation:
-    """Evaluations on the validation and the test set."""
-
-    every_epochs: Count = 1
-    """Number of epochs between two evaluations. There is always one after the last epoch. `early_stopping`,
-    `schedule.name: plateau` and `pruning` that cuts need one after each epoch: `samples` makes theirs cheaper."""
-    samples: Count | None = None
-    """Largest number of validation samples, and of test samples, that the run uses; null: all. They are drawn once from
-    the seed, with the classes in their shares. All scores of the run are of these, the last ones too, so that epochs
-    can be compared. `structlearn evaluate` scores the trained network on all samples."""
-    batch_size: Count | None = None
-    """Samples in a batch of one rank; null: `data.batch_size`, for samples in memory 256 at least. It changes scores by
-    rounding. With `data.carry` it is the largest number of stretches that a text is read in (null: 256)."""
+from structlearn.hpc.config.sections.weight_averaging import Ema, Swa
+from structlearn.methods.options import Count, Natural, PathText, section
 
 
 @section

@@ -10,7 +10,8 @@ from torch.optim import Optimizer
 from structlearn.alrao import Alrao
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.optimizer import Downpour, Easgd, Gossip, NoExchange, PerSyn, PerUnit, Sync
+from structlearn.hpc.config.sections.exchange import Downpour, Easgd, Gossip, NoExchange, PerSyn, Sync
+from structlearn.hpc.config.sections.optimizer import PerUnit
 from structlearn.hpc.exchange import easgd
 from structlearn.hpc.exchange.downpour import DownpourStrategy
 from structlearn.hpc.exchange.gossip import GossipStrategy

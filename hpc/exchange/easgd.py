@@ -10,7 +10,7 @@ from torch import nn
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.flat_buffer import copy_all
-from structlearn.hpc.config.sections.optimizer import Easgd as EasgdConfig
+from structlearn.hpc.config.sections.exchange import Easgd as EasgdConfig
 from structlearn.hpc.exchange.messages.exchanged_tensors import UntrainedTensors, weights_and_buffers
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform, tensors_by_key
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule

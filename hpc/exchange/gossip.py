@@ -11,7 +11,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.config.sections.optimizer import Gossip as GossipConfig
+from structlearn.hpc.config.sections.exchange import Gossip as GossipConfig
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.exchange import gossip_peers, push_sum
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange

@@ -8,7 +8,7 @@ from torch.optim import Optimizer
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.flat_buffer import copy_all
-from structlearn.hpc.config.sections.optimizer import PerSyn as PerSynConfig
+from structlearn.hpc.config.sections.exchange import PerSyn as PerSynConfig
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.exchange.messages.exchanged_tensors import (
     UntrainedTensors,

@@ -12,7 +12,7 @@ from torch import nn
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.flat_buffer import copy_all
-from structlearn.hpc.config.sections.optimizer import Downpour, Easgd, count_workers
+from structlearn.hpc.config.sections.exchange import Downpour, Easgd, count_workers
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
 from structlearn.hpc.exchange.messages.exchanged_tensors import (
     UntrainedTensors,

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.config.sections.optimizer import Sync as SyncConfig
+from structlearn.hpc.config.sections.exchange import Sync as SyncConfig
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.exchange.messages.gradient_buckets import GradientObserver, GradientReducer
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule

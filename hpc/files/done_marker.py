@@ -20,15 +20,8 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.run_folder import (
-    CHECKPOINTS_DIR,
-    CONFIG_FILE,
-    LOGS_DIR,
-    RECORD_FILE,
-    STATUS_FILE,
-    is_locked,
-    write_atomically,
-)
+from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.run_folder import CHECKPOINTS_DIR, CONFIG_FILE, LOGS_DIR, RECORD_FILE, STATUS_FILE, is_locked
 
 DONE_MARKER: Final = Path(LOGS_DIR, "seal")
 MAX_FILES: Final = 1000

@@ -15,8 +15,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
+from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.locks.fence import confirm_ownership
-from structlearn.hpc.run_folder import LOGS_DIR, STATUS_FILE, write_atomically
+from structlearn.hpc.run_folder import LOGS_DIR, STATUS_FILE
 
 HEARTBEAT_EVERY_S: Final = 5.0
 STATUS_SPACING_S: Final = 0.5

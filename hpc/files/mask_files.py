@@ -6,8 +6,9 @@ from pathlib import Path
 from torch import Tensor
 
 from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.locks.fence import confirm_ownership
-from structlearn.hpc.run_folder import MASKS_DIR, write_atomically
+from structlearn.hpc.run_folder import MASKS_DIR
 
 
 def save_masks(run_dir: Path, level: int, masks: Mapping[str, Tensor]) -> None:

@@ -28,8 +28,8 @@ import torch
 from structlearn.hpc.files.hdf5_create import create_hdf5_file
 from structlearn.hpc.files.record_packed_copy import pack_record
 from structlearn.hpc.files.record_tables import SparsityTable
+from structlearn.hpc.locks.atomic_write import sync_folder
 from structlearn.hpc.locks.fence import confirm_ownership
-from structlearn.hpc.run_folder import sync_folder
 
 SCHEMA_VERSION: Final = 1
 

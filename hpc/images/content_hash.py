@@ -26,7 +26,7 @@ from structlearn.hpc.images.image_source import ImageSource
 from structlearn.hpc.images.inspection import read_verified
 from structlearn.hpc.images.packed_file import PackedFile
 from structlearn.hpc.images.thread_map import map_in_threads
-from structlearn.hpc.run_folder import write_atomically
+from structlearn.hpc.locks.atomic_write import write_atomically
 
 Keys = npt.NDArray[np.uint64]
 Gather = Callable[[Any, str], list[Any]]

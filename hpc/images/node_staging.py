@@ -26,7 +26,7 @@ from structlearn.hpc.console import format_bytes
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.images.packed_file import PackedFile, is_same_file
 from structlearn.hpc.images.thread_map import map_in_threads
-from structlearn.hpc.run_folder import acquire_flock
+from structlearn.hpc.locks.flock import acquire_flock
 
 POLL_EVERY_S: Final = 2.0
 """Seconds between two gathers of the copies' status."""

@@ -32,7 +32,8 @@ from structlearn.hpc.images.image_source import ImageListing, ImageSource
 from structlearn.hpc.images.inspection import read_verified
 from structlearn.hpc.images.packed_file import FORMAT, VERSION, PackedFile, is_same_file
 from structlearn.hpc.images.thread_map import map_in_threads
-from structlearn.hpc.run_folder import acquire_flock, sync_folder
+from structlearn.hpc.locks.atomic_write import sync_folder
+from structlearn.hpc.locks.flock import acquire_flock
 
 IMAGES_OFFSET: Final = 4096
 """Place of the first image in the file."""

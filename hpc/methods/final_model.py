@@ -10,14 +10,15 @@ from torch import Tensor, nn
 
 from structlearn.alrao import Alrao
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.config.loading import compute_run_id
+from structlearn.hpc.config.frozen_config import load_frozen_config
+from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.methods.build_training import build_training, configured_methods
 from structlearn.hpc.methods.code_change_probe import probe_model, probes_differ
-from structlearn.hpc.run_folder import CHECKPOINTS_DIR, load_frozen_config, read_status
+from structlearn.hpc.run_folder import CHECKPOINTS_DIR, read_status
 from structlearn.output_rescaling import rescale_outputs
 from structlearn.structure import Plan, Structure
 from structlearn.torch_utils.train_eval_modes import eval_modules, evaluating

@@ -7,10 +7,10 @@ products as in torch.optim.lr_scheduler, so they need no saved state and do not 
 import math
 from typing import Any
 
-from structlearn.hpc.config.sections.optimizer import (
+from structlearn.hpc.config.sections.evaluation import EarlyStopping
+from structlearn.hpc.config.sections.lr_schedule import (
     ConstantSchedule,
     CosineSchedule,
-    EarlyStopping,
     ExponentialSchedule,
     PlateauSchedule,
     ScheduleConfig,

@@ -15,8 +15,9 @@ from torch import Tensor, nn
 from structlearn.hpc.comm.flat_buffer import copy_all
 from structlearn.hpc.comm.processes_adapter import RankProcesses
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.config.run_config import Config, Swa
+from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.config.sections.weight_averaging import Swa
 from structlearn.hpc.data.loading.batch_loader import BatchLoader
 from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.methods.torch_state import split_state_dict

@@ -6,6 +6,7 @@ from pathlib import Path
 from structlearn.hpc import exchange
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.components import Components
+from structlearn.hpc.config.frozen_config import load_previous_config
 from structlearn.hpc.config.resume_rules import ConfigChange, config_changes, resume_objection
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.data.dataset import fingerprints_match
@@ -19,7 +20,7 @@ from structlearn.hpc.methods.torch_state import load_optimizer_state, set_rng_st
 from structlearn.hpc.methods.weight_averaging import find_weight_average, join_average_state
 from structlearn.hpc.recovery.merge_ranks import load_consensus, load_merged_average
 from structlearn.hpc.recovery.survivor_agreement import SurvivorAgreement
-from structlearn.hpc.run_folder import INHERITED_FILE, load_previous_config
+from structlearn.hpc.run_folder import INHERITED_FILE
 from structlearn.hpc.run_state import RunProgress, RunState
 
 

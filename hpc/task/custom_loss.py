@@ -7,7 +7,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
-from structlearn.hpc.config.run_config import Loss
+from structlearn.hpc.config.sections.loss import Loss
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.user_code import call_user_function, load_user_function, user_error_location
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX

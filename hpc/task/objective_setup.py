@@ -13,7 +13,7 @@ from torch.nn.functional import one_hot
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.optimizer import Sync
+from structlearn.hpc.config.sections.exchange import Sync
 from structlearn.hpc.data import BatchLoader, DataSet, TensorSamples, constant_baseline
 from structlearn.hpc.data.ignored_targets import labelled_fraction
 from structlearn.hpc.data.standardization import loss_targets

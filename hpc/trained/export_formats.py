@@ -17,8 +17,8 @@ from torch import Tensor, nn
 from structlearn.batch_norm_merging import MergedBatchNorm
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.files.safetensors_state import from_flat_state, to_flat_state
+from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.methods.pretrained.load_weights import BATCH_NORMS_KEY, METADATA_KEY, encode_merged_norms
-from structlearn.hpc.run_folder import write_atomically
 from structlearn.output_equivalence import ReferenceOutputs, preserve_model_state
 from structlearn.torch_utils.backend_precision import consistent_cudnn_switches
 

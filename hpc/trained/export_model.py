@@ -14,11 +14,11 @@ from torch import nn
 from structlearn import __version__
 from structlearn.alrao import Alrao
 from structlearn.batch_norm_merging import MergedBatchNorm, merge_batch_norms
-from structlearn.hpc.config.loading import compute_run_id
+from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.errors import RunError
+from structlearn.hpc.locks.atomic_write import sync_folder
 from structlearn.hpc.methods.build_model import describe_model
 from structlearn.hpc.methods.final_model import load_finished_run
-from structlearn.hpc.run_folder import sync_folder
 from structlearn.hpc.trained.export_formats import EXPORT_FORMATS, ExportableModel, export_context
 from structlearn.output_equivalence import ReferenceOutputs
 from structlearn.output_rescaling import rescale_by_hook, rescale_outputs

@@ -13,8 +13,10 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
+from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.console import print_line
-from structlearn.hpc.run_folder import load_frozen_config, read_status, write_atomically
+from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.trained.export_model import load_exportable
 
 LATENCY_FILE: Final = "inference.json"

@@ -15,7 +15,7 @@ import numpy.typing as npt
 from numpy.lib import format as npy
 
 from structlearn.hpc.errors import ConfigError, RunError
-from structlearn.hpc.run_folder import open_atomically
+from structlearn.hpc.locks.atomic_write import open_atomically
 
 Arrays = dict[str, npt.NDArray[Any]]
 FORMULA_PATTERN: Final = re.compile(r"(?![-+](?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?\Z)(?:\s*[=+\-@]|[\t\r])", re.ASCII)

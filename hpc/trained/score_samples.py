@@ -12,7 +12,8 @@ from torch import Tensor
 
 from structlearn.hpc import data as datasets
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.config.loading import config_to_dict, set_dotted_key, validate_config
+from structlearn.hpc.config.loading import config_to_dict, validate_config
+from structlearn.hpc.config.overrides import set_dotted_key
 from structlearn.hpc.config.sections.data import CustomData, DataConfig, TextFiles
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.user_input import normalize_input

@@ -184,7 +184,7 @@ def landscape(
 
     Ranks of mpiexec or srun share the points. If it is stopped or killed, the same command goes on where it was.
     """
-    from structlearn.hpc.run_folder import write_atomically
+    from structlearn.hpc.locks.atomic_write import write_atomically
     from structlearn.jobs.commands import landscape as command
 
     options = {

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.run_folder import write_atomically
+from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.jobs.clusters.local_slots import SlotCount, SlotPool, is_file_locked, try_lock_file
 from structlearn.jobs.sweep.run_states import SchedulerState
 

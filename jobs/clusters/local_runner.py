@@ -26,8 +26,8 @@ from typing import Final
 
 from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import RunError
+from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.machine.gpus import visible_devices_variable
-from structlearn.hpc.run_folder import write_atomically
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.jobs.clusters.local_queue import LocalQueue, earlier_requests
 from structlearn.jobs.clusters.local_slots import HeldSlots, SlotCount, SlotPool, machine_capacity

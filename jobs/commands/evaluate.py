@@ -10,7 +10,7 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from structlearn.hpc.config.loading import parse_overrides
+from structlearn.hpc.config.overrides import parse_overrides
 from structlearn.hpc.console import SafeOutput, message_stream, print_line
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.run_folder import read_status

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.config.loading import resolve_config
-from structlearn.hpc.config.sections.optimizer import Compute
+from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import EXIT_STOPPED, ConfigError, RunError

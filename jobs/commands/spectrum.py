@@ -13,7 +13,7 @@ from typing import Any, Final, Literal
 
 from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.run_folder import write_atomically
+from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.jobs.commands.export import check_run_and_packages
 
 Part = Literal["train", "valid", "test"]

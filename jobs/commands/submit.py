@@ -12,10 +12,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.config.derived_defaults import replace_dotted_key
+from structlearn.hpc.config.dotted_keys import replace_dotted_key
+from structlearn.hpc.config.frozen_config import freeze_config, load_frozen_config
 from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import RunError
-from structlearn.hpc.run_folder import freeze_config, has_results, load_frozen_config
+from structlearn.hpc.run_folder import has_results
 from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states
 from structlearn.jobs.clusters.sbatch import QueueFullError, check_log_folder
 from structlearn.jobs.clusters.slurm_cli import pin_clusters

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Final, TextIO
 
 from structlearn.hpc.config.checks.all_checks import check_config
+from structlearn.hpc.config.frozen_config import check_can_resume, freeze_config, load_frozen_config, resolve_run_config
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.config.loading import config_json_schema, config_to_yaml, load_raw_values
 from structlearn.hpc.config.resume_rules import config_changes, describe_changes
@@ -19,14 +20,10 @@ from structlearn.hpc.files.done_marker import has_valid_done_marker
 from structlearn.hpc.machine.launcher import LaunchInfo, detect_launch
 from structlearn.hpc.run_folder import (
     RECORD_FILE,
-    check_can_resume,
-    freeze_config,
     is_locked,
     is_resumable,
-    load_frozen_config,
     mark_starting,
     read_status,
-    resolve_run_config,
     write_final_status,
 )
 from structlearn.hpc.stop_signals import StopRequest

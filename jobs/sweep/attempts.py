@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.run_folder import append_line
+from structlearn.hpc.locks.atomic_write import append_line
 
 ATTEMPTS_FILE: Final = "attempts.jsonl"
 RETRIED: Final = "retried"

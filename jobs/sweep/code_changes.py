@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from structlearn.hpc.config.source_checksums import custom_source_checksums
-from structlearn.hpc.run_folder import write_atomically
+from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.jobs.sweep.expansion import SweepRun
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 

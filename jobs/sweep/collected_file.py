@@ -32,7 +32,8 @@ from typing import IO, Any, Final, Literal
 
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.hdf5_unlocked import open_unlocked
-from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, STATUS_FILE, sync_folder
+from structlearn.hpc.locks.atomic_write import sync_folder
+from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, STATUS_FILE
 from structlearn.jobs.sweep.attempts import ATTEMPTS_FILE
 from structlearn.jobs.sweep.run_states import RunStatus
 from structlearn.jobs.sweep.sweep_folder import METADATA_DIR, RUNS_FILE, SUBMISSIONS_FILE, SweepFolder

@@ -9,9 +9,9 @@ from structlearn.hpc.config.derived_defaults import (
     apply_derived_defaults,
     derived_defaults,
     may_be_regression,
-    replace_dotted_key,
 )
-from structlearn.hpc.config.loading import config_from_stored, flatten_keys, validate_config
+from structlearn.hpc.config.dotted_keys import flatten_keys, replace_dotted_key
+from structlearn.hpc.config.loading import config_from_stored, validate_config
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.user_input import normalize_input
 

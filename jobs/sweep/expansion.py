@@ -18,7 +18,9 @@ from pydantic import Field, TypeAdapter, ValidationError
 
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS, explain_validation_error
-from structlearn.hpc.config.loading import load_raw_values, resolve_config, run_identity, set_dotted_key
+from structlearn.hpc.config.identity import run_identity
+from structlearn.hpc.config.loading import load_raw_values, resolve_config
+from structlearn.hpc.config.overrides import set_dotted_key
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.user_input import fold_spelling, normalize_input
 from structlearn.hpc.errors import ConfigError
@@ -319,7 +321,7 @@ def _build_run(
 
 
 def _sweep_run_id(config: Config, ranks: int) -> str:
-    """Return :func:`structlearn.hpc.config.loading.compute_run_id`, but with the number of ranks, which changes the result."""
+    """Return :func:`structlearn.hpc.config.identity.compute_run_id`, but with the number of ranks, which changes the result."""
     canonical = json.dumps(run_identity(config) | {"ranks": ranks}, sort_keys=True, separators=(",", ":"))
     return hashlib.blake2b(canonical.encode(), digest_size=6).hexdigest()
 

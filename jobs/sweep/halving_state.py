@@ -13,10 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from structlearn.hpc.config.halving_rung import paused_epoch
-from structlearn.hpc.config.loading import run_identity
+from structlearn.hpc.config.identity import run_identity
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.hdf5_unlocked import open_unlocked
-from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, read_status, write_atomically
+from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, read_status
 from structlearn.jobs.sweep.attempts import needs_manual_retry, read_attempts
 from structlearn.jobs.sweep.expansion import SweepRun
 from structlearn.jobs.sweep.halving_rule import (

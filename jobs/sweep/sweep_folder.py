@@ -18,9 +18,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.locks.atomic_write import append_line, write_atomically
 from structlearn.hpc.locks.fence import write_fence
 from structlearn.hpc.locks.lease import Lease
-from structlearn.hpc.run_folder import LOCK_FILE, append_line, write_atomically
+from structlearn.hpc.run_folder import LOCK_FILE
 from structlearn.jobs.sweep.expansion import SweepRun
 from structlearn.jobs.sweep.resources import Resources
 

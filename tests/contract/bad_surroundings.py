@@ -82,7 +82,8 @@ DATA: Final = [
 
 MACHINE: Final = [
     command("more ranks than GPUs", f"{DIGITS} --ranks 4", "4 ranks on this machine, but 2 CUDA device(s)",
-            "compute.share_devices", patched={"structlearn.hpc.config.checks.all_checks.count_cuda_devices": lambda: 2},
+            "compute.share_devices",
+            patched={"structlearn.hpc.config.checks.distributed_checks.count_cuda_devices": lambda: 2},
             given="a machine with 2 GPUs"),
     command("a GPU where there is none", f"{DIGITS} --compute.device cuda", "got cuda, but no CUDA device", "use cpu"),
     command("no mpiexec", f"{DIGITS} --ranks 2", "--ranks: no mpiexec", "pip install 'structlearn[mpich]'",
@@ -110,7 +111,7 @@ FOLDER: Final = [
             prepare=make.text("run", "mine"), given="run is a file"),
     command("a folder that cannot be written", f"{DIGITS} --run_dir out/run", "out cannot be written to",
             "choose another run_dir", prepare=make.folder("out", 0o555), given="out is read-only",
-            patched={"structlearn.hpc.run_folder.os.access": nobody}),
+            patched={"structlearn.hpc.config.frozen_config.os.access": nobody}),
     command("a name that no file system takes", f"{DIGITS} --run_dir {'x' * 300}", "run_dir: got 'xxx",
             "name too long"),
     command("a folder with a damaged configuration", TRAINED, "run/config.yaml: the folder's configuration cannot",

@@ -141,7 +141,7 @@ def test_every_rule_is_tried(rules: dict[str, dict[str, Any]]) -> None:
 
 
 def test_rules_with_lists_name_all_that_there_are(rules: dict[str, dict[str, Any]]) -> None:
-    from structlearn.hpc.config.sections.optimizer import ExchangeConfig
+    from structlearn.hpc.config.sections.exchange import ExchangeConfig
     from structlearn.models import MODELS
 
     ours = {

@@ -9,13 +9,13 @@ import yaml
 from structlearn.analysis import load
 from structlearn.analysis.records import record_schema
 from structlearn.analysis.records.config_columns import _as_before
+from structlearn.hpc.config.identity import run_identity
 from structlearn.hpc.config.loading import (
     INSTEAD,
     NEWER,
     NEWER_IN_LISTS,
     config_to_dict,
     config_to_yaml,
-    run_identity,
     validate_config,
 )
 from structlearn.hpc.config.run_config import Config
@@ -152,6 +152,6 @@ def test_a_damaged_record_is_refused_and_never_read_wrong(run_dir, monkeypatch):
 
 def test_analysis_takes_runs_that_differ_in_free_keys_for_repetitions():
     from structlearn.analysis.grouping import _PER_RUN_COLUMNS, SEED_COLUMN
-    from structlearn.hpc.config.loading import NON_IDENTITY_KEYS
+    from structlearn.hpc.config.identity import NON_IDENTITY_KEYS
 
     assert {f"config.{key}" for key in NON_IDENTITY_KEYS} | {SEED_COLUMN} == _PER_RUN_COLUMNS

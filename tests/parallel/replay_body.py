@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from structlearn.hpc.comm.connect import connect_ranks
-from structlearn.hpc.config.sections.optimizer import Gossip as Section
+from structlearn.hpc.config.sections.exchange import Gossip as Section
 from structlearn.hpc.exchange.gossip import GossipStrategy
 from structlearn.hpc.exchange.messages.pause_schedule import Pause, PauseSchedule
 from structlearn.hpc.exchange.study.replay import EVENT_DTYPE, replay_schedule

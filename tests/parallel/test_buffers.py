@@ -26,11 +26,11 @@ def test_three_ranks_keep_constants_and_spectral_norms_and_one_rank_resumes_with
 
 
 def restored(comm, run_dir, sections, epochs):
+    from structlearn.hpc.config.frozen_config import freeze_config
     from structlearn.hpc.config.loading import validate_config
     from structlearn.hpc.engine import Engine
     from structlearn.hpc.recovery.resume import restore_checkpoint
     from structlearn.hpc.run import build_components
-    from structlearn.hpc.run_folder import freeze_config
     from structlearn.hpc.stop_signals import StopRequest
 
     data = {"name": "digits", "train_size": 384, "batch_size": 16}

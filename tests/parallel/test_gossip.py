@@ -136,10 +136,10 @@ def show(run_dir):
     from dataclasses import replace
 
     from structlearn.hpc.comm.connect import connect_ranks
+    from structlearn.hpc.config.frozen_config import load_frozen_config
     from structlearn.hpc.engine import Engine
     from structlearn.hpc.recovery.resume import restore_checkpoint
     from structlearn.hpc.run import build_components
-    from structlearn.hpc.run_folder import load_frozen_config
     from structlearn.hpc.stop_signals import StopRequest
 
     comm = connect_ranks(60.0)

@@ -67,7 +67,7 @@ def command(folder, environment, monkeypatch):
 
 
 def whole(out, *runs, **options):
-    from structlearn.hpc.config.sections.optimizer import Compute
+    from structlearn.hpc.config.sections.compute import Compute
     from structlearn.hpc.trained.landscape import landscape_rank
     from structlearn.hpc.trained.landscape.request import LandscapeRequest
 

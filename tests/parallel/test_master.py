@@ -17,8 +17,8 @@ import pytest
 import torch
 
 from structlearn.hpc.comm.connect import connect_ranks
-from structlearn.hpc.config.sections.optimizer import Downpour as DownpourConfig
-from structlearn.hpc.config.sections.optimizer import Easgd, count_workers
+from structlearn.hpc.config.sections.exchange import Downpour as DownpourConfig
+from structlearn.hpc.config.sections.exchange import Easgd, count_workers
 from structlearn.hpc.exchange import easgd
 from structlearn.hpc.exchange.downpour import DownpourStrategy
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule

@@ -80,12 +80,12 @@ def stood_for(name, shared, states):
 def live(name, run_dir, steps):
     """Train from what is there to the end, or until a rank has made so many steps (not 0); say where it began."""
     from structlearn.hpc.comm.connect import connect_ranks
+    from structlearn.hpc.config.frozen_config import freeze_config
     from structlearn.hpc.config.loading import validate_config
     from structlearn.hpc.engine import Engine
     from structlearn.hpc.recovery.resume import restore_checkpoint
     from structlearn.hpc.reporting.progress_display import SilentDisplay
     from structlearn.hpc.run import build_components
-    from structlearn.hpc.run_folder import freeze_config
 
     comm = connect_ranks(60.0)
     config = validate_config(

@@ -22,13 +22,13 @@ def live(sections, run_dir, steps):
     import torch
 
     from structlearn.hpc.comm.connect import connect_ranks
+    from structlearn.hpc.config.frozen_config import freeze_config
     from structlearn.hpc.config.loading import validate_config
     from structlearn.hpc.engine import Engine
     from structlearn.hpc.methods.torch_state import state_checksum
     from structlearn.hpc.recovery.resume import restore_checkpoint
     from structlearn.hpc.reporting.progress_display import SilentDisplay
     from structlearn.hpc.run import build_components
-    from structlearn.hpc.run_folder import freeze_config
     from structlearn.hpc.stop_signals import StopRequest
 
     comm = connect_ranks(60.0)

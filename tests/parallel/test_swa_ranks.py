@@ -32,12 +32,12 @@ class Stop:
 
 def train(comm, run_dir, exchange, stop_after=None):
     """Train for 20 steps a rank, from what is there; return the engine, and the first weights after each step."""
+    from structlearn.hpc.config.frozen_config import freeze_config
     from structlearn.hpc.config.loading import validate_config
     from structlearn.hpc.engine import Engine
     from structlearn.hpc.recovery.resume import restore_checkpoint
     from structlearn.hpc.reporting.progress_display import SilentDisplay
     from structlearn.hpc.run import build_components
-    from structlearn.hpc.run_folder import freeze_config
 
     config = validate_config(
         {

@@ -1,11 +1,18 @@
-"""Checks of ``model.norm``, ``model.initialisation`` and ``model.residual_scale`` against the other keys."""
+"""Check the architecture, normalization and initialization of a built-in model against the other keys."""
 
 from collections.abc import Iterator
 from typing import Final
 
 from structlearn import methods
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.model import BuiltinModel, CustomModel, Lstm, Mlp
+from structlearn.hpc.config.sections.model import (
+    AlexNet,
+    BuiltinModel,
+    CustomModel,
+    Lstm,
+    Mlp,
+    PooledModel,
+)
 from structlearn.methods.scala import Scaled
 from structlearn.methods.unit_pruning import UnitPruning
 
@@ -66,3 +73,14 @@ def has_scaled_layers(config: Config) -> bool:
     """Return whether a run wraps its layers in ScaLa's scaling layers."""
     pruning = config.pruning
     return isinstance(pruning, Scaled) or (isinstance(pruning, methods.bn_lasso) and pruning.scaling is not None)
+
+
+def architecture_problems(config: Config) -> Iterator[str]:
+    """Check that the architecture keys of a built-in model are consistent."""
+    if isinstance(config.model, AlexNet) and config.model.kernel % 2 == 0:
+        yield f"model.kernel: got {config.model.kernel}, but only odd filters keep the size of an image; use 3 or 5"
+    if isinstance(config.model, PooledModel) and config.model.pooling == "mean" and config.model.regions != 1:
+        yield (
+            f"model.regions: got {config.model.regions}, but the mean is over all positions; "
+            f"give model.pooling: weldon, or leave regions out"
+        )

@@ -1,10 +1,17 @@
 """Check pretrained weights (``model.weights``) as far as possible without loading them."""
 
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from structlearn.hpc.config.checks.problems import collect_problems
+from structlearn.hpc.config.frozen_config import load_frozen_config
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.model import (
+    CustomModel,
+)
 from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.run_folder import load_frozen_config, read_status
+from structlearn.hpc.run_folder import is_resumable, read_status
 
 SAFETENSORS: Final = ".safetensors"
 PICKLE_SUFFIXES: Final = (".pt", ".pth", ".bin", ".ckpt", ".pkl", ".pickle", ".tar")
@@ -38,3 +45,10 @@ def check_pretrained_weights(given: str) -> None:
         )
     elif path.suffix != SAFETENSORS:
         raise ConfigError(f"model.weights: got {given}, but a file of weights ends in {SAFETENSORS}; convert it")
+
+
+def pretrained_problems(config: Config) -> Iterator[str]:
+    """Check the pretrained weights, unless the run is resumed and no longer needs them."""
+    given = None if isinstance(config.model, CustomModel) else config.model.weights  # a function may load them itself
+    if given is not None and not is_resumable(Path(config.run_dir)):
+        yield from collect_problems(lambda: check_pretrained_weights(given))

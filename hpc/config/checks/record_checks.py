@@ -3,7 +3,8 @@
 from collections.abc import Iterator
 
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.optimizer import PerUnit, Sync, count_workers
+from structlearn.hpc.config.sections.exchange import Sync, count_workers
+from structlearn.hpc.config.sections.optimizer import PerUnit
 
 
 def record_problems(config: Config, ranks: int) -> Iterator[str]:

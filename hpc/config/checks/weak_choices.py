@@ -7,8 +7,9 @@ from structlearn.hpc.config.checks.ignored_options import ignored_option_warning
 from structlearn.hpc.config.checks.model_checks import has_scaled_layers
 from structlearn.hpc.config.derived_defaults import SCALED_LAYER_LRS
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.exchange import Downpour, count_workers
 from structlearn.hpc.config.sections.model import AlexNet, Cnn, Mlp, effective_norm, uses_small_stem
-from structlearn.hpc.config.sections.optimizer import AlraoAdam, Downpour, Sgd, count_workers
+from structlearn.hpc.config.sections.optimizer import AlraoAdam, Sgd
 from structlearn.methods.scala import Scaled
 from structlearn.methods.unit_pruning import UnitPruning
 

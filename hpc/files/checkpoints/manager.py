@@ -45,8 +45,9 @@ from structlearn.hpc.files.checkpoints import shard_markers, tensorfile
 from structlearn.hpc.files.checkpoints.snapshot import Snapshot, take_snapshot
 from structlearn.hpc.files.checkpoints.tensorfile import FORMAT, VERSION, DamagedFileError
 from structlearn.hpc.files.writer_thread import WriterThread
+from structlearn.hpc.locks.atomic_write import sync_folder, write_atomically
 from structlearn.hpc.locks.fence import confirm_ownership
-from structlearn.hpc.run_folder import MANIFEST_FILE, sync_folder, write_atomically
+from structlearn.hpc.run_folder import MANIFEST_FILE
 
 SHARED_FILE: Final = "shared.h5"
 

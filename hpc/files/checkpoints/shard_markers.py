@@ -11,8 +11,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.locks.fence import confirm_ownership
-from structlearn.hpc.run_folder import write_atomically
 
 
 def write_marker(folder: Path, rank: int, files: dict[str, Any]) -> None:

@@ -18,7 +18,7 @@ from typing import Final, TextIO
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.config.sections.optimizer import Compute
+from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.console import message_stream, print_line
 from structlearn.hpc.errors import EXIT_STOPPED, RANK_LOST_MESSAGE, RunError
 from structlearn.hpc.locks.fence import write_fence

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from structlearn.hpc.config.loading import compute_run_id
+from structlearn.hpc.config.frozen_config import load_frozen_config
+from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.run_folder import load_frozen_config
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -12,7 +12,7 @@ from typing import Any, Final, Self
 import numpy as np
 
 from structlearn.hpc.errors import ConfigError, RunError
-from structlearn.hpc.run_folder import write_atomically
+from structlearn.hpc.locks.atomic_write import write_atomically
 
 LANDSCAPE_FILE: Final = "landscape.h5"
 FORMAT_NAME: Final = "structlearn landscape"

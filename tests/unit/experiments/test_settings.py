@@ -12,7 +12,8 @@ import pytest
 import yaml
 
 from structlearn.hpc.config import yaml_io
-from structlearn.hpc.config.loading import config_from_stored, config_to_dict, flatten_keys, load_config
+from structlearn.hpc.config.dotted_keys import flatten_keys
+from structlearn.hpc.config.loading import config_from_stored, config_to_dict, load_config
 
 EXPERIMENTS = Path(__file__).parents[3] / "experiments"
 TRAINING = ("answer", "epochs", "exchange", "optimizer", "penalties", "pruning", "regularizers", "schedule")

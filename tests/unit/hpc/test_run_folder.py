@@ -8,10 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from structlearn.hpc import run_folder
+from structlearn.hpc.config import frozen_config
+from structlearn.hpc.config.frozen_config import check_run_folder, freeze_config, load_frozen_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.locks import atomic_write
+from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import (
     CHECKPOINTS_DIR,
     CONFIG_FILE,
@@ -19,12 +22,8 @@ from structlearn.hpc.run_folder import (
     LOGS_DIR,
     RECORD_FILE,
     STATUS_FILE,
-    check_run_folder,
-    freeze_config,
     is_resumable,
-    load_frozen_config,
     read_status,
-    write_atomically,
     write_final_status,
 )
 
@@ -148,7 +147,7 @@ def test_a_file_in_the_way_is_told(tmp_path: Path) -> None:
 
 def test_a_folder_without_rights_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[tuple[Path, int]] = []
-    monkeypatch.setattr(run_folder.os, "access", lambda path, mode: asked.append((path, mode)))
+    monkeypatch.setattr(frozen_config.os, "access", lambda path, mode: asked.append((path, mode)))
     with pytest.raises(ConfigError, match="cannot be written to"):
         check_run_folder(config(tmp_path / "a" / "b"))
     assert asked == [(tmp_path, os.W_OK | os.X_OK)]
@@ -163,7 +162,7 @@ def test_a_folder_that_cannot_be_made_after_all_is_told(tmp_path: Path, monkeypa
     def full(*_: object, **__: object) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(run_folder, "write_atomically", full)
+    monkeypatch.setattr(frozen_config, "write_atomically", full)
     with pytest.raises(RunError, match=r"cannot be written to \(No space left on device\)"):
         freeze_config(config(tmp_path / "run"))
 
@@ -187,7 +186,7 @@ def test_what_fails_leaves_the_old_text_and_nothing_else(tmp_path: Path, monkeyp
     def fail(_: int) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(run_folder.os, "fsync", fail)
+    monkeypatch.setattr(atomic_write.os, "fsync", fail)
     with pytest.raises(OSError, match="No space"):
         write_atomically(path, "new")
     assert path.read_text(encoding="utf-8") == "old"

@@ -12,7 +12,8 @@ from structlearn.hpc.comm.allreduce import PairwiseMean
 from structlearn.hpc.comm.allreduce_bruck import BruckMean, should_use_bruck
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.optimizer import Compute, Downpour, Easgd, Gossip, PerSyn, Sync
+from structlearn.hpc.config.sections.compute import Compute
+from structlearn.hpc.config.sections.exchange import Downpour, Easgd, Gossip, PerSyn, Sync
 from structlearn.hpc.errors import RankTimeoutError
 
 CPU, CUDA = torch.device("cpu"), torch.device("cuda")

@@ -6,17 +6,11 @@ import pytest
 
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.derived_defaults import SCALED_LAYER_LRS
-from structlearn.hpc.config.loading import (
-    compute_run_id,
-    config_to_dict,
-    config_to_yaml,
-    flatten_keys,
-    load_config,
-    resolve_config,
-    run_identity,
-    validate_config,
-)
-from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, load_frozen_config, resolve_run_config
+from structlearn.hpc.config.dotted_keys import flatten_keys
+from structlearn.hpc.config.frozen_config import load_frozen_config, resolve_run_config
+from structlearn.hpc.config.identity import compute_run_id, run_identity
+from structlearn.hpc.config.loading import config_to_dict, config_to_yaml, load_config, resolve_config, validate_config
+from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE
 
 
 @pytest.mark.parametrize("method", ["scala", "scalp"])

@@ -10,7 +10,7 @@ import cv2
 import numpy as np
 import pytest
 
-from structlearn.hpc.config.loading import NON_IDENTITY_KEYS
+from structlearn.hpc.config.identity import NON_IDENTITY_KEYS
 
 pytest.importorskip("torch", reason="torch is not installed")
 pytestmark = pytest.mark.slow

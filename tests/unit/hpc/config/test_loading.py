@@ -5,25 +5,24 @@ from pathlib import Path
 import pytest
 
 from structlearn import methods
+from structlearn.hpc.config.dotted_keys import flatten_keys
+from structlearn.hpc.config.identity import NON_IDENTITY_KEYS, compute_run_id, identity_differences, run_identity
 from structlearn.hpc.config.loading import (
-    NON_IDENTITY_KEYS,
-    compute_run_id,
     config_from_stored,
     config_json_schema,
     config_to_dict,
     config_to_yaml,
-    flatten_keys,
-    identity_differences,
     load_config,
-    parse_overrides,
     resolve_config,
-    run_identity,
     validate_config,
 )
+from structlearn.hpc.config.overrides import parse_overrides
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import CustomData, Digits, ImageFiles
+from structlearn.hpc.config.sections.exchange import PerSyn
+from structlearn.hpc.config.sections.lr_schedule import CosineSchedule
 from structlearn.hpc.config.sections.model import CustomModel, Mlp
-from structlearn.hpc.config.sections.optimizer import Adam, CosineSchedule, PerSyn, Sgd
+from structlearn.hpc.config.sections.optimizer import Adam, Sgd
 from structlearn.hpc.errors import ConfigError
 
 
@@ -297,7 +296,7 @@ def test_swish_is_silu() -> None:
 
 
 def test_a_newer_key_counts_where_it_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("structlearn.hpc.config.loading.NEWER", {"epochs": 10})
+    monkeypatch.setattr("structlearn.hpc.config.identity.NEWER", {"epochs": 10})
     assert "epochs" not in run_identity(Config())
     assert run_identity(validate_config({"epochs": 3}))["epochs"] == 3
     assert identity_differences(Config(), validate_config({"epochs": 3})) == [

@@ -12,15 +12,9 @@ from hypothesis import strategies as st
 from pydantic.fields import FieldInfo
 
 from structlearn.hpc.config import yaml_io
-from structlearn.hpc.config.loading import (
-    compute_run_id,
-    config_to_dict,
-    config_to_yaml,
-    flatten_keys,
-    identity_differences,
-    run_identity,
-    validate_config,
-)
+from structlearn.hpc.config.dotted_keys import flatten_keys
+from structlearn.hpc.config.identity import compute_run_id, identity_differences, run_identity
+from structlearn.hpc.config.loading import config_to_dict, config_to_yaml, validate_config
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.config.sections.data_common import MeanStd

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from structlearn import models
+from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import resolve_config, resolve_for_resume, validate_config
-from structlearn.hpc.run_folder import freeze_config
 
 SHAPED = ["alexnet", "vgg11", "googlenet", "mobilenet_v2", "resnet18", "resnet50", "densenet121"]
 

@@ -6,14 +6,9 @@ from typing import Any
 import pytest
 
 from structlearn.hpc.config import yaml_io
-from structlearn.hpc.config.loading import (
-    compute_run_id,
-    config_from_stored,
-    config_to_dict,
-    flatten_keys,
-    load_config,
-    resolve_config,
-)
+from structlearn.hpc.config.dotted_keys import flatten_keys
+from structlearn.hpc.config.identity import compute_run_id
+from structlearn.hpc.config.loading import config_from_stored, config_to_dict, load_config, resolve_config
 from structlearn.hpc.errors import ConfigError
 
 

@@ -14,6 +14,7 @@ from torch import nn
 from torch.utils.data import Dataset, random_split
 
 from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.data import sample_history as keys
 from structlearn.hpc.engine import Engine
@@ -21,7 +22,7 @@ from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.run import build_components
-from structlearn.hpc.run_folder import INHERITED_FILE, SAMPLES_FILE, freeze_config
+from structlearn.hpc.run_folder import INHERITED_FILE, SAMPLES_FILE
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.hpc.trained.export_model import export_run
 from structlearn.hpc.trained.predictions import predict

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.config.sections.optimizer import Downpour as DownpourConfig
+from structlearn.hpc.config.sections.exchange import Downpour as DownpourConfig
 from structlearn.hpc.exchange.downpour import DownpourStrategy
 from structlearn.hpc.exchange.messages.exchanged_tensors import float_buffers
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule

@@ -12,7 +12,7 @@ import torch
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.config.sections.optimizer import Downpour, Easgd, Sync, count_workers
+from structlearn.hpc.config.sections.exchange import Downpour, Easgd, Sync, count_workers
 from structlearn.hpc.errors import ConfigError, RankTimeoutError
 from structlearn.hpc.exchange import easgd
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule

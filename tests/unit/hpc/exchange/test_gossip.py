@@ -17,7 +17,8 @@ from torch import nn
 from structlearn.hpc import exchange
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.optimizer import Compute, Gossip
+from structlearn.hpc.config.sections.compute import Compute
+from structlearn.hpc.config.sections.exchange import Gossip
 from structlearn.hpc.errors import ConfigError, RankTimeoutError
 from structlearn.hpc.exchange import push_sum
 from structlearn.hpc.exchange.messages import progress_thread

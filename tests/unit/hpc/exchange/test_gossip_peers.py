@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.config.sections.optimizer import Gossip
+from structlearn.hpc.config.sections.exchange import Gossip
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.exchange import gossip_peers
 from structlearn.hpc.exchange.gossip_peers import matrix_checksum

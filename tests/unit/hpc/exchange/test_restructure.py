@@ -13,17 +13,9 @@ import structlearn
 from structlearn import methods
 from structlearn.hpc import exchange
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.optimizer import (
-    Alrao,
-    Compute,
-    Downpour,
-    Easgd,
-    Gossip,
-    NoExchange,
-    PerSyn,
-    Sync,
-    count_workers,
-)
+from structlearn.hpc.config.sections.compute import Compute
+from structlearn.hpc.config.sections.exchange import Downpour, Easgd, Gossip, NoExchange, PerSyn, Sync, count_workers
+from structlearn.hpc.config.sections.optimizer import Alrao
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.exchange import push_sum
 from structlearn.hpc.exchange.messages.exchanged_tensors import averages_of, weights_and_buffers

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.config.sections.optimizer import Sync as SyncConfig
+from structlearn.hpc.config.sections.exchange import Sync as SyncConfig
 from structlearn.hpc.exchange.messages import gradient_buckets as module
 from structlearn.hpc.exchange.messages.gradient_buckets import GradientReducer, assign_buckets
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule

@@ -17,7 +17,7 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.flat_buffer import FlatBuffer
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.optimizer import Easgd, NoExchange, PerSyn, Sync
+from structlearn.hpc.config.sections.exchange import Easgd, NoExchange, PerSyn, Sync
 from structlearn.hpc.exchange.downpour import DownpourStrategy
 from structlearn.hpc.exchange.local_sgd import LocalSgdStrategy as PerSynStrategy
 from structlearn.hpc.exchange.messages.consensus_monitor import CountSketch

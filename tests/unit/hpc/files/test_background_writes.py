@@ -11,6 +11,7 @@ import pytest
 import torch
 
 from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.errors import RankTimeoutError, RunError
@@ -21,7 +22,7 @@ from structlearn.hpc.files.checkpoints.snapshot import take_snapshot
 from structlearn.hpc.files.record import Record, RecordContents
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
-from structlearn.hpc.run_folder import MANIFEST_FILE, complete_checkpoints, freeze_config
+from structlearn.hpc.run_folder import MANIFEST_FILE, complete_checkpoints
 from structlearn.hpc.stop_signals import StopRequest
 
 LIMIT_S = 120.0

@@ -19,16 +19,9 @@ from structlearn.hpc.errors import RunError
 from structlearn.hpc.files.run_lock import lock_run_dir
 from structlearn.hpc.locks import flock as flocks
 from structlearn.hpc.locks import lease
+from structlearn.hpc.locks.atomic_write import append_line
 from structlearn.hpc.locks.lease import Lease
-from structlearn.hpc.run_folder import (
-    CONFIG_FILE,
-    LOCK_FILE,
-    append_line,
-    is_locked,
-    mark_starting,
-    process_state,
-    try_lock_folder,
-)
+from structlearn.hpc.run_folder import CONFIG_FILE, LOCK_FILE, is_locked, mark_starting, process_state, try_lock_folder
 from structlearn.jobs.doctor import lock_check
 from structlearn.jobs.sweep import sweep_folder as sweeps
 

@@ -6,7 +6,8 @@ import torch
 from structlearn import models
 from structlearn.batch_norm_merging import merge_batch_norms
 from structlearn.hpc.config.checks.all_checks import check_config
-from structlearn.hpc.config.loading import config_from_stored, config_to_dict, run_identity, validate_config
+from structlearn.hpc.config.identity import run_identity
+from structlearn.hpc.config.loading import config_from_stored, config_to_dict, validate_config
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.pretrained.load_weights import load_matching_layers
 from structlearn.hpc.rank import run_rank

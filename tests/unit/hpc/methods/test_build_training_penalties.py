@@ -8,6 +8,7 @@ from torch import nn
 
 from structlearn.hpc import data
 from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.data import InMemoryLoader
 from structlearn.hpc.engine import Engine
@@ -16,7 +17,6 @@ from structlearn.hpc.methods import build_model, build_optimizer, build_training
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
-from structlearn.hpc.run_folder import freeze_config
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.hpc.task.objective import Objective
 from structlearn.penalties import penalise

@@ -7,6 +7,7 @@ import torch
 
 from structlearn.hpc import data
 from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.data import InMemoryLoader
 from structlearn.hpc.engine import Engine
@@ -16,7 +17,6 @@ from structlearn.hpc.rank import run_rank as run
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
-from structlearn.hpc.run_folder import freeze_config
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.hpc.task.objective import Objective
 from structlearn.hpc.trained import export_model

@@ -11,7 +11,9 @@ import pytest
 import torch
 
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.config.loading import compute_run_id, config_from_stored, config_to_dict, validate_config
+from structlearn.hpc.config.frozen_config import freeze_config, load_frozen_config, resolve_run_config
+from structlearn.hpc.config.identity import compute_run_id
+from structlearn.hpc.config.loading import config_from_stored, config_to_dict, validate_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
@@ -20,7 +22,6 @@ from structlearn.hpc.rank import run_rank
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
-from structlearn.hpc.run_folder import freeze_config, load_frozen_config, resolve_run_config
 from structlearn.hpc.run_state import RunState
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.hpc.task.evaluation import UNKNOWN_SCORE, Score

@@ -11,10 +11,10 @@ import pytest
 import torch
 from torch.optim import lr_scheduler
 
-from structlearn.hpc.config.sections.optimizer import (
+from structlearn.hpc.config.sections.evaluation import EarlyStopping
+from structlearn.hpc.config.sections.lr_schedule import (
     ConstantSchedule,
     CosineSchedule,
-    EarlyStopping,
     ExponentialSchedule,
     PlateauSchedule,
     ScheduleConfig,

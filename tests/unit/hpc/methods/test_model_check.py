@@ -6,8 +6,9 @@ import pytest
 import torch
 from torch import nn
 
-from structlearn.hpc.config.run_config import Config, Loss
+from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import Digits
+from structlearn.hpc.config.sections.loss import Loss
 from structlearn.hpc.config.sections.model import CustomModel, Mlp
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.model_check import check_model

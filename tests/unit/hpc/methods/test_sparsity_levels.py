@@ -15,7 +15,9 @@ from structlearn.analysis.report import report
 from structlearn.hpc import data
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.all_checks import check_config
-from structlearn.hpc.config.loading import compute_run_id, resolve_config
+from structlearn.hpc.config.frozen_config import check_can_resume, freeze_config
+from structlearn.hpc.config.identity import compute_run_id
+from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.data.calibration_batch import saliency_batch_indices
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.errors import ConfigError
@@ -24,7 +26,6 @@ from structlearn.hpc.rank import run_rank
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
-from structlearn.hpc.run_folder import check_can_resume, freeze_config
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.hpc.trained import export_model
 from structlearn.hpc.trained.score_samples import evaluate

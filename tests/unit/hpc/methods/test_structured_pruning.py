@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.frozen_config import freeze_config, resolve_run_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.config.sections.pruning import uses_proximal_steps
 from structlearn.hpc.engine import Engine
@@ -19,7 +20,6 @@ from structlearn.hpc.rank import run_rank as run
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
-from structlearn.hpc.run_folder import freeze_config, resolve_run_config
 from structlearn.hpc.stop_signals import StopRequest
 
 DIGITS = {"epochs": 3, "model": {"name": "mlp", "widths": [32, 16]}, "data": {"name": "digits"}}

@@ -8,14 +8,15 @@ import torch
 from torch import nn
 
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.config.loading import compute_run_id, validate_config
+from structlearn.hpc.config.frozen_config import freeze_config
+from structlearn.hpc.config.identity import compute_run_id
+from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.methods.weight_averaging import find_weight_average, use_evaluation_weights
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.run import build_components
-from structlearn.hpc.run_folder import freeze_config
 from structlearn.hpc.stop_signals import StopRequest
 
 RESNET = {"name": "resnet18", "width": 0.0625}

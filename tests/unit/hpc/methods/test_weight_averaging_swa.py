@@ -7,7 +7,9 @@ from torch.optim.swa_utils import update_bn
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.checks.weak_choices import weak_choice_warnings
-from structlearn.hpc.config.loading import compute_run_id, validate_config
+from structlearn.hpc.config.frozen_config import freeze_config
+from structlearn.hpc.config.identity import compute_run_id
+from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.final_model import load_finished_run
@@ -15,7 +17,6 @@ from structlearn.hpc.methods.weight_averaging import find_weight_average
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
-from structlearn.hpc.run_folder import freeze_config
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.hpc.task.evaluation import Score
 

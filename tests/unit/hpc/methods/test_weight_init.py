@@ -12,13 +12,14 @@ from structlearn import models
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.checks.model_checks import RESIDUAL_MODELS
-from structlearn.hpc.config.loading import resolve_config, run_identity
+from structlearn.hpc.config.frozen_config import freeze_config
+from structlearn.hpc.config.identity import run_identity
+from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.config.sections.model import InitScheme, ResidualScale
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.run import build_components
-from structlearn.hpc.run_folder import freeze_config
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.hpc.trained import export_model
 from structlearn.initialisation import SCALES, STARTS, edge_of_chaos, report

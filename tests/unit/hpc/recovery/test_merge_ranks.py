@@ -12,7 +12,7 @@ from torch import nn
 from structlearn.hpc import exchange
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.optimizer import Downpour, Easgd, Gossip, NoExchange, PerSyn, Sync
+from structlearn.hpc.config.sections.exchange import Downpour, Easgd, Gossip, NoExchange, PerSyn, Sync
 from structlearn.hpc.exchange import PauseSchedule, push_sum, weights_and_buffers
 from structlearn.hpc.exchange.downpour import DownpourStrategy
 from structlearn.hpc.exchange.no_exchange import NoExchangeStrategy as NoneStrategy

@@ -9,18 +9,14 @@ import pytest
 import torch
 
 from structlearn.analysis import load
-from structlearn.hpc.config.loading import compute_run_id, validate_config
+from structlearn.hpc.config.frozen_config import check_can_resume, check_run_folder, freeze_config, load_frozen_config
+from structlearn.hpc.config.identity import compute_run_id
+from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.config.resume_rules import ConfigChange, config_changes, describe_changes
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.run import train_run
-from structlearn.hpc.run_folder import (
-    CHECKPOINTS_DIR,
-    check_can_resume,
-    check_run_folder,
-    freeze_config,
-    load_frozen_config,
-)
+from structlearn.hpc.run_folder import CHECKPOINTS_DIR
 from structlearn.hpc.stop_signals import StopRequest
 
 DIGITS = {"epochs": 2, "model": {"name": "mlp", "widths": [16]}, "data": {"name": "digits", "train_size": 320}}
@@ -121,7 +117,9 @@ def test_a_configuration_is_not_looked_for_before_it_is_written(tmp_path, monkey
     """A network file system may remember that it is missing."""
     train(tmp_path)
     looked = []
-    monkeypatch.setattr("structlearn.hpc.run_folder.load_previous_config", lambda *place: looked.append(place))
+    monkeypatch.setattr(
+        "structlearn.hpc.config.frozen_config.load_previous_config", lambda *place: looked.append(place)
+    )
     check_can_resume(config(tmp_path, epochs=3))
     assert looked == []
 

@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.exchange import push_sum
@@ -17,7 +18,6 @@ from structlearn.hpc.recovery.resume import continue_with_survivors
 from structlearn.hpc.recovery.survivor_agreement import SurvivorAgreement, agree_among_survivors
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import _rebuild_for_survivors, build_components
-from structlearn.hpc.run_folder import freeze_config
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.pruning.cut_decision import Decision
 from structlearn.structure import Plan

@@ -10,7 +10,8 @@ import torch
 from torch.nn.functional import cross_entropy, one_hot
 
 from structlearn.hpc.config.checks.all_checks import check_config
-from structlearn.hpc.config.loading import compute_run_id, validate_config
+from structlearn.hpc.config.identity import compute_run_id
+from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.rank import run_rank as run
 from structlearn.hpc.stop_signals import StopRequest

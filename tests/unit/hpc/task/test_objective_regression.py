@@ -13,14 +13,15 @@ from structlearn.hpc import data
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.checks.all_checks import check_config
-from structlearn.hpc.config.loading import compute_run_id, resolve_config
+from structlearn.hpc.config.frozen_config import freeze_config, resolve_run_config
+from structlearn.hpc.config.identity import compute_run_id
+from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
-from structlearn.hpc.run_folder import freeze_config, resolve_run_config
 from structlearn.hpc.trained.export_model import export_run
 
 X = np.random.default_rng(0).normal(size=(240, 4))

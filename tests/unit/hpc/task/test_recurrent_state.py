@@ -8,13 +8,14 @@ import torch
 from structlearn.hpc import data
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.all_checks import check_config
-from structlearn.hpc.config.loading import compute_run_id, resolve_config, validate_config
+from structlearn.hpc.config.frozen_config import freeze_config, resolve_run_config
+from structlearn.hpc.config.identity import compute_run_id
+from structlearn.hpc.config.loading import resolve_config, validate_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
-from structlearn.hpc.run_folder import freeze_config, resolve_run_config
 from structlearn.hpc.task.recurrent_state import RecurrentState
 
 TEXT = "".join("abcdefgh"[(i * i // 7 + i // 3) % 8] for i in range(4000))

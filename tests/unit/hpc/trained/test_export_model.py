@@ -16,10 +16,10 @@ import torch
 from torch import nn
 
 from structlearn.alrao import Alrao
+from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.rank import run_rank
-from structlearn.hpc.run_folder import load_frozen_config
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.hpc.trained.export_formats import EXPORT_FORMATS
 from structlearn.hpc.trained.export_model import ExportResult, export_run, layer_widths, load_exportable

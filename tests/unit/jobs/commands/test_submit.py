@@ -12,9 +12,10 @@ from typing import Any
 import pytest
 
 from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.errors import ConfigError, RunError
-from structlearn.hpc.run_folder import freeze_config, read_status
+from structlearn.hpc.run_folder import read_status
 from structlearn.jobs.clusters.backends import BACKENDS
 from structlearn.jobs.commands.retry import cancel_sweep, print_logs, retry_runs
 from structlearn.jobs.commands.status import print_status

@@ -16,7 +16,7 @@ WORK = Workload(parameters=2_000_000, step_s=0.02, spread=0.2)
 
 def test_the_constants_are_those_of_the_exchanges() -> None:
     from structlearn.hpc.comm import allreduce_bruck
-    from structlearn.hpc.config.sections.optimizer import Sync
+    from structlearn.hpc.config.sections.exchange import Sync
     from structlearn.hpc.exchange import strategy
     from structlearn.hpc.exchange.messages import gradient_buckets, progress_thread
 

@@ -11,8 +11,9 @@ import numpy as np
 import pytest
 
 import structlearn
+from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.run_folder import RECORD_FILE, STATUS_FILE, load_frozen_config, read_status, write_final_status
+from structlearn.hpc.run_folder import RECORD_FILE, STATUS_FILE, read_status, write_final_status
 from structlearn.jobs.ranks import python_api
 
 _spec = importlib.util.spec_from_file_location("identical", Path(__file__).parents[3] / "support" / "identical.py")

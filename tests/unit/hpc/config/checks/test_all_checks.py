@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from torch import nn
 
-from structlearn.hpc.config.checks import all_checks as module
+from structlearn.hpc.config.checks import distributed_checks as module
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.errors import ConfigError

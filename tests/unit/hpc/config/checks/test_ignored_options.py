@@ -4,9 +4,9 @@ import pytest
 
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.checks.weak_choices import weak_choice_warnings
+from structlearn.hpc.config.frozen_config import freeze_config, load_frozen_config
 from structlearn.hpc.config.loading import config_from_stored, resolve_config
 from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.run_folder import freeze_config, load_frozen_config
 
 PAIRS = {
     "penalties": [{"name": "l2", "strength": 1e-4, "share": 1.0}],

@@ -11,7 +11,8 @@ import pytest
 import torch
 
 from structlearn.hpc import data
-from structlearn.hpc.config.loading import compute_run_id, resolve_config, validate_config
+from structlearn.hpc.config.identity import compute_run_id
+from structlearn.hpc.config.loading import resolve_config, validate_config
 from structlearn.hpc.data import prediction_inputs, standardization
 from structlearn.hpc.data.tables import tabular_dataset
 from structlearn.hpc.errors import ConfigError, RunError

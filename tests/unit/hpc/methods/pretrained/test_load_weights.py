@@ -13,7 +13,9 @@ from torch import nn
 from structlearn.alrao import Alrao
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.all_checks import check_config
-from structlearn.hpc.config.loading import compute_run_id, validate_config
+from structlearn.hpc.config.frozen_config import freeze_config
+from structlearn.hpc.config.identity import compute_run_id
+from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.build_model import build_model, pretrained_path
@@ -22,7 +24,6 @@ from structlearn.hpc.methods.pretrained.load_weights import load_matching_layers
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.run import build_components
-from structlearn.hpc.run_folder import freeze_config
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.hpc.trained.export_model import export_run
 from structlearn.training import plain

@@ -16,7 +16,7 @@ from structlearn.analysis.plots import landscapes
 from structlearn.analysis.style import render_figure
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import resolve_config
-from structlearn.hpc.config.sections.optimizer import Compute
+from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.locks.lease import Lease
 from structlearn.hpc.rank import run_rank as train

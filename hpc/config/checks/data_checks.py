@@ -1,0 +1,132 @@
+"""Check that the data set exists, is large enough, and suits the model."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from structlearn.hpc.config.checks.problems import collect_problems
+from structlearn.hpc.config.data_files.dataset_metadata import DatasetMetadata, read_dataset_metadata
+from structlearn.hpc.config.data_files.locate import locate_data_files
+from structlearn.hpc.config.data_files.split_sizes import check_padding, split_sizes, steps_per_epoch
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.data import CustomData, InMemoryImages, Tabular, TextFiles
+from structlearn.hpc.config.sections.data_common import MeanStd, channel_problems
+from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.config.sections.model import (
+    AlexNet,
+    CustomModel,
+    Lstm,
+    Mlp,
+    PooledModel,
+    min_image_side,
+    uses_small_stem,
+)
+from structlearn.hpc.errors import ConfigError
+
+
+def unused_data_key_problems(config: Config) -> Iterator[str]:
+    """Check for data keys that belong to another task or model."""
+    data = config.data
+    if (
+        isinstance(data, Tabular | CustomData)
+        and data.standardize_targets
+        and data.task in {"classification", "sequence"}
+    ):
+        yield f"data.standardize_targets: true is for a regression, but data.task is {data.task}; leave it out"
+    if isinstance(data, TextFiles) and data.carry and not isinstance(config.model, Lstm):
+        yield f"data.carry: true is for the state of model.name: lstm, but it is {config.model.name}; leave it out"
+
+
+def model_data_problems(config: Config) -> Iterator[str]:
+    """Check that the model accepts this kind of data."""
+    data, model = config.data, config.model
+    images = isinstance(data, InMemoryImages | ImageFolders) or (
+        isinstance(data, Tabular) and _table_metadata(data).image is not None
+    )
+    if config.compute.channels_last and not images and not isinstance(data, CustomData):
+        yield f"compute.channels_last: only images have channels, but data.name is {data.name}; leave it false"
+    if isinstance(model, CustomModel) or isinstance(data, CustomData):  # what a function returns is checked when it has
+        return
+    if isinstance(data, TextFiles) != isinstance(model, Lstm):
+        fitting = "lstm" if isinstance(data, TextFiles) else "any network but lstm"
+        yield f"model.name: {model.name} does not take the data set {data.name}; use {fitting}"
+    elif not images and not isinstance(model, Mlp | Lstm):
+        yield (
+            f"model.name: {model.name} needs images, but data.name is tabular; use mlp, or an npz file whose x is "
+            f"(samples, channels, height, width)"
+        )
+
+
+def _table_metadata(data: Tabular) -> DatasetMetadata:
+    """Return a table's metadata; empty if its files are missing, which another check reports."""
+    try:
+        return read_dataset_metadata(data, locate_data_files(data))
+    except ConfigError:
+        return DatasetMetadata()
+
+
+def dataset_problems(config: Config, ranks: int) -> Iterator[str]:
+    """Check that the files exist, hold enough samples for all workers, and have images of a suitable size."""
+    data = config.data
+    try:
+        metadata = read_dataset_metadata(data, locate_data_files(data))
+    except ConfigError as error:
+        yield from error.problems
+        return
+    if (samples := metadata.samples) is not None:
+        yield from collect_problems(
+            lambda: steps_per_epoch(split_sizes(data, *samples)[0], data.batch_size, ranks, config.accumulate)
+        )
+    if (image := metadata.image) is not None:
+        if isinstance(data, InMemoryImages):
+            yield from collect_problems(lambda: check_padding(data, *image))
+        yield from _image_size_problems(config, *image)
+    if isinstance(data, ImageFolders):
+        yield from _image_folder_problems(config, data)
+
+
+def _image_folder_problems(config: Config, data: ImageFolders) -> Iterator[str]:
+    """Check the keys of image data that are read from disk during training."""
+    if data.placement == "device":
+        yield "data.placement: device is for data sets in memory, and images are read from their files; leave it out"
+    if isinstance(data.normalize, MeanStd):
+        yield from channel_problems(data.normalize, 3, pixels=True)
+    if data.stage is not None and Path(data.root).expanduser().is_dir():
+        yield (
+            f"data.stage: it copies one file, but data.root is a folder; pack it: structlearn data pack {data.root} "
+            f"--out FILE.h5"
+        )
+    if (grow := data.grow) is None:
+        return
+    if grow.size >= data.size:
+        yield f"data.grow.size: got {grow.size}, but images grow to data.size: {data.size}; make it smaller"
+    elif not isinstance(config.model, PooledModel | CustomModel):
+        yield (
+            f"data.grow: {config.model.name} takes images of one size; take one that pools over any size, "
+            f"such as resnet18, or leave it out"
+        )
+    elif grow.size < (least := min_image_side(config.model, data.size)):
+        yield (
+            f"data.grow.size: got {grow.size}, but {config.model.name} takes images of {least} x {least} pixels or "
+            f"more, in its form for data.size: {data.size}; make it larger"
+        )
+
+
+def _image_size_problems(config: Config, height: int, width: int) -> Iterator[str]:
+    """Check that the model accepts images of this size."""
+    model = config.model
+    side = min(height, width)
+    if isinstance(model, AlexNet) and not uses_small_stem(model, side) and (model.kernel, model.pool) != (3, 3):
+        yield (
+            f"model: kernel: {model.kernel} and pool: {model.pool} belong to alexnet's form for small images, but "
+            f"it is the one for ImageNet here; leave them out, or set model.stem: cifar"
+        )
+    elif side < (least := min_image_side(model, side)) and getattr(model, "weights", None) is not None:
+        yield (
+            f"model.name: {model.name} takes images of {least} x {least} pixels or more in the form of model.weights, "
+            f"but those of {config.data.name} have {height} x {width}; make them larger, or take another network"
+        )
+    elif side < least:
+        yield (
+            f"model.name: {model.name} takes images of {least} x {least} pixels or more, but those of "
+            f"{config.data.name} have {height} x {width}; take a network with fewer poolings, such as cnn or resnet18"
+        )

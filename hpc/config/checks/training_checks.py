@@ -1,0 +1,71 @@
+"""Check the optimizer, the learning-rate schedule, weight averaging and evaluation against each other."""
+
+from collections.abc import Iterator
+
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.exchange import Sync
+from structlearn.hpc.config.sections.lr_schedule import PlateauSchedule, StepSchedule
+from structlearn.hpc.config.sections.optimizer import Alrao, AlraoAdam, Sgd
+from structlearn.methods.unit_pruning import UnitPruning
+
+
+def combination_problems(config: Config) -> Iterator[str]:
+    """Check keys that are valid alone, but not together."""
+    if config.data.validation == 0:
+        needs = "but data.validation is 0; hold some samples out, for example data.validation: 0.1"
+        if isinstance(config.schedule, PlateauSchedule):
+            yield f"schedule.name: plateau watches the validation loss, {needs}"
+        if config.early_stopping is not None:
+            yield f"early_stopping: it watches the validation loss, {needs}"
+    optimizer, schedule = config.optimizer, config.schedule
+    if isinstance(optimizer, Sgd | Alrao) and optimizer.nesterov and optimizer.momentum == 0:
+        yield "optimizer.nesterov: true needs optimizer.momentum above 0"
+    if isinstance(optimizer, Alrao | AlraoAdam):
+        yield from _alrao_problems(config, optimizer)
+        if config.loss is not None:
+            yield (
+                f"loss: optimizer.name: {optimizer.name} mixes the likelihoods of its output layers, so it has its own "
+                f"loss; take another optimiser, or leave loss out"
+            )
+    if isinstance(schedule, StepSchedule) and list(schedule.milestones) != sorted(set(schedule.milestones)):
+        yield f"schedule.milestones: got {list(schedule.milestones)}; give increasing epochs, for example [30, 60]"
+    if schedule.warmup_epochs > config.epochs:
+        yield (
+            f"schedule.warmup_epochs: got {schedule.warmup_epochs}, which is longer than the run "
+            f"(epochs: {config.epochs}); make it shorter"
+        )
+
+
+def _alrao_problems(config: Config, optimizer: Alrao | AlraoAdam) -> Iterator[str]:
+    """Check the interval of learning rates, and that the exchange allows rates that differ between ranks."""
+    if optimizer.lr_min > optimizer.lr_max:
+        yield (
+            f"optimizer.lr_min: got {optimizer.lr_min:g}, above optimizer.lr_max: {optimizer.lr_max:g}; rates are "
+            f"drawn from the interval between them"
+        )
+    if optimizer.rates == "per_rank" and isinstance(config.exchange, Sync):
+        yield (
+            "optimizer.rates: per_rank gives each rank rates of its own, but exchange.name: sync keeps one network on "
+            "all; use shared, or another exchange"
+        )
+
+
+def swa_problems(config: Config) -> Iterator[str]:
+    """Check that the ``swa`` average can be the run's final model."""
+    if config.swa is not None and config.ema is not None:
+        yield "swa and ema are each an average of the weights that the run ends with; take one of them"
+    if config.swa is not None and config.early_stopping is not None:
+        yield "early_stopping: it could end the run before the mean of swa begins; leave one of them out"
+
+
+def evaluation_problems(config: Config) -> Iterator[str]:
+    """Check that the model is evaluated after every epoch if anything depends on that."""
+    if config.evaluation.every_epochs == 1:
+        return
+    needs = f"after each epoch, but evaluation.every_epochs is {config.evaluation.every_epochs}; set it to 1"
+    if isinstance(config.schedule, PlateauSchedule):
+        yield f"schedule.name: plateau watches the validation loss {needs}, or take another schedule"
+    if config.early_stopping is not None:
+        yield f"early_stopping: it watches the validation loss {needs}, or leave early_stopping out"
+    if isinstance(config.pruning, UnitPruning):
+        yield f"pruning.name: {config.pruning.name} is judged by an evaluation {needs}"

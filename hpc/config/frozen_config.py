@@ -1,0 +1,168 @@
+"""The configuration that is frozen in a run folder: write it, load it, and compare a new one with it on resume."""
+
+import json
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.identity import compute_run_id, identity_differences
+from structlearn.hpc.config.loading import config_from_stored, config_to_yaml, resolve_config, resolve_for_resume
+from structlearn.hpc.config.resume_rules import config_changes, describe_changes, is_changeable, resume_objection
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.errors import DISK_FULL_ERRNOS, ConfigError, RunError
+from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.run_folder import (
+    CHECKPOINTS_DIR,
+    CONFIG_FILE,
+    LOGS_DIR,
+    MANIFEST_FILE,
+    complete_checkpoints,
+    has_results,
+    is_locked,
+    is_resumable,
+    read_status,
+)
+
+
+def load_frozen_config(run_dir: Path) -> Config | None:
+    """Load the configuration frozen in a run folder; None if there is none."""
+    return _load_stored_config(run_dir / CONFIG_FILE)
+
+
+def load_previous_config(run_dir: Path, identifier: str) -> Config | None:
+    """Load the configuration that a run had under a previous ``compute_run_id``; None if there is none."""
+    return _load_stored_config(run_dir / CHECKPOINTS_DIR / f"{identifier}.yaml")
+
+
+def _load_stored_config(path: Path) -> Config | None:
+    if not path.exists():
+        return None
+    try:
+        return config_from_stored(yaml_io.load_yaml(path))
+    except (ConfigError, OSError, UnicodeDecodeError) as error:
+        raise ConfigError(
+            f"{path}: the folder's configuration cannot be used ({error}); restore the file, or start in a new run_dir"
+        ) from None
+
+
+def resolve_run_config(values: Mapping[str, Any]) -> Config:
+    """Resolve user input to the configuration of the run that it starts or resumes. Raises ConfigError."""
+    config = resolve_config(values)
+    run_dir = Path(config.run_dir)
+    try:
+        begun = load_frozen_config(run_dir) if has_results(run_dir) else None
+    except OSError:  # a name that no file system takes: check_folder says so
+        begun = None
+    return config if begun is None else resolve_for_resume(values, begun)
+
+
+def check_run_folder(config: Config) -> None:
+    """Raise ConfigError if the run folder is not writable or holds a run with another configuration.
+
+    If a run failed before it saved anything (because of a configuration mistake, say), its folder may be reused with
+    another configuration.
+    """
+    run_dir = Path(config.run_dir)
+    try:
+        nearest = next(path for path in (run_dir, *run_dir.absolute().parents) if path.exists())
+    except OSError as error:  # a name that no file system takes
+        given = config.run_dir if len(config.run_dir) <= 60 else f"{config.run_dir[:57]}..."
+        raise ConfigError(f"run_dir: got {given!r}: {error.strerror}; choose another run_dir") from None
+    if not nearest.is_dir():
+        raise ConfigError(f"run_dir: {nearest} is a file, but a folder is needed; choose another run_dir")
+    if not os.access(nearest, os.W_OK | os.X_OK):
+        raise ConfigError(f"run_dir: {nearest} cannot be written to; choose another run_dir or mend its permissions")
+    before = load_frozen_config(run_dir)
+    if before is not None and _has_started(run_dir):
+        check_same_experiment(config)
+        if (changed := config_changes(before, config)) and is_locked(run_dir):
+            raise ConfigError(
+                f"run_dir: a process is training in {run_dir} with other values (given: {describe_changes(changed)}); stop it "
+                f"first, or wait for it"
+            )
+
+
+def check_same_experiment(config: Config) -> None:
+    """Raise ConfigError, listing the differing keys, if the folder's frozen configuration is another experiment's."""
+    run_dir = Path(config.run_dir)
+    before = load_frozen_config(run_dir)
+    lines = [] if before is None else identity_differences(before, config)
+    if keys := [line for line in lines if not is_changeable(line.partition(":")[0])]:
+        listed = "\n  ".join(keys)
+        raise ConfigError(
+            f"run_dir: {run_dir} holds a run of another configuration; choose another run_dir, "
+            f"or give the same values:\n  {listed}"
+        )
+
+
+def check_can_resume(config: Config) -> None:
+    """Raise ConfigError if the changed values leave no epoch of the folder's run to train."""
+    run_dir = Path(config.run_dir)
+    newest = max(complete_checkpoints(run_dir), default=None)
+    if newest is None:
+        return
+    before, epochs_done = _config_of_checkpoint(newest, run_dir), int(newest.name.rpartition("-")[2])
+    status = read_status(run_dir)
+    ended_by = str(status.get("ended_by", "epochs")) if status.get("state") == "done" else ""
+    if (
+        before is not None
+        and config_changes(before, config)
+        and (why := resume_objection(ended_by, epochs_done, before, config))
+    ):
+        raise ConfigError(why)
+
+
+def _config_of_checkpoint(checkpoint: Path, run_dir: Path) -> Config | None:
+    """Return the configuration that the run had when it wrote a checkpoint.
+
+    The file of a previous configuration is only looked up if it must exist: on a network file system, a rank may keep
+    seeing a file as missing after rank 0 has written it.
+    """
+    now = load_frozen_config(run_dir)
+    try:
+        identifier = json.loads((checkpoint / MANIFEST_FILE).read_text(encoding="utf-8"))["manifest"]["run_id"]
+    except (OSError, ValueError, KeyError, TypeError):  # a damaged checkpoint is skipped later
+        return now
+    return (
+        now
+        if now is not None and compute_run_id(now) == identifier
+        else load_previous_config(run_dir, identifier) or now
+    )
+
+
+def _has_started(run_dir: Path) -> bool:
+    """Return whether a run has started in a folder: it has a checkpoint, a record, or a training process."""
+    return has_results(run_dir) or is_locked(run_dir)
+
+
+def freeze_config(config: Config) -> Path:
+    """Create the run folder, write the resolved configuration into it, and return the folder's path.
+
+    :func:`check_run_folder` has already compared it with any existing frozen configuration; keys that may change take
+    their new values. Checkpoints refer to the configuration they were written with, so that one is kept beside them.
+
+    Raises:
+        RunError: the folder cannot be written although :func:`check_run_folder` passed (a full disk, say).
+    """
+    run_dir = Path(config.run_dir)
+    try:
+        for folder in (run_dir, run_dir / CHECKPOINTS_DIR, run_dir / LOGS_DIR):
+            folder.mkdir(parents=True, exist_ok=True)
+        if (before := load_frozen_config(run_dir)) != config:
+            if (
+                before is not None
+                and is_resumable(run_dir)
+                and (identifier := compute_run_id(before)) != compute_run_id(config)
+            ):
+                write_atomically(run_dir / CHECKPOINTS_DIR / f"{identifier}.yaml", config_to_yaml(before))
+            write_atomically(run_dir / CONFIG_FILE, config_to_yaml(config))
+    except OSError as error:
+        remedy = (
+            "make room there, or choose another run_dir"
+            if error.errno in DISK_FULL_ERRNOS
+            else "choose another run_dir"
+        )
+        raise RunError(f"run_dir: {run_dir} cannot be written to ({error.strerror}); {remedy}") from error
+    return run_dir
