@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parent.parent.parent
+PACKAGE = {"structlearn", "structlearn._old_names"}
 
 
 def loaded_by(*modules: str) -> set[str]:
@@ -30,7 +31,7 @@ def modules_of(*packages: str) -> list[str]:
 
 def methods(names: set[str]) -> set[str]:
     """Of the modules, those that a network is trained with: structlearn without options and the rest of the house."""
-    rest = {"hpc", "jobs", "analysis", "methods", "acting", "training"}
+    rest = {"hpc", "jobs", "analysis", "methods", "step_hook", "training", "_old_names"}
     return {name for name in names if name.startswith("structlearn.") and name.split(".")[1] not in rest}
 
 
@@ -64,7 +65,7 @@ def test_a_rank_loads_no_torch_before_it_has_met_the_others() -> None:
 
 def test_hpc_itself_loads_nothing() -> None:
     loaded = loaded_by("structlearn.hpc")
-    assert {name for name in loaded if name.startswith("structlearn")} == {"structlearn", "structlearn.hpc"}
+    assert {name for name in loaded if name.startswith("structlearn")} == {*PACKAGE, "structlearn.hpc"}
     assert "torch" not in loaded
 
 
@@ -88,19 +89,22 @@ def test_analysis_loads_nothing_of_training() -> None:
 def test_structlearn_waits_with_torch_until_a_method_is_asked_for() -> None:
     loaded = loaded_by("structlearn")
     assert not loaded & {"torch", "numpy"}
-    assert {name for name in loaded if name.startswith("structlearn")} == {"structlearn"}
+    assert {name for name in loaded if name.startswith("structlearn")} == PACKAGE
 
 
 def test_structlearn_loads_nothing_of_ours_beside_itself() -> None:
     loaded = loaded_by("structlearn", *methods(set(modules_of("structlearn"))))
     assert "torch" in loaded
-    assert {name for name in loaded if name.startswith("structlearn.")} == methods(loaded) | {"structlearn.step_hook"}
+    assert {name for name in loaded if name.startswith("structlearn.")} == methods(loaded) | {
+        "structlearn.step_hook",
+        "structlearn._old_names",
+    }
     assert not loaded & {"mpi4py", "h5py", "pydantic", "yaml", "typer"}
 
 
 def test_structlearn_names_torch_numpy_and_the_standard_library_only() -> None:
     """The import rules can only forbid what somebody thought of; this allows what is allowed."""
-    allowed = sys.stdlib_module_names | {"torch", "numpy", "structlearn"}
+    allowed = sys.stdlib_module_names | {"torch", "numpy", "structlearn", "_structlearn_aliases"}
     options = {path.name for path in (ROOT / "structlearn" / "methods").glob("*.py")}
     named: dict[str, set[str]] = {}
     for path in (ROOT / "structlearn").rglob("*.py"):

@@ -58,13 +58,13 @@ def live(folder):
     for name, sections in CASES.items():
         engine = restored(comm, folder / name, sections, 1)
         assert engine.run(SilentDisplay()) == "done"
-        assert engine.state.place.ended_by == "epochs", name
-        if engine.parts.exchange.is_worker:
-            assert_constants(engine.parts.model.state_dict())
+        assert engine.state.progress.ended_by == "epochs", name
+        if engine.components.exchange.is_worker:
+            assert_constants(engine.components.model.state_dict())
         comm.barrier("end the run")
         if comm.rank == 0:
-            assert_constants(engine.state.answer)
-            assert_normalized(engine.state.answer)
+            assert_constants(engine.state.selected_weights)
+            assert_normalized(engine.state.selected_weights)
             alone = restored(SingleProcess(), folder / name, sections | {"exchange": {"name": "sync"}}, 2).parts
             assert_constants(alone.model.state_dict())
             with use_evaluation_weights(alone.training, alone.exchange):

@@ -9,11 +9,11 @@ import pytest
 
 from structlearn.hpc.comm.single_process import SingleProcess
 
-HERE = Path(__file__).parent
+HERE = Path(__file__).parent / "programs"
 
 
 def names_in(file: str) -> dict[str, Any]:
-    """The bodies of a file beside this one, by name."""
+    """The bodies of a file in programs/, by name."""
     spec = importlib.util.spec_from_file_location(file, HERE / f"{file}.py")
     assert spec is not None
     assert spec.loader is not None
@@ -53,11 +53,11 @@ def test_a_rank_that_never_comes_is_an_error(file, number, ranks):
 LEAVE = """
 import os, signal, time
 from pathlib import Path
-from structlearn.hpc.comm import mpi_communicator as mpi
-from structlearn.hpc.comm.connect import connect_ranks as connect
+from structlearn.hpc.comm import mpi_communicator
+from structlearn.hpc.comm.connect import connect_ranks
 
-mpi._MIN_EXIT_DEADLINE_S = 2
-comm = connect(60.0)
+mpi_communicator._MIN_EXIT_DEADLINE_S = 2
+comm = connect_ranks(60.0)
 comm._deadline_s = 1.0
 first, me = comm.gather(os.getpid(), "end the run")
 comm.leave()

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-BODY = Path(__file__).parent / "replay_body.py"
+BODY = Path(__file__).parent / "programs" / "replay_body.py"
 
 
 @pytest.mark.parallel

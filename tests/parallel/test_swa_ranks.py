@@ -76,9 +76,13 @@ def live(folder):
     for name, exchange in EXCHANGES.items():
         whole, broken, fewer = (folder / name / each for each in ("whole", "broken", "fewer"))
         engine, seen = train(comm, whole, exchange)
-        answer, feed, trains = load_finished_run(whole).model, engine.parts.feed, engine.parts.exchange.is_worker
+        answer, feed, trains = (
+            load_finished_run(whole).model,
+            engine.components.loader,
+            engine.components.exchange.is_worker,
+        )
         with torch.no_grad():  # the statistics are those of all ranks' batches, for the weights that the run ends with
-            own = [answer.features[:2](x).var(0) for x, _ in (feed.epoch(0) if trains else ())]
+            own = [answer.features[:2](x).var(0) for x, _ in (feed.epoch_batches(0) if trains else ())]
         variance = total(sum(own, torch.zeros(16))) / total(torch.tensor([float(len(own))]))
         torch.testing.assert_close(answer.features[2].running_var, variance)
         if name in IN_STEP:
@@ -91,7 +95,7 @@ def live(folder):
                 load_finished_run(broken).model.state_dict(), answer.state_dict(), rtol=0, atol=0
             )
         else:
-            assert total(torch.tensor([find_weight_average(engine.parts.training).steps])) > 0
+            assert total(torch.tensor([find_weight_average(engine.components.training).steps])) > 0
         if name == "sync":  # one rank goes on with the mean of two
             _, before = train(comm, fewer, exchange, stop_after=6)
             if comm.rank == 0:

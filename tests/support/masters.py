@@ -117,7 +117,7 @@ def train(
                 strategy.after_step(steps)
             else:
                 strategy.serve()
-            pause = strategy.pause(steps, requested=False)
+            pause = strategy.check_pause(steps, requested=False)
         strategy.quiesce()
         pauses += 1
         epoch += pause is Pause.EPOCH
@@ -143,14 +143,14 @@ def many(size: int, build: Any, seed: int = 0, *, workers: int | None = None, ep
 
 
 def record_requests(strategy: Any) -> None:
-    opened = strategy._open
+    opened = strategy._open_transport
 
     def with_record() -> Any:
         star = opened()
         star.server.events = []
         return star
 
-    strategy._open = with_record
+    strategy._open_transport = with_record
 
 
 class Replay:
@@ -230,9 +230,9 @@ def one_at_a_time(size: int, build: Any, schedule: list[int], *, own: bool = Fal
                 steps += 1
                 make_step(model, comm.rank, steps)
                 strategy.after_step(steps)
-                while not strategy._transport.free():
+                while not strategy._transport.can_send():
                     strategy._transport.progress()
-                    strategy._mix()
+                    strategy._apply_received()
                     assert time.monotonic() < until
                 turn[0] = tick + 1
             while turn[0] <= tick:

@@ -54,8 +54,8 @@ def wait_for_the_writers() -> None:
     frame = inspect.currentframe()
     while type(engine := frame.f_locals.get("self")).__name__ != "Engine":
         frame = frame.f_back
-    engine.parts.checkpoints.leave(120.0)
-    engine.parts.record_file.leave()
+    engine.components.checkpoints.close(120.0)
+    engine.components.record_file.flush_quietly()
 
 
 def build(input_shape: tuple[int, ...], outputs: int) -> nn.Module:

@@ -192,8 +192,8 @@ def become(request):
     show(ENVIRONMENT, [f"{key}={value}" for key, value in {**request["environ"], _ASKED_BY: request["pid"]}.items()])
     # The command looks which ranks it has started itself: for those that were forked here, look at who asked for them.
     watch = sys.modules["structlearn.jobs.ranks.rank_monitor"]
-    started_here = watch._started_here
-    watch._started_here = lambda pid: started_here(_started_by(pid))
+    started_here = watch._is_descendant
+    watch._is_descendant = lambda pid: started_here(_started_by(pid))
 
 
 def _started_by(pid):
@@ -244,7 +244,9 @@ def main():
     parent = Parent(sys.argv[1], int(sys.argv[2]))
     if os.fork():  # whoever has started it need not wait: it can be asked
         os._exit(0)
-    importlib.import_module("structlearn.hpc.process_setup").set_up()  # as a rank does, which here finds torch loaded
+    importlib.import_module(
+        "structlearn.hpc.process_setup"
+    ).set_up_process()  # as a rank does, which here finds torch loaded
     for name in (*LIBRARIES, *OURS):
         importlib.import_module(name)
     for each in weakref.finalize._registry:  # what is loaded here is not taken down in each child

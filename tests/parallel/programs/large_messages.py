@@ -1,6 +1,6 @@
 """Messages of more than 2 GiB, of every kind. It takes 13 GiB of memory, and so is no part of the tests.
 
-mpiexec -n 2 python tests/parallel/large_messages.py [message] [broadcast] [mean]
+mpiexec -n 2 python tests/parallel/programs/large_messages.py [message] [broadcast] [mean]
 """
 
 import sys

@@ -15,8 +15,8 @@ SUPPORT = Path(__file__).parents[1] / "support"
 RUN = ("--epochs", "2", "--data.name", "digits", "--exchange.name", "persyn", "--exchange.tau", "7", "--ranks", "2")
 NEVER = """
 import time
-from structlearn.hpc.comm.connect import connect_ranks as connect
-comm = connect(300.0)
+from structlearn.hpc.comm.connect import connect_ranks
+comm = connect_ranks(300.0)
 if comm.rank == 1:
     print("here", flush=True)
     time.sleep(300)
