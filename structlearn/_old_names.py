@@ -129,7 +129,7 @@ MOVED_MODULES: Final = {
     "structlearn.hpc.data.idx": "structlearn.hpc.data.published.mnist",
     "structlearn.hpc.data.images": "structlearn.hpc.data.image_dataset",
     "structlearn.hpc.data.inputs": "structlearn.hpc.data.prediction_inputs",
-    "structlearn.hpc.data.items": "structlearn.hpc.data.loading.lazy_samples",
+    "structlearn.hpc.data.items": "structlearn.hpc.data.lazy_samples",
     "structlearn.hpc.data.marks": "structlearn.hpc.data.tables.decimal_marks",
     "structlearn.hpc.data.mixing": "structlearn.hpc.data.loading.mixup_cutmix",
     "structlearn.hpc.data.names": "structlearn.hpc.data.tables.column_roles",

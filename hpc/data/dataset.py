@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.data import constant_baseline
-from structlearn.hpc.data.loading.lazy_samples import LazySamples
+from structlearn.hpc.data.lazy_samples import LazySamples
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.data.stratified_sampling import Split
 

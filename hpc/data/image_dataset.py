@@ -21,7 +21,7 @@ from structlearn.hpc.config.sections.data_common import IMAGENET_MEAN_STD
 from structlearn.hpc.config.sections.data_images import ImageFolders, ImageNet
 from structlearn.hpc.data import standardization
 from structlearn.hpc.data.dataset import RawDataset, TensorSamples
-from structlearn.hpc.data.loading.lazy_samples import BatchFormat, LazySamples, PendingBatch, RawBatch
+from structlearn.hpc.data.lazy_samples import BatchFormat, LazySamples, PendingBatch, RawBatch
 from structlearn.hpc.data.loading.mixup_cutmix import MIXING_DRAWS as MIXED
 from structlearn.hpc.data.loading.mixup_cutmix import BatchMixer
 from structlearn.hpc.data.standardization import configured_mean_std

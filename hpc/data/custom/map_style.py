@@ -25,7 +25,7 @@ from structlearn.hpc.data.custom.rng import ThreadLocalRng, seeded_global_rngs
 from structlearn.hpc.data.custom.target_encoding import encode_targets, infer_task, regression_targets, sequence_targets
 from structlearn.hpc.data.dataset import PartName, RawDataset, Task
 from structlearn.hpc.data.input_conversion import describe_inputs
-from structlearn.hpc.data.loading.lazy_samples import BatchFormat, PendingBatch, RawBatch
+from structlearn.hpc.data.lazy_samples import BatchFormat, PendingBatch, RawBatch
 from structlearn.hpc.data.standardization import loss_targets
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.user_code import user_error_location

@@ -15,8 +15,8 @@ import numpy.typing as npt
 import torch
 
 from structlearn.hpc.data.dataset import DataSet, PartName, TensorSamples
+from structlearn.hpc.data.lazy_samples import BatchFormat, LazySamples, PendingBatch, RawBatch
 from structlearn.hpc.data.loading.batch_loader import Batch, BatchLoader
-from structlearn.hpc.data.loading.lazy_samples import BatchFormat, LazySamples, PendingBatch, RawBatch
 
 
 class StreamingLoader(BatchLoader):

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from structlearn.hpc.data.dataset import DataSet
-from structlearn.hpc.data.loading.lazy_samples import PendingBatch, RawBatch
+from structlearn.hpc.data.lazy_samples import PendingBatch, RawBatch
 from structlearn.hpc.data.loading.sample_order import rank_batches
 from structlearn.hpc.data.loading.streaming import StreamingLoader
 
