@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-import _structlearn_aliases
+from structlearn._old_names import MOVED_MODULES, RENAMED_ATTRIBUTES
 
 ROOT = Path(__file__).parents[2]
 RELEASED = {
@@ -131,10 +131,29 @@ for name in ("jobs.cli", "hpc.errors", "analysis.load"):
 
 
 def test_every_module_that_moved_is_where_the_table_says() -> None:
-    moved = _structlearn_aliases._MOVED
-    assert {old for old in moved if find_spec(_structlearn_aliases._present(old)) is None} == set()
-    for old in ("structlearn.regularizers.memory", "structlearn.hpc.methods.own"):
-        assert import_module(old) is import_module(moved[old])
+    assert {old for old, new in MOVED_MODULES.items() if find_spec(new) is None} == set()
+    for old, new in MOVED_MODULES.items():
+        if old.startswith("structlearn.") and not hasattr(import_module(new), "__path__"):
+            assert import_module(old) is import_module(new), old
+
+
+def test_every_renamed_attribute_keeps_its_old_name() -> None:
+    for path, names in RENAMED_ATTRIBUTES.items():
+        module = import_module(path)
+        assert not [old for old, new in names.items() if getattr(module, old) is not getattr(module, new)], path
+
+
+def test_a_moved_module_is_an_attribute_of_its_old_package_and_hides_no_function(python) -> None:
+    program = """
+import structlearn.alrao, structlearn.shrinknets
+assert structlearn.alrao.network.Alrao is structlearn.alrao.Alrao
+assert structlearn.units is structlearn.unit_table
+assert not hasattr(structlearn.alrao, "nothing")
+function = structlearn.shrinknets.attach
+from structlearn.shrinknets.attach import attach
+assert attach is function is structlearn.shrinknets.attach
+"""
+    python("-c", program)
 
 
 @pytest.mark.parametrize("folder", ["elsewhere", "the clone"])
@@ -171,14 +190,20 @@ assert load is analysis.load is structlearn.analysis.load
 assert analysis.RecordError is RecordError
 import structlearn.hpc.comm.world
 from hpc import comm
-assert comm.connect
+assert comm.connect_ranks
 """
     python("-c", program)
 
 
 @pytest.mark.parametrize(
     ("old", "new"),
-    [("hpc.rank", "hpc.rank"), ("jobs", "jobs"), ("jobs.runner", "jobs.clusters.runner"), ("analysis", "analysis")],
+    [
+        ("hpc.rank", "hpc.rank"),
+        ("jobs", "jobs"),
+        ("jobs.runner", "jobs.clusters.local_runner"),
+        ("analysis", "analysis"),
+        ("structlearn.jobs.clusters.runner", "jobs.clusters.local_runner"),
+    ],
 )
 def test_a_program_starts_by_its_old_name(python, old, new) -> None:
     """Those of a queue that was filled before an upgrade do."""

@@ -76,10 +76,10 @@ def told(done, run_dir):
         (["0@Reporter.show_step:30"], [0]),  # who writes the record, and holds the folder
         (["1@Engine._evaluate:3"], [1]),
         (["1!Engine._evaluate:3"], [1]),
-        (["0@Engine._save:3"], [0]),
-        (["3@Engine._finish:1"], [3]),
+        (["0@Engine._save_checkpoint:3"], [0]),
+        (["3@Engine._write_final_record:1"], [3]),
         (["1@Reporter.show_step:20", "2@Reporter.show_step:20"], [1, 2]),
-        (["3@Reporter.show_step:20", "0@Survival._decide:1"], [0, 3]),
+        (["3@Reporter.show_step:20", "0@FaultTolerantRun._try_to_agree:1"], [0, 3]),
         (["0@Reporter.show_step:20", "1@Reporter.show_step:45", "2@Reporter.show_step:70"], [0, 1, 2]),
     ],
     ids=lambda value: "+".join(str(word) for word in value),

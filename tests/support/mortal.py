@@ -47,7 +47,7 @@ if __name__ == "__main__":
             kind, method = name.split(".")
             if int(who) == RANK:
                 mortal(
-                    {"Engine": Engine, "Reporter": Reporter, "Survival": FaultTolerantRun}[kind],
+                    {"Engine": Engine, "Reporter": Reporter, "FaultTolerantRun": FaultTolerantRun}[kind],
                     method,
                     int(call),
                     full="!" in word,
