@@ -133,17 +133,20 @@ def _add_old_names(module: ModuleType) -> None:
     from structlearn._old_names import MOVED_MODULES, RENAMED_ATTRIBUTES
 
     attributes, path = vars(module), module.__name__
-    for old, new in RENAMED_ATTRIBUTES.get(path, {}).items():
-        attributes.setdefault(old, attributes[new])
-    if "__path__" not in attributes:
-        return
+    renamed = RENAMED_ATTRIBUTES.get(path, {})
+    for old, new in renamed.items():
+        if ":" not in new:
+            attributes.setdefault(old, attributes[new])
 
-    def get_moved_module(name: str) -> ModuleType:
-        if f"{path}.{name}" not in MOVED_MODULES:
-            raise AttributeError(f"module {path!r} has no attribute {name!r}")
-        return import_module(f"{path}.{name}")
+    def get_moved(name: str) -> object:
+        if name in renamed:
+            home, new = renamed[name].split(":")
+            return getattr(import_module(home), new)
+        if f"{path}.{name}" in MOVED_MODULES:
+            return import_module(f"{path}.{name}")
+        raise AttributeError(f"module {path!r} has no attribute {name!r}")
 
-    attributes.setdefault("__getattr__", get_moved_module)
+    attributes.setdefault("__getattr__", get_moved)
     # Importing a module by its old path would otherwise replace a function of the same name in the package.
     for name in list(attributes):
         if (new_path := MOVED_MODULES.get(f"{path}.{name}")) in sys.modules:

@@ -509,6 +509,7 @@ MOVED_MODULES: Final = {
 """Today's path by old path. Old paths without ``structlearn.`` are those of the first release."""
 
 RENAMED_ATTRIBUTES: Final = {
+    "structlearn.analysis.load": {"flatten": "structlearn.analysis.records.config_columns:flatten_config"},
     "structlearn.alrao": {"draw": "draw_rates", "grid": "rate_grid"},
     "structlearn.alrao.array_backend": {
         "at_hand": "to_backend_array",
@@ -1008,6 +1009,8 @@ RENAMED_ATTRIBUTES: Final = {
     "structlearn.structure.channel_tracing": {
         "Traced": "TraceResult",
         "Watching": "LabelingMode",
+        "copied": "copy_model",
+        "moved": "arguments_to_device",
         "trace": "trace_channels",
     },
     "structlearn.structure.coupled_sets": {"coupled": "build_coupled_sets", "resolve": "resolve_coupled_sets"},
@@ -1063,7 +1066,12 @@ RENAMED_ATTRIBUTES: Final = {
     },
     "structlearn.training": {"UnfitError": "IncompatibleMethodError"},
     "structlearn.training.alrao_sync": {"Evidence": "EvidenceAllReduce"},
-    "structlearn.training.compatibility": {"UnfitError": "IncompatibleMethodError", "blaming": "attribute_errors_to"},
+    "structlearn.torch_utils.train_eval_modes": {"exact": "structlearn.torch_utils.backend_precision:full_precision"},
+    "structlearn.training.compatibility": {
+        "UnfitError": "IncompatibleMethodError",
+        "blaming": "attribute_errors_to",
+        "refuse_others": "structlearn.training.bypass_guard:reserve_for_optimizer",
+    },
     "structlearn.training.model_copies": {"Copies": "ModelCopies"},
     "structlearn.training.optimizer_hooks": {"Steps": "OptimizerHooks"},
     "structlearn.training.task_losses": {"LOSSES": "TASK_LOSSES"},
@@ -1082,4 +1090,4 @@ RENAMED_ATTRIBUTES: Final = {
         "spared": "no_decay_parameters",
     },
 }
-"""By today's module: today's name by old name."""
+"""By today's module: today's name by old name, or ``module:name`` if it is in another module now."""

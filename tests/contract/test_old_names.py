@@ -5,6 +5,7 @@ import sys
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
+from pkgutil import resolve_name
 
 import pytest
 
@@ -140,7 +141,8 @@ def test_every_module_that_moved_is_where_the_table_says() -> None:
 def test_every_renamed_attribute_keeps_its_old_name() -> None:
     for path, names in RENAMED_ATTRIBUTES.items():
         module = import_module(path)
-        assert not [old for old, new in names.items() if getattr(module, old) is not getattr(module, new)], path
+        for old, new in names.items():
+            assert getattr(module, old) is resolve_name(new if ":" in new else f"{path}:{new}"), (path, old)
 
 
 def test_a_moved_module_is_an_attribute_of_its_old_package_and_hides_no_function(python) -> None:
