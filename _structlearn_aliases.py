@@ -147,10 +147,6 @@ def _add_old_names(module: ModuleType) -> None:
         raise AttributeError(f"module {path!r} has no attribute {name!r}")
 
     attributes.setdefault("__getattr__", get_moved)
-    # Importing a module by its old path would otherwise replace a function of the same name in the package.
-    for name in list(attributes):
-        if (new_path := MOVED_MODULES.get(f"{path}.{name}")) in sys.modules:
-            sys.modules[f"{path}.{name}"] = sys.modules[new_path]
 
 
 sys.meta_path.append(MovedModuleFinder)

@@ -1,6 +1,6 @@
 """Module paths and public names of released versions, and what they are called today.
 
-Add a row when you move a released module, or rename a released function, class or constant outside ``hpc`` and ``jobs``.
+Add a row when you move a released module, or rename a released public name outside ``hpc`` and ``jobs``.
 ``_structlearn_aliases.py`` uses the tables.
 """
 

@@ -118,7 +118,8 @@ FOLDER: Final = [
             "restore the file", prepare=make.text("run/config.yaml", "epochs: [2"), trained=True,
             given="run/config.yaml says epochs: [2"),
     command("a folder in which another process trains", f"{DIGITS} --run_dir run", "another process is training",
-            "wait for it", prepare=make.lock, patched={"structlearn.hpc.files.run_lock._acquire_lock.__defaults__": (0.1,)}, code=1,
+            "wait for it", prepare=make.lock, code=1,
+            patched={"structlearn.hpc.files.run_lock._acquire_lock.__defaults__": (0.1,)},
             given="another process holds run"),
 ]  # fmt: skip
 
@@ -203,7 +204,8 @@ EXPORT: Final = [
             trained=True),
     command("a place that nobody may write to", "export run --format safetensors --out net", "net cannot be written",
             "Permission denied", "choose another --out", code=1, trained=True,
-            patched={"structlearn.hpc.trained.export_formats.write_atomically": refused}, given="the folder is read-only"),
+            patched={"structlearn.hpc.trained.export_formats.write_atomically": refused},
+            given="the folder is read-only"),
     command("a format without its packages", "export run --format onnx --out net.onnx", "needs onnx and onnxscript",
             "pip install 'structlearn[export]'", code=1, trained=True, given="neither onnx nor onnxscript is installed",
             patched={"structlearn.jobs.commands.export.find_spec": lambda name: name if name[:4] != "onnx" else None}),

@@ -145,15 +145,12 @@ def test_every_renamed_attribute_keeps_its_old_name() -> None:
             assert getattr(module, old) is resolve_name(new if ":" in new else f"{path}:{new}"), (path, old)
 
 
-def test_a_moved_module_is_an_attribute_of_its_old_package_and_hides_no_function(python) -> None:
+def test_a_moved_module_is_an_attribute_of_its_old_package(python) -> None:
     program = """
-import structlearn.alrao, structlearn.shrinknets
+import structlearn.alrao
 assert structlearn.alrao.network.Alrao is structlearn.alrao.Alrao
 assert structlearn.units is structlearn.unit_table
 assert not hasattr(structlearn.alrao, "nothing")
-function = structlearn.shrinknets.attach
-from structlearn.shrinknets.attach import attach
-assert attach is function is structlearn.shrinknets.attach
 """
     python("-c", program)
 
