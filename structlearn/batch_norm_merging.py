@@ -12,7 +12,8 @@ from torch.nn.utils.fusion import fuse_conv_bn_weights, fuse_linear_bn_weights
 from torch.nn.utils.parametrize import is_parametrized
 
 from structlearn.fx_graph import modules_used_once, trace_graph
-from structlearn.output_equivalence import FULL_PRECISION, ReferenceOutputs, is_unmodified, preserve_model_state
+from structlearn.output_equivalence import FULL_PRECISION, ReferenceOutputs, is_unmodified
+from structlearn.torch_utils.restore_state import use_buffer_copies
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -67,7 +68,7 @@ def _find_mergeable_pairs(model: nn.Module, example: Tensor) -> dict[str, str]:
     modules = dict(model.named_modules())
     if not any(isinstance(each, BATCH_NORMS) for each in modules.values()):
         return {}
-    with preserve_model_state(model):
+    with use_buffer_copies(model):
         graph = trace_graph(model)
     if graph is None:
         return {}
@@ -126,7 +127,7 @@ def _norms_with_2d_input(model: nn.Module, modules: Mapping[str, nn.Module], exa
         for name, module in modules.items()
         if isinstance(module, _BatchNorm)
     ]
-    with preserve_model_state(model):
+    with use_buffer_copies(model):
         model(example.clone())
     for hook in hooks:
         hook.remove()

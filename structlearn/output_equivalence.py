@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import torch
 from torch import Tensor, nn
+
+from structlearn.torch_utils.restore_state import seed_generators, use_buffer_copies
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -27,23 +29,6 @@ _PERTURBATION: Final = 1e-5
 def is_unmodified(module: nn.Module) -> bool:
     """Return whether calling a module runs the `forward` of its class and nothing else: no hooks, no replacement."""
     return not (module._forward_hooks or module._forward_pre_hooks or "forward" in vars(module))  # noqa: SLF001
-
-
-@contextmanager
-def preserve_model_state(model: nn.Module) -> Iterator[None]:
-    """Undo what a forward pass or a trace does to a model's attributes and buffers, and to the random state."""
-    stores = [store for each in model.modules() for store in (vars(each), each._buffers) if isinstance(store, dict)]  # noqa: SLF001
-    before = [dict(store) for store in stores]
-    try:
-        copies = {buffer: buffer.clone() for buffer in model.buffers()}
-        for store in stores:
-            store.update({name: copies.get(each, each) for name, each in store.items() if isinstance(each, Tensor)})
-        with torch.random.fork_rng(_cuda_indices(model)):
-            yield
-    finally:
-        for store, values in zip(stores, before, strict=True):
-            store.clear()
-            store.update(values)
 
 
 class ReferenceOutputs:
@@ -117,12 +102,8 @@ class ReferenceOutputs:
 
     @torch.no_grad()
     def _compute_outputs(self, model: nn.Module, inputs: Any, seed: int = 0) -> list[Tensor]:
-        with preserve_model_state(model):
-            for generator in (
-                torch.default_generator,
-                *(torch.cuda.default_generators[n] for n in _cuda_indices(model)),
-            ):
-                generator.manual_seed(seed)
+        with use_buffer_copies(model):
+            seed_generators(model, seed)
             return list(_iter_tensors(self._call(model, inputs.clone() if isinstance(inputs, Tensor) else inputs)))
 
 
@@ -134,10 +115,6 @@ def _error_scales(outputs: Tensor) -> Tensor:
         return largest
     masked = sizes >= 0.99 * largest
     return torch.where(masked, largest, sizes.masked_fill(masked, 0).max())
-
-
-def _cuda_indices(model: nn.Module) -> set[int]:
-    return {each.device.index for each in model.parameters() if each.is_cuda}
 
 
 def _random_batches(model: nn.Module, example: Tensor) -> Iterator[Tensor]:

@@ -8,7 +8,8 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.fx_graph import modules_used_once, trace_graph
-from structlearn.output_equivalence import FULL_PRECISION, is_unmodified, preserve_model_state
+from structlearn.output_equivalence import FULL_PRECISION, is_unmodified
+from structlearn.torch_utils.restore_state import use_buffer_copies
 
 if TYPE_CHECKING:
     from torch import fx
@@ -67,7 +68,7 @@ def find_last_linear(model: nn.Module) -> str | None:
 
     The layer must be one of torch's own, without hooks, and its weights must have no other use.
     """
-    with preserve_model_state(model):
+    with use_buffer_copies(model):
         graph, modules = trace_graph(model), dict(model.named_modules())
     if graph is None or not is_unmodified(model):
         return None

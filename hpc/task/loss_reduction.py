@@ -20,7 +20,7 @@ from structlearn.hpc.task.custom_loss import CustomLoss
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.seeding import seed_for
 from structlearn.torch_utils.reductions import accumulation_dtype
-from structlearn.torch_utils.restore_state import undisturbed
+from structlearn.torch_utils.restore_state import preserve_attributes, preserve_rng_state, trial_pass
 
 LossFunction = Callable[[Tensor, Tensor], Tensor]
 
@@ -107,11 +107,7 @@ def preserve_loss_state(loss: LossFunction, device: torch.device) -> Iterator[No
     """Compute with gradients in this context, and restore the state of a loss and of the random generators after it."""
     function = loss.function if isinstance(loss, CustomLoss) else loss
     module = function if isinstance(function, nn.Module) else nn.Module()
-    with (
-        undisturbed(module),
-        torch.random.fork_rng([device] if device.type == "cuda" else []),
-        _use_attribute_copies(function),
-    ):
+    with trial_pass(module), preserve_rng_state(device), _use_attribute_copies(function):
         yield
 
 
@@ -119,14 +115,11 @@ def preserve_loss_state(loss: LossFunction, device: torch.device) -> Iterator[No
 def _use_attribute_copies(function: object) -> Iterator[None]:
     """Let an object work on copies of its tensors, arrays and lists in this context, and restore all its attributes."""
     attributes = getattr(function, "__dict__", {})
-    before = dict(attributes)
-    attributes.update({name: each.clone() for name, each in before.items() if isinstance(each, Tensor)})
-    attributes.update({name: each.copy() for name, each in before.items() if isinstance(each, list | np.ndarray)})
-    try:
+    before = list(attributes.items())
+    with preserve_attributes([function]):
+        attributes.update({name: each.clone() for name, each in before if isinstance(each, Tensor)})
+        attributes.update({name: each.copy() for name, each in before if isinstance(each, list | np.ndarray)})
         yield
-    finally:
-        attributes.clear()
-        attributes.update(before)
 
 
 def _detect_reduction(loss: LossFunction, output: Tensor, targets: Tensor) -> Reduction:

@@ -19,8 +19,9 @@ from structlearn.hpc.errors import RunError
 from structlearn.hpc.files.safetensors_state import from_flat_state, to_flat_state
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.methods.pretrained.load_weights import BATCH_NORMS_KEY, METADATA_KEY, encode_merged_norms
-from structlearn.output_equivalence import ReferenceOutputs, preserve_model_state
+from structlearn.output_equivalence import ReferenceOutputs
 from structlearn.torch_utils.backend_precision import consistent_cudnn_switches
+from structlearn.torch_utils.restore_state import use_buffer_copies
 
 ONNX_INLINE_BYTES: Final = 2**31 - 2**26
 """Largest size of the weights inside an ONNX file: protobuf holds 2 GiB, and the graph needs some of that."""
@@ -163,7 +164,7 @@ def _export_program(network: ExportableModel) -> torch.export.ExportedProgram:
     """
     try:
         shapes = ({0: torch.export.Dim("batch")},)
-        with preserve_model_state(network.model):
+        with use_buffer_copies(network.model):
             return torch.export.export(network.model, (network.example,), dynamic_shapes=shapes, strict=False)
     except Exception as error:
         reason = str(error).strip().partition("\n")[0]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from structlearn.gradients.trainable_parameters import Trained, squared_norm
-from structlearn.torch_utils.restore_state import undisturbed
+from structlearn.torch_utils.restore_state import trial_pass
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -38,7 +38,7 @@ def sample_variance(model: nn.Module, compute: Callable[[], tuple[Tensor, Tensor
         ValueError: the batch has one sample.
     """
     trained = Trained(model)
-    with undisturbed(model):
+    with trial_pass(model):
         loss, outputs = compute()
         batch = outputs.shape[axis]
         if not (half := batch // 2):

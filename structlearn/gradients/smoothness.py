@@ -9,7 +9,7 @@ from torch import Tensor
 
 from structlearn.checks import check_positive
 from structlearn.gradients.trainable_parameters import Trained, squared_norm
-from structlearn.torch_utils.restore_state import undisturbed
+from structlearn.torch_utils.restore_state import preserve_values, trial_pass
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -55,7 +55,7 @@ def smoothness(
     trained = Trained(model)
 
     def measure() -> tuple[Tensor, list[Tensor]]:
-        with undisturbed(model):
+        with trial_pass(model):
             loss = compute()
             found = [*trained.gradients(loss), loss.detach().reshape(1)]
         if mean is not None:  # in place, and autograd may have given two parameters the same memory
@@ -64,14 +64,11 @@ def smoothness(
 
     loss, gradient = measure()
     weights = [each.detach() for each in trained.parameters]
-    start = [each.clone() for each in weights]
     losses, changes = [], []
     for factor in LR_MULTIPLES:
-        try:
+        with preserve_values(weights):
             torch._foreach_add_(weights, gradient, alpha=-factor * lr)
             there, slope = measure()
-        finally:
-            torch._foreach_copy_(weights, start)
         losses.append(there)
         changes.append(squared_norm(torch._foreach_sub(slope, gradient)).sqrt())  # noqa: SLF001
         del slope

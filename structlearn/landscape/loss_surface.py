@@ -11,8 +11,8 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from structlearn.checks import check_choice
-from structlearn.landscape.named_tensors import borrowed, reseed
 from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics, tracking_batch_norms
+from structlearn.torch_utils.restore_state import preserve_weights, seed_generators
 from structlearn.torch_utils.train_eval_modes import set_train_mode
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ def measure(
     if calibration is not None and statistics == "kept":
         raise ValueError("got batches for calibration, but statistics are kept; give statistics='anew', too")
     network = section.network
-    with borrowed(network), torch.no_grad():
+    with preserve_weights(network), torch.no_grad():
         kept = check_batches(batches)  # in here, for a DataLoader draws from torch's generator
         calibrating = drop_small_batches(kept if calibration is None else check_batches(calibration))
         samples, losses = sum(len(targets) for _, targets in kept), []
@@ -87,7 +87,7 @@ def move_to_point(section: Slice, point: Point, calibration: Iterable[Batch] | N
     seeded, so the loss depends only on the point, even for a network that draws random numbers in evaluation mode.
     """
     section.move(*point)
-    reseed(section.network, 0)
+    seed_generators(section.network, 0)
     if calibration is not None:
         set_train_mode(section.network, section.keep_eval)
         frozen = [name for name, norm in tracking_batch_norms(section.network).items() if not norm.training]

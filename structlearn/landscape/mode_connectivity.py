@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Final
 
 import torch
@@ -10,9 +11,10 @@ from torch.nn.functional import cross_entropy
 
 from structlearn.checks import check_count, check_positive
 from structlearn.landscape.loss_surface import batches_on_device, check_batches
-from structlearn.landscape.named_tensors import borrowed, differing_tensors, reseed
+from structlearn.landscape.named_tensors import differing_tensors
 from structlearn.landscape.slices import Slice
 from structlearn.seeding import make_generator, seed_for
+from structlearn.torch_utils.restore_state import override_attribute, preserve_weights, seed_generators
 from structlearn.torch_utils.train_eval_modes import set_train_mode
 
 if TYPE_CHECKING:
@@ -82,17 +84,13 @@ class Bend:
         network, position = self.path.network, make_generator(self._seed, "landscape", 1, self.made).random()
         self.path.move(position, 1.0)
         set_train_mode(network, self.path.keep_eval)
-        reseed(network, seed_for(self._seed, "landscape", 2, self.made))
-        frozen = [each for each in self._parameters.values() if not each.requires_grad]
-        try:
-            for each in frozen:
-                each.requires_grad_(True)
-            with torch.enable_grad():
-                loss = self._loss(network(inputs), targets)
-                gradients = torch.autograd.grad(loss, list(self._parameters.values()), materialize_grads=True)
-        finally:
-            for each in frozen:
-                each.requires_grad_(False)
+        seed_generators(network, seed_for(self._seed, "landscape", 2, self.made))
+        with torch.enable_grad(), ExitStack() as stack:
+            for each in self._parameters.values():
+                if not each.requires_grad:
+                    stack.enter_context(override_attribute(each, "requires_grad", value=True))
+            loss = self._loss(network(inputs), targets)
+            gradients = torch.autograd.grad(loss, list(self._parameters.values()), materialize_grads=True)
         if not loss.isfinite():
             raise ValueError(
                 f"the loss on the path is not finite in step {self.made + 1}; take a smaller learning rate"
@@ -143,7 +141,7 @@ def bent_path(
     they end, as a list or a `DataLoader` can be; other arguments and errors are those of :class:`Bend`.
     """
     bend = Bend(first, second, loss, steps=steps, lr=lr, seed=seed)
-    with borrowed(first):
+    with preserve_weights(first):
         while (before := bend.made) < steps:
             for batch in batches:
                 bend.step(*next(batches_on_device(check_batches([batch]), first)))

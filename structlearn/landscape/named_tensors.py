@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
 
-from structlearn.torch_utils.train_eval_modes import module_modes, restore_modes
+# Released as `borrowed` and `reseed` of this module; see _old_names.py.
+from structlearn.torch_utils.restore_state import preserve_weights, seed_generators  # noqa: F401
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Sequence
 
 Weights = dict[str, Tensor]
 
@@ -47,30 +47,3 @@ def differing_tensors(networks: Sequence[nn.Module]) -> list[Weights]:
                 raise ValueError(f"networks {before + 1} and {number + 1} have the same weights; take different ones")
     names = [name for name in floats if not all(torch.equal(each[name], copies[0][name]) for each in copies[1:])]
     return [{name: each[name] for name in names} for each in copies]
-
-
-@contextmanager
-def borrowed(network: nn.Module) -> Iterator[None]:
-    """Put back a network's parameters, buffers and modes after the context, and the state of torch's generators."""
-    before = {name: values.clone() for name, values in detached_tensors(network).items()}
-    modes = module_modes(network)
-    try:
-        with torch.random.fork_rng(_gpus(network)):
-            yield
-    finally:
-        now = detached_tensors(network)
-        for name, values in before.items():
-            if now[name].shape == values.shape:  # else a cache that the network has made anew
-                now[name].copy_(values)
-        restore_modes(modes)
-
-
-def reseed(network: nn.Module, seed: int) -> None:
-    """Seed the generators that a network may draw from: those of the host and of its own devices."""
-    torch.default_generator.manual_seed(seed)
-    for device in _gpus(network):
-        torch.cuda.default_generators[device.index].manual_seed(seed)
-
-
-def _gpus(network: nn.Module) -> set[torch.device]:
-    return {each.device for each in network.parameters() if each.is_cuda}

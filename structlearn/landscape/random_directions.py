@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 def random_direction(network: nn.Module, seed: int = 0, number: int = 0) -> Weights:
     """Return a Gaussian direction for the weights of a network, by their names; the same on every device.
 
-    Units are those of :mod:`structlearn.unit_table`, in each tensor apart. Biases and the parameters of normalizations have
-    no entry. Weights that are exactly 0 get 0, so that a sparse network stays as sparse.
+    Units are those of :mod:`structlearn.unit_table`, in each tensor apart. Biases and the parameters of normalizations
+    have no entry. Weights that are exactly 0 get 0, so that a sparse network stays as sparse.
 
     Args:
         network: Any module; it is not changed.

@@ -19,6 +19,7 @@ from structlearn.structure.label_tracker import find_tensors
 from structlearn.structure.verify import OUTPUT_TOLERANCE
 from structlearn.torch_utils.example_inputs import Example, example_arguments
 from structlearn.torch_utils.model_copy import copy_model
+from structlearn.torch_utils.restore_state import preserve_rng_state, seed_generators
 from structlearn.torch_utils.train_eval_modes import restore_modes
 
 if TYPE_CHECKING:
@@ -75,8 +76,9 @@ def convert(
         skip: Names of modules that stay as they are, with all their submodules.
         hold: For "parameters": layers that keep their widths. Blot varies the numbers of convolutional filters, and
             keeps the numbers of units in hidden linear layers.
-        draw: Whether all layers get new initial weights (:func:`structlearn.maxmin.reinitialization.reinitialize_weights`); by default only if the
-            function cannot stay the same.
+        draw: Whether all layers get new initial weights
+            (:func:`structlearn.maxmin.reinitialization.reinitialize_weights`); by default only if the function cannot
+            stay the same.
 
     Raises:
         ValueError: there is nothing to replace; an activation is called as a function; new channels reach something
@@ -156,9 +158,8 @@ def _replace_activations(model: nn.Module, names: Sequence[str]) -> None:
 
 def _call_seeded(function: Any, model: nn.Module, arguments: tuple[Any, ...], *more: Any) -> Any:
     """Call a function with a fixed seed, and restore the random state afterwards."""
-    where = [each.device for each in model.parameters() if each.device.type == "cuda"][:1]
-    with torch.random.fork_rng(where):
-        torch.manual_seed(0)
+    with preserve_rng_state(model):
+        seed_generators(model, 0)
         return function(model, arguments, *more)
 
 

@@ -152,8 +152,8 @@ def penalise(
     | "sparse_group_lasso" | `mix` times l1 plus 1 - `mix` times group_lasso, each with its own factor |
     | "bn_lasso" | sum of abs(gamma) over the scales of a BatchNorm, and nothing on linear maps |
 
-    The layers are those of :func:`structlearn.penalties.penalized_layers.linear_maps`. Biases and normalizations are not
-    penalized, except by "bn_lasso".
+    The layers are those of :func:`structlearn.penalties.penalized_layers.linear_maps`. Biases and normalizations are
+    not penalized, except by "bn_lasso".
 
     Args:
         model: Any model.
@@ -161,9 +161,9 @@ def penalise(
         strength: lambda; the penalty is added to the mean loss of a batch. A penalty that stands for a prior belongs to
             the loss of all samples together, so in theory lambda is 1 / their number (Wolinski 2020, remark 6); the
             best values found there are 10 to 100 times smaller (table 4.2).
-        factors: Factors of the layers: "bayesian" or "usual", by their sizes (:mod:`structlearn.penalties.layer_factors`), or
-            a number for each layer by its name; layers that are not named are not penalized. With numbers, both parts
-            of the sparse group Lasso have that of the layer.
+        factors: Factors of the layers: "bayesian" or "usual", by their sizes
+            (:mod:`structlearn.penalties.layer_factors`), or a number for each layer by its name; layers that are not
+            named are not penalized. With numbers, both parts of the sparse group Lasso have that of the layer.
         mix: Weight of the L1 penalty in the sparse group Lasso, alpha in Wolinski 2020; for this penalty only, 0.5 by
             default.
         proximal: Apply the penalty by proximal steps, after the optimizer's and as long as these, and not as a part of

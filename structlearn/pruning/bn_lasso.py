@@ -34,8 +34,9 @@ class BnLasso(PenaltyPruner):
         structure: Structure of a model that has BatchNorm layers with scales.
         strength: lambda; the penalty is added to the mean loss of a batch.
         threshold: Units whose largest |gamma| is below this are cut.
-        proximal: See :class:`structlearn.pruning.penalty_pruner.PenaltyPruner`. With SGD it should be True: Liu et al. use
-            subgradients, but they cut a chosen fraction of the channels after training, not those below a threshold.
+        proximal: See :class:`structlearn.pruning.penalty_pruner.PenaltyPruner`. With SGD it should be True: Liu et al.
+            use subgradients, but they cut a chosen fraction of the channels after training, not those below a
+            threshold.
         patience: Epochs without an improvement that end a phase; 50 in Wolinski 2020.
         min_factor: See :class:`structlearn.pruning.Pruner`.
 

@@ -32,11 +32,11 @@ class Norm(PenaltyPruner):
     | "sparse_group_lasso" | `mix` times l1 plus 1 - `mix` times group_lasso | its incoming weights |
     | "reversed_group_lasso" | sum over units of f times the norm of the outgoing ones | its outgoing weights |
 
-    The factors f are those of :mod:`structlearn.penalties.layer_factors`: "usual" (1, or the square root of the group's size)
-    or "bayesian" (derived from priors in Wolinski 2020). They depend on P, the number of a unit's incoming weights. It
-    is counted over all tensors of the unit together, but for l2, l1 and outgoing weights in each tensor separately. All
-    layers are penalized: the model's outputs and inputs are groups, too, but are never cut. Biases, normalizations
-    and depthwise kernels are not penalized.
+    The factors f are those of :mod:`structlearn.penalties.layer_factors`: "usual" (1, or the square root of the group's
+    size) or "bayesian" (derived from priors in Wolinski 2020). They depend on P, the number of a unit's incoming
+    weights. It is counted over all tensors of the unit together, but for l2, l1 and outgoing weights in each tensor
+    separately. All layers are penalized: the model's outputs and inputs are groups, too, but are never cut. Biases,
+    normalizations and depthwise kernels are not penalized.
 
     Norms are 2-norms, and not averaged. A unit's weights are those in all layers that its set ties together: a channel
     of a residual sum is cut when the weights of all its terms are small. With the reversed group Lasso, weights towards
@@ -54,9 +54,9 @@ class Norm(PenaltyPruner):
         strength: lambda; the penalty is added to the mean loss of a batch.
         factors: Rule for f, see above; f is computed again after each cut.
         threshold: Units whose norm is at most this are cut.
-        proximal: See :class:`structlearn.pruning.penalty_pruner.PenaltyPruner`. With SGD it should be True (except for "l2",
-            which makes no exact zeros). With subgradients, norms hover above the threshold, the further the larger the
-            learning rate, and few units or none are cut (``experiments/pruning_pareto`` has both).
+        proximal: See :class:`structlearn.pruning.penalty_pruner.PenaltyPruner`. With SGD it should be True (except for
+            "l2", which makes no exact zeros). With subgradients, norms hover above the threshold, the further the
+            larger the learning rate, and few units or none are cut (``experiments/pruning_pareto`` has both).
         mix: Weight of the L1 penalty in the sparse group Lasso, alpha in Wolinski 2020, where it is 0.5. The other
             penalties do not use it.
         patience: Epochs without an improvement that end a phase; 50 in Wolinski 2020.

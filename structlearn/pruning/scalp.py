@@ -52,7 +52,8 @@ class ScaLP(PenaltyPruner):
     After an epoch, sets of units are judged from the last to the first. Units are sorted by m, the 2-norm of their
     outgoing w (for "l1" the 1-norm), the largest first. Units whose average mbar is below `threshold` are cut: with #
     outgoing weights, mbar^2 = m^2 / # (for "l1" mbar = m / #). Weights towards units that are cut at the same time do
-    not count. Then the layers get new scalings, and the function stays (:func:`structlearn.pruning.rescale_after_cut.rescale_cut_layers`).
+    not count. Then the layers get new scalings, and the function stays
+    (:func:`structlearn.pruning.rescale_after_cut.rescale_cut_layers`).
 
     If units go into one layer, this order has the least penalty (Wolinski 2020, propositions 4 and 5); if they go into
     several, they are sorted by their weights in all of them. In a chain of layers this is algorithm 3 of Wolinski 2020.

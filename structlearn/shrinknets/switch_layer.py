@@ -50,7 +50,7 @@ class Switch(nn.Module):
     """
 
     follows: ClassVar = True
-    """The channels are units of other layers (:mod:`structlearn.unit_table`): a theta has the learning rate of its unit."""
+    """Channels are units of other layers (:mod:`structlearn.unit_table`): each theta has its unit's learning rate."""
     beside: ClassVar = {"theta": ("alive", "mean", "variance")}
     """Buffers that are pruned like this parameter, whether or not the forward pass uses them."""
 

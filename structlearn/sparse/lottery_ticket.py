@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 from structlearn.alrao import Alrao
 from structlearn.fx_graph import last_layer
-from structlearn.sparse import weight_scores
 from structlearn.sparse.mask_selection import MaskChoice, Scope, count_kept, demote_pruned, select_masks
 from structlearn.sparse.prunable_layers import PRUNABLE_TYPES
 from structlearn.sparse.sparsifier import Sparsifier
+from structlearn.sparse.weight_scores import magnitude_scores
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -67,7 +67,7 @@ class Ticket(Sparsifier):
                 f"give fewer"
             )
         left, keep = count_kept(kept), dict(map(self._next_level_count, kept))
-        found = demote_pruned(weight_scores.magnitude_scores(self.model, self.masks.layers), kept)
+        found = demote_pruned(magnitude_scores(self.model, self.masks.layers), kept)
         if self._scope == "global":
             return select_masks(found, min(round(sum(keep.values())), sum(left.values())), self._connectivity())
         return select_masks(

@@ -11,9 +11,10 @@ from torch import Tensor
 
 from structlearn.checks import check_choice, check_count, check_share
 from structlearn.seeding import make_generator
-from structlearn.sparse import weight_scores
 from structlearn.sparse.mask_selection import MaskChoice, Scope, count_kept, demote_pruned, keep_counts, select_masks
 from structlearn.sparse.sparsifier import Sparsifier, broadcast_choice
+from structlearn.sparse.weight_scores import magnitude_scores, obd_scores, random_scores, snip_scores
+from structlearn.torch_utils.restore_state import preserve_values
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -55,7 +56,7 @@ class PruneAtInit(Sparsifier):
         choice = self._select_masks(batches, criterion, processes)
         if self._control != "shuffle":
             return choice
-        shuffled = weight_scores.random_scores(self.masks.layers, make_generator(self._seed, "sparsity", 1))
+        shuffled = random_scores(self.masks.layers, make_generator(self._seed, "sparsity", 1))
         return select_masks(shuffled, count_kept(choice.masks), self._connectivity())
 
     def _reset_weights(self) -> dict[str, float]:
@@ -107,30 +108,20 @@ class Scored(PruneAtInit):
         shares = [(1 - self._share) ** (done / self._rounds) for done in range(1, self._rounds + 1)]
         keeps = [keep_counts({name: share * size for name, size in sizes.items()}, self._scope) for share in shares]
         if self._score == "magnitude":
-            return select_masks(
-                _check_nonzero_scores(weight_scores.magnitude_scores(self.model, layers)), keeps[0], wiring
-            )
+            return select_masks(_check_nonzero_scores(magnitude_scores(self.model, layers)), keeps[0], wiring)
         if self._score == "random":
-            return select_masks(
-                weight_scores.random_scores(layers, make_generator(self._seed, "sparsity", 0)), keeps[0], wiring
-            )
+            return select_masks(random_scores(layers, make_generator(self._seed, "sparsity", 0)), keeps[0], wiring)
         batches = list(batches) if self._rounds > 1 and iter(batches) is batches else batches
-        score = (
-            weight_scores.snip_scores if self._score == "snip" else partial(weight_scores.obd_scores, seed=self._seed)
-        )
+        score = snip_scores if self._score == "snip" else partial(obd_scores, seed=self._seed)
         choice = select_masks(
             _check_nonzero_scores(score(self.model, layers, batches, criterion, processes)), keeps[0], wiring
         )
-        whole = {name: layer.weight.detach().clone() for name, layer in layers.items() if self._rounds > 1}
         for keep in keeps[1:]:
             before = broadcast_choice(choice, processes)
-            try:
+            with preserve_values(layer.weight for layer in layers.values()):
                 for name, layer in layers.items():
                     layer.weight.detach().mul_(before.masks[name].to(layer.weight))
                 found = score(self.model, layers, batches, criterion, processes)
-            finally:
-                for name, layer in layers.items():
-                    layer.weight.detach().copy_(whole[name])
             masks, guarded = select_masks(demote_pruned(found, before.masks), keep, wiring)
             choice = MaskChoice(masks, {name: max(count, before.guarded[name]) for name, count in guarded.items()})
         return choice

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -14,8 +14,9 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from structlearn.alrao import Alrao
 from structlearn.seeding import make_generator
-from structlearn.torch_utils.backend_precision import override_attribute
+from structlearn.torch_utils.backend_precision import allow_rnn_gradients
 from structlearn.torch_utils.example_inputs import Example, arguments_to_device, call_with_arguments, example_arguments
+from structlearn.torch_utils.restore_state import override_attribute
 from structlearn.torch_utils.train_eval_modes import eval_modules, evaluating
 
 if TYPE_CHECKING:
@@ -186,14 +187,8 @@ def _scoring_mode(model: nn.Module) -> Iterator[None]:
     """Enable gradients in evaluation mode, but let normalization layers use batch statistics unless they are frozen."""
     frozen = set(eval_modules(model))
     norms = [each for name, each in model.named_modules() if isinstance(each, _NormBase) and name not in frozen]
-    tracked = [each.track_running_stats for each in norms]
-    recurrent = any(isinstance(each, nn.RNNBase) for each in model.modules())  # cuDNN's have no gradient in evaluation
-    cudnn = torch.backends.cudnn
-    with evaluating(model), torch.enable_grad(), override_attribute(cudnn, "enabled", cudnn.enabled and not recurrent):
-        try:
-            for norm in norms:
-                norm.training, norm.track_running_stats = True, False
-            yield
-        finally:
-            for norm, tracks in zip(norms, tracked, strict=True):
-                norm.track_running_stats = tracks
+    with evaluating(model), torch.enable_grad(), allow_rnn_gradients(model), ExitStack() as stack:
+        for norm in norms:
+            norm.training = True
+            stack.enter_context(override_attribute(norm, "track_running_stats", value=False))
+        yield

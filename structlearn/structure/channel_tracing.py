@@ -28,6 +28,7 @@ from structlearn.structure.operator_rules.inplace_writes import track_inplace_wr
 from structlearn.structure.operator_rules.rule_lookup import rule_of
 from structlearn.torch_utils.example_inputs import Example, arguments_to_device, call_with_arguments, example_arguments
 from structlearn.torch_utils.model_copy import copy_model
+from structlearn.torch_utils.restore_state import preserve_rng_state
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -88,14 +89,14 @@ def trace_channels(model: nn.Module, example: Example) -> TraceResult:
         ValueError: the model cannot be copied, cannot be run with the example, or returns no tensor.
     """
     arguments = example_arguments(model, example)
-    where = next((each.device for each in chain(model.parameters(), model.buffers())), torch.device("cpu"))
-    with torch.random.fork_rng([where] if where.type == "cuda" else []):  # training draws random numbers
+    device = next((each.device for each in chain(model.parameters(), model.buffers())), torch.device("cpu"))
+    with preserve_rng_state(device):  # training draws random numbers
         try:
             return _trace_model(copy_model(model, "meta"), arguments_to_device(arguments, "meta"))
         except Exception:  # noqa: BLE001  a forward pass may raise any error when tensors hold no values
             trial = copy_model(model)
         try:
-            return _trace_model(trial, arguments_to_device(arguments, where))
+            return _trace_model(trial, arguments_to_device(arguments, device))
         except Exception as error:
             problem = f"the network cannot be run with the example: {error}; give a batch as it takes it"
             raise ValueError(problem) from error

@@ -1,4 +1,7 @@
-"""Temporarily change torch's backend precision flags, and restore the user's settings afterwards."""
+"""Temporarily change torch's backend precision flags, and restore the user's settings afterwards.
+
+`torch.backends.cudnn.flags` is no substitute: it sets all flags, and raises once a program has used `fp32_precision`.
+"""
 
 from __future__ import annotations
 
@@ -6,24 +9,12 @@ from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any
 
 import torch
+from torch import nn
+
+from structlearn.torch_utils.restore_state import override_attribute
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-
-
-@contextmanager
-def override_attribute(owner: Any, name: str, value: object) -> Iterator[None]:
-    """Set one attribute, such as a backend flag, inside the context.
-
-    `torch.backends.cudnn.flags` is no substitute: it sets all flags, and raises once a program has used
-    `fp32_precision`.
-    """
-    before = getattr(owner, name)
-    setattr(owner, name, value)
-    try:
-        yield
-    finally:
-        setattr(owner, name, before)
 
 
 @contextmanager
@@ -59,4 +50,12 @@ def consistent_cudnn_switches() -> Iterator[None]:
                 for switch in switches:
                     if switch.fp32_precision != precision:
                         stack.enter_context(override_attribute(switch, "fp32_precision", precision))
+        yield
+
+
+@contextmanager
+def allow_rnn_gradients(model: nn.Module) -> Iterator[None]:
+    """Disable cuDNN if the model has recurrent layers: its kernels have no backward pass in evaluation mode."""
+    cudnn, is_recurrent = torch.backends.cudnn, any(isinstance(each, nn.RNNBase) for each in model.modules())
+    with override_attribute(cudnn, "enabled", cudnn.enabled and not is_recurrent):
         yield

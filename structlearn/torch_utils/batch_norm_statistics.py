@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -9,6 +10,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from structlearn.torch_utils.example_inputs import Example, arguments_to_device, call_with_arguments, example_arguments
+from structlearn.torch_utils.restore_state import override_attribute, preserve_rng_state, preserve_values
 from structlearn.torch_utils.train_eval_modes import evaluating
 
 if TYPE_CHECKING:
@@ -44,30 +46,26 @@ def recompute_batch_norm_statistics(
     if not norms:
         return
     device = next(iter(norms.values())).running_mean.device
-    before = {name: (norm.momentum, [each.clone() for each in _running_buffers(norm)]) for name, norm in norms.items()}
     sums = {norm: torch.zeros(1 + 2 * len(norm.running_mean), dtype=torch.float64) for norm in norms.values()}
 
     def collect(norm: Any, *_: Any) -> None:
         sums[norm] += _accumulated_sums(norm)
         norm.num_batches_tracked.zero_()
 
-    # A running mean in 16 bits stops moving after a few hundred batches: those are collected after each call.
-    hooks = [norm.register_forward_hook(collect) for norm in sums if norm.running_mean.element_size() < 4]
-    with evaluating(model), torch.random.fork_rng([device] if device.type == "cuda" else []):
-        try:
-            for name, norm in norms.items():
-                norm.training, norm.momentum = name not in frozen, None  # None: all batches count alike
-                norm.num_batches_tracked.zero_()
-            for batch in inputs:
-                call_with_arguments(model, arguments_to_device(example_arguments(model, batch), device))
-            for norm in sums:
-                collect(norm)
-        finally:
-            for hook in hooks:
-                hook.remove()
-            for name, norm in norms.items():
-                norm.training, (norm.momentum, buffers) = False, before[name]
-                torch._foreach_copy_(_running_buffers(norm), buffers)
+    with evaluating(model), preserve_rng_state(device), ExitStack() as stack:
+        stack.enter_context(preserve_values(each for norm in sums for each in _running_buffers(norm)))
+        for name, norm in norms.items():
+            stack.enter_context(override_attribute(norm, "training", name not in frozen))
+            stack.enter_context(override_attribute(norm, "momentum", None))  # all batches count equally
+            norm.num_batches_tracked.zero_()
+        for norm in sums:
+            # A running mean in 16 bits stops moving after a few hundred batches, so collect it after each call.
+            if norm.running_mean.element_size() < 4:
+                stack.enter_context(norm.register_forward_hook(collect))
+        for batch in inputs:
+            call_with_arguments(model, arguments_to_device(example_arguments(model, batch), device))
+        for norm in sums:
+            collect(norm)
     totals = total(torch.cat(list(sums.values()))).split(list(map(len, sums.values())))
     for norm, found in zip(sums, totals, strict=True):
         if found[0]:

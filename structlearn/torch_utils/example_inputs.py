@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
 from structlearn.torch_utils.model_copy import copy_model
+from structlearn.torch_utils.restore_state import preserve_rng_state
 
 Example: TypeAlias = Tensor | tuple[Any, ...] | list[Any] | Mapping[str, Any]
 """A batch, a tuple or list of positional arguments, or a dict of keyword arguments."""
@@ -70,10 +71,10 @@ def _matches_signature(model: nn.Module, arguments: tuple[Any, ...]) -> bool:
 @torch.no_grad()
 def _runs_on_copy(model: nn.Module, arguments: tuple[Any, ...]) -> bool:
     trial = copy_model(model)
-    where = next((each.device for each in trial.parameters()), torch.device("cpu"))
-    with torch.random.fork_rng([where] if where.type == "cuda" else []):
+    device = next((each.device for each in trial.parameters()), torch.device("cpu"))
+    with preserve_rng_state(device):
         try:
-            call_with_arguments(trial, arguments_to_device(arguments, where))
+            call_with_arguments(trial, arguments_to_device(arguments, device))
         except Exception:  # noqa: BLE001  a forward pass may raise any error
             return False
     return True

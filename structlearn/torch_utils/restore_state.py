@@ -1,4 +1,15 @@
-"""Passes through a model in training that leave no trace."""
+"""Context managers that restore a model, its tensors or the random generators on exit, also after an exception.
+
+Three of them cover a whole model. All three restore module attributes and torch's global generators.
+
+| context | for | tensors | also restores |
+|---|---|---|---|
+| :func:`trial_pass` | an extra pass during training | buffers are restored in place | all other generators |
+| :func:`use_buffer_copies` | tracing and export | buffers are replaced by copies | |
+| :func:`preserve_weights` | evaluating other weights | parameters and buffers are restored in place | modes |
+
+The others are their building blocks. To switch modes only, use ``train_eval_modes.evaluating``.
+"""
 
 from __future__ import annotations
 
@@ -8,44 +19,140 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
+from torch import Tensor, nn
+
+from structlearn.torch_utils.train_eval_modes import module_modes, restore_modes
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from torch import Tensor, nn
+    from collections.abc import Iterable, Iterator
 
 
 @contextmanager
-def undisturbed(model: nn.Module) -> Iterator[None]:
-    """Compute with gradients inside this context, and afterwards put back what a forward pass may change.
+def trial_pass(model: nn.Module) -> Iterator[None]:
+    """Enable gradients inside the context, and afterwards undo what a forward pass may have changed.
 
     That is the buffers, attributes and torch generators of all modules, and the global generators of torch, numpy and
-    Python. What another object holds, such as a list, is not put back.
+    Python. The contents of other objects, such as a list that a module appends to, are not restored.
     """
-    with ExitStack() as back:
-        back.callback(random.setstate, random.getstate())
-        back.callback(np.random.set_state, np.random.get_state())  # noqa: NPY002 - the one that a model may use
-        for layer in model.modules():
-            for held in (vars(layer), layer._buffers):  # noqa: SLF001 - with those that are None
-                back.callback(_put_back, held, dict(held))
-            for each in vars(layer).values():
-                if isinstance(each, torch.Generator):
-                    back.callback(each.set_state, each.get_state())
-        for buffer in filter(_writable, model.buffers()):
-            back.callback(buffer.data.copy_, buffer.data.clone())
-        with torch.random.fork_rng({each.device for each in model.parameters() if each.is_cuda}), torch.enable_grad():
+    # Through `.data` the version counters do not change, so a graph that has saved a buffer stays valid.
+    buffers = [each.data for each in model.buffers() if each.layout == torch.strided and not _is_expanded(each)]
+    with (
+        preserve_attributes(model.modules()),
+        preserve_values(buffers),
+        preserve_rng_state(model),
+        preserve_python_rng_state(),
+        torch.enable_grad(),
+        ExitStack() as stack,
+    ):
+        for value in (each for module in model.modules() for each in vars(module).values()):
+            if isinstance(value, torch.Generator):
+                stack.callback(value.set_state, value.get_state())
+        yield
+
+
+@contextmanager
+def use_buffer_copies(model: nn.Module) -> Iterator[None]:
+    """Let a model work on copies of its buffers inside the context, so that the originals are never written to.
+
+    Module attributes and torch's global generators are restored on exit.
+    """
+    with preserve_attributes(model.modules()), preserve_rng_state(model):
+        copies = {buffer: buffer.clone() for buffer in model.buffers()}
+        for store in _attribute_stores(model.modules()):
+            if isinstance(store, dict):
+                store.update({name: copies.get(each, each) for name, each in store.items() if isinstance(each, Tensor)})
+        yield
+
+
+@contextmanager
+def preserve_weights(network: nn.Module) -> Iterator[None]:
+    """Restore a model's parameters, buffers, attributes and modes on exit, and torch's global generators."""
+    tensors = [each.detach() for each in (*network.parameters(), *network.buffers()) if not _is_expanded(each)]
+    modes = module_modes(network)
+    with preserve_attributes(network.modules()), preserve_values(tensors), preserve_rng_state(network):
+        try:
             yield
+        finally:
+            restore_modes(modes)  # before the weights: `train()` may change them, as adapters do that `eval()` merges
 
 
-def _put_back(held: dict[str, Any], before: dict[str, Any]) -> None:
-    for name in set(held.keys()).difference(before):  # the buffers of a scripted module are not quite a dict
-        del held[name]
-    for name, value in before.items():
-        held[name] = value  # noqa: PERF403
+@contextmanager
+def preserve_values(tensors: Iterable[Tensor]) -> Iterator[None]:
+    """Copy the current values back into the tensors on exit, bit for bit. Does not synchronize with the device."""
+    targets = [each.detach() for each in tensors]
+    saved = [each.clone() for each in targets]
+    try:
+        yield
+    finally:
+        if targets:  # torch refuses empty lists
+            torch._foreach_copy_(targets, saved)
 
 
-def _writable(buffer: Tensor) -> bool:
-    """Return whether a buffer is neither sparse nor expanded."""
-    if buffer.layout != torch.strided:
-        return False
-    return all(stride or size < 2 for size, stride in zip(buffer.shape, buffer.stride(), strict=True))
+@contextmanager
+def preserve_attributes(owners: Iterable[object]) -> Iterator[None]:
+    """Undo on exit any assignment to, or deletion of, the objects' attributes. A module's buffers count as such."""
+    saved = [(store, dict(store)) for store in _attribute_stores(owners)]
+    try:
+        yield
+    finally:
+        for store, before in saved:
+            if isinstance(store, dict) and list(store) != list(before):
+                store.clear()  # also restores the order, which for buffers is that of the `state_dict`
+            for name, value in before.items():  # the buffers of a scripted module have no `update`
+                store[name] = value
+
+
+@contextmanager
+def override_attribute(owner: Any, name: str, value: object) -> Iterator[None]:
+    """Set one attribute inside the context, such as a backend flag or `requires_grad`."""
+    before = getattr(owner, name)
+    setattr(owner, name, value)
+    try:
+        yield
+    finally:
+        setattr(owner, name, before)
+
+
+@contextmanager
+def preserve_rng_state(network: nn.Module | torch.device) -> Iterator[None]:
+    """Restore torch's global generators on exit: the CPU's, and those of a model's GPUs or of the given device."""
+    with torch.random.fork_rng(_cuda_devices(network)):
+        yield
+
+
+@contextmanager
+def preserve_python_rng_state() -> Iterator[None]:
+    """Restore the global generators of Python and numpy on exit."""
+    python_state, numpy_state = random.getstate(), np.random.get_state()  # noqa: NPY002 - user code may draw from it
+    try:
+        yield
+    finally:
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)  # noqa: NPY002 - as above
+
+
+def seed_generators(network: nn.Module, seed: int) -> None:
+    """Seed the generators that :func:`preserve_rng_state` restores. `torch.manual_seed` would seed every GPU."""
+    torch.default_generator.manual_seed(seed)
+    for device in _cuda_devices(network):
+        torch.cuda.default_generators[device.index].manual_seed(seed)
+
+
+def _cuda_devices(owner: nn.Module | torch.device) -> set[torch.device]:
+    devices = {owner} if isinstance(owner, torch.device) else {each.device for each in owner.parameters()}
+    return {each for each in devices if each.type == "cuda"}
+
+
+def _attribute_stores(owners: Iterable[object]) -> Iterator[Any]:
+    """Yield the mappings that hold the objects' attributes. Unlike `buffers()`, they include buffers that are None."""
+    for owner in owners:
+        yield getattr(owner, "__dict__", {})
+        if isinstance(owner, nn.Module):
+            yield owner._buffers  # noqa: SLF001
+
+
+def _is_expanded(tensor: Tensor) -> bool:
+    """Return whether several entries of a dense tensor share memory, so that it cannot be written to."""
+    return tensor.layout == torch.strided and any(
+        not stride and size > 1 for size, stride in zip(tensor.shape, tensor.stride(), strict=True)
+    )

@@ -14,6 +14,8 @@ import numpy as np
 import torch
 from torch.overrides import TorchFunctionMode
 
+from structlearn.torch_utils.restore_state import preserve_python_rng_state
+
 _RANDOM_FUNCTIONS: Final = frozenset(
     {torch.rand, torch.randn, torch.randint, torch.randperm, torch.normal, torch.bernoulli, torch.multinomial}
     | {torch.poisson, torch.binomial, torch.Tensor.bernoulli, torch.Tensor.multinomial}
@@ -29,15 +31,10 @@ _RANDOM_LIKE_FUNCTIONS: Final[Mapping[Any, str]] = {torch.rand_like: "uniform_",
 @contextmanager
 def seeded_global_rngs(seed: int) -> Iterator[None]:
     """Seed the global generators, and restore their states on exit. For the main thread only."""
-    before, old = random.getstate(), np.random.get_state()  # noqa: NPY002 - users draw from it
-    with torch.random.fork_rng(devices=[]):
+    with torch.random.fork_rng(devices=[]), preserve_python_rng_state():
         torch.manual_seed(seed)
         _seed_python_and_numpy(seed)
-        try:
-            yield
-        finally:
-            random.setstate(before)
-            np.random.set_state(old)  # noqa: NPY002 - as above
+        yield
 
 
 class ThreadLocalRng(TorchFunctionMode):

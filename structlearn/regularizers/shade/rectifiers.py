@@ -14,6 +14,7 @@ from torch.overrides import TorchFunctionMode
 from structlearn.models.activations import MaxMin
 from structlearn.torch_utils.example_inputs import Example, arguments_to_device, call_with_arguments, example_arguments
 from structlearn.torch_utils.model_copy import copy_model
+from structlearn.torch_utils.restore_state import preserve_rng_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -75,7 +76,7 @@ def find_rectifier_calls(model: nn.Module, example: Example) -> RectifierCalls:
 def _trace_copy(
     model: nn.Module, arguments: tuple[Any, ...], device: str | None, where: torch.device, *, training: bool
 ) -> RectifierCalls:
-    with torch.random.fork_rng([where] if where.type == "cuda" else []):  # training draws random numbers
+    with preserve_rng_state(where):  # training draws random numbers
         return _observe_forward(
             copy_model(model, device, training=training), arguments_to_device(arguments, device or where)
         )
