@@ -157,7 +157,8 @@ class _WideningHooks:
             if len(users := self._users[id(parameter)]) > 1:
                 raise _RefusedError(
                     f"the layer {name} shares its weights with {next(each for each in users if each != name)}, but is "
-                    f"to be widened alone; give it weights of its own, or {self._skip_advice(*self._source_activations(given))}"
+                    f"to be widened alone; give it weights of its own, or "
+                    f"{self._skip_advice(*self._source_activations(given))}"
                 )
         for key in widen_layer(module, torch.from_numpy(new)):
             self.tracker.own(f"{name}.{key}", getattr(module, key))
@@ -183,8 +184,8 @@ class _WideningHooks:
     def _cannot_widen_message(self, name: str, why: str, *given: Tensor) -> str:
         kind = type(self._modules[name]).__name__
         return (
-            f"{display_name(name)} ({kind}) cannot take the channels that MaxMin adds ({why}); give it what can be widened "
-            f"(a convolution on the shortcut, say), or {self._skip_advice(*self._source_activations(*given))}"
+            f"{display_name(name)} ({kind}) cannot take the channels that MaxMin adds ({why}); give it what "
+            f"can be widened (a convolution on the shortcut, say), or {self._skip_advice(*self._source_activations(*given))}"
         )
 
     def _skip_advice(self, *names: str) -> str:

@@ -19,8 +19,7 @@ from structlearn.structure.label_tracker import find_tensors
 from structlearn.structure.verify import OUTPUT_TOLERANCE
 from structlearn.torch_utils.example_inputs import Example, example_arguments
 from structlearn.torch_utils.model_copy import copy_model
-from structlearn.torch_utils.restore_state import preserve_rng_state, seed_generators
-from structlearn.torch_utils.train_eval_modes import restore_modes
+from structlearn.torch_utils.restore_state import preserve_rng_state, restore_modes, seed_generators
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence

@@ -42,8 +42,8 @@ def select_masks(scores: ByLayer, keep: int | Mapping[str, int], wiring: Connect
     """
     if non_finite := [name for name, each in scores.items() if not each.isfinite().all()]:
         raise ValueError(
-            f"the scores of {len(non_finite)} layer(s) are not finite ({non_finite[0]}, ...); check the weights, the samples "
-            f"and the loss"
+            f"the scores of {len(non_finite)} layer(s) are not finite ({non_finite[0]}, ...); check the weights, the "
+            f"samples and the loss"
         )
     masks = _top_masks(scores, keep)
     if all(wiring.live(masks).values()):

@@ -8,7 +8,7 @@ Three of them cover a whole model. All three restore module attributes and torch
 | :func:`use_buffer_copies` | tracing and export | buffers are replaced by copies | |
 | :func:`preserve_weights` | evaluating other weights | parameters and buffers are restored in place | modes |
 
-The others are their building blocks. To switch modes only, use ``train_eval_modes.evaluating``.
+The others are their building blocks.
 """
 
 from __future__ import annotations
@@ -21,10 +21,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from structlearn.torch_utils.train_eval_modes import module_modes, restore_modes
-
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Mapping
 
 
 @contextmanager
@@ -68,12 +66,14 @@ def use_buffer_copies(model: nn.Module) -> Iterator[None]:
 def preserve_weights(network: nn.Module) -> Iterator[None]:
     """Restore a model's parameters, buffers, attributes and modes on exit, and torch's global generators."""
     tensors = [each.detach() for each in (*network.parameters(), *network.buffers()) if not _is_expanded(each)]
-    modes = module_modes(network)
-    with preserve_attributes(network.modules()), preserve_values(tensors), preserve_rng_state(network):
-        try:
-            yield
-        finally:
-            restore_modes(modes)  # before the weights: `train()` may change them, as adapters do that `eval()` merges
+    # Modes are restored before the weights: `train()` may change these, to unmerge an adapter that `eval()` has merged.
+    with (
+        preserve_attributes(network.modules()),
+        preserve_values(tensors),
+        preserve_modes(network),
+        preserve_rng_state(network),
+    ):
+        yield
 
 
 @contextmanager
@@ -100,6 +100,30 @@ def preserve_attributes(owners: Iterable[object]) -> Iterator[None]:
                 store.clear()  # also restores the order, which for buffers is that of the `state_dict`
             for name, value in before.items():  # the buffers of a scripted module have no `update`
                 store[name] = value
+
+
+@contextmanager
+def preserve_modes(model: nn.Module) -> Iterator[None]:
+    """Restore each module's training or evaluation mode on exit, through `train()`."""
+    modes = module_modes(model)
+    try:
+        yield
+    finally:
+        restore_modes(modes)
+
+
+def module_modes(model: nn.Module) -> dict[nn.Module, bool]:
+    """Return the `training` flag of each module, parents before children."""
+    return {module: module.training for module in model.modules()}
+
+
+def restore_modes(modes: Mapping[nn.Module, bool]) -> None:
+    """Put each module in its mode, given in the form that :func:`module_modes` returns."""
+    for module, training in modes.items():
+        if module.training != training:
+            module.train(training)
+    for module, training in modes.items():  # a module with two parents, or whose `train()` ignores its argument
+        module.training = training
 
 
 @contextmanager

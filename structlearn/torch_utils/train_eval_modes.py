@@ -12,9 +12,11 @@ from typing import TYPE_CHECKING
 from torch import nn
 
 from structlearn.torch_utils.backend_precision import full_precision as full_precision  # noqa: PLC0414  a released name of this module
+from structlearn.torch_utils.restore_state import module_modes as module_modes  # noqa: PLC0414  as above
+from structlearn.torch_utils.restore_state import preserve_modes, restore_modes
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
+    from collections.abc import Collection, Iterator
 
 
 def eval_modules(model: nn.Module) -> list[str]:
@@ -57,26 +59,9 @@ def set_train_mode(model: nn.Module, keep_eval: Collection[str]) -> None:
         restore_modes({each: each.training and name not in names for name, each in model.named_modules()})
 
 
-def module_modes(model: nn.Module) -> dict[nn.Module, bool]:
-    """Return the `training` flag of each module, parents before children."""
-    return {module: module.training for module in model.modules()}
-
-
-def restore_modes(modes: Mapping[nn.Module, bool]) -> None:
-    """Put each module in its mode, given in the form that :func:`module_modes` returns."""
-    for module, training in modes.items():
-        if module.training != training:
-            module.train(training)
-    for module, training in modes.items():  # a module with two parents, or whose `train()` ignores its argument
-        module.training = training
-
-
 @contextmanager
 def evaluating(model: nn.Module) -> Iterator[None]:
     """Put a model in evaluation mode, so that no statistics change, and restore each module's mode afterwards."""
-    modes = module_modes(model)
-    model.eval()
-    try:
+    with preserve_modes(model):
+        model.eval()
         yield
-    finally:
-        restore_modes(modes)
