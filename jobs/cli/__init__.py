@@ -11,7 +11,6 @@ from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.machine.launcher import detect_launch
 from structlearn.hpc.resource_errors import explain_disk_error, explain_memory_error
 from structlearn.jobs.cli import analysis_commands, run_commands, sweep_commands
-from structlearn.jobs.cli.analysis_commands import spectrum as _spectrum
 from structlearn.jobs.cli.data_commands import data, data_info, data_pack, data_sets, data_verify
 from structlearn.jobs.cli.path_expansion import PathExpandingTyper
 from structlearn.jobs.cli.shared_options import Cluster, Progress
@@ -50,7 +49,7 @@ predict = app.command()(run_commands.predict)
 models = app.command()(run_commands.models)
 signal = app.command(context_settings=_ACCEPT_OVERRIDES)(analysis_commands.signal)
 landscape = app.command()(analysis_commands.landscape)
-app.command()(_spectrum)  # under no name here: `spectrum` is its module
+app.command()(analysis_commands.spectrum)  # not bound to a name: `cli.spectrum` is a released module path
 doctor = app.command(context_settings=_ACCEPT_OVERRIDES)(sweep_commands.doctor)
 forecast = app.command()(analysis_commands.forecast)
 app.add_typer(data, name="data")
@@ -65,7 +64,7 @@ def _print_version(wanted: bool) -> None:
 @app.callback()
 def _global_options(
     version: Annotated[
-        bool, typer.Option("--version", help="Print the version and leave.", callback=_print_version, is_eager=True)
+        bool, typer.Option("--version", help="Print the version and exit.", callback=_print_version, is_eager=True)
     ] = False,
 ) -> None:
     """Declare the options that belong to no subcommand."""
@@ -96,7 +95,7 @@ def main() -> None:
         elif error.filename is None:
             _print_error(f"the output cannot be written ({error.strerror}); send it elsewhere")
         else:
-            _print_error(f"{error.filename}: {error.strerror}; see that the disk has room, and that you may use it")
+            _print_error(f"{error.filename}: {error.strerror}; check the free disk space and your permissions")
         redirect_to_devnull(sys.stdout)
         sys.exit(1)
     except (MemoryError, RuntimeError, ValueError) as error:

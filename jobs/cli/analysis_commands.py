@@ -1,18 +1,15 @@
 """Arguments of the commands that plot: ``report``, ``forecast``, ``signal``, ``landscape`` and ``spectrum``.
 
 In ``jobs``, only this module and ``figure_output.py`` import ``analysis``.
-
-The command ``structlearn spectrum``.
 """
 
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import typer
 
 from structlearn.hpc.errors import ConfigError, RunError
-from structlearn.jobs.cli.figure_output import figure_format, write_figure
+from structlearn.jobs.cli.figure_output import can_plot, figure_format, write_figure
 from structlearn.jobs.cli.shared_options import JsonFlag, config_and_overrides
 
 
@@ -34,17 +31,19 @@ def report(
     ],
     out: Annotated[Path, typer.Option(help="Folder for the page, tables and figures.")] = Path("report"),
     with_failed: Annotated[
-        bool, typer.Option("--with-failed", help="Average runs that diverged or stayed at chance, too.")
+        bool, typer.Option("--with-failed", help="Include runs that diverged or stayed at chance in averages.")
     ] = False,
     strict: Annotated[bool, typer.Option("--strict", help="Fail if any run cannot be read.")] = False,
     only: Annotated[
-        _Strings, _repeatable_option("KEY=VALUE", "Take only such runs; also KEY=A,B, KEY!=VALUE, 'KEY<=NUMBER'.")
+        _Strings, _repeatable_option("KEY=VALUE", "Use only matching runs; also KEY=A,B, KEY!=VALUE, 'KEY<=NUMBER'.")
     ] = None,
-    label: Annotated[_Strings, _repeatable_option("KEY=TEXT", "The name of a key; KEY:VALUE=TEXT: of a value.")] = None,
+    label: Annotated[
+        _Strings, _repeatable_option("KEY=TEXT", "Display name of a key; KEY:VALUE=TEXT names a value.")
+    ] = None,
     order: Annotated[
         _Strings, _repeatable_option("KEY", "Sort and colour settings by this key; also KEY=FIRST,SECOND, or best.")
     ] = None,
-    baseline: Annotated[_Strings, _repeatable_option("KEY=VALUE", "Compare with the best such setting.")] = None,
+    baseline: Annotated[_Strings, _repeatable_option("KEY=VALUE", "Compare with the best matching setting.")] = None,
     figure: Annotated[_Strings, _repeatable_option("NAME", f"Draw only these: {_FIGURES}.")] = None,
     panel: Annotated[_Strings, _repeatable_option("NAME", f"Panels of the learning curves: {_PANELS}.")] = None,
     export: Annotated[
@@ -53,7 +52,7 @@ def report(
     width: Annotated[float | None, typer.Option(metavar="CM", help="The width of figures; 8.5 for a column.")] = None,
     options: Annotated[Path | None, typer.Option(metavar="FILE", help="A YAML file with any of these options.")] = None,
 ) -> None:
-    """Make tables, figures and one page that shows them, from the records of runs."""
+    """Create tables, figures and an HTML page from the records of runs."""
     try:
         from structlearn.analysis.report import OutputError, write_report
     except ModuleNotFoundError as error:
@@ -78,26 +77,26 @@ def report(
 
 
 def forecast(
-    run: Annotated[Path | None, typer.Argument(help="A run of one rank: gives parameters, step and spread.")] = None,
+    run: Annotated[Path | None, typer.Argument(help="A single-rank run, for its size and step times.")] = None,
     *,
     latency_us: Annotated[float | None, typer.Option(help="Microseconds; doctor --test-job measures it.")] = None,
-    bandwidth_gb: Annotated[float | None, typer.Option(help="Gigabytes a second; measured with the latency.")] = None,
+    bandwidth_gb: Annotated[float | None, typer.Option(help="GB/s; doctor --test-job measures it.")] = None,
     ranks_per_node: Annotated[int, typer.Option(help="Ranks that share this bandwidth.")] = 1,
-    parameters: Annotated[int | None, typer.Option(help="Numbers in the network.")] = None,
-    step_ms: Annotated[float | None, typer.Option(help="Milliseconds of a step of one rank alone.")] = None,
+    parameters: Annotated[int | None, typer.Option(help="Number of model parameters.")] = None,
+    step_ms: Annotated[float | None, typer.Option(help="Step time of a single rank in milliseconds.")] = None,
     spread: Annotated[
-        float | None, typer.Option(help="Standard deviation of steps over their mean; left out: the run's, or 0.05.")
+        float | None, typer.Option(help="Std. deviation of step times over their mean; default: the run's, or 0.05.")
     ] = None,
-    slowest: Annotated[float, typer.Option(help="One rank's steps take so many times as long.")] = 1.0,
-    layers: Annotated[int, typer.Option(help="Layers of 65,536 weights or more: sync averages each alone.")] = 1,
-    gpu: Annotated[bool, typer.Option("--gpu", help="GPUs train, while cores move messages.")] = False,
+    slowest: Annotated[float, typer.Option(help="Slowdown factor of one straggling rank.")] = 1.0,
+    layers: Annotated[int, typer.Option(help="Layers with 65,536+ weights; each is one all-reduce in sync.")] = 1,
+    gpu: Annotated[bool, typer.Option("--gpu", help="Train on GPUs, so that CPU cores can communicate.")] = False,
     tau: Annotated[int, typer.Option(help="exchange.tau of persyn; gossip has rho 1 / tau.")] = 10,
     bucket_mb: Annotated[float, typer.Option(help="exchange.bucket_mb of sync.")] = 2.0,
-    ranks: Annotated[list[int] | None, typer.Option(help="May be repeated; left out: 8, 16, ... 4,096.")] = None,
-    out: Annotated[Path | None, typer.Option(help="A figure, .png or .pdf; one that is there is replaced.")] = None,
+    ranks: Annotated[list[int] | None, typer.Option(help="May be repeated; default: 8, 16, ... 4,096.")] = None,
+    out: Annotated[Path | None, typer.Option(help="Write a figure, .png or .pdf (overwritten).")] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Say what throughput to expect of sync, persyn and gossip on many ranks, and which of them to take."""
+    """Predict the throughput of sync, persyn and gossip on many ranks, and recommend one of them."""
     from structlearn.jobs.commands import forecast as command
     from structlearn.jobs.forecast.recommendation import CAUTION
 
@@ -111,31 +110,26 @@ def forecast(
         kind = figure_format(out)
         from structlearn.analysis.plots.throughput_forecast import throughput_figure
 
-        write_figure(
-            throughput_figure([(row.ranks, row.speedup, row.take) for row in result.rows], result.title, CAUTION),
-            kind,
-            out,
-        )
+        rows = [(row.ranks, row.speedup, row.take) for row in result.rows]
+        write_figure(throughput_figure(rows, result.title, CAUTION), kind, out)
     command.print_forecast(result, out, as_json=as_json)
 
 
 def signal(
     context: typer.Context,
-    config: Annotated[
-        Path | None, typer.Argument(help="The YAML file of a run or a sweep; left out: defaults.")
-    ] = None,
+    config: Annotated[Path | None, typer.Argument(help="The YAML file of a run or a sweep; optional.")] = None,
     out: Annotated[
-        Path | None, typer.Option(help="The figure, .png or .pdf, which is replaced; left out: signal.png.")
+        Path | None, typer.Option(help="The figure, .png or .pdf (overwritten); default: signal.png.")
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Show how values and gradients pass through the network that a run would start with, and warn of a poor start.
+    """Show how activations and gradients propagate through a model, and warn of a poor initialization.
 
     Any key of the configuration can be given as --KEY.SUBKEY VALUE. Nothing is trained.
     """
     from structlearn.jobs.commands import signal_propagation as command
 
-    if out is None and find_spec("matplotlib") and find_spec("pandas"):
+    if out is None and can_plot():
         out = Path("signal.png")
     kind = "" if out is None else figure_format(out)
     measured = command.run_signal(*config_and_overrides(context, config))
@@ -147,42 +141,42 @@ def signal(
 
 
 def landscape(
-    run_dir: Annotated[Path, typer.Argument(help="The folder of a run that has ended.")],
+    run_dir: Annotated[Path, typer.Argument(help="The folder of a finished run.")],
     *,
     others: Annotated[
         list[Path] | None,
-        typer.Option("--with", metavar="RUN_DIR", help="Another run: the line to it. Twice: the plane through three."),
+        typer.Option(
+            "--with", metavar="RUN_DIR", help="Interpolate to this run; given twice: the plane through three."
+        ),
     ] = None,
-    bend: Annotated[bool, typer.Option("--bend", help="Train a bent path to the other run, beside the line.")] = False,
-    points: Annotated[int | None, typer.Option(help="Points along an axis; left out: 51, between two runs 41.")] = None,
+    bend: Annotated[bool, typer.Option("--bend", help="Also train a curved path to the other run.")] = False,
+    points: Annotated[int | None, typer.Option(help="Points per axis; default: 51, or 41 between two runs.")] = None,
     margin: Annotated[
-        float | None, typer.Option(help="Reach beyond the runs; left out: 1 around one, 0.5 for two, 0.25 for three.")
+        float | None, typer.Option(help="Extent beyond the runs; default: 1 for one run, 0.5 for two, 0.25 for three.")
     ] = None,
-    samples: Annotated[int, typer.Option(help="Most samples that a loss is of; the same at all points.")] = 5000,
-    part: Annotated[Literal["train", "valid", "test"], typer.Option(help="Which of the run's samples.")] = "train",
+    samples: Annotated[int, typer.Option(help="Maximum samples per loss; the same ones at every point.")] = 5000,
+    part: Annotated[Literal["train", "valid", "test"], typer.Option(help="The split to evaluate on.")] = "train",
     statistics: Annotated[
         Literal["kept", "anew"] | None,
-        typer.Option(help="BatchNorm's, at each point; left out: kept around one run, anew between runs."),
+        typer.Option(help="BatchNorm statistics: kept (default for one run), or anew (recomputed at each point)."),
     ] = None,
-    seed: Annotated[int | None, typer.Option(help="Seed of the directions or the bent path; left out: 0.")] = None,
-    bend_steps: Annotated[int | None, typer.Option(help="Steps that train the bent path; left out: 2,000.")] = None,
-    bend_lr: Annotated[float | None, typer.Option(help="Adam's first rate in these steps; left out: 0.01.")] = None,
-    out: Annotated[
-        Path | None, typer.Option(help="Folder for result and figure; left out: one in RUN_DIR/landscapes.")
-    ] = None,
-    ranks: Annotated[int | None, typer.Option(help="Start so many ranks on this machine, a GPU each.")] = None,
+    seed: Annotated[int | None, typer.Option(help="Seed of the directions or the curved path; default: 0.")] = None,
+    bend_steps: Annotated[int | None, typer.Option(help="Training steps for --bend; default: 2,000.")] = None,
+    bend_lr: Annotated[float | None, typer.Option(help="Initial Adam learning rate for --bend; default: 0.01.")] = None,
+    out: Annotated[Path | None, typer.Option(help="Output folder; default: a folder in RUN_DIR/landscapes.")] = None,
+    ranks: Annotated[int | None, typer.Option(help="Number of ranks to start here, one per GPU.")] = None,
     device: Annotated[str | None, typer.Option("--compute.device", help="auto, cpu or cuda.")] = None,
     share_devices: Annotated[
         str | None, typer.Option("--compute.share_devices", metavar="true|false", help="Let ranks share a GPU.")
     ] = None,
     deadline_s: Annotated[
-        float | None, typer.Option("--compute.deadline_s", help="Longest wait for another rank; left out: 600.")
+        float | None, typer.Option("--compute.deadline_s", help="Timeout in seconds for other ranks; default: 600.")
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Measure and draw the loss in a random plane around a trained run, or between runs.
 
-    Ranks of mpiexec or srun share the points. If it is stopped or killed, the same command goes on where it was.
+    Under mpiexec or srun, the ranks share the points. If it is stopped or killed, run it again to resume.
     """
     from structlearn.hpc.locks.atomic_write import write_atomically
     from structlearn.jobs.commands import landscape as command
@@ -197,7 +191,7 @@ def landscape(
     if folder is None:
         raise typer.Exit(code)
     figures = []
-    if find_spec("matplotlib") and find_spec("pandas"):
+    if can_plot():
         from structlearn.analysis.plots.landscapes import draw, read
         from structlearn.analysis.style import render_figure
 
@@ -214,31 +208,31 @@ Estimator = Literal["analytical", "invariant", "autoencoder", "sample"]
 
 def spectrum(
     context: typer.Context,
-    run_dir: Annotated[Path, typer.Argument(help="The folder of a run that has ended.")],
+    run_dir: Annotated[Path, typer.Argument(help="The folder of a finished run.")],
     *,
     layer: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME", help="May be repeated; left out: the last hidden layer, or for gradients all."),
+        typer.Option(metavar="NAME", help="May be repeated; default: the last hidden layer; all with --gradients."),
     ] = None,
     gradients: Annotated[
-        bool, typer.Option("--gradients", help="Take each sample's gradient, not its activations.")
+        bool, typer.Option("--gradients", help="Use per-sample gradients instead of activations.")
     ] = False,
     flat: Annotated[
-        bool, typer.Option("--flat", help="Take each position of a map or text as features, not their mean.")
+        bool, typer.Option("--flat", help="Flatten spatial or sequence positions instead of averaging them.")
     ] = False,
-    estimator: Annotated[Estimator, typer.Option(help="How the sample's eigenvalues are cleaned.")] = "analytical",
-    samples: Annotated[int | None, typer.Option(min=13, help="How many are drawn; left out: up to 2,000.")] = None,
-    part: Annotated[Literal["train", "valid", "test"], typer.Option(help="Where they are drawn from.")] = "train",
-    seed: Annotated[int, typer.Option(min=0, help="Decides the samples, and the autoencoder's training.")] = 0,
-    memory_gb: Annotated[float, typer.Option(help="Room for the values; more are computed several times.")] = 2.0,
+    estimator: Annotated[Estimator, typer.Option(help="How sample eigenvalues are corrected.")] = "analytical",
+    samples: Annotated[int | None, typer.Option(min=13, help="Number of samples; default: up to 2,000.")] = None,
+    part: Annotated[Literal["train", "valid", "test"], typer.Option(help="The split to sample from.")] = "train",
+    seed: Annotated[int, typer.Option(min=0, help="Seed for sampling and for the autoencoder.")] = 0,
+    memory_gb: Annotated[float, typer.Option(help="Memory limit; larger data take several passes.")] = 2.0,
     out: Annotated[
-        Path | None, typer.Option(help="The figure, .png or .pdf, which is replaced; left out: spectrum.png.")
+        Path | None, typer.Option(help="The figure, .png or .pdf (overwritten); default: spectrum.png.")
     ] = None,
-    numbers: Annotated[Path | None, typer.Option(help="A .csv file for all eigenvalues, which is replaced.")] = None,
+    numbers: Annotated[Path | None, typer.Option(help="Write all eigenvalues to a .csv file (overwritten).")] = None,
     listing: Annotated[bool, typer.Option("--list", help="Only list the layers and their sizes.")] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Estimate the eigenvalues of the covariance of a trained network's activations or gradients."""
+    """Estimate the eigenvalues of the covariance of a trained model's activations or gradients."""
     from structlearn.jobs.commands import spectrum as command
 
     command.check_options(run_dir, numbers, memory_gb, gradients=gradients, flat=flat)
@@ -247,7 +241,7 @@ def spectrum(
             raise ConfigError(f"--list: it measures nothing; leave out {', '.join(unused)}")
         command.list_layers(run_dir, as_json=as_json)
         return
-    if out is None and find_spec("matplotlib") and find_spec("pandas"):
+    if out is None and can_plot():
         out = Path("spectrum.png")
     kind = "" if out is None else figure_format(out)
     command.check_writable("--out", out)

@@ -1,9 +1,15 @@
 """Check and write the figure file of a command (``--out``)."""
 
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 from structlearn.hpc.errors import ConfigError, RunError
+
+
+def can_plot() -> bool:
+    """Return whether the packages for figures are installed, without importing them."""
+    return all(map(find_spec, ("matplotlib", "pandas")))
 
 
 def figure_format(out: Path) -> str:

@@ -6,26 +6,25 @@ from typing import Annotated
 import typer
 
 from structlearn.jobs.cli.shared_options import JsonFlag, Progress, config_and_overrides, override_args
-from structlearn.jobs.commands.export import ExportFormat
-from structlearn.jobs.commands.export import export_command as write_export
+from structlearn.jobs.commands.export import ExportFormat, export_command
 
 
 def train(
     context: typer.Context,
-    config: Annotated[Path | None, typer.Argument(help="The run's YAML file; left out: all defaults.")] = None,
-    ranks: Annotated[int | None, typer.Option(help="Start so many MPI ranks on this machine.")] = None,
+    config: Annotated[Path | None, typer.Argument(help="The run's YAML file; optional.")] = None,
+    ranks: Annotated[int | None, typer.Option(help="Number of MPI ranks to start on this machine.")] = None,
     progress: Annotated[Progress, typer.Option(help="What to show while training.")] = "auto",
     as_json: Annotated[bool, typer.Option("--json", help="End with one JSON object on standard output.")] = False,
     print_config: Annotated[
-        bool, typer.Option("--print-config", help="Print the resolved configuration and leave.")
+        bool, typer.Option("--print-config", help="Print the resolved configuration and exit.")
     ] = False,
     print_schema: Annotated[
-        bool, typer.Option("--print-schema", help="Print the JSON schema of configurations and leave.")
+        bool, typer.Option("--print-schema", help="Print the JSON schema of configurations and exit.")
     ] = False,
 ) -> None:
     """Train one run. Any key of the configuration can be given as --KEY.SUBKEY VALUE.
 
-    Alone, with --ranks N, or under mpiexec or srun. Running it again on the same run_dir resumes.
+    Runs as one process, with --ranks N, or under mpiexec or srun. Running it again on the same run_dir resumes.
     """
     from structlearn.jobs.ranks.start_training import run_training
 
@@ -41,50 +40,50 @@ def train(
 
 
 def export(
-    run_dir: Annotated[Path, typer.Argument(help="The folder of a run that has ended.")],
-    out: Annotated[Path, typer.Option(help="The file; one that is there is replaced.")],
+    run_dir: Annotated[Path, typer.Argument(help="The folder of a finished run.")],
+    out: Annotated[Path, typer.Option(help="The output file (overwritten).")],
     kind: Annotated[
         ExportFormat | None,
-        typer.Option("--format", help="What kind of file; left out: as it ends.", case_sensitive=False),
+        typer.Option("--format", help="Default: inferred from the extension.", case_sensitive=False),
     ] = None,
 ) -> None:
-    """Write the network that a run has ended with: small, plain layers only, for torch, ONNX or safetensors."""
-    typer.echo(write_export(run_dir, kind, out))
+    """Export a run's final model, pruned and with standard layers only, for torch, ONNX or safetensors."""
+    typer.echo(export_command(run_dir, kind, out))
 
 
 def evaluate(
     context: typer.Context,
-    run_dir: Annotated[Path, typer.Argument(help="The folder of a run that has ended, or of a sweep.")],
+    run_dir: Annotated[Path, typer.Argument(help="The folder of a finished run, or of a sweep.")],
     as_json: JsonFlag = False,
 ) -> None:
-    """Score the network that a run has ended with, on the run's own samples or, with --data.KEY VALUE, on others.
+    """Evaluate a run's final model on its own data or, with --data.KEY VALUE, on other data.
 
-    Measures its inference time, too, which report shows against accuracy.
+    Also measures the inference time, which report plots against accuracy.
     """
-    from structlearn.jobs.commands.evaluate import evaluate_command as score
+    from structlearn.jobs.commands.evaluate import evaluate_command
 
-    raise typer.Exit(score(run_dir, override_args(context, context.args, "data"), as_json=as_json))
+    raise typer.Exit(evaluate_command(run_dir, override_args(context, context.args, "data"), as_json=as_json))
 
 
 def predict(
-    run_dir: Annotated[Path, typer.Argument(help="The folder of a run that has ended.")],
-    out: Annotated[Path, typer.Option(help="The file, .csv or .npz; one that is there is replaced.")],
+    run_dir: Annotated[Path, typer.Argument(help="The folder of a finished run.")],
+    out: Annotated[Path, typer.Option(help="The output file, .csv or .npz (overwritten).")],
     inputs: Annotated[
         Path | None,
-        typer.Argument(help="A table, an image, or a folder of images; left out: the run's own test samples."),
+        typer.Argument(help="A table, an image, or a folder of images; default: the run's test samples."),
     ] = None,
     probabilities: Annotated[
-        bool, typer.Option("--probabilities", help="Write the probabilities of all classes, too.")
+        bool, typer.Option("--probabilities", help="Also write the probability of every class.")
     ] = False,
 ) -> None:
-    """Write what the network that a run has ended with answers for samples, which need no targets."""
-    from structlearn.jobs.commands.predict import predict_command as answer
+    """Write the predictions of a run's final model for samples, which need no targets."""
+    from structlearn.jobs.commands.predict import predict_command
 
-    typer.echo(answer(run_dir, inputs, out, probabilities=probabilities))
+    typer.echo(predict_command(run_dir, inputs, out, probabilities=probabilities))
 
 
 def models(as_json: JsonFlag = False) -> None:
-    """List the networks that there are."""
-    from structlearn.jobs.commands.list_builtins import list_models as show
+    """List the built-in models."""
+    from structlearn.jobs.commands.list_builtins import print_models
 
-    raise typer.Exit(show(as_json=as_json))
+    raise typer.Exit(print_models(as_json=as_json))

@@ -9,8 +9,8 @@ import typer
 
 from structlearn.hpc.errors import ConfigError
 
-# These are structlearn.jobs.clusters.backends.ClusterName and structlearn.hpc.config.run_config.ProgressMode, whose import would load the
-# whole configuration, and --help would take a second.
+# Copies of ClusterName (jobs/clusters/backends.py) and ProgressMode (hpc/config/run_config.py). Importing those would
+# load the whole configuration schema, and --help would take a second.
 Cluster = Literal["slurm", "local", "debug"]
 Progress = Literal["auto", "bar", "plain", "none"]
 

@@ -11,18 +11,20 @@ from structlearn.jobs.cli.shared_options import Cluster, JsonFlag, override_args
 
 def submit(
     context: typer.Context,
-    sweep: Annotated[Path, typer.Argument(help="The sweep's YAML file: a configuration, and what varies.")],
-    cluster: Annotated[Cluster, typer.Option(help="Who makes the runs.")],
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would be submitted, and leave.")] = False,
+    sweep: Annotated[Path, typer.Argument(help="The sweep's YAML file: a configuration and the keys to vary.")],
+    cluster: Annotated[Cluster, typer.Option(help="Where the runs train.")],
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would be submitted, and exit.")] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Submit the runs of a sweep that are missing. Any key of the file can be given as --KEY.SUBKEY VALUE.
+    """Submit the missing runs of a sweep. Any key of the file can be given as --KEY.SUBKEY VALUE.
 
-    Submitting the same sweep again adds what it lacks; a run that is done is never made twice.
+    Resubmitting a sweep starts only the missing runs; a finished run is never trained again.
     """
-    from structlearn.jobs.commands.submit import submit_sweep as hand_over
+    from structlearn.jobs.commands.submit import submit_sweep
 
-    raise typer.Exit(hand_over(sweep, override_args(context, context.args), cluster, dry_run=dry_run, as_json=as_json))
+    raise typer.Exit(
+        submit_sweep(sweep, override_args(context, context.args), cluster, dry_run=dry_run, as_json=as_json)
+    )
 
 
 def status(
@@ -30,89 +32,89 @@ def status(
     everything: Annotated[bool, typer.Option("--all", help="Show every run.")] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Say how a run, or the runs of a sweep, are doing."""
-    from structlearn.jobs.commands.status import print_status as show
+    """Show the state and progress of a run, or of the runs of a sweep."""
+    from structlearn.jobs.commands.status import print_status
 
-    raise typer.Exit(show(folder, everything=everything, as_json=as_json))
+    raise typer.Exit(print_status(folder, everything=everything, as_json=as_json))
 
 
 def retry(
     folder: Annotated[Path, typer.Argument(help="The sweep's folder: its run_dir.")],
     failed: Annotated[
-        bool, typer.Option("--failed", help="Those that failed; else those that are stopped or lost.")
+        bool, typer.Option("--failed", help="Restart failed runs instead of stopped or lost ones.")
     ] = False,
-    cluster: Annotated[Cluster | None, typer.Option(help="Who makes the runs; left out: who did before.")] = None,
+    cluster: Annotated[Cluster | None, typer.Option(help="Where the runs train; default: as before.")] = None,
 ) -> None:
-    """Start again what failed, or go on with what stopped."""
-    from structlearn.jobs.commands.retry import retry_runs as start
+    """Resume the stopped or lost runs of a sweep, or restart the failed ones."""
+    from structlearn.jobs.commands.retry import retry_runs
 
-    raise typer.Exit(start(folder, cluster, failed=failed))
+    raise typer.Exit(retry_runs(folder, cluster, failed=failed))
 
 
 def cancel(
     folder: Annotated[Path, typer.Argument(help="The sweep's folder: its run_dir.")],
-    runs: Annotated[list[str] | None, typer.Argument(help="Ids of runs, or how they begin; left out: all.")] = None,
+    runs: Annotated[list[str] | None, typer.Argument(help="Run ids or their prefixes; default: all.")] = None,
 ) -> None:
-    """End the jobs of a sweep. What trains stops at a checkpoint; retry goes on from there."""
-    from structlearn.jobs.commands.retry import cancel_sweep as end
+    """Cancel the jobs of a sweep. Running ones save a checkpoint first, from which retry resumes."""
+    from structlearn.jobs.commands.cancel import cancel_sweep
 
-    raise typer.Exit(end(folder, runs or []))
+    raise typer.Exit(cancel_sweep(folder, runs or []))
 
 
 def logs(
     folder: Annotated[Path, typer.Argument(help="The sweep's folder: its run_dir.")],
-    run: Annotated[str, typer.Argument(help="The id of a run, or how it begins.")],
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Until the run ends.")] = False,
+    run: Annotated[str, typer.Argument(help="A run id, or a prefix of it.")],
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing until the run ends.")] = False,
 ) -> None:
-    """Print what a run of a sweep has printed."""
-    from structlearn.jobs.commands.retry import print_logs as show
+    """Print the output of a run of a sweep."""
+    from structlearn.jobs.commands.logs import print_logs
 
-    raise typer.Exit(show(folder, run, follow=follow))
+    raise typer.Exit(print_logs(folder, run, follow=follow))
 
 
 def collect(
     folder: Annotated[Path, typer.Argument(help="The sweep's folder: its run_dir.")],
-    out: Annotated[Path | None, typer.Option(help="The file; left out: beside the folder, with its name.")] = None,
+    out: Annotated[Path | None, typer.Option(help="The output file; default: FOLDER.h5.")] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Copy all records of a sweep into one HDF5 file, and name what is missing (then the exit code is 1)."""
-    from structlearn.jobs.commands.collect import collect_sweep as gather
+    """Copy all records of a sweep into one HDF5 file, and list missing ones (exit code 1 if there are any)."""
+    from structlearn.jobs.commands.collect import collect_sweep
 
-    raise typer.Exit(gather(folder, out, as_json=as_json))
+    raise typer.Exit(collect_sweep(folder, out, as_json=as_json))
 
 
 def clean(
     folder: Annotated[Path, typer.Argument(help="The sweep's folder: its run_dir.")],
     everything: Annotated[
-        bool, typer.Option("--all", help="The last one of each run, too: it can then not be exported any more.")
+        bool, typer.Option("--all", help="Also remove the last checkpoints; runs can no longer be exported.")
     ] = False,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Say what would be removed, and leave.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would be removed, and exit.")] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Remove checkpoints of runs that are done, all but the last of each: their networks stay."""
-    from structlearn.jobs.commands.clean import clean_sweep as remove
+    """Remove all but the last checkpoint of each finished run, which keeps its final model."""
+    from structlearn.jobs.commands.clean import clean_sweep
 
-    raise typer.Exit(remove(folder, everything=everything, dry_run=dry_run, as_json=as_json))
+    raise typer.Exit(clean_sweep(folder, everything=everything, dry_run=dry_run, as_json=as_json))
 
 
 def doctor(
     context: typer.Context,
     test_job: Annotated[
-        bool, typer.Option("--test-job", help="Also have SLURM start two ranks, and measure the network between them.")
+        bool, typer.Option("--test-job", help="Also submit a two-rank SLURM job, and measure the interconnect.")
     ] = False,
-    sweep: Annotated[Path | None, typer.Option(help="A sweep file: the test job asks for what its runs do.")] = None,
-    wait: Annotated[float, typer.Option(help="Minutes to wait for the test job; then it is cancelled.", min=0.1)] = 10,
+    sweep: Annotated[Path | None, typer.Option(help="A sweep file whose resources the test job requests.")] = None,
+    wait: Annotated[float, typer.Option(help="Minutes to wait before cancelling the test job.", min=0.1)] = 10,
     as_json: JsonFlag = False,
 ) -> None:
-    """Say what this machine and its cluster offer, what is wrong, and how to mend it.
+    """Check this machine and its cluster, and suggest fixes for any problems.
 
-    With --test-job, what the job asks for can be given as --resources.KEY VALUE, by the keys of a sweep file.
+    With --test-job, set the job's resources with --resources.KEY VALUE, using the keys of a sweep file.
     """
-    from structlearn.jobs.commands.doctor import run_doctor as examine
+    from structlearn.jobs.commands.doctor import run_doctor
     from structlearn.jobs.doctor.slurm_test_job import resources_for_test_job
 
     overrides = override_args(context, context.args, "resources")
     if not test_job and (overrides or sweep):
-        raise ConfigError(f"{overrides[0] if overrides else '--sweep'}: goes with --test-job, and nowhere else")
+        raise ConfigError(f"{overrides[0] if overrides else '--sweep'}: only allowed with --test-job")
     job = resources_for_test_job(sweep, overrides) if test_job else None
-    raise typer.Exit(examine(as_json=as_json, job=job, wait_s=60 * wait))
+    raise typer.Exit(run_doctor(as_json=as_json, job=job, wait_s=60 * wait))

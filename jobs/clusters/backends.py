@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Final, Literal, Protocol
+from typing import Final, Literal, Protocol, cast
 
 from structlearn.hpc.config.halving_rung import RUNG_VARIABLE
 from structlearn.hpc.console import print_line
@@ -17,9 +17,9 @@ from structlearn.jobs.clusters import local, slurm
 from structlearn.jobs.clusters.local_runner import train_command
 from structlearn.jobs.clusters.slurmjob import SlurmJob
 from structlearn.jobs.ranks.job_controller import classify_attempt, newest_checkpoint_name
-from structlearn.jobs.sweep import job_names
 from structlearn.jobs.sweep.attempts import Attempt, append_attempt
 from structlearn.jobs.sweep.halving_state import HalvingState
+from structlearn.jobs.sweep.job_names import split_job_name
 from structlearn.jobs.sweep.provenance import code_version
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_queue import RunQueue
@@ -162,7 +162,7 @@ class DebugBackend:
 
     def cancel(self, names: Sequence[str]) -> None:
         """Raise RunError: only the user who started the command can interrupt it."""
-        raise RunError("--cluster debug makes runs in the command that was started: end that, with Ctrl-C")
+        raise RunError("--cluster debug trains inside the submit command: stop that command with Ctrl-C")
 
 
 BACKENDS: Final[dict[ClusterName, ClusterBackend]] = {
@@ -181,7 +181,7 @@ def detect_mpi_plugin() -> str:
         done = None
     if done is None or done.returncode:
         raise RunError(
-            "resources.mpi: mpi4py does not load here, so it is not known which plugin of srun suits its MPI library; "
+            "resources.mpi: mpi4py does not load here, so the srun plugin for its MPI library is unknown; "
             "set resources.mpi, for example to pmi2 (MPICH) or pmix (Open MPI)"
         )
     return mpi_plugin_for(done.stdout)
@@ -202,18 +202,17 @@ def query_run_states(folder: SweepFolder) -> list[RunStatus]:
     halving = HalvingState.read(folder)  # read first, so that each assigned run's job is in the submission log
     names: dict[tuple[str, str], list[str]] = {}
     jobs_by_run = newest_jobs(folder.submissions())
-    if (
-        len({job_names.split_job_name(job)[1] for _, job in jobs_by_run.values()}) > 1
-    ):  # skip clusters that are no longer needed
+    sites = {split_job_name(job)[1] for _, job in jobs_by_run.values()}
+    if len(sites) > 1:  # do not query a cluster whose runs are all done: it may be gone
         jobs_by_run = {
             run: job for run, job in jobs_by_run.items() if read_status(folder.run_dir(run)).get("state") != "done"
         }
     for cluster, job in jobs_by_run.values():
-        names.setdefault((cluster, job_names.split_job_name(job)[1]), []).append(job)
+        names.setdefault((cluster, split_job_name(job)[1]), []).append(job)
     known: dict[str, SchedulerState] = {}
     unreachable: set[str] = set()
     for (cluster, _), jobs in names.items():
-        reply = BACKENDS[cluster].job_states(list(dict.fromkeys(jobs)), folder.logs)  # type: ignore[index]
+        reply = BACKENDS[cast("ClusterName", cluster)].job_states(list(dict.fromkeys(jobs)), folder.logs)
         known |= reply or {}
         unreachable.update(jobs if reply is None else ())
     states = read_run_states(folder, known, unreachable=unreachable)
@@ -226,11 +225,9 @@ def query_pending_reasons(folder: SweepFolder, states: Sequence[RunStatus]) -> d
     jobs = {
         state.id: newest[state.id] for state in states if state.kind == "pending" and state.job and state.id in newest
     }
-    by_job = {
-        (cluster, job): why
-        for cluster in dict.fromkeys(cluster for cluster, _ in jobs.values())
-        for job, why in BACKENDS[cluster]
-        .pending_reasons([name for where, name in jobs.values() if where == cluster])
-        .items()  # type: ignore[index]
-    }
+    by_job: dict[tuple[str, str], str] = {}
+    for cluster in dict.fromkeys(cluster for cluster, _ in jobs.values()):
+        names = [name for where, name in jobs.values() if where == cluster]
+        reasons = BACKENDS[cast("ClusterName", cluster)].pending_reasons(names)
+        by_job |= {(cluster, job): reason for job, reason in reasons.items()}
     return {run: by_job[job] for run, job in jobs.items() if job in by_job}

@@ -75,10 +75,10 @@ def _start_runner(path: Path, descriptor: int) -> None:
             )  # fmt: skip
         except subprocess.TimeoutExpired:
             raise RunError(
-                f"{log}: the process that starts the jobs did not begin in {_START_TIMEOUT_S:g} s; try again"
+                f"{log}: the local job runner did not start within {_START_TIMEOUT_S:g} s; try again"
             ) from None
     if done.returncode:
-        raise RunError(f"{log}: the process that starts the jobs ended with {done.returncode}; it says there why")
+        raise RunError(f"{log}: the local job runner exited with code {done.returncode}; this file has the reason")
 
 
 def check_resources(resources: Resources, capacity: SlotCount) -> None:
@@ -92,15 +92,15 @@ def check_resources(resources: Resources, capacity: SlotCount) -> None:
     """
     if resources.cpus_per_rank > capacity.cpus:
         raise ConfigError(
-            f"resources.cpus_per_rank: got {resources.cpus_per_rank}, but this machine has {capacity.cpus} CPU core(s); "
-            f"give --resources.cpus_per_rank {capacity.cpus} or fewer"
+            f"resources.cpus_per_rank: got {resources.cpus_per_rank}, but this machine has {capacity.cpus} CPU "
+            f"core(s); give --resources.cpus_per_rank {capacity.cpus} or fewer"
         )
     if resources.ranks * resources.gpus_per_rank > capacity.gpus:
         fewer = capacity.gpus // resources.ranks
         raise ConfigError(
             f"resources.gpus_per_rank: {resources.ranks} rank(s) with {resources.gpus_per_rank} each need "
-            f"{resources.ranks * resources.gpus_per_rank} GPU(s), but {capacity.gpus} can be used on this machine; give "
-            f"--resources.gpus_per_rank {fewer}, or fewer ranks"
+            f"{resources.ranks * resources.gpus_per_rank} GPU(s), but {capacity.gpus} can be used on this machine; "
+            f"give --resources.gpus_per_rank {fewer}, or fewer ranks"
         )
 
 
@@ -110,13 +110,13 @@ def resource_warnings(resources: Resources, capacity: SlotCount) -> list[str]:
     other = [field.name for field in fields(Resources) if field.name not in _LOCAL_RESOURCES]
     if given := [name for name in other if getattr(resources, name) != getattr(standard, name)]:
         found.append(
-            f"resources: {', '.join(given)}: SLURM's, and without effect here: all ranks are on this machine, "
-            f"and there is no limit of time"
+            f"resources: {', '.join(given)}: SLURM only, ignored here: all ranks are on this machine, "
+            f"and there is no time limit"
         )
     if (wanted := resources.ranks * resources.cpus_per_rank) > capacity.cpus:
         found.append(
-            f"resources: a run asks for {wanted} CPU core(s), and this machine has {capacity.cpus}: runs go on one after "
-            f"the other, and their ranks share the cores"
+            f"resources: a run asks for {wanted} CPU core(s), and this machine has {capacity.cpus}: runs train one "
+            f"after the other, and their ranks share the cores"
         )
     if capacity.gpus and not resources.gpus_per_rank:
         found.append(
@@ -138,7 +138,7 @@ def preview_jobs(resources: Resources, count: int) -> str:
     fit = min(have // each for have, each in ((capacity.cpus, need.cpus), (capacity.gpus, need.gpus)) if each)
     cards = f" and {need.gpus} GPU(s)" if need.gpus else ""
     takes = f"each job takes {need.cpus} CPU core(s){cards} of this machine"
-    concurrency = f"at most {min(fit, count, resources.parallel)} go on at the same time, without a limit of time"
+    concurrency = f"at most {min(fit, count, resources.parallel)} run at the same time, without a time limit"
     line = " ".join(train_command(Path("RUN"), resources.ranks))
     return "\n".join([*resource_warnings(resources, capacity), f"{takes}; {concurrency}; each run is", line, ""])
 

@@ -121,7 +121,7 @@ class LocalRunner:
             while self._waiting or self._running:
                 self._reap_jobs()
                 if stop.requested and not stopping:
-                    print_line(f"told to stop ({stop.name}): so are {len(self._running)} job(s)", sys.stdout)
+                    print_line(f"received {stop.name}: stopping {len(self._running)} job(s)", sys.stdout)
                     for child in self._running.values():
                         child.send_signal(signal.SIGTERM)
                     stopping = True
@@ -225,9 +225,8 @@ def run_job(path: Path, index: int) -> int:
     """Train the runs of a job; return the exit code of its :class:`JobController`."""
     submission = LocalSubmission.read(path)
     run_dirs, owns_run = [Path(each) for each in submission.jobs[index]], partial(submission.owns, index)
-    outer = os.environ | json.loads(
-        os.environ.get(_RUNNER_ENV_VARIABLE, "{}")
-    )  # further jobs may use all GPUs, not just this one's
+    # Further jobs may use all GPUs, not just this one's.
+    outer = os.environ | json.loads(os.environ.get(_RUNNER_ENV_VARIABLE, "{}"))
     env = {key: value for key, value in outer.items() if value is not None}
     return JobController(
         run_dirs,

@@ -76,11 +76,11 @@ class SlotPool:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             found = self.path.lstat()
         except OSError as error:
-            raise RunError(f"{self.path}: cannot be made a folder ({error.strerror}); {remedy}") from None
+            raise RunError(f"{self.path}: cannot create this folder ({error.strerror}); {remedy}") from None
         if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid():
-            raise RunError(f"{self.path}: is no folder of this user, whose tokens belong there; {remedy}")
+            raise RunError(f"{self.path}: not a folder owned by this user, so it cannot hold the slot files; {remedy}")
         if found.st_mode & 0o077:
-            raise RunError(f"{self.path}: is open to other users (mode {found.st_mode & 0o777:o}); chmod 700 it")
+            raise RunError(f"{self.path}: is accessible to other users (mode {found.st_mode & 0o777:o}); chmod 700 it")
 
     @contextlib.contextmanager
     def locked(self, patience_s: float = LOCK_TIMEOUT_S) -> Iterator[None]:
@@ -89,8 +89,8 @@ class SlotPool:
         while (descriptor := try_lock_file(self.path / "lock")) is None:
             if time.monotonic() > until:
                 raise RunError(
-                    f"{self.path / 'lock'}: held by another process for {patience_s:g} s; see which with fuser, "
-                    f"and end it if it hangs"
+                    f"{self.path / 'lock'}: held by another process for {patience_s:g} s; find it with fuser, "
+                    f"and kill it if it hangs"
                 )
             time.sleep(0.01)
         try:
@@ -124,9 +124,8 @@ class SlotPool:
 
     def _lock_free_slots(self, kind: str, names: Iterable[str]) -> dict[str, int]:
         """Lock all free slots of a kind; return their descriptors by name."""
-        tried = {
-            name: try_lock_file(self.path / f"{kind}-{name.replace('/', '_')}") for name in names
-        }  # a MIG instance is named like GPU-x/1
+        # A MIG instance is named like GPU-x/1.
+        tried = {name: try_lock_file(self.path / f"{kind}-{name.replace('/', '_')}") for name in names}
         return {name: descriptor for name, descriptor in tried.items() if descriptor is not None}
 
 

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.errors import RunError
-from structlearn.jobs.sweep import job_names
+from structlearn.jobs.sweep.job_names import CLUSTER_VARIABLE
 
 _TIMEOUT_S: Final = 300.0
 """Timeout for sbatch, which itself retries for two minutes while the controller's queue is full."""
-_JOB_PREFIXES: Final = ("SLURM_", "SRUN_", "SUBMITIT_", "PMI_", "PMIX_", job_names.CLUSTER_VARIABLE)
+_JOB_PREFIXES: Final = ("SLURM_", "SRUN_", "SUBMITIT_", "PMI_", "PMIX_", CLUSTER_VARIABLE)
 _SITE_VARIABLES: Final = frozenset({"SLURM_CONF", "SLURM_CONF_SERVER"})
 _IMPLICIT_OPTIONS: Final = ("array", "clusters", "error", "export", "no-requeue", "requeue", "wait")
 """Options whose absence from a script is deliberate, too."""
@@ -20,7 +20,8 @@ _MEMORY_VARIABLES: Final = ("SBATCH_MEM_PER_NODE", "SBATCH_MEM_PER_CPU", "SBATCH
 _THREAD_VARIABLES: Final = ("SBATCH_HINT", "SLURM_HINT", "SBATCH_THREADS_PER_CORE")
 _OPTION_VARIABLES: Final = {
     "array": ("SBATCH_ARRAY_INX",), "bb": ("SBATCH_BURST_BUFFER",), "clusters": ("SBATCH_CLUSTERS", "SLURM_CLUSTERS"),
-    "cpu-freq": ("SBATCH_CPU_FREQ_REQ",), "cpus-per-task": ("SBATCH_CPUS_PER_GPU",), "hint": _THREAD_VARIABLES, "mem": _MEMORY_VARIABLES,
+    "cpu-freq": ("SBATCH_CPU_FREQ_REQ",), "cpus-per-task": ("SBATCH_CPUS_PER_GPU",),
+    "hint": _THREAD_VARIABLES, "mem": _MEMORY_VARIABLES,
     "mem-per-cpu": _MEMORY_VARIABLES, "mem-per-gpu": _MEMORY_VARIABLES, "segment": ("SBATCH_SEGMENT_SIZE",),
     "switches": ("SBATCH_REQ_SWITCH", "SBATCH_WAIT4SWITCH"), "threads-per-core": _THREAD_VARIABLES,
     "time": ("SBATCH_TIMELIMIT",), "verbose": ("SBATCH_DEBUG",),
@@ -71,7 +72,7 @@ def submit_script(script: Path, env: dict[str, str]) -> tuple[str, str]:
     output = _run_sbatch(script, env)
     if taken := re.search(r"batch job (\d+)(?: on cluster (\S+))?", output) or re.search(r"job (\d+)()", output):
         return taken[1], taken[2] or ""
-    raise RunError(f"sbatch: got {output.strip()!r}, and no job's number; see with squeue whether it took the jobs")
+    raise RunError(f"sbatch: got {output.strip()!r}, but no job id; check with squeue whether it accepted the jobs")
 
 
 def largest_accepted_array(script: Path, env: dict[str, str], refused: int) -> int:
@@ -103,10 +104,10 @@ def _run_sbatch(script: Path, env: dict[str, str], *options: str) -> str:
             timeout=_TIMEOUT_S, check=False,
         )  # fmt: skip
     except subprocess.TimeoutExpired:
-        raise RunError(f"sbatch: no answer within {_TIMEOUT_S:g} s; see that SLURM answers here (sinfo)") from None
+        raise RunError(f"sbatch: no response within {_TIMEOUT_S:g} s; check that SLURM responds (sinfo)") from None
     if not done.returncode:
         return done.stdout
     if limit := _SUBMIT_LIMIT.search(done.stderr):
-        raise QueueFullError(f"SLURM takes no more of your jobs for now ({limit[0]})")
+        raise QueueFullError(f"SLURM accepts no more of your jobs for now ({limit[0]})")
     output = "; ".join(done.stderr.strip().splitlines()[-2:]) or f"sbatch ended with code {done.returncode}"
-    raise RunError(f"SLURM did not take the jobs: {output}")
+    raise RunError(f"SLURM rejected the jobs: {output}")

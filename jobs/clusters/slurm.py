@@ -11,9 +11,14 @@ from typing import Any, Final
 
 from structlearn.hpc.errors import RunError
 from structlearn.jobs.clusters import sbatch, slurm_cli
-from structlearn.jobs.clusters.slurm_cli import require_command as require_command  # noqa: PLC0414
-from structlearn.jobs.clusters.slurm_cli import run_slurm_command as run_slurm_command  # noqa: PLC0414 - offered here, too
-from structlearn.jobs.sweep import job_names
+from structlearn.jobs.clusters.slurm_cli import require_command, run_slurm_command
+from structlearn.jobs.sweep.job_names import (
+    CLUSTER_VARIABLE,
+    group_by_cluster,
+    job_log_path,
+    join_job_name,
+    split_job_name,
+)
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_states import SchedulerState
 
@@ -43,9 +48,8 @@ def submit_jobs(
     limit = min(slurm_cli.array_size_limit(config)[0] for config in configs)
     # Where there are several clusters, the next shell or login node may have another default.
     shared = "slurmdbd" in configs[0].get("AccountingStorageType", "")
-    several = slurm_cli.requested_clusters(resources) or (
-        shared and len(slurm_cli.registered_clusters()) != 1
-    )  # 0: the database is down
+    # No registered cluster at all means that the database is down.
+    several = slurm_cli.requested_clusters(resources) or (shared and len(slurm_cli.registered_clusters()) != 1)
     default = configs[0].get("ClusterName", "") if several else ""
     with_room = len(configs)
     while calls:
@@ -88,12 +92,12 @@ def _submit_array(
     numbers = [f"{number}_{index}" for index in range(size)] if size > 1 else [number]
     file.replace(folder / f"{number}_submission.sh")
     if cluster:
-        link = job_names.job_log_path(logs, job_names.join_job_name(number, cluster)).parent
+        link = job_log_path(logs, join_job_name(number, cluster)).parent
         link.unlink(missing_ok=True)  # job ids wrap around
         link.symlink_to(folder.relative_to(logs))
     for job, call in zip(numbers, calls, strict=False):
         _write_job_pickle(partial(_on, cluster, call) if cluster else call, folder / f"{job}_submitted.pkl", resources)
-    return [job_names.join_job_name(job, cluster) for job in numbers], full
+    return [join_job_name(job, cluster) for job in numbers], full
 
 
 def _write_job_pickle(call: Callable[[], object], file: Path, resources: Resources) -> None:
@@ -111,7 +115,7 @@ def _on(cluster: str, call: Callable[[], object]) -> object:
 
     The pickles of queued jobs refer to this function by name: do not rename or move it.
     """
-    os.environ[job_names.CLUSTER_VARIABLE] = cluster
+    os.environ[CLUSTER_VARIABLE] = cluster
     for key in ("SLURM_CLUSTERS", "SBATCH_CLUSTERS"):  # a module of resources.setup may have set them
         os.environ.pop(key, None)
     return call()
@@ -149,7 +153,7 @@ def _batch_script(resources: Resources, folder: Path, name: str, size: int) -> s
     path = str(folder.absolute())
     executor = make_executor(resources, Path("/proc/self/fd/9") if "%" in path else folder, name)
     command = executor._submitit_command_str + (f" 9<{shlex.quote(path)}" if "%" in path else "")  # noqa: SLF001
-    output = job_names.job_log_path(Path(path.replace("%", "%%")), "%A_%a" if size > 1 else "%j")
+    output = job_log_path(Path(path.replace("%", "%%")), "%A_%a" if size > 1 else "%j")
     executor.parameters["additional_parameters"]["output"] = output
     return str(_make_sbatch_string(command, folder, **executor.parameters, map_count=size if size > 1 else None))
 
@@ -214,7 +218,7 @@ def query_pending_reasons(names: Sequence[str]) -> dict[str, str]:
 def _squeue_rows(names: Sequence[str], form: str, *options: str) -> list[list[str]]:
     """Return squeue's rows for these jobs of any user, split into fields. Jobs it no longer knows are omitted."""
     rows = []
-    for cluster, numbers in job_names.group_by_cluster(names).items():
+    for cluster, numbers in group_by_cluster(names).items():
         arrays = ",".join(dict.fromkeys(number.partition("_")[0] for number in numbers))
         line = ("squeue", "--noheader", "--array", f"--jobs={arrays}", f"--format={form}", *options)
         try:
@@ -224,16 +228,16 @@ def _squeue_rows(names: Sequence[str], form: str, *options: str) -> list[list[st
                 continue
             raise
         fields = ([field.strip() for field in row.split("|")] for row in output.splitlines())
-        rows += [[job_names.join_job_name(number, cluster), *rest] for number, *rest in fields]
+        rows += [[join_job_name(number, cluster), *rest] for number, *rest in fields]
     wanted = set(names)
     return [row for row in rows if row[0] in wanted and len(row) == form.count("|") + 1]
 
 
 def _explain_reason(job: str, reason: str, start: str) -> str:
     if reason == "BeginTime":
-        return f"it goes on at {start.replace('T', ' ')}"
+        return f"it resumes at {start.replace('T', ' ')}"
     if "held" in reason.lower():
-        number, cluster = job_names.split_job_name(job)
+        number, cluster = split_job_name(job)
         return f"{reason}: scontrol {f'--clusters={cluster} ' if cluster else ''}release {number}"
     return reason
 
@@ -245,7 +249,7 @@ def cancel_jobs(names: Sequence[str]) -> None:
         RunError: a cluster does not respond. The jobs on the other clusters are still cancelled.
     """
     problems = []
-    for cluster, numbers in job_names.group_by_cluster(names).items():
+    for cluster, numbers in group_by_cluster(names).items():
         try:
             for start in range(0, len(numbers), 500):  # the length of a command line is limited
                 run_slurm_command("scancel", *_compress_job_ids(numbers[start : start + 500]), cluster=cluster)

@@ -27,7 +27,7 @@ def run_slurm_command(*command: str, cluster: str = "") -> str:
     require_command(command[0])
     result = probes.run_with_timeout(command, _TIMEOUT_S, cluster_environment(cluster))
     if not result.ok:
-        raise RunError(f"{command[0]}: {result.problem}; see that SLURM answers here (sinfo), or use another --cluster")
+        raise RunError(f"{command[0]}: {result.problem}; check that SLURM responds (sinfo), or use another --cluster")
     return result.out
 
 
@@ -103,7 +103,8 @@ def cluster_configs(resources: Resources) -> list[dict[str, str]]:
     if clusters:
         raise RunError(
             f"resources.sbatch.clusters (or SLURM_CLUSTERS, SBATCH_CLUSTERS): got {clusters!r}, but no such cluster "
-            f"answers; name one of SLURM's database ({', '.join(registered_clusters()) or 'it lists none'}), or leave it out"
+            f"responds; name one from SLURM's database ({', '.join(registered_clusters()) or 'it lists none'}), "
+            f"or leave it out"
         )
     raise problems[0]
 

@@ -22,8 +22,8 @@ from structlearn.jobs.clusters.slurm import submit_job
 from structlearn.jobs.clusters.slurm_cli import run_slurm_command
 from structlearn.jobs.clusters.slurm_time_limit import extra_seconds, is_job_cancelled, seconds_to_train
 from structlearn.jobs.ranks.job_controller import JobController
-from structlearn.jobs.sweep import job_names
 from structlearn.jobs.sweep.attempts import MAX_REPEATED_FAILURES, has_given_up, is_cancelled, read_attempts
+from structlearn.jobs.sweep.job_names import current_job_name, split_job_name
 from structlearn.jobs.sweep.provenance import collect_provenance
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_queue import RunQueue
@@ -69,15 +69,16 @@ class SlurmJob:
 
     def __call__(self) -> None:
         """Train the runs, and exit with the job's exit code."""
-        name = job_name(os.environ)
+        name = current_job_name(os.environ)
         self.ensure_registered(name)
         run_dirs, owned = self.assigned_runs(name), partial(self.owns, name)
         skip_used_step_ids(run_dirs, name, int(os.environ.get("SLURM_RESTART_COUNT", "0")))
         environment = self.environment(os.environ)
         code = JobController(
-            run_dirs, self.command, name, environment, run_queue=RunQueue(run_dirs, "slurm", name, self.resources, owned),
+            run_dirs, self.command, name, environment, outage=OutageDetector(),
+            run_queue=RunQueue(run_dirs, "slurm", name, self.resources, owned),
             owns_run=owned, is_healthy=lambda: wait_for_steps(name),
-            seconds=seconds_to_train(self.resources), extension=lambda: extra_seconds(self.resources), outage=OutageDetector(),
+            seconds=seconds_to_train(self.resources), extension=lambda: extra_seconds(self.resources),
         )()  # fmt: skip
         if code == EXIT_STOPPED and self.remaining_runs(name) and not is_job_cancelled():
             self.requeue_or_resubmit(name)
@@ -135,18 +136,13 @@ class SlurmJob:
         try:
             requeue_job(job)
         except RunError as error:
-            print_line(f"structlearn: {error}; so a new job is made", sys.stderr)
+            print_line(f"structlearn: {error}; submitting a new job instead", sys.stderr)
             with self.folder.locked():
                 rest = SlurmJob(self.remaining_runs(job), self.resources, self.mpi)
                 runs = [run_dir.name for run_dir in rest.run_dirs]
                 folder = self.folder
                 name = submit_job(rest, self.resources, folder.logs, folder.path.name)
                 folder.append_submission(Submission(time.time(), "slurm", {name: runs}, collect_provenance()))
-
-    def start(self, run_dir: Path) -> list[str]:
-        """Wait until SLURM's controller responds, and return :meth:`command`. This costs one request."""
-        wait_for_controller()
-        return self.command(run_dir)
 
     def command(self, run_dir: Path) -> list[str]:
         """Return the srun command that starts a run's ranks."""
@@ -185,11 +181,6 @@ class OutageDetector:
         return self._unconfirmed <= MAX_REPEATED_FAILURES
 
 
-def job_name(environ: Mapping[str, str]) -> str:
-    """Return the name of this process's job: 12, 12_3 in an array, or 12_3@beta with its cluster."""
-    return job_names.current_job_name(environ)
-
-
 def skip_used_step_ids(run_dirs: Sequence[Path], job: str, restarts: int) -> None:
     """Run empty steps to skip the step ids that the job used before it was requeued.
 
@@ -214,7 +205,7 @@ def requeue_job(job: str) -> None:
     until = time.monotonic() + MAX_OUTAGE_S
     while True:
         try:
-            run_slurm_command("scontrol", "requeue", job_names.split_job_name(job)[0])
+            run_slurm_command("scontrol", "requeue", split_job_name(job)[0])
         except RunError as error:
             if _ALREADY_PENDING in str(error):  # it was preempted meanwhile
                 return
@@ -253,7 +244,7 @@ def wait_for_steps(job: str) -> bool:
     until, pause = time.monotonic() + _STEP_END_S, 1.0
     while True:
         try:
-            steps = run_slurm_command("scontrol", "--oneliner", "show", "step", job_names.split_job_name(job)[0])
+            steps = run_slurm_command("scontrol", "--oneliner", "show", "step", split_job_name(job)[0])
         except RunError:  # slurmctld is being restarted, perhaps; srun waits for it, too
             return True
         if not re.search(r"^StepId=\S+\.\d+ ", steps, re.MULTILINE):

@@ -14,7 +14,7 @@ tasks (22.05).
 import contextlib
 import sys
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Final, cast
 
@@ -25,7 +25,7 @@ from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_
 from structlearn.jobs.sweep.attempts import CANCELLED, append_mark, read_attempts
 from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.run_states import RunStatus, newest_jobs
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.sweep_folder import SweepFolder, resolve_run_id
 
 MARK_DELAY_S: Final = 60.0
 """Maximum delay in seconds until another node sees a mark: NFS's default cache time for directories (nfs(5))."""
@@ -35,7 +35,30 @@ SLURM_POLL_S: Final = 30.0
 """Seconds between two SLURM queries about their jobs: a killed job leaves no trace in a run folder."""
 
 
-def cancel_runs(folder: SweepFolder, states: Mapping[str, RunStatus], wanted: Collection[str]) -> int:
+def cancel_sweep(path: Path, runs: Sequence[str]) -> int:
+    """Cancel a sweep, or some of its runs. A run that is training stops at a checkpoint.
+
+    A job that also has other runs continues with them. SLURM jobs that are training are cancelled once their ranks have
+    stopped, or after `resources.signal_s` plus a minute; all other jobs are cancelled immediately.
+
+    Under halving, the jobs of the named runs continue with other runs. If no run is named, promotions stop as well.
+
+    Raises:
+        ConfigError: the folder contains no sweep, or not these runs.
+        RunError: the cluster does not respond.
+    """
+    folder = SweepFolder.existing(path)
+    states = {state.id: state for state in query_run_states(folder)}
+    named = dict.fromkeys(resolve_run_id(states, run) for run in runs)
+    if not folder.halving_file.exists():
+        count = _cancel_runs(folder, states, named or states)
+    else:
+        count = _cancel_trials(folder, [states[run] for run in named]) if named else _halt_sweep(folder, states)
+    print_line(f"cancelled {count} run(s)" if count else "nothing to cancel: no run is pending or running", sys.stdout)
+    return 0
+
+
+def _cancel_runs(folder: SweepFolder, states: Mapping[str, RunStatus], wanted: Collection[str]) -> int:
     """Cancel the wanted runs that are pending or running, and the jobs that have no other runs; return the run count.
 
     Raises:
@@ -47,9 +70,8 @@ def cancel_runs(folder: SweepFolder, states: Mapping[str, RunStatus], wanted: Co
     ending = sorted((run for run in wanted if run in live), key=lambda run: states[run].kind == "running")
     for run in ending:
         if folder.run_dir(run).is_dir():
-            append_mark(
-                folder.run_dir(run), CANCELLED
-            )  # its job stops it, does not start it later, and is not requeued
+            # Its job stops it, does not start it later, and is not requeued.
+            append_mark(folder.run_dir(run), CANCELLED)
     needed = {jobs[run] for run in live.difference(ending)}
     ending_jobs = {run: jobs[run] for run in ending if jobs[run] not in needed}
     training = {
@@ -65,7 +87,7 @@ def cancel_runs(folder: SweepFolder, states: Mapping[str, RunStatus], wanted: Co
     return len(ending)
 
 
-def cancel_trials(folder: SweepFolder, states: Collection[RunStatus]) -> int:
+def _cancel_trials(folder: SweepFolder, states: Collection[RunStatus]) -> int:
     """Cancel runs under halving, including paused ones; return their number. Their jobs continue with other runs."""
     run_dirs = [folder.run_dir(state.id) for state in states if state.kind not in {"done", "failed"}]
     for run_dir in filter(Path.is_dir, run_dirs):
@@ -74,7 +96,7 @@ def cancel_trials(folder: SweepFolder, states: Collection[RunStatus]) -> int:
     return len(run_dirs)
 
 
-def halt_sweep(folder: SweepFolder, states: Mapping[str, RunStatus]) -> int:
+def _halt_sweep(folder: SweepFolder, states: Mapping[str, RunStatus]) -> int:
     """Cancel a whole sweep under halving; return the number of runs that were pending or running. Raises RunError."""
     live = {run: state for run, state in states.items() if state.kind in {"pending", "running"}}
     if not live:
@@ -83,7 +105,7 @@ def halt_sweep(folder: SweepFolder, states: Mapping[str, RunStatus]) -> int:
     _sync_halving_state(folder, ())
     now = {state.id: state for state in query_run_states(folder)}  # jobs may have taken other runs meanwhile
     promoted = sum(not state.job and now[run].kind == "stopped" for run, state in live.items())
-    return promoted + cancel_runs(folder, now, now)
+    return promoted + _cancel_runs(folder, now, now)
 
 
 def _sync_halving_state(folder: SweepFolder, runs: Collection[str]) -> None:
@@ -122,7 +144,7 @@ def _wait_for_runs(folder: SweepFolder, jobs: Mapping[str, str]) -> None:
         if time.monotonic() - began > timeout:
             print_line(
                 f"structlearn: {len(jobs)} run(s) did not stop in time ({', '.join(list(jobs)[:3])}), and may lose "
-                f"what they trained since their last checkpoint; resources.signal_s gives runs more time",
+                f"their progress since the last checkpoint; resources.signal_s gives runs more time",
                 sys.stderr,
             )
             return

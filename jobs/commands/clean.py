@@ -100,7 +100,7 @@ def _clean_run(folder: SweepFolder, run: PlannedRun, *, everything: bool, dry_ru
     if not _is_done_or_paused(run_dir):
         return None
     if run_dir.parent != folder.path or run_dir.is_symlink() or (run_dir / CHECKPOINTS_DIR).is_symlink():
-        return CleanResult(run.id, run.label, problem="its folder, or that of its checkpoints, is a link to elsewhere")
+        return CleanResult(run.id, run.label, problem="its folder, or that of its checkpoints, is a symbolic link")
     try:
         with _hold_run_folder(run_dir, dry_run=dry_run) as still_held:
             if not still_held():
@@ -141,7 +141,7 @@ def _remove_checkpoints(
     """Remove the checkpoints that are not kept, oldest first. The caller must hold the lock of the run's folder."""
     checkpoints = sorted(_list_checkpoints(run_dir / CHECKPOINTS_DIR))
     if links := [path.name for path in checkpoints if path.is_symlink()]:
-        return CleanResult(run.id, run.label, problem=f"{CHECKPOINTS_DIR}/{links[0]} is a link to elsewhere")
+        return CleanResult(run.id, run.label, problem=f"{CHECKPOINTS_DIR}/{links[0]} is a symbolic link")
     kept = None if everything else max(complete_checkpoints(run_dir), default=None)
     if kept is not None and (damage := _find_damage(kept)):
         problem = f"its newest checkpoint is damaged ({damage}), so that an older one may be needed"
@@ -156,9 +156,8 @@ def _remove_checkpoints(
                 problem = _FOLDER_IN_USE
                 break
             try:
-                (path / MANIFEST_FILE).unlink(
-                    missing_ok=True
-                )  # without it, a half-removed checkpoint is not taken for one
+                # Remove the manifest first, so that a half-removed checkpoint is never taken for a complete one.
+                (path / MANIFEST_FILE).unlink(missing_ok=True)
                 shutil.rmtree(path)
             except OSError as error:
                 problem = _describe_os_error(error)
@@ -194,7 +193,7 @@ def _find_damage(checkpoint: Path) -> str:
     except OSError as error:
         return _describe_os_error(error)
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        return f"{MANIFEST_FILE} is none: {error!r}"
+        return f"{MANIFEST_FILE} is invalid: {error!r}"
     return ""
 
 
@@ -224,16 +223,16 @@ def _print_summary(
     )
     if everything and any(each.removed and not each.paused for each in done):
         can = "could not be exported any more" if dry_run else "cannot be exported any more"
-        print_line(f"their networks {can}, only trained anew in another run_dir; their records stay", sys.stdout)
+        print_line(f"their models {can}, only retrained in another run_dir; their records are kept", sys.stdout)
     elif any(each.kept and not each.paused for each in done):
-        print_line("the last of each stays: structlearn export reads it (--all removes it, too)", sys.stdout)
+        print_line("the last of each is kept: structlearn export reads it (--all removes it, too)", sys.stdout)
     if paused:
         print_line(f"{paused:,} paused run(s) keep their last checkpoint: they may still be promoted", sys.stdout)
     if others:
         print_line(f"not touched: {others:,} run(s) that are not done", sys.stdout)
     if problems:
-        print_line(f"left: of {len(problems):,} run(s) that are {which}", sys.stdout)
+        print_line(f"not cleaned: {len(problems):,} run(s) that are {which}", sys.stdout)
     for each in problems[:MAX_LISTED]:
         print_line(f"  {each.id}  {each.label}  {each.problem}", sys.stdout)
     if len(problems) > MAX_LISTED:
-        print_line(f"  and {len(problems) - MAX_LISTED:,} more; --json names them all", sys.stdout)
+        print_line(f"  and {len(problems) - MAX_LISTED:,} more; --json lists them all", sys.stdout)

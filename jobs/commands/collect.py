@@ -50,7 +50,7 @@ def collect_sweep(path: Path, out: Path | None, *, as_json: bool) -> int:
     if file.is_dir():
         raise ConfigError(f"--out: {file} is a folder; give the name of a file, such as {file / 'records.h5'}")
     if file.exists() and not (file.is_file() and is_collected(file)):
-        raise ConfigError(f"--out: {file} is there and was not written by collect; choose another name, or remove it")
+        raise ConfigError(f"--out: {file} exists and was not written by collect; choose another name, or remove it")
     parts = write_collected_file(file, folder, query_run_states(folder))
     missing = [
         IncompleteRun(part.state.id, part.state.label, part.state.kind, part.record, part.reason)
@@ -67,7 +67,7 @@ def collect_sweep(path: Path, out: Path | None, *, as_json: bool) -> int:
         _print_runs("without a record", [each for each in missing if each.record != "here"])
         _print_runs("not done", [each for each in missing if each.record == "here"])
         if strays:
-            print_line(f"left out, for the sweep does not know them: {', '.join(strays[:MAX_LISTED])}", sys.stdout)
+            print_line(f"skipped, because they are not part of the sweep: {', '.join(strays[:MAX_LISTED])}", sys.stdout)
     return 1 if missing else 0
 
 
@@ -89,5 +89,5 @@ def _print_runs(what: str, runs: Sequence[IncompleteRun]) -> None:
         print_line(f"  {run.id}  {run.label}  {run.state}" + (f"  {run.reason}" if run.reason else ""), sys.stdout)
     if len(runs) > MAX_LISTED:
         print_line(
-            f"  and {len(runs) - MAX_LISTED:,} more; --json and the file's /sweep/runs name them all", sys.stdout
+            f"  and {len(runs) - MAX_LISTED:,} more; --json and the file's /sweep/runs list them all", sys.stdout
         )

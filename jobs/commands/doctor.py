@@ -37,7 +37,7 @@ def run_doctor(*, as_json: bool, job: Resources | None = None, wait_s: float = 0
     works = any(found.what == "training" and found.status == "ok" for found in findings)
     if not as_json:
         _print_findings(findings)
-        _print_conclusion("One rank can train here." if works else "Training does not work here: see above what to do.")
+        _print_conclusion("One rank can train here." if works else "Training does not work here: see the advice above.")
     if job:
         preset = [Finding("site preset", "ok", job.site)] if job.site else []
         tried = preset + run_test_job(job, wait_s)
@@ -46,7 +46,7 @@ def run_doctor(*, as_json: bool, job: Resources | None = None, wait_s: float = 0
         findings += tried
         if not as_json:
             _print_findings(tried)
-            _print_conclusion("The test job has failed: see above what to do." if bad else "The test job worked.")
+            _print_conclusion("The test job has failed: see the advice above." if bad else "The test job worked.")
     if as_json:
         print(json.dumps({"works": works, "checks": [asdict(found) for found in findings]}))  # noqa: T201 - the output
     return 0 if works else 1
@@ -69,7 +69,7 @@ def run_checks() -> list[Finding]:
         thread.start()
     for thread in threads:
         thread.join(max(0.0, until - time.monotonic()))
-    silent = f"no answer within {DEADLINE_S:g} s"
+    silent = f"no response within {DEADLINE_S:g} s"
     return [
         found
         for what in CHECKS

@@ -14,10 +14,10 @@ from structlearn.hpc.config.overrides import parse_overrides
 from structlearn.hpc.console import SafeOutput, message_stream, print_line
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.run_folder import read_status
-from structlearn.jobs.commands.export import check_run_and_packages, format_inference_time
+from structlearn.jobs.commands.trained_run import SPLIT_NAMES, check_run_and_packages, format_inference_time
 from structlearn.jobs.sweep.sweep_folder import METADATA_DIR, RUNS_FILE, SweepFolder
 
-SPLIT_NAMES: Final = {"valid": "validation", "test": "test"}
+_SPLITS: Final = {split: SPLIT_NAMES[split] for split in ("valid", "test")}
 
 
 def evaluate_command(run_dir: Path, overrides: Sequence[str], *, as_json: bool) -> int:
@@ -39,7 +39,7 @@ def evaluate_command(run_dir: Path, overrides: Sequence[str], *, as_json: bool) 
         section = data if isinstance(data, dict) else {"root": data}
         given = {f"data.{key}": value for key, value in section.items()} | given
     if others := [key for key in given if not key.startswith("data.")]:
-        raise ConfigError(f"--{others[0]}: only the data can be others than the run's: --data.KEY VALUE")
+        raise ConfigError(f"--{others[0]}: only the data can differ from the run's: --data.KEY VALUE")
     keys = {key.removeprefix("data."): value for key, value in given.items()}
     if (run_dir / METADATA_DIR / RUNS_FILE).exists():
         return _evaluate_sweep(SweepFolder(run_dir), keys, as_json=as_json)
@@ -56,9 +56,9 @@ def evaluate_command(run_dir: Path, overrides: Sequence[str], *, as_json: bool) 
 
 def _evaluate_run(run_dir: Path, data: dict[str, Any]) -> dict[str, Any]:
     from structlearn.hpc.trained.latency import record_latency
-    from structlearn.hpc.trained.score_samples import evaluate as score
+    from structlearn.hpc.trained.score_samples import evaluate
 
-    return score(run_dir, data) | {"inference": record_latency(run_dir, again=not data)}
+    return evaluate(run_dir, data) | {"inference": record_latency(run_dir, again=not data)}
 
 
 def _evaluate_sweep(folder: SweepFolder, data: dict[str, Any], *, as_json: bool) -> int:
@@ -89,7 +89,7 @@ def _evaluate_sweep(folder: SweepFolder, data: dict[str, Any], *, as_json: bool)
 def _format_scores(found: dict[str, Any]) -> str:
     """Return one line with the accuracy (or else the loss) of each split, and the inference time for one sample."""
     words = []
-    for part, name in SPLIT_NAMES.items():
+    for part, name in _SPLITS.items():
         if (accuracy := found.get(f"{part}_accuracy")) is not None:
             words.append(f"{name} {accuracy:.2%}")
         elif (loss := found.get(f"{part}_loss")) is not None:
@@ -101,10 +101,10 @@ def scores_table(found: dict[str, Any]) -> Table:
     """Return the scores as a table with one row per split, omitting empty columns."""
     forms = {"samples": "{:,}", "loss": "{:.4g}", "accuracy": "{:.2%}", "top5_accuracy": "{:.2%}"}
     shown = {
-        key: form for key, form in forms.items() if any(found.get(f"{part}_{key}") is not None for part in SPLIT_NAMES)
+        key: form for key, form in forms.items() if any(found.get(f"{part}_{key}") is not None for part in _SPLITS)
     }
     table = Table("", *(key.replace("top5_accuracy", "top 5") for key in shown), box=box.SIMPLE, pad_edge=False)
-    for part, name in SPLIT_NAMES.items():
+    for part, name in _SPLITS.items():
         if f"{part}_samples" in found:
             cells = [(form, found[f"{part}_{key}"]) for key, form in shown.items()]
             table.add_row(name, *("" if value is None else form.format(value) for form, value in cells))

@@ -1,10 +1,10 @@
 """``structlearn export``: write the final model of a run to one file."""
 
-from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.errors import ConfigError
+from structlearn.jobs.commands.trained_run import check_run_and_packages, format_inference_time
 
 ExportFormat = Literal["pt2", "onnx", "safetensors"]
 REQUIRED_PACKAGES: Final[dict[ExportFormat, tuple[str, ...]]] = {
@@ -13,26 +13,6 @@ REQUIRED_PACKAGES: Final[dict[ExportFormat, tuple[str, ...]]] = {
     "safetensors": ("safetensors",),
 }
 """Packages that each format needs besides torch."""
-
-
-def check_run_and_packages(run_dir: Path, command: str, extra: str, *packages: str) -> None:
-    """Check that a run folder exists and that the required packages are installed, without importing torch.
-
-    Args:
-        run_dir: the folder of a finished run.
-        command: the command's name, for the message.
-        extra: the pip extra that installs everything the command needs.
-        *packages: the required packages besides torch.
-
-    Raises:
-        ConfigError: the folder does not exist.
-        RunError: a package is missing.
-    """
-    if not run_dir.is_dir():
-        raise ConfigError(f"{run_dir}: no such folder; give the folder that a run was trained in")
-    if missing := [name for name in ("torch", *packages) if find_spec(name) is None]:
-        needed = " and ".join(missing)
-        raise RunError(f"{command} needs {needed}, not installed here; pip install 'structlearn[{extra}]'")
 
 
 def export_command(run_dir: Path, kind: ExportFormat | None, out: Path) -> str:
@@ -51,21 +31,15 @@ def export_command(run_dir: Path, kind: ExportFormat | None, out: Path) -> str:
     check_run_and_packages(run_dir, f"export --format {kind}", "export", *REQUIRED_PACKAGES[kind])
     if out.is_dir():
         raise ConfigError(f"--out: {out} is a folder; give the name of a file in it, such as {out / f'network.{kind}'}")
-    from structlearn.hpc.trained.export_model import export_run as write
+    from structlearn.hpc.trained.export_model import export_run
     from structlearn.hpc.trained.latency import record_latency
 
-    done = write(run_dir, kind, out)
+    done = export_run(run_dir, kind, out)
     lines = [f"structlearn: {text}" for text in done.notes]
     lines.append(f"export: {out} ({kind}, {done.parameters:,} parameters, {done.bytes:,} bytes)")
     if timed := record_latency(run_dir, again=False):
         lines.append(format_inference_time(timed))
     return "\n".join(lines)
-
-
-def format_inference_time(timed: dict[str, Any]) -> str:
-    """Return one line that describes a model's inference time."""
-    batch = f", {timed['batch_ms']} ms for {timed['batch']}" if timed["batch_ms"] else ""
-    return f"inference in torch: {timed['ms']} ms for one sample{batch} ({timed['device']})"
 
 
 def _format_from_suffix(out: Path) -> ExportFormat:

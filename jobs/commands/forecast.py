@@ -42,8 +42,10 @@ class Forecast:
         """The assumptions, in two lines."""
         work, link = self.work, self.link
         return (
-            f"{describe_workload(work)}\nlatency {1e6 * link.latency_s:g} us, {link.bandwidth / 1e9:.3g} GB/s for each rank; "
-            f"sync: {work.allreduces_per_step:,} mean(s) a step, persyn: tau {work.tau}, gossip: rho {1 / work.tau:.3g}"
+            f"{describe_workload(work)}\n"
+            f"latency {1e6 * link.latency_s:g} us, {link.bandwidth / 1e9:.3g} GB/s for each rank; "
+            f"sync: {work.allreduces_per_step:,} all-reduce(s) a step, "
+            f"persyn: tau {work.tau}, gossip: rho {1 / work.tau:.3g}"
         )
 
 
@@ -88,7 +90,7 @@ def print_forecast(forecast: Forecast, figure: Path | None, *, as_json: bool) ->
         }
         print_line(json.dumps(asdict(forecast) | {"pushes_sent": sent} | words), sys.stdout)
         return
-    lines = [forecast.title, "", "Expected throughput over that of one rank alone:"]
+    lines = [forecast.title, "", "Expected speedup over a single rank:"]
     lines.append(f"{'ranks':>9}{''.join(f'{name:>12}' for name in EXCHANGES)}   take")
     for row in forecast.rows:
         cells = "".join(f"{value:12,.1f}" for value in row.speedup.values())
@@ -96,9 +98,9 @@ def print_forecast(forecast: Forecast, figure: Path | None, *, as_json: bool) ->
     lines += [
         "",
         f"Take {describe_recommendation(forecast.rows)}.",
-        f"That is the first of the three with {100 * GOOD_ENOUGH_FRACTION:.0f} % of the best.",
+        f"That is the first of the three to reach {100 * GOOD_ENOUGH_FRACTION:.0f} % of the best.",
     ]
     if sent < GOOD_ENOUGH_FRACTION:
-        lines.append(f"Gossip sends only {100 * sent:.2g} % of its pushes: a message is under way for several steps.")
+        lines.append(f"Gossip sends only {100 * sent:.2g} % of its pushes: a message is in flight for several steps.")
     lines += [CAUTION, f"figure: {figure}" if figure else "--out FILE.png draws it."]
     print_line("\n".join(lines), sys.stdout)

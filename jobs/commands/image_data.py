@@ -38,8 +38,7 @@ def pack_command(
         0, even if unreadable images were skipped.
     """
     source = _open_source(folder, imagenet=imagenet, as_json=as_json)
-    from structlearn.hpc.images.packing import Recoding
-    from structlearn.hpc.images.packing import pack_images as write
+    from structlearn.hpc.images.packing import Recoding, pack_images
 
     def tell(text: str) -> None:
         print_line(text, message_stream(as_json))
@@ -47,25 +46,25 @@ def pack_command(
     begun = time.monotonic()
     try:
         with _progress_display("packed", len(source.listing), message_stream(as_json)) as progress:
-            result = write(source, out, Recoding(size, quality), on_progress=progress.show, report=tell)
+            result = pack_images(source, out, Recoding(size, quality), on_progress=progress.show, report=tell)
     except KeyboardInterrupt:
-        tell(f"{out}: stopped; the same command goes on from here")
+        tell(f"{out}: stopped; run the same command again to resume")
         raise
     if as_json:
         facts = asdict(result) | {"file": str(result.file), "unreadable": _unreadable_as_json(result.unreadable)}
         print_line(json.dumps(facts | _listing_summary(source)), sys.stdout)
         return 0
     if result.found:
-        print_line(f"{out}: is there already, packed from these images; to pack them again, remove it", sys.stdout)
+        print_line(f"{out}: already exists, packed from these images; to pack them again, remove it", sys.stdout)
         return 0
     took = time.monotonic() - begun
     print_line(f"{out}: {result.images:,} images, {format_bytes(result.bytes)}, in {took:,.0f} s", sys.stdout)
     if result.unreadable:
-        print_line(f"left out, for they cannot be read: {len(result.unreadable):,} image(s)", sys.stdout)
+        print_line(f"skipped, because they cannot be read: {len(result.unreadable):,} image(s)", sys.stdout)
         _print_unreadable(result.unreadable[:MAX_LISTED])
         if len(result.unreadable) > MAX_LISTED:
             print_line(
-                f"  and {len(result.unreadable) - MAX_LISTED:,} more; structlearn data verify {folder} names them all",
+                f"  and {len(result.unreadable) - MAX_LISTED:,} more; structlearn data verify {folder} lists them all",
                 sys.stdout,
             )
     return 0
@@ -83,22 +82,23 @@ def info_command(path: Path, *, imagenet: bool, as_json: bool) -> int:
         return 0
     least, most = found.in_a_class
     classes = source.listing.classes
+    ellipsis = ", ..." if len(classes) > MAX_LISTED else ""
     rows = {
         "images": ", ".join(f"{part} {count:,}" for part, count in found.parts.items()),
-        "classes": f"{found.classes:,}: {', '.join(classes[:MAX_LISTED])}{', ...' if len(classes) > MAX_LISTED else ''}",
+        "classes": f"{found.classes:,}: {', '.join(classes[:MAX_LISTED])}{ellipsis}",
         "in a class": f"{least:,} to {most:,} training images",
         "size": f"{'' if found.exact else 'about '}{format_bytes(found.bytes)}",
         "files": ", ".join(f"{kind} {share:.1%}" for kind, share in found.kinds.items()),
         "pixels": _describe_sizes(found.pixels),
         "changed": found.changed,
-        "unreadable": f"{found.unreadable:,}; structlearn data verify names all" if found.unreadable else "",
+        "unreadable": f"{found.unreadable:,}; structlearn data verify lists them" if found.unreadable else "",
     }
     print_line(f"{path}", sys.stdout)
     for name, text in rows.items():
         if text:
             print_line(f"  {name:<11}{text}", sys.stdout)
     if found.looked_at < len(source.listing):
-        print_line(f"files and pixels are those of {found.looked_at:,} images from all over the data set", sys.stdout)
+        print_line(f"files and pixels are based on {found.looked_at:,} images from across the dataset", sys.stdout)
     return 0
 
 
@@ -150,7 +150,7 @@ def _describe_sizes(sizes: Mapping[str, tuple[int, int]]) -> str:
     if len(set(words.values())) == 1:
         return f"{words['median']} each"
     return (
-        f"{words['median']} in the middle, half of them {words['quarter']} to {words['three_quarters']}, "
+        f"{words['median']} median, the middle half {words['quarter']} to {words['three_quarters']}, "
         f"all {words['least']} to {words['most']}"
     )
 

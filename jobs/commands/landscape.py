@@ -15,11 +15,10 @@ from structlearn.hpc.machine.launcher import detect_launch
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.hpc.trained.landscape.request import LandscapeRequest
 from structlearn.hpc.trained.landscape.result_file import LANDSCAPE_FILE, LandscapeResult
-from structlearn.jobs.commands.export import check_run_and_packages
-from structlearn.jobs.ranks.mpi_launch import launch_ranks
+from structlearn.jobs.commands.trained_run import SPLIT_NAMES, check_run_and_packages
+from structlearn.jobs.ranks.mpi_launch import check_rank_count, launch_ranks
 
-_RESUME_HINT: Final = "run the same command again to go on"
-_SPLIT_NAMES: Final = {"train": "training", "valid": "validation", "test": "test"}
+_RESUME_HINT: Final = "run the same command again to resume"
 
 
 def run_landscape(
@@ -83,8 +82,7 @@ def run_landscape(
 
 
 def _check_request(request: LandscapeRequest, ranks: int | None, launched: int | None) -> None:
-    if ranks is not None and ranks < 1:
-        raise ConfigError(f"--ranks: got {ranks}; give 1 or more")
+    check_rank_count(ranks)
     if launched and ranks not in {None, launched}:
         raise ConfigError(f"--ranks: got {ranks}, but a launcher has already started {launched}; leave --ranks out")
     for run in request.runs:
@@ -132,7 +130,7 @@ def print_landscape(folder: Path, figures: Sequence[Path], *, as_json: bool) -> 
         }
         print_line(json.dumps({"state": "done", **files, **found}), sys.stdout)
         return
-    lines = [f"loss on {found['samples']:,} {_SPLIT_NAMES[found['part']]} samples"]
+    lines = [f"loss on {found['samples']:,} {SPLIT_NAMES[found['part']]} samples"]
     for run in found["runs"]:
         accuracy = "" if run["accuracy"] is None else f", accuracy {run['accuracy']:.2%}"
         lines.append(f"  {run['run_dir']}: {_format_loss(run['loss'])}{accuracy}")

@@ -9,15 +9,13 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from structlearn.hpc.config.catalog import DatasetEntry
-from structlearn.hpc.config.catalog import list_datasets as data_sets
-from structlearn.hpc.config.catalog import list_models as networks
+from structlearn.hpc.config.catalog import DatasetEntry, list_datasets, list_models
 from structlearn.hpc.console import SafeOutput, print_line
 
 
-def list_models(*, as_json: bool) -> int:
+def print_models(*, as_json: bool) -> int:
     """Print the built-in models; return 0."""
-    found = list(networks())
+    found = list(list_models())
     if as_json:
         print_line(json.dumps({"models": [asdict(each) for each in found]}), sys.stdout)
         return 0
@@ -26,9 +24,9 @@ def list_models(*, as_json: bool) -> int:
     return 0
 
 
-def list_datasets(*, as_json: bool) -> int:
+def print_datasets(*, as_json: bool) -> int:
     """Print the datasets, with the location of their files or the folders that were searched; return 0."""
-    found = list(data_sets())
+    found = list(list_datasets())
     if as_json:
         print_line(json.dumps({"data": [asdict(each) for each in found]}), sys.stdout)
         return 0

@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.errors import ConfigError
-from structlearn.jobs.commands.export import check_run_and_packages
+from structlearn.jobs.commands.trained_run import check_run_and_packages
 
 OUTPUT_SUFFIXES: Final = (".csv", ".npz")
 

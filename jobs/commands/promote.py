@@ -32,4 +32,4 @@ if __name__ == "__main__":
     try:
         submit_promoted(SweepFolder(Path(sys.argv[1])), cast("ClusterName", sys.argv[2]))
     except RunError as error:
-        sys.exit(f"structlearn: no jobs were made for promoted runs: {error}")
+        sys.exit(f"structlearn: no jobs were submitted for promoted runs: {error}")

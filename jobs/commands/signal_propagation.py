@@ -6,16 +6,14 @@ from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from structlearn.hpc.config.checks.all_checks import check_config
+from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.loading import load_raw_values, resolve_config
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import RunError
-
-OF_SWEEPS: Final = ("sweep", "resources")
-"""Sections that a sweep file has in addition to those of a run."""
 
 
 class SignalReport(NamedTuple):
@@ -34,9 +32,9 @@ def run_signal(path: Path | None, overrides: Sequence[str]) -> SignalReport:
         RunError: torch is missing, or the data cannot be read.
     """
     values = load_raw_values(path, overrides)
-    whole = resolve_config({key: value for key, value in values.items() if key not in OF_SWEEPS})
+    whole = resolve_config({key: value for key, value in values.items() if key not in SWEEP_SECTIONS})
     if "sweep" in values:
-        _print_notice("the values under sweep are left out; give one of them as --KEY VALUE")
+        _print_notice("the values under sweep are ignored; give one of them as --KEY VALUE")
     with TemporaryDirectory() as empty:
         config = Config(
             run_dir=empty, seed=whole.seed, epochs=whole.epochs, data=whole.data, model=whole.model,
@@ -45,9 +43,9 @@ def run_signal(path: Path | None, overrides: Sequence[str]) -> SignalReport:
         check_config(config, None, 1)
         if find_spec("torch") is None:
             raise RunError("signal needs torch, not installed here; pip install 'structlearn[train]'")
-        from structlearn.hpc.methods.signal_propagation import measure_propagation as of_network
+        from structlearn.hpc.methods.signal_propagation import measure_propagation
 
-        found = of_network(config, _print_notice)
+        found = measure_propagation(config, _print_notice)
     keys = [getattr(config.model, key, None) for key in ("activation", "initialisation", "residual_scale")]
     options = "".join(f", {each}" for each in keys if each not in {None, "he", "none"})
     return SignalReport(f"{config.model.name}{options}, on {config.data.name}", str(found), found.as_dict())

@@ -14,7 +14,7 @@ from typing import Any, Final, Literal
 from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.locks.atomic_write import write_atomically
-from structlearn.jobs.commands.export import check_run_and_packages
+from structlearn.jobs.commands.trained_run import check_run_and_packages
 
 Part = Literal["train", "valid", "test"]
 ESTIMATOR_TARGETS: Final = {
@@ -48,7 +48,7 @@ def check_writable(option: str, file: Path | None) -> None:
     if file is not None:
         nearest = next(folder for folder in file.parents if folder.exists())
         if not (nearest.is_dir() and os.access(nearest, os.W_OK | os.X_OK)):
-            raise ConfigError(f"{option}: {nearest} is no folder that can be written to; give a file elsewhere")
+            raise ConfigError(f"{option}: {nearest} is not a writable folder; give a file elsewhere")
 
 
 def list_layers(run_dir: Path, *, as_json: bool) -> None:

@@ -35,7 +35,7 @@ MAX_MESSAGES: Final = 10
 """Maximum number of distinct messages shown. Each lists up to `MAX_NAMED_RUNS` runs."""
 MAX_NAMED_RUNS: Final = 3
 _FAILED_TO_LEARN_HINT: Final = (
-    "what has diverged or is at chance is not made again: try another learning rate (mostly a lower one) or a warm-up"
+    "runs that diverged or are at chance are not restarted: try another learning rate (usually lower) or a warm-up"
 )
 _COLUMNS: Final = ("run", "label", "state", "epoch", "samples/s", "left", "test", "stops")
 _REQUIRED_COLUMNS: Final = frozenset({"run", "label", "state"})
@@ -100,9 +100,8 @@ def _single_run_state(run_dir: Path) -> RunStatus:
     state = derive_run_state(run, "", status, read_attempts(run_dir), None, known=False, now=now, doing=doing)
     if state.kind == "stopped" and paused_epoch(status):
         return replace(state, kind="paused")
-    died = (
-        state.kind == "new" and not (run_dir.parent / METADATA_DIR).exists()
-    )  # outside a sweep, only a launch creates it
+    # Outside a sweep, only a launch creates a run folder.
+    died = state.kind == "new" and not (run_dir.parent / METADATA_DIR).exists()
     return replace(state, kind="lost") if died else state
 
 
@@ -203,9 +202,9 @@ def _sweep_advice(path: Path, states: Sequence[RunStatus]) -> str:
     found, name = count_states(states), shlex.quote(str(path))
     lines = []
     if "failed" in found:
-        lines.append(f"structlearn retry --failed {name}   starts what failed again")
+        lines.append(f"structlearn retry --failed {name}   restarts the failed runs")
     if {"stopped", "lost", "new"} & found.keys():
-        lines.append(f"structlearn retry {name}   goes on with what is stopped, lost or new")
+        lines.append(f"structlearn retry {name}   resumes the stopped, lost and new runs")
     if any(map(_failed_to_learn, states)):
         lines.append(_FAILED_TO_LEARN_HINT)
     return "".join(f"{line}\n" for line in lines)
@@ -218,7 +217,7 @@ def _single_run_advice(run_dir: Path, state: RunStatus) -> str:
     if state.kind in {"done", "running"}:
         return ""
     command = shlex.join(["structlearn", "train", str(run_dir / CONFIG_FILE), "--run_dir", str(run_dir)])
-    return f"{command}   goes on with it\n"
+    return f"{command}   resumes it\n"
 
 
 def _format_duration(seconds: float) -> str:

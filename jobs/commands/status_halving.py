@@ -58,7 +58,7 @@ def _best_setting(metric: str, rung: Rung, level: int, labels: Mapping[str, str]
 def render_halving(about: Mapping[str, Any]) -> Group:
     """Render the result of :func:`summarize_halving` for the terminal."""
     head = (
-        f"halving by {about['metric']}: 1 in {about['factor']} settings goes on; "
+        f"halving by {about['metric']}: 1 in {about['factor']} settings is promoted; "
         f"{about['epochs_trained']:,} of {about['epochs_without']:,} epochs trained"
     )
     head += f"\n{about['note']}" if "note" in about else ""

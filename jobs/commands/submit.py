@@ -20,10 +20,9 @@ from structlearn.hpc.run_folder import has_results
 from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states
 from structlearn.jobs.clusters.sbatch import QueueFullError, check_log_folder
 from structlearn.jobs.clusters.slurm_cli import pin_clusters
-from structlearn.jobs.sweep import expansion as sweep
 from structlearn.jobs.sweep.attempts import allow_restart
 from structlearn.jobs.sweep.code_changes import find_edited_modules
-from structlearn.jobs.sweep.expansion import ExpandedSweep, SweepRun
+from structlearn.jobs.sweep.expansion import ExpandedSweep, SweepRun, load_sweep
 from structlearn.jobs.sweep.halving_rule import LOSSES_DIFFER, losses_differ
 from structlearn.jobs.sweep.halving_state import HalvingState, plan_halving
 from structlearn.jobs.sweep.provenance import collect_provenance
@@ -45,7 +44,7 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
         ConfigError: the sweep file is invalid.
         RunError: the cluster rejects the jobs. Jobs that it accepted earlier are recorded.
     """
-    expanded = sweep.load_sweep(path, overrides)
+    expanded = load_sweep(path, overrides)
     folder = SweepFolder(expanded.folder)
     if cluster == "slurm":
         check_log_folder(folder.path)
@@ -74,7 +73,7 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
         if modules := find_edited_modules(folder, expanded.runs, begun=any(state.epoch for state in states)):
             print_line(
                 f"structlearn: the code of {', '.join(modules)} has changed since runs of this sweep were trained with "
-                f"it; if it makes other networks or data now, restore it, or give the sweep a new run_dir",
+                f"it; if it now builds other models or data, restore it, or give the sweep a new run_dir",
                 sys.stderr,
             )
         idle = [run for run, state in zip(expanded.runs, states, strict=True) if _is_idle(state)]
@@ -96,9 +95,7 @@ def _save_halving_state(folder: SweepFolder, halving: HalvingState | None, *, pr
     else:
         folder.halving_file.unlink(missing_ok=True)
     if promote and halving and (aside := sum(trial.aside for trial in halving.trials.values())):
-        print_line(
-            f"structlearn: {aside:,} earlier run(s) are not in this file: they do not compete any more", sys.stderr
-        )
+        print_line(f"structlearn: {aside:,} earlier run(s) are not in this file: they no longer compete", sys.stderr)
     if promote or not halving:
         folder.halted_file.unlink(missing_ok=True)
 
@@ -138,13 +135,11 @@ def submit_runs(folder: SweepFolder, runs: Sequence[tuple[str, Resources]], clus
                 for run in itertools.chain(*jobs.values()):
                     del left[run]
         except QueueFullError as error:
-            raise RunError(f"{error}: {len(submitted)} job(s) were taken; {_queue_full_advice(folder, left)}") from None
+            raise RunError(
+                f"{error}: {len(submitted)} job(s) were accepted; {_queue_full_advice(folder, left)}"
+            ) from None
         except RunError as error:
-            before = (
-                f"; {len(submitted)} job(s) were taken before, and go on: submit again for the rest"
-                if submitted
-                else ""
-            )
+            before = f"; {len(submitted)} job(s) were already accepted: submit again for the rest" if submitted else ""
             raise RunError(f"{error}{before}") from None
     return submitted
 
@@ -236,13 +231,15 @@ def _print_summary(about: dict[str, Any], *, as_json: bool) -> None:
     kept = ", ".join(f"{count} {kind}" for kind, count in before.items() if kind not in SUBMITTABLE_STATES)
     _print_line(f"{about['folder']}: {about['runs']} run(s)" + (f" ({kept})" if kept else ""))
     if about["repeated"]:
-        _print_line(f"{about['repeated']} combination(s) of the sweep are runs that it has already")
+        _print_line(f"{about['repeated']} combination(s) of the sweep duplicate other runs")
     if "rungs" in about:
-        _print_line(f"halving: runs pause after {', '.join(map(str, about['rungs']))} epoch(s), and the best go on")
+        _print_line(
+            f"halving: runs pause after {', '.join(map(str, about['rungs']))} epoch(s), and the best are promoted"
+        )
     if not about["submitted"]:
         _print_line(
-            "nothing is to be submitted"
-            + ("; structlearn retry --failed starts what failed" if "failed" in before else "")
+            "nothing to submit"
+            + ("; structlearn retry --failed restarts the failed runs" if "failed" in before else "")
         )
         return
     needs = f"{about['ranks']} rank(s)"
@@ -253,7 +250,7 @@ def _print_summary(about: dict[str, Any], *, as_json: bool) -> None:
         names = first if first == last else f"{first} to {last}"
         count = len(about["jobs"])
         _print_line(f"submitted {about['submitted']} run(s), {needs}: {count} job(s) of {about['cluster']}, {names}")
-        _print_line(f"structlearn status {about['folder']}   says how they are doing")
+        _print_line(f"structlearn status {about['folder']}   shows their progress")
     else:
         _print_line(f"to be submitted: {about['submitted']} run(s), {needs}")
 

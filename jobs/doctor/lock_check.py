@@ -5,7 +5,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from structlearn.hpc.locks import flock as flocks
+from structlearn.hpc.locks import flock
 from structlearn.hpc.locks.lease import TAKEOVER_S, Lease
 from structlearn.hpc.run_folder import LOCK_FILE
 from structlearn.jobs.doctor.machine_checks import Finding
@@ -19,9 +19,9 @@ def try_locks(folder: Path, rank: int, barrier: Callable[[], object]) -> dict[st
             if turn == rank:
                 try:
                     lease = stack.enter_context(Lease(folder / LOCK_FILE))
-                    flock = flocks.try_flock(lease.descriptor)
-                    scope = flocks.lock_scope(lease.descriptor, locks=flock is not None)
-                    found = {"flock": flock, "scope": scope, "taken": bool(lease.try_acquire())}
+                    locked = flock.try_flock(lease.descriptor)
+                    scope = flock.lock_scope(lease.descriptor, locks=locked is not None)
+                    found = {"flock": locked, "scope": scope, "taken": bool(lease.try_acquire())}
                 except OSError as error:
                     found = {"problem": str(error)}
             barrier()
@@ -35,7 +35,7 @@ def lock_findings(reports: Sequence[Mapping[str, Any]]) -> list[Finding]:
     for task in reports:
         if problem := task["locks"].get("problem"):
             message = f"this folder cannot be locked on {task['node']}: {problem}"
-            return [Finding("locks", "fail", message, "go to a disk that all nodes share, and may write to")]
+            return [Finding("locks", "fail", message, "use a file system that all nodes share and can write to")]
     (one, first), (other, second) = ((task["node"], task["locks"]) for task in reports)
     where = f"on {one} (not tried between nodes)" if one == other else f"between {one} and {other}"
     if second["taken"] or not first["taken"]:
@@ -45,7 +45,7 @@ def lock_findings(reports: Sequence[Mapping[str, Any]]) -> list[Finding]:
         message = f"flock holds {where}"
     else:
         why = "does not hold" if first["flock"] and second["flock"] else "is not supported"
-        message = f"flock {why} {where}; the owner's signs of life keep a second run out"
+        message = f"flock {why} {where}; the owner's heartbeats keep a second run out"
     if first["scope"] != second["scope"]:
         message += f"; another node takes over from a killed run after {TAKEOVER_S:.0f} s"
     return [Finding("locks", "ok", message)]

@@ -83,10 +83,12 @@ def _check_training() -> Iterator[Finding]:
         line = [sys.executable, "-m", "structlearn.jobs", "train", "--run_dir", f"{folder}/run", *options, "--json"]
         result = run_with_timeout(line, PYTHON_LIMIT_S, rank_environment(1))
     if not result.ok:
-        yield Finding("training", "fail", result.problem, "mend what the other lines complain about; then ask again")
+        yield Finding("training", "fail", result.problem, "fix the other findings, then run doctor again")
         return
     summary = json.loads(result.out.splitlines()[-1])
-    yield Finding("training", "ok", f"one rank made {summary['steps']} steps on the digits in {summary['seconds']} s")
+    yield Finding(
+        "training", "ok", f"one rank trained {summary['steps']} steps on the digits in {summary['seconds']} s"
+    )
 
 
 def _check_torch() -> Iterator[Finding]:
@@ -139,7 +141,7 @@ def _check_compiler() -> Iterator[Finding]:
     name = os.environ.get("CC") or "cc"
     result = run_with_timeout(probes.python_command(probes.COMPILER_PROBE, PYTHON_LIMIT_S), PYTHON_LIMIT_S)
     if not result.ok:
-        yield Finding("compiler", "warn", result.problem, "mend what the line about torch complains about")
+        yield Finding("compiler", "warn", result.problem, "fix the finding about torch first")
     elif json.loads(result.out):
         yield Finding("compiler", "ok", f"{name} compiles the loops of SHADE")
     else:
@@ -166,7 +168,7 @@ def _check_mpi() -> Iterator[Finding]:
         return
     found = json.loads(result.out)
     message = f"{found['library']}, MPI {'.'.join(map(str, found['standard']))}, {found['level']}"
-    message += f"; says that it takes {'memory of CUDA devices' if found['cuda'] else 'host memory only'}"
+    message += f"; reports support for {'memory of CUDA devices' if found['cuda'] else 'host memory only'}"
     if found["level"] in {"MPI_THREAD_SERIALIZED", "MPI_THREAD_MULTIPLE"}:
         yield Finding("mpi", "ok", message)
     else:
@@ -191,7 +193,7 @@ def _check_mpi() -> Iterator[Finding]:
         advice = f"use the mpiexec of {found['library']}, or install mpi4py for the MPI of {mpiexec}"
         yield Finding("mpiexec", "fail", f"{mpiexec} starts 2 ranks, but each finds itself alone", advice)
     else:
-        seen = result.problem or f"ranks answered {reports}"
+        seen = result.problem or f"ranks reported {reports}"
         yield Finding("mpiexec", "fail", f"{mpiexec}: two ranks do not come up ({seen})", INSTALL_HINT)
 
 
@@ -226,7 +228,7 @@ def _check_files() -> Iterator[Finding]:
     free = f"{found['free'] / 2**30:.1f} GiB free in this folder"
     scarce = found["free"] < LOW_DISK_BYTES
     yield Finding(
-        "disk", "warn" if scarce else "ok", free, "make room, or choose a run_dir elsewhere" if scarce else ""
+        "disk", "warn" if scarce else "ok", free, "free some space, or choose a run_dir elsewhere" if scarce else ""
     )
 
 
@@ -258,8 +260,11 @@ def _check_environment() -> Iterator[Finding]:
             (f"SLURM_NTASKS={launcher.ranks}: this shell is inside a SLURM job of {launcher.ranks} tasks", advice)
         )
     elif launcher and launcher.ranks > 1:
-        message = f"{launcher.variable}={launcher.ranks}: this process is one of {launcher.ranks} ranks, or the variable was left behind"
-        wrong.append((message, f"ask doctor without mpiexec, or unset {launcher.variable}"))
+        message = (
+            f"{launcher.variable}={launcher.ranks}: this process is one of {launcher.ranks} ranks, or the variable was "
+            f"left behind"
+        )
+        wrong.append((message, f"run doctor without mpiexec, or unset {launcher.variable}"))
     elif left := not wrong and sorted(filter(_LAUNCHER_VARIABLES.match, os.environ)):
         wrong.append((f"left behind by a launcher: {', '.join(left)}", f"unset {' '.join(left)}"))
     for name in ("ROCR_VISIBLE_DEVICES", visible_devices_variable()):

@@ -62,9 +62,10 @@ def network_findings(reports: Sequence[Mapping[str, Any]], remedy: str) -> list[
     link, work = Link(**reports[0]["link"]), Workload(gpu=all(task.get("devices") for task in reports))
     latency, bandwidth = f"{1e6 * link.latency_s:.1f}", f"{link.bandwidth / 1e9:.3g}"
     where = f"on {one} (not measured between nodes)" if one == other else f"between {one} and {other}"
-    message = f"for example with {describe_workload(work)}: {describe_recommendation(compare_exchanges(work, link))}; throughput is not accuracy"
+    recommendation = describe_recommendation(compare_exchanges(work, link))
+    message = f"for example with {describe_workload(work)}: {recommendation}; throughput is not accuracy"
     command = f"structlearn forecast RUN_DIR --latency-us {latency} --bandwidth-gb {bandwidth}{' --gpu' * work.gpu}"
     return [
         Finding("network", "ok", f"latency {latency} us, bandwidth {bandwidth} GB/s each way {where}"),
-        Finding("exchange", "ok", message, f"for your network: {command} --out forecast.png"),
+        Finding("exchange", "ok", message, f"for your model: {command} --out forecast.png"),
     ]

@@ -22,14 +22,14 @@ from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.jobs.clusters import slurm
 from structlearn.jobs.clusters.backends import detect_mpi_plugin
-from structlearn.jobs.clusters.slurm_cli import cluster_environment, requested_clusters
+from structlearn.jobs.clusters.slurm_cli import cluster_environment, requested_clusters, require_command
 from structlearn.jobs.clusters.slurmjob import SlurmJob, skip_used_step_ids
 from structlearn.jobs.doctor import slurm_partitions
 from structlearn.jobs.doctor.machine_checks import Finding
 from structlearn.jobs.doctor.slurm_test_report import no_outcome_finding, rank_findings, rejection_finding
 from structlearn.jobs.ranks import probes
-from structlearn.jobs.sweep import expansion as sweep
-from structlearn.jobs.sweep import job_names
+from structlearn.jobs.sweep.expansion import load_resources
+from structlearn.jobs.sweep.job_names import job_log_path, split_job_name
 from structlearn.jobs.sweep.resources import Resources
 
 JOB_NAME: Final = "structlearn-doctor"
@@ -108,7 +108,7 @@ def resources_for_test_job(path: Path | None, overrides: Sequence[str]) -> Resou
     for word in overrides:
         if word.startswith("--") and not word.startswith("--resources."):
             raise ConfigError(f"{word}: not understood; the test job takes --resources.KEY VALUE, as a sweep file does")
-    asked, given = sweep.load_resources(path, overrides)
+    asked, given = load_resources(path, overrides)
     nodes = (
         min(2, asked.nodes) if "nodes" in given else min(2, _usable_nodes(asked.partition, requested_clusters(asked)))
     )
@@ -135,14 +135,14 @@ def run_test_job(resources: Resources, limit_s: float) -> list[Finding]:
         limit_s: how long to wait for the job to finish.
     """
     try:
-        slurm.require_command("srun")
+        require_command("srun")
         mpi = resources.mpi or detect_mpi_plugin()
     except RunError as error:
         return [Finding("test job", "fail", str(error))]
     try:
         folder = Path(tempfile.mkdtemp(prefix=".structlearn-doctor-", dir=Path.cwd()))
     except OSError as error:
-        return [Finding("test job", "fail", f"no folder can be made here ({error.strerror})", "go where you may write")]
+        return [Finding("test job", "fail", f"cannot create a folder here ({error.strerror})", "use a writable folder")]
     with _signals_as_interrupts():
         job, keep = "", False
         try:
@@ -157,7 +157,7 @@ def run_test_job(resources: Resources, limit_s: float) -> list[Finding]:
             found = _collect_findings(job, folder, submitted, status, mpi, resources)
             keep = any(each.status == "fail" for each in found) and (folder / OUTPUT_FILE).exists()
             return (
-                [*found, Finding("files", "warn", f"what they have printed is kept: {folder / OUTPUT_FILE}", "")]
+                [*found, Finding("files", "warn", f"the ranks' output is kept: {folder / OUTPUT_FILE}", "")]
                 if keep
                 else found
             )
@@ -170,7 +170,7 @@ def _wait_for_job(job: str, folder: Path, until: float) -> JobStatus | None:
     """Wait for the job; return its last state from SLURM."""
     began, ended_at = time.monotonic(), None
     status: JobStatus | None = None
-    number, cluster = job_names.split_job_name(job)
+    number, cluster = split_job_name(job)
     last_text, env = "", cluster_environment(cluster)
     while not (folder / OUTCOME_FILE).exists():
         now = time.monotonic()
@@ -212,7 +212,7 @@ def _collect_findings(
         outcome: Mapping[str, Any] = json.loads((folder / OUTCOME_FILE).read_text(encoding="utf-8"))
         output = (folder / OUTPUT_FILE).read_text(encoding="utf-8", errors="replace")
     except (OSError, ValueError):
-        log = job_names.job_log_path(folder, job)
+        log = job_log_path(folder, job)
         script_output = log.read_text(encoding="utf-8", errors="replace") if log.exists() else None
         state, reason = (status.state, status.reason) if status else ("", "")
         return [no_outcome_finding(job, state, reason, script_output, folder)]
@@ -224,7 +224,7 @@ def _collect_findings(
 def _clean_up(job: str, folder: Path, *, keep: bool) -> None:
     """Cancel the job if it has not ended, and remove its files unless `keep` is set."""
     if job:
-        number, cluster = job_names.split_job_name(job)
+        number, cluster = split_job_name(job)
         env, until = cluster_environment(cluster), time.monotonic() + SETTLE_S
         _, status = _query_job(number, env)
         if status and status.state not in _FINAL_STATES and not (folder / OUTCOME_FILE).exists():

@@ -14,13 +14,13 @@ from structlearn.jobs.sweep.resources import Resources
 
 NUM_RANKS: Final = 2
 _TCP_ADVICE: Final = (
-    "let them go over plain TCP, and see: resources.setup: ['export MPIR_CVAR_CH4_NETMOD=ofi FI_PROVIDER=tcp'] "
+    "try plain TCP with these settings: resources.setup: ['export MPIR_CVAR_CH4_NETMOD=ofi FI_PROVIDER=tcp'] "
     "(MPICH) or ['export OMPI_MCA_pml=ob1 OMPI_MCA_btl=tcp,self'] (Open MPI)"
 )
 _SLURM_ADVICE: Final[Mapping[str, str]] = {
     r"invalid account|InvalidAccount|AssocNotAllowed|account/partition": "set resources.account (and "
-    "resources.partition) to what is yours: sacctmgr show assoc user=$USER format=account,partition,qos",
-    r"invalid qos|QOSNotAllowed": "set resources.qos to one that is yours: "
+    "resources.partition) to one of yours: sacctmgr show assoc user=$USER format=account,partition,qos",
+    r"invalid qos|QOSNotAllowed": "set resources.qos to one of yours: "
     "sacctmgr show assoc user=$USER format=account,qos",
     r"invalid partition|PartitionDown|PartitionInactive": "set resources.partition to one that sinfo shows as up",
     r"time limit is invalid|PartitionTimeLimit|QOSMaxWall": "the test job asks for 5 minutes: another partition or QOS",
@@ -33,20 +33,20 @@ _SLURM_ADVICE: Final[Mapping[str, str]] = {
     r"Assoc|QOS": "a limit of your account or QOS is reached: wait, or use another resources.account or qos",
     r"^(Resources|Priority|BeginTime)": "the cluster is busy: --wait MINUTES, or a partition for short jobs",
     r"ReqNodeNotAvail|Reservation|DOWN": "nodes are down, or reserved: sinfo -R says why; another resources.partition",
-    r"held": "it is held: scontrol show job says by whom; scontrol release lets it go",
+    r"held": "it is held: scontrol show job says by whom; scontrol release frees it",
 }
 """Advice for errors of sbatch, and for the reasons why a job waits."""
 _RANK_ADVICE: Final[Mapping[str, str]] = {
     r"mpi plugin|Invalid MPI type|plugin name for mpi": "set resources.mpi to one that srun --mpi=list shows: "
-    "pmi2 (MPICH), pmix (Open MPI); where it is shown and not taken, the site has not installed all of it",
-    r"No module named|No such file|command not found": "Python and its packages are to lie on the disk that all nodes "
-    "share; what else they need is loaded in resources.setup: [module load ...]",
+    "pmi2 (MPICH), pmix (Open MPI); if a listed one fails, the site's installation is incomplete",
+    r"No module named|No such file|command not found": "Python and its packages must be on a disk that all nodes "
+    "share; load anything else they need in resources.setup: [module load ...]",
     r"cannot load MPI|shared object|undefined symbol": "load the MPI library on the nodes, too: "
     "resources.setup: [module load ...]",
     r"step creation|Unable to create step": "the job has less than its ranks ask for: cpus_per_rank, gpus_per_rank",
 }
 """Advice for errors that srun and the ranks print."""
-_SEE_OUTPUT: Final = "see what they have printed"
+_SEE_OUTPUT: Final = "see the ranks' output"
 _ASK_STAFF: Final = "show this to the cluster's staff"
 
 
@@ -78,12 +78,10 @@ def no_outcome_finding(job: str, state: str, reason: str, script_output: str | N
         message, remedy = f"job {job} did not end in time ({how}); cancelled", "wait longer with --wait MINUTES"
     elif script_output is None:
         message = f"job {job} ended and left nothing ({how}): does its node see {folder.parent}?"
-        remedy = "go to the disk that all nodes share, and have Python there, too"
+        remedy = "work on a file system that all nodes share, and install Python there, too"
     else:
-        message = (
-            f"job {job} ended before it had started its ranks ({how}): {last_line(script_output) or 'without a word'}"
-        )
-        remedy = find_advice(script_output, _RANK_ADVICE, "see resources.setup, and what else its script does before")
+        message = f"job {job} ended before it had started its ranks ({how}): {last_line(script_output) or 'no output'}"
+        remedy = find_advice(script_output, _RANK_ADVICE, "check resources.setup, and the rest of its batch script")
     return Finding("test job", "fail", message, remedy)
 
 
@@ -97,7 +95,7 @@ def rank_findings(output: str, code: int, mpi: str, resources: Resources) -> lis
         resources: the job's resources.
     """
     reports = [task for task in parse_rank_reports(output) if "size" in task]
-    last = last_line(output) or f"srun ended with code {code} and said nothing"
+    last = last_line(output) or f"srun ended with code {code} and no output"
     if not reports:
         message = f"they do not come up under --mpi={mpi}: {last}"
         return [Finding("ranks", "fail", message, find_advice(output, _RANK_ADVICE, _SEE_OUTPUT))]
@@ -111,7 +109,8 @@ def rank_findings(output: str, code: int, mpi: str, resources: Resources) -> lis
         return [
             Finding("ranks", "fail", f"they find each other ({locations}), but no message comes through", _TCP_ADVICE)
         ]
-    message = f"world size {NUM_RANKS} under --mpi={mpi}: {locations}; {reports[0]['library']}; {reports[0]['cores']} core(s) each"
+    library, cores = reports[0]["library"], reports[0]["cores"]
+    message = f"world size {NUM_RANKS} under --mpi={mpi}: {locations}; {library}; {cores} core(s) each"
     found = [Finding("ranks", "ok", message)]
     if len({task["node"] for task in reports}) < resources.nodes:
         message = f"{resources.nodes} were asked for, and all ranks are on one"
@@ -128,7 +127,7 @@ def _isolated_ranks_finding(reports: Sequence[Mapping[str, Any]], mpi: str) -> F
     """Return the finding for ranks that each report world size 1: srun's plugin does not match the MPI library."""
     library, takes = str(reports[0]["library"]), mpi_plugin_for(str(reports[0]["library"]))
     message = f"{len(reports)} were started under --mpi={mpi}, and each finds itself alone (world size 1)"
-    message += f": it does not suit {library}"
+    message += f": it does not match {library}"
     if mpi != takes:
         return Finding("ranks", "fail", message, f"set resources.mpi: {takes}")
     others = "pmix for an MPICH that was built for it, cray_shasta on a Cray; or install mpi4py for the site's MPI"

@@ -19,7 +19,7 @@ EXCHANGES: Final = {"sync": sync_step_time, "persyn": persyn_step_time, "gossip"
 GOOD_ENOUGH_FRACTION: Final = 0.8
 """A strategy is preferred to later ones if it reaches this fraction of the best throughput."""
 CAUTION: Final = (
-    "Throughput is not accuracy: more ranks make a larger batch, and ranks that exchange seldom drift apart. "
+    "Throughput is not accuracy: more ranks make a larger batch, and ranks that rarely synchronize drift apart. "
     "Compare the scores in a sweep."
 )
 

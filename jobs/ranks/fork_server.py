@@ -39,9 +39,8 @@ def preload_torch(threads: int) -> None:
         return
     began = time.time_ns()
     os.environ["OMP_NUM_THREADS"] = str(threads)
-    compiler = (
-        () if count_cuda_devices() else ("torch._dynamo",)
-    )  # tracing a network needs it, but it may look for GPUs
+    # Tracing a model needs dynamo, but importing it may initialize a GPU driver.
+    compiler = () if count_cuda_devices() else ("torch._dynamo",)
     try:
         set_up_process(
             "structlearn.hpc.rank",
@@ -51,10 +50,10 @@ def preload_torch(threads: int) -> None:
             *compiler,
         )
     except Exception as error:  # noqa: BLE001 - each run hits it too, and reports it in its own log
-        print_line(f"torch cannot be loaded here ({error}): each run tries for itself", sys.stdout)
+        print_line(f"torch cannot be loaded here ({error}): each run imports it itself", sys.stdout)
         return
     if any(target.startswith(_GPU_DEVICE_FILES) for target in _open_descriptors().values()):
-        print_line("loading torch has started a GPU's driver: each run loads it for itself", sys.stdout)
+        print_line("loading torch has started a GPU's driver: each run imports it itself", sys.stdout)
         return
     files = (getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values()))
     found = {file: _modification_time(file) for file in files if isinstance(file, str)}

@@ -255,7 +255,7 @@ def classify_attempt(
         if not taken:
             write_final_status(run_dir, "stopped", "stopped while the ranks were starting", EXIT_STOPPED)
         return "stopped", ""
-    reason = f"the ranks ended with code {code}: {last_output or 'they were killed, or had no memory left'}"
+    reason = f"the ranks ended with code {code}: {last_output or 'they were killed, or ran out of memory'}"
     if code == 128 + signal.SIGKILL or re.search(r"oom.kill|out.of.memory", last_output, re.IGNORECASE):
         reason += f". {OUT_OF_MEMORY_ADVICE}"
     if not taken:

@@ -42,6 +42,12 @@ def find_mpiexec() -> Path:
     return Path(found)
 
 
+def check_rank_count(ranks: int | None) -> None:
+    """Raise ConfigError if ``--ranks`` is given and less than 1."""
+    if ranks is not None and ranks < 1:
+        raise ConfigError(f"--ranks: got {ranks}; give 1 or more")
+
+
 def check_mpiexec(ranks: int, *, tolerant: bool) -> None:
     """Raise ConfigError if the ranks cannot be started."""
     mpiexec = find_mpiexec()
@@ -61,7 +67,7 @@ def mpiexec_command(mpiexec: Path, ranks: int, program: Sequence[str], *, tolera
     try:
         version = subprocess.run([mpiexec, "--version"], capture_output=True, text=True, check=False, timeout=60)
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise ConfigError(f"--ranks: {mpiexec} --version does not answer ({error}); mend that MPI library") from None
+        raise ConfigError(f"--ranks: {mpiexec} --version fails ({error}); fix that MPI installation") from None
     if any(word in version.stdout + version.stderr for word in _OPEN_MPI_NAMES):
         options = ["--oversubscribe", *(["--allow-run-as-root"] if os.geteuid() == 0 else [])]
         options += [] if any(name in os.environ for name in _BINDING_VARIABLES) else ["--bind-to", "none"]

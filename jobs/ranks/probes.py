@@ -26,19 +26,18 @@ print(json.dumps({"version": torch.__version__, "built_for": torch.version.cuda 
 """
 
 COMPILER_PROBE: Final = """
-from structlearn.regularizers.shade import c_compiler as native
-from structlearn.regularizers.shade import fused_kernels as fused
-print(json.dumps(native.compile_library(fused.SOURCE) is not None))
+from structlearn.regularizers.shade import c_compiler, fused_kernels
+print(json.dumps(c_compiler.compile_library(fused_kernels.SOURCE) is not None))
 """
 
 MPI_PROBE: Final = """
 from mpi4py import MPI
-from structlearn.hpc.machine.cores_and_mpi import is_cuda_aware_mpi as cuda_aware
+from structlearn.hpc.machine.cores_and_mpi import is_cuda_aware_mpi
 levels = {MPI.THREAD_SINGLE: "MPI_THREAD_SINGLE", MPI.THREAD_FUNNELED: "MPI_THREAD_FUNNELED",
           MPI.THREAD_SERIALIZED: "MPI_THREAD_SERIALIZED", MPI.THREAD_MULTIPLE: "MPI_THREAD_MULTIPLE"}
 library = " ".join(MPI.Get_library_version().split("\\n")[0].strip("\\x00 ").split())
 print(json.dumps({"library": library, "standard": MPI.Get_version(), "level": levels[MPI.Query_thread()],
-                  "cuda": cuda_aware(MPI.__file__)}))
+                  "cuda": is_cuda_aware_mpi(MPI.__file__)}))
 """
 
 # One write of one short line, so that the lines of two ranks never interleave.
@@ -64,20 +63,20 @@ world.Allreduce(MPI.IN_PLACE, values)
 say(sum=float(values[-1]))
 try:
     import torch
-    from structlearn.hpc.machine.gpus import visible_devices_variable as chooser
+    from structlearn.hpc.machine.gpus import visible_devices_variable
     from structlearn.hpc.accelerator.gpu_check import check_all_gpus
     devices = [torch.cuda.get_device_properties(i) for i in range(torch.cuda.device_count())]
-    say(torch=torch.__version__, chooser=chooser(), cuda=os.environ.get(chooser()),
+    say(torch=torch.__version__, chooser=visible_devices_variable(), cuda=os.environ.get(visible_devices_variable()),
         devices=[[device.name, str(getattr(device, "uuid", ""))] for device in devices])
     say(failures=[failure._asdict() for failure in check_all_gpus()])
 except Exception as error:
     say(problem=f"{type(error).__name__}: {error}")
 from pathlib import Path
-from structlearn.jobs.doctor.lock_check import try_locks as tried
-from structlearn.jobs.doctor.network_benchmark import measure_link as measured
+from structlearn.jobs.doctor.lock_check import try_locks
+from structlearn.jobs.doctor.network_benchmark import measure_link
 if world.size == 2:
-    say(locks=tried(Path(sys.argv[1]), world.rank, world.Barrier), link=None)
-    say(link=measured(world))
+    say(locks=try_locks(Path(sys.argv[1]), world.rank, world.Barrier), link=None)
+    say(link=measure_link(world))
 world.Barrier()
 """
 
@@ -142,7 +141,7 @@ def run_with_timeout(
         out, err = child.communicate(timeout=limit_s)
     except subprocess.TimeoutExpired:
         _kill_process_group(child)
-        return CommandResult(ok=False, out="", problem=f"no answer within {limit_s:g} s")
+        return CommandResult(ok=False, out="", problem=f"no response within {limit_s:g} s")
     if child.returncode:
         lines = [text.strip() for text in (err.strip() or out.strip()).splitlines()]
         return CommandResult(

@@ -139,7 +139,7 @@ def _train_in_subprocess(run_dir: Path, ranks: int, progress: str) -> dict[str, 
     )
     if interrupts:
         how = "ended at once" if interrupts > 1 else "stopped"
-        action = "go on from its last checkpoint" if is_resumable(run_dir) else "start over"
+        action = "resume from its last checkpoint" if is_resumable(run_dir) else "start over"
         raise KeyboardInterrupt(f"the run in {run_dir} has {how}; make the same call again to {action}")
     status = read_status(run_dir)
     fresh = status.get("heartbeat", 0) >= began
@@ -149,7 +149,7 @@ def _train_in_subprocess(run_dir: Path, ranks: int, progress: str) -> dict[str, 
     if fresh and "error" in status:
         message = status["error"]
     elif not known:
-        message = f"{run_dir}: the run has ended with exit code {code}, and did not say why; see its output"
+        message = f"{run_dir}: the run has ended with exit code {code}, without an error message; see its output"
         message += f". {OUT_OF_MEMORY_ADVICE}" if code == -signal.SIGKILL else ""
     raise (ConfigError if code == ConfigError.exit_code else RunError)(message.strip())
 

@@ -27,7 +27,7 @@ from structlearn.hpc.run_folder import (
     write_final_status,
 )
 from structlearn.hpc.stop_signals import StopRequest
-from structlearn.jobs.ranks.mpi_launch import check_mpiexec, launch_ranks
+from structlearn.jobs.ranks.mpi_launch import check_mpiexec, check_rank_count, launch_ranks
 from structlearn.jobs.ranks.rank_monitor import RankMonitor
 
 EXIT_TIMEOUT_S: Final = 60.0
@@ -66,15 +66,10 @@ def run_training(
 def _print_config(config: Config, ranks: int | None) -> None:
     """Print a configuration, then check it as ``submit`` does, without devices: it may be meant for another machine."""
     print(config_to_yaml(config), end="", flush=True)  # noqa: T201 - the output
-    _check_ranks(ranks)
+    check_rank_count(ranks)
     check_config(config, None, ranks or 1)
     if not is_done_without_checkpoint(Path(config.run_dir)):
         check_can_resume(config)
-
-
-def _check_ranks(ranks: int | None) -> None:
-    if ranks is not None and ranks < 1:
-        raise ConfigError(f"--ranks: got {ranks}; give 1 or more")
 
 
 def _check_and_train(
@@ -88,7 +83,7 @@ def _check_and_train(
     as_json: bool,
 ) -> int:
     config = resolve_run_config(load_raw_values(path, overrides))
-    _check_ranks(ranks)
+    check_rank_count(ranks)
     launched = launcher is not None and launcher.has_peers
     found = launcher.ranks if launcher else 1
     if launched and ranks not in {None, found}:
@@ -103,9 +98,8 @@ def _check_and_train(
         if launcher is None or not launcher.rank:
             _report_done_without_checkpoint(Path(config.run_dir), as_json=as_json)
         return 0
-    if launcher is None and has_valid_done_marker(
-        config
-    ):  # ranks of a launcher might not all see the seal, and wait for each other
+    # Not under a launcher: its ranks might not all see the marker, and would wait for each other.
+    if launcher is None and has_valid_done_marker(config):
         _report_done(config, progress=progress, as_json=as_json)
         return 0
     check_can_resume(config)
@@ -154,7 +148,7 @@ def _check_unchanged(config: Config) -> None:
     before = load_frozen_config(Path(config.run_dir))
     if before is not None and (changed := config_changes(before, config)):
         raise ConfigError(
-            f"run_dir: the run in {config.run_dir} is done and has no checkpoint any more, so it cannot go on with "
+            f"run_dir: the run in {config.run_dir} is done and has no checkpoint any more, so it cannot resume with "
             f"{describe_changes(changed)}; give another run_dir"
         )
 
@@ -162,7 +156,7 @@ def _check_unchanged(config: Config) -> None:
 def _report_done_without_checkpoint(run_dir: Path, *, as_json: bool) -> None:
     """Print the result of a finished run that has no checkpoint left."""
     print_line(
-        f"{run_dir}: the run is done, and has no checkpoint any more; its record stays as it is. To train it anew, "
+        f"{run_dir}: the run is done, and has no checkpoint any more; its record is kept. To train it again, "
         f"give another run_dir",
         message_stream(as_json),
     )
@@ -237,14 +231,14 @@ def _launch_and_classify(
     if code in {1, 2, EXIT_STOPPED} and not stop_requested:
         if status.get("heartbeat", 0) >= began:  # rank 0 sent a heartbeat just after another rank's last message
             state = "stopped" if code == EXIT_STOPPED else "failed"
-            _write_final_status(run_dir, state, "a rank ended it and said why; see the output", code)
+            _write_final_status(run_dir, state, "a rank ended it with an error; see the output", code)
         return code
     can_resume = is_resumable(run_dir)
-    remedy = f"run the same command again to {'go on from the last checkpoint' if can_resume else 'start over'}"
+    remedy = f"run the same command again to {'resume from the last checkpoint' if can_resume else 'start over'}"
     if interrupted_twice:
         print_line(f"structlearn: interrupted twice, ended without a checkpoint; {remedy}", sys.stderr)
         return 130
-    message = f"{first} was ended by a signal (mpiexec returned {code}): killed, out of memory, or as said above"
+    message = f"{first} was ended by a signal (mpiexec returned {code}): killed, out of memory, or see above"
     if stop_requested:  # ranks that are still starting just exit
         message = "stopped while the ranks were starting"
     code = EXIT_STOPPED if can_resume or stop_requested else 1

@@ -113,7 +113,7 @@ def write_collected_file(out: Path, folder: SweepFolder, states: Sequence[RunSta
         sync_folder(out.parent)
     except OSError as error:
         raise RunError(
-            f"{out} cannot be written ({error.strerror or error}); make room there, or choose another --out"
+            f"{out} cannot be written ({error.strerror or error}); free some space, or choose another --out"
         ) from None
     finally:
         with suppress(OSError):  # it was renamed, or never made
@@ -166,7 +166,7 @@ def _read_regular_file(path: Path) -> bytes:
     descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
     with os.fdopen(descriptor, "rb") as file:
         if not stat.S_ISREG(os.fstat(descriptor).st_mode):
-            raise OSError(errno.EINVAL, "no plain file", str(path))
+            raise OSError(errno.EINVAL, "not a regular file", str(path))
         return file.read()
 
 
@@ -182,9 +182,8 @@ def _write_run(file: Any, packed: IO[bytes], run_dir: Path, state: RunStatus, fo
     if found.record is not None:
         try:
             with _open_snapshot(run_dir / RECORD_FILE, found.record) as (record, content):
-                copy = extract_packed_copy(content) or _verify_record(
-                    record
-                )  # the copy's checksum covers the whole record
+                # The copy's checksum covers the whole record.
+                copy = extract_packed_copy(content) or _verify_record(record)
                 record.file.copy(record, group, name=RECORD_FILE)
         except _HDF5_ERRORS as error:
             problem = f"{RECORD_FILE} cannot be read ({' '.join(str(error).split())})"

@@ -50,7 +50,7 @@ class Sweep:
     """Keys with equally long lists: the first values go together, then the second, ... null: the file's own value."""
     random: dict[Text, Any] = Field(default_factory=dict)
     """Keys with a distribution: {log_uniform: [a, b]}, {uniform: [a, b]}, {integer: [a, b]}, {log_integer: [a, b]} or
-    {choice: [a, b, ...]}, also within a list or a section. Each setting drawn goes with all of grid, zip and seeds."""
+    {choice: [a, b, ...]}, also within a list or a section. Each drawn setting is combined with grid, zip and seeds."""
     runs: Annotated[Count, Field(le=MAX_RUNS)] | None = None
     """Number of different settings that are drawn from `random`. A larger number later adds the next ones."""
     seed: Natural | None = None
@@ -58,9 +58,9 @@ class Sweep:
     seeds: Count | list[Natural] | None = None
     """Seeds for every combination: a number N for the seeds 0 to N - 1, or a list of seeds; null: the file's `seed`."""
     exclude: list[dict[Text, Any]] = Field(default_factory=list)
-    """Rules for combinations that are left out: those that have all values of one rule."""
+    """Rules that exclude combinations: a combination is skipped if it matches all values of one rule."""
     halving: Halving | None = None
-    """Rule by which poor runs end early; null: all runs train to their end."""
+    """Successive halving, which stops poor runs early; null: all runs train to their end."""
 
 
 @section
@@ -121,10 +121,11 @@ def load_sweep(path: Path, overrides: Sequence[str] = ()) -> ExpandedSweep:
             raise ConfigError(f"{key}: unknown key; did you mean {near[0]}?")
     file = _validate_sections(sections)
     if "run_dir" not in values:
-        raise ConfigError("run_dir: missing; give the folder that the sweep's runs are to lie in, such as runs/rates")
-    file = replace(file, sweep=_normalize_sweep(file.sweep, values))
-    _check_sweep(file.sweep)
-    expanded, halving = _as_begun(partial(_expand_runs, values, sections, file)), file.sweep.halving
+        raise ConfigError("run_dir: missing; give the folder for the sweep's runs, such as runs/rates")
+    sweep, draws = _normalize_and_draw(file.sweep, values)
+    _check_sweep(sweep)
+    file, combinations = replace(file, sweep=sweep), list(iter_combinations(sweep, draws))
+    expanded, halving = _as_begun(partial(_expand_runs, values, sections, file, combinations)), sweep.halving
     if halving and (problems := list(halving.problems([run.config for run in expanded.runs]))):
         raise ConfigError(problems)
     return replace(expanded, halving=halving)
@@ -172,11 +173,11 @@ def _validate_sections(values: Mapping[str, Any]) -> SweepFile:
     return replace(file, resources=site_preset.apply_site_preset(file.resources, given.get("resources", {})))
 
 
-def _normalize_sweep(sweep: Sweep, values: Mapping[str, Any]) -> Sweep:
-    """Return the `sweep` section with the spelling of its keys and values normalized."""
+def _normalize_and_draw(sweep: Sweep, values: Mapping[str, Any]) -> tuple[Sweep, list[dict[str, Any]]]:
+    """Return (the `sweep` section with the spelling of its keys and values normalized, its random settings)."""
     grid, together, random = map(normalize_section_names, (sweep.grid, sweep.zip, flatten_space(sweep.random)))
     sweep = replace(sweep, grid=grid, zip=together, random=random)
-    settings = _draw_settings(sweep)
+    settings = sample_settings(random, sweep.runs, sweep.seed or 0) if random and sweep.runs else [{}]
     varied = grid | together | {key: [each.get(key) for each in settings] for key in random}
     check_distinct_keys(varied, values)
     inner = {
@@ -188,25 +189,21 @@ def _normalize_sweep(sweep: Sweep, values: Mapping[str, Any]) -> Sweep:
     }
     if twice := next((key for key in varied if fold_spelling(key) in inner), None):
         raise ConfigError(
-            f"sweep: {twice} varies, and is also drawn with {inner[fold_spelling(twice)]}; leave one of them"
+            f"sweep: {twice} varies, and is also drawn with {inner[fold_spelling(twice)]}; remove one of them"
         )
-    return replace(sweep, exclude=[normalize_exclude_rule(rule, varied) for rule in sweep.exclude])
-
-
-def _draw_settings(sweep: Sweep) -> list[dict[str, Any]]:
-    return sample_settings(sweep.random, sweep.runs, sweep.seed or 0) if sweep.random and sweep.runs else [{}]
+    return replace(sweep, exclude=[normalize_exclude_rule(rule, varied) for rule in sweep.exclude]), settings
 
 
 def _random_search_problems(sweep: Sweep) -> Iterator[str]:
     """Yield the conflicts between a random search and the other keys of the `sweep` section."""
     if sweep.random and sweep.runs is None:
-        yield "sweep.runs: missing; say how many settings are drawn from sweep.random"
+        yield "sweep.runs: missing; give the number of settings to draw from sweep.random"
     for key in ("runs", "seed"):
         if getattr(sweep, key) is not None and not sweep.random:
             yield f"sweep.{key}: it is for sweep.random, which is empty; to repeat each run, give sweep.seeds"
     for key in sweep.random:
         if key in sweep.grid or key in sweep.zip:
-            yield f"sweep: {key} stands in random and in {'grid' if key in sweep.grid else 'zip'}; leave one of them"
+            yield f"sweep: {key} is both in random and in {'grid' if key in sweep.grid else 'zip'}; remove one of them"
 
 
 def _check_sweep(sweep: Sweep) -> None:
@@ -215,36 +212,38 @@ def _check_sweep(sweep: Sweep) -> None:
     lengths = {key: len(column) for key, column in sweep.zip.items()}
     if len(set(lengths.values())) > 1:
         listing = ", ".join(f"{key} has {length}" for key, length in lengths.items())
-        problems.append(f"sweep.zip: its lists go together, so they are equally long, but {listing}")
+        problems.append(f"sweep.zip: its lists must have equal lengths, but {listing}")
     twice = [key for key in sweep.grid if key in sweep.zip]
-    problems += [f"sweep: {key} stands in grid and in zip; leave one of them" for key in twice]
+    problems += [f"sweep: {key} is both in grid and in zip; remove one of them" for key in twice]
     varied = [*sweep.grid, *sweep.zip, *sweep.random]
     for key in varied:
         where = "random" if key in sweep.random else "grid or zip"
         if key in {"run_dir", "sweep", "resources"} or key.startswith("sweep."):
             problems.append(f"sweep: {key} cannot vary over the runs of a sweep; leave it out of {where}")
         if key == "seed" and sweep.seeds is not None:
-            problems.append(f"sweep: seed stands in {where}, and there is sweep.seeds; leave one of them")
+            problems.append(f"sweep: seed is in {where}, and sweep.seeds is set; remove one of them")
     for rule in sweep.exclude:
         unknown = [key for key in rule if key not in varied and not (key == "seed" and sweep.seeds is not None)]
         problems += [f"sweep.exclude: {key} does not vary in this sweep; name keys of grid or zip" for key in unknown]
         if not rule:
-            problems.append("sweep.exclude: an empty rule leaves every run out; give it keys, or leave it out")
+            problems.append("sweep.exclude: an empty rule excludes every run; give it keys, or leave it out")
     seeds = 1 if sweep.seeds is None else sweep.seeds if isinstance(sweep.seeds, int) else len(sweep.seeds)
     runs = seeds * (sweep.runs or 1) * prod(map(len, sweep.grid.values())) * max(lengths.values(), default=1)
     if runs > MAX_RUNS:
-        problems.append(f"sweep: it has {runs:,} combinations, and {MAX_RUNS:,} are allowed; make several sweeps of it")
+        problems.append(
+            f"sweep: it has {runs:,} combinations, and {MAX_RUNS:,} are allowed; split it into several sweeps"
+        )
     if problems:
         raise ConfigError(problems)
 
 
-def iter_combinations(sweep: Sweep) -> Iterator[dict[str, Any]]:
+def iter_combinations(sweep: Sweep, draws: Sequence[dict[str, Any]] = ({},)) -> Iterator[dict[str, Any]]:
     """Yield the values that each run sets. Seeds vary slowest, then draws, the grid (last key fastest), and zip."""
     seeds = range(sweep.seeds) if isinstance(sweep.seeds, int) else sweep.seeds
     chosen_seeds = [{}] if seeds is None else [{"seed": seed} for seed in seeds]
     rows = [dict(zip(sweep.zip, row, strict=True)) for row in zip(*sweep.zip.values(), strict=True)] or [{}]
     points = itertools.product(*sweep.grid.values())
-    for seed, setting, point, row in itertools.product(chosen_seeds, _draw_settings(sweep), points, rows):
+    for seed, setting, point, row in itertools.product(chosen_seeds, draws, points, rows):
         chosen = dict(zip(sweep.grid, point, strict=True)) | row | setting
         if setting:  # a section, or its name, replaces all keys below it that were set before
             chosen = {key: chosen[key] for key in sorted(chosen, key=_depth_key)}
@@ -258,16 +257,19 @@ def _depth_key(key: str) -> tuple[int, bool]:
 
 
 def _expand_runs(
-    values: dict[str, Any], sections: dict[str, Any], file: SweepFile, defaults: Defaults
+    values: dict[str, Any],
+    sections: dict[str, Any],
+    file: SweepFile,
+    combinations: Sequence[dict[str, Any]],
+    defaults: Defaults,
 ) -> ExpandedSweep:
     folder = Path(str(values["run_dir"]))
     runs: dict[str, SweepRun] = {}
     problems: dict[str, list[str]] = {}
     repeated = 0
-    every = list(iter_combinations(file.sweep))
     if file.sweep.halving:
-        check_trial_count(len(every))
-    for chosen, label in zip(every, make_labels(every), strict=True):
+        check_trial_count(len(combinations))
+    for chosen, label in zip(combinations, make_labels(combinations), strict=True):
         try:
             run = _build_run(values, sections, file.resources, chosen, label, defaults=defaults)
         except ConfigError as error:
@@ -277,7 +279,7 @@ def _expand_runs(
         first = runs.setdefault(run.id, run)
         if (root := _data_root(run)) != (other := _data_root(first)):
             problems.setdefault(
-                f"data.root: {other} and {root} are taken for copies of the same data, and their runs for one; make a "
+                f"data.root: {other} and {root} count as copies of the same data, so their runs would coincide; make a "
                 f"sweep with a run_dir of its own for each",
                 [],
             ).append(label)
@@ -285,7 +287,7 @@ def _expand_runs(
     if problems:
         raise ConfigError(list(_format_problems(problems, file.sweep)))
     if not runs:
-        raise ConfigError("sweep.exclude: it leaves no run; take a rule away")
+        raise ConfigError("sweep.exclude: it excludes every run; remove a rule")
     return ExpandedSweep(folder, tuple(runs.values()), repeated)
 
 
@@ -321,7 +323,7 @@ def _build_run(
 
 
 def _sweep_run_id(config: Config, ranks: int) -> str:
-    """Return :func:`structlearn.hpc.config.identity.compute_run_id`, but with the number of ranks, which changes the result."""
+    """Return a hash of the run's identity and its number of ranks, which also affects the result."""
     canonical = json.dumps(run_identity(config) | {"ranks": ranks}, sort_keys=True, separators=(",", ":"))
     return hashlib.blake2b(canonical.encode(), digest_size=6).hexdigest()
 

@@ -23,13 +23,13 @@ MAX_TRIALS: Final = 20_000
 
 @section
 class Halving:
-    """Successive halving: runs pause at rungs, and only the best go on ([how](halving.md))."""
+    """Successive halving: runs pause at rungs, and only the best are promoted ([how](halving.md))."""
 
     metric: Literal["valid_accuracy", "valid_loss"] = "valid_accuracy"
     """Score by which settings are compared, as the mean over their seeds. Of equal accuracies the lower loss wins.
-    Where `loss` varies, the cross-entropy or the mean squared error stands for the loss."""
+    Where `loss` varies, the cross-entropy or the mean squared error is compared instead."""
     factor: Annotated[Count, Field(ge=2, le=100)] = 3
-    """One in so many settings goes on from a rung, and the next rung is at so many times the epochs."""
+    """The best 1 / `factor` of the settings is promoted from a rung; the next rung has `factor` times the epochs."""
     from_epochs: Count = 1
     """Epochs that every run trains: the first rung. It is a multiple of `evaluation.every_epochs`."""
 
@@ -49,7 +49,7 @@ class Halving:
                 f"would pause; make it smaller than epochs"
             )
         if any(isinstance(config.sparsity, ticket) for config in configs):
-            yield "sweep.halving: the runs of sparsity.name: ticket begin anew at each level; leave halving out"
+            yield "sweep.halving: the runs of sparsity.name: ticket restart at each level; leave halving out"
         if any(config.data.validation == 0 for config in configs):
             yield (
                 f"sweep.halving: it compares runs by {self.metric}, but data.validation is 0; hold some samples out, "
@@ -76,7 +76,7 @@ def losses_differ(configs: Sequence[Config]) -> bool:
 
 LOSSES_DIFFER: Final = (
     "the loss varies over the runs, so its values cannot be compared: halving uses the cross-entropy or the mean "
-    "squared error in its place, and stops no run if the outputs of a regression are no predictions of its targets"
+    "squared error in its place, and stops no run if the outputs of a regression do not predict its targets"
 )
 
 

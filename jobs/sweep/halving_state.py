@@ -55,8 +55,8 @@ class HalvingState:
             return None
         except (OSError, ValueError, KeyError, TypeError) as error:
             raise ConfigError(
-                f"{folder.halving_file}: cannot be read ({error}); submit the sweep again with this file moved away: it is "
-                f"made anew from the runs' records"
+                f"{folder.halving_file}: cannot be read ({error}); submit the sweep again with this file moved away: "
+                f"it is rebuilt from the runs' records"
             ) from None
 
     def save(self) -> None:

@@ -34,7 +34,7 @@ def check_distinct_keys(varied: Mapping[str, Any], values: Mapping[str, Any]) ->
     for key in varied:
         first = seen.setdefault(key.replace("-", "_") if key.partition(".")[0] in custom else fold_spelling(key), key)
         if first != key:
-            raise ConfigError(f"sweep: {first} and {key} are the same key; leave one of them")
+            raise ConfigError(f"sweep: {first} and {key} are the same key; remove one of them")
 
 
 def _names_custom_code(key: str, value: Any) -> bool:

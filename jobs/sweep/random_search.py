@@ -38,7 +38,8 @@ def _log_integer_quantile(low: float, high: float, fraction: float) -> float:
 
 
 QUANTILES: Final[dict[str, Callable[[float, float, float], float]]] = {
-    "log_uniform": _log_uniform_quantile, "uniform": _uniform_quantile, "integer": _integer_quantile, "log_integer": _log_integer_quantile,
+    "log_uniform": _log_uniform_quantile, "uniform": _uniform_quantile,
+    "integer": _integer_quantile, "log_integer": _log_integer_quantile,
 }  # fmt: skip
 DISTRIBUTIONS: Final = (*QUANTILES, "choice")
 
@@ -119,7 +120,7 @@ def _iter_distributions(value: Any) -> Iterator[tuple[str, Any]]:
 def _distribution_problems(value: Any) -> Iterator[str]:
     if not (distributions := list(_iter_distributions(value))):
         allowed = ", ".join(f"{{{kind}: [low, high]}}" for kind in QUANTILES)
-        yield f"got {value!s:.80}, which is no distribution; write one of {allowed}, {{choice: [a, b, ...]}}"
+        yield f"got {value!s:.80}, which is not a distribution; write one of {allowed}, {{choice: [a, b, ...]}}"
     for kind, given in distributions:
         if wanted := _expected_arguments(kind, given):
             yield f"{kind}: got {given!s:.80}; give {wanted}"

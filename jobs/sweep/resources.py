@@ -17,8 +17,8 @@ RESERVED_SBATCH_OPTIONS: Final = {
     "mem": "set resources.mem_gb", "partition": "set resources.partition", "account": "set resources.account",
     "qos": "set resources.qos", "constraint": "set resources.constraint",
     "gpus-per-task": "set resources.gpus_per_rank",
-    "array": _SET_BY_STRUCTLEARN, "signal": _SET_BY_STRUCTLEARN, "output": _SET_BY_STRUCTLEARN, "error": _SET_BY_STRUCTLEARN, "job-name": _SET_BY_STRUCTLEARN, "open-mode": _SET_BY_STRUCTLEARN,
-    "parsable": _SET_BY_STRUCTLEARN, "wait": _SET_BY_STRUCTLEARN, "test-only": "use structlearn submit --dry-run",
+    **dict.fromkeys(("array", "signal", "output", "error", "job-name", "open-mode"), _SET_BY_STRUCTLEARN),
+    **dict.fromkeys(("parsable", "wait"), _SET_BY_STRUCTLEARN), "test-only": "use structlearn submit --dry-run",
     "export": "ranks need the environment of submit; leave it out",
 }  # fmt: skip
 """Options of sbatch that a sweep file must not set, and what to do instead."""
@@ -44,18 +44,18 @@ class Resources:
     """SLURM only: memory on each node; null: the site's default."""
     timeout_min: Annotated[Count, IN_MINUTES] = 60
     """SLURM only: time limit of a job in minutes, or as SLURM takes it: mm:ss, h:mm:ss, d-hh, d-hh:mm or d-hh:mm:ss. A
-    run that is not done by then is told to stop, and goes on in another job, as often as it takes. With --cluster local
+    run that is not done by then saves a checkpoint and resumes in another job, as often as needed. With --cluster local
     there is no limit."""
     signal_s: Annotated[Count, IN_SECONDS] = 120
-    """SLURM only: seconds before its time limit, or before it is preempted, at which a run is told to stop: enough for
-    a checkpoint and a step (several ranks take some ten steps to agree), and at most 65535. SLURM may tell it up to
+    """SLURM only: seconds before its time limit, or before it is preempted, at which a run is signalled: enough for
+    a checkpoint and a step (several ranks take some ten steps to agree), and at most 65535. SLURM may send it up to
     60 s earlier. `structlearn cancel` waits this long for a checkpoint, and a minute more."""
     parallel: Count = 256
     """Maximum number of jobs of one array that run at the same time. Runs with other resources, and jobs beyond SLURM's
     largest array, are in arrays of their own. With --cluster local, all submissions together also use no more than this
     machine's CPU cores and GPUs."""
     pack: Count = 1
-    """Number of runs that one job makes, one after the other: for runs of a minute, which would queue for longer, and
+    """Number of runs that one job trains, one after the other: for runs of a minute, which would queue for longer, and
     for sites that allow a user few jobs."""
     partition: Text | None = None
     """SLURM's partition; null: the site's default."""
@@ -73,7 +73,7 @@ class Resources:
     sbatch: Annotated[dict[str, str | int | bool], Field()] = Field(default_factory=dict)
     """SLURM only: further options of sbatch, by their long names without dashes; true: an option without a value."""
     site: PathText | None = None
-    """The site's preset: a YAML file with keys of `resources` (all but `ranks`, `nodes` and `site`), which hold where
+    """The site's preset: a YAML file with keys of `resources` (all but `ranks`, `nodes` and `site`), which apply where
     the sweep does not set them. Left out: the file that STRUCTLEARN_SITE names, else ~/.config/structlearn/site.yaml if
     it is there. null, if it is written: no preset."""
 
@@ -92,11 +92,11 @@ class Resources:
         elif self.signal_s >= 60 * self.timeout_min:
             found.append(
                 f"resources.signal_s: got {self.signal_s}, but jobs have {60 * self.timeout_min} s "
-                f"(resources.timeout_min), so they would be told to stop as they begin; give it less"
+                f"(resources.timeout_min), so they would be stopped as they start; lower it"
             )
         texts = (self.partition, self.account, self.qos, self.constraint, *self.sbatch, *self.sbatch.values())
         found += [
-            f"resources: got {text!r}, but an option of sbatch is one line; take the line break out"
+            f"resources: got {text!r}, but an option of sbatch is one line; remove the line break"
             for text in texts
             if "\n" in str(text)
         ]

@@ -127,7 +127,7 @@ class RunQueue:
                 self._submitting.wait(LOCK_TIMEOUT_S)
             self._submitting = subprocess.Popen(line, env=self.env, stdin=subprocess.DEVNULL)
         except (OSError, subprocess.TimeoutExpired) as error:
-            print_line(f"structlearn: no jobs were made for promoted runs: {error}", sys.stderr)
+            print_line(f"structlearn: no jobs were submitted for promoted runs: {error}", sys.stderr)
 
 
 def runs_needing_jobs(state: HalvingState, due: Mapping[str, int]) -> list[str]:

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any, Final, Literal
 
 from structlearn.hpc.run_folder import process_state, read_status, watch_locks
-from structlearn.jobs.sweep import job_names
 from structlearn.jobs.sweep.attempts import CANCELLED, RETRIED, Attempt, has_given_up, is_cancelled, read_attempts
+from structlearn.jobs.sweep.job_names import job_log_path
 from structlearn.jobs.sweep.log_tail import read_last_line
 from structlearn.jobs.sweep.sweep_folder import PlannedRun, Submission, SweepFolder
 
@@ -143,10 +143,8 @@ def _map_in_threads(
 
 def find_job_log(folder: SweepFolder, job: str) -> Path | None:
     """Return the file with a job's own output, from before and between its runs; None if there is none."""
-    files = (
-        job_names.job_log_path(folder.logs, job),
-        folder.logs / f"{job}.log",
-    )  # written by submitit; by --cluster local
+    # submitit writes the first, --cluster local the second.
+    files = (job_log_path(folder.logs, job), folder.logs / f"{job}.log")
     return next((file for file in files if job and file.exists()), None)
 
 
@@ -217,9 +215,8 @@ def _state_kind(
     if reported == "done":
         return "done"
     if reported == "running" and job_state != "pending":
-        alive = (
-            job_state == "running" or now - status.get("heartbeat", 0) < HEARTBEAT_TIMEOUT_S
-        )  # perhaps started by hand
+        # A run without a job may have been started by hand.
+        alive = job_state == "running" or now - status.get("heartbeat", 0) < HEARTBEAT_TIMEOUT_S
         return "running" if alive else "lost"
     if given_up:  # even if its job is still running: it trains other runs
         return "failed"

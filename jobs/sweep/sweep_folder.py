@@ -12,7 +12,7 @@ sweep/logs/                the output of the jobs, and submitit's files
 import contextlib
 import json
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -76,7 +76,7 @@ class SweepFolder:
         """Return the folder of a submitted sweep. Raises ConfigError if there is none."""
         folder = cls(path)
         if not (folder.metadata / RUNS_FILE).exists():
-            raise ConfigError(f"{path}: holds no sweep; give the run_dir of a sweep file that was submitted")
+            raise ConfigError(f"{path}: contains no sweep; give the run_dir of a sweep file that was submitted")
         return folder
 
     @property
@@ -161,3 +161,12 @@ class SweepFolder:
     def append_submission(self, submission: Submission) -> None:
         """Append a submission to the log, and sync it to disk."""
         append_line(self.metadata / SUBMISSIONS_FILE, json.dumps(asdict(submission)))
+
+
+def resolve_run_id(known: Collection[str], run: str) -> str:
+    """Return the run id that starts with `run`. Raises ConfigError unless exactly one does."""
+    names = [name for name in known if name.startswith(run)]
+    if len(names) == 1:
+        return names[0]
+    few = f"; it is a prefix of {len(names)} ids: {', '.join(names[:3])}" if names else ""
+    raise ConfigError(f"{run}: no run of this sweep has this id{few}; structlearn status lists their ids")

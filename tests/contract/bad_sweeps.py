@@ -60,15 +60,15 @@ SWEEPS: Final = [
     sweep(
         "lists of different length in zip",
         "sweep: {zip: {epochs: [1, 2], optimizer.lr: [0.1]}}",
-        "sweep.zip: its lists go together, so they are equally long",
+        "sweep.zip: its lists must have equal lengths",
         "epochs has 2, optimizer.lr has 1",
     ),
     sweep(
         "a key in grid and in zip",
         "sweep: {grid: {epochs: [1]}, zip: {epochs: [2]}}",
-        "epochs stands in grid and in zip; leave one of them",
+        "epochs is both in grid and in zip; remove one of them",
     ),
-    sweep("seed and seeds", "sweep: {grid: {seed: [1]}, seeds: 2}", "sweep: seed stands in grid or zip"),
+    sweep("seed and seeds", "sweep: {grid: {seed: [1]}, seeds: 2}", "sweep: seed is in grid or zip"),
     sweep("no seed", "sweep: {seeds: 0}", "sweep.seeds: got 0"),
     sweep(
         "more runs than a sweep may have",
@@ -91,9 +91,9 @@ SWEEPS: Final = [
     sweep(
         "an exclusion of everything",
         "sweep: {grid: {epochs: [1]}, exclude: [{epochs: 1}]}",
-        "sweep.exclude: it leaves no run",
+        "sweep.exclude: it excludes every run",
     ),
-    sweep("an empty exclusion", "sweep: {grid: {epochs: [1]}, exclude: [{}]}", "an empty rule leaves every run out"),
+    sweep("an empty exclusion", "sweep: {grid: {epochs: [1]}, exclude: [{}]}", "an empty rule excludes every run"),
     sweep("needs with a typing error", "resources: {rank: 2}", "resources.rank: unknown key; did you mean ranks?"),
     sweep("no rank", "resources: {ranks: 0}", "resources.ranks: got 0", "or equal to 1"),
     sweep(
@@ -130,7 +130,7 @@ SWEEPS: Final = [
     ),
     command("a cluster that is none", "submit bad.yaml --cluster pbs", "pbs", "slurm", yaml="run_dir: s"),
     command("no cluster", "submit bad.yaml", "--cluster", yaml="run_dir: s"),
-    command("no such sweep", "status s", "s: holds no sweep", "run_dir of a sweep file"),
+    command("no such sweep", "status s", "s: contains no sweep", "run_dir of a sweep file"),
     command(
         "a damaged list of runs",
         "status s",
@@ -142,7 +142,7 @@ SWEEPS: Final = [
     command(
         "a run that is not there",
         "logs s 12ab",
-        "12ab: no run of this sweep is called that",
+        "12ab: no run of this sweep has this id",
         prepare=damaged('{"runs": {}}'),
         given="a sweep without such a run",
     ),

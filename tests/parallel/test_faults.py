@@ -49,7 +49,7 @@ def test_a_rank_that_is_lost_is_named_with_what_it_was_doing(trouble, message, t
     assert 35 <= sign["step"] < 38  # that of the checkpoint, or a later one if the machine has stalled for seconds
     assert message in done.stderr
     assert ("; that process is stopped (SIGSTOP)" in done.stderr) == (trouble == "freeze")
-    assert "un the same command again to go on from the last checkpoint" in done.stderr
+    assert "un the same command again to resume from the last checkpoint" in done.stderr
     status = json.loads((run_dir / "status.json").read_text())
     assert (status["state"], status["exit_code"]) == ("stopped", 75)
     assert message in status["error"]

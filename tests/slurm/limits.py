@@ -84,7 +84,7 @@ def sweep(home: Any, target: Any, folder: Path, runs: int, setup: str, *, pack: 
                 command("cancel", folder).check_returncode()
                 continue
         target.run("scontrol", "update", "partition=main", "state=up")
-        if "nothing is to be submitted" in done.stdout:
+        if "nothing to submit" in done.stdout:
             break
         _until(lambda half=queued() // 2: queued() <= half, runs)  # noqa: B008
     _until(lambda: not queued(), runs)

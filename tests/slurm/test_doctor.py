@@ -65,12 +65,12 @@ def test_what_a_cluster_without_accounting_offers(doctor, slurm):
     )
     assert "(requeue, 10 s after the notice)" in found["partition low"]["finding"]
     assert found["srun"]["status"] == "ok"
-    assert "the MPI library here takes" in found["srun"]["finding"]
+    assert "the MPI library here needs" in found["srun"]["finding"]
     assert found["arrays"]["finding"].startswith("up to 1,001 jobs")
-    assert "waits 5 s at least" in found["requeue"]["finding"]
-    assert "told at once (SIGUSR2)" in found["preemption"]["finding"]
+    assert "waits at least 5 s" in found["requeue"]["finding"]
+    assert "signalled at once (SIGUSR2)" in found["preemption"]["finding"]
     assert "after 5 s (KillWait)" in found["end"]["finding"]
-    assert "sacct does not answer, and is not needed" in found["accounting"]["finding"]
+    assert "sacct does not respond, and is not needed" in found["accounting"]["finding"]
     assert found["accounts"]["status"] == "ok"
     assert "test job" not in found
 
@@ -90,7 +90,7 @@ def test_accounts_are_told_where_there_is_accounting(doctor, slurm_accounting):
     slurm_accounting.run("sacctmgr", "-i", "add", "account", "physics")
     slurm_accounting.run("sacctmgr", "-i", "add", "user", "root", "account=physics")
     _, found, _ = doctor(slurm_accounting)
-    assert found["accounting"]["finding"].startswith("sacct answers")
+    assert found["accounting"]["finding"].startswith("sacct responds")
     assert "physics" in found["accounts"]["finding"].partition(";")[0].split(", ")
 
 

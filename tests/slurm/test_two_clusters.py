@@ -9,7 +9,9 @@ import pytest
 
 from structlearn.hpc.errors import RunError
 from structlearn.jobs.clusters.backends import query_pending_reasons, query_run_states
-from structlearn.jobs.commands.retry import cancel_sweep, print_logs, retry_runs
+from structlearn.jobs.commands.cancel import cancel_sweep
+from structlearn.jobs.commands.logs import print_logs
+from structlearn.jobs.commands.retry import retry_runs
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.job_names import split_job_name
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
@@ -122,7 +124,7 @@ def test_the_room_of_all_clusters_is_used_and_the_advice_fits(home, other, send,
 
 
 def test_an_unknown_cluster_is_refused_with_those_that_there_are(other, send) -> None:
-    with pytest.raises(RunError, match=f"got 'nowhere', but no such cluster answers.*{other.name}"):
+    with pytest.raises(RunError, match=f"got 'nowhere', but no such cluster responds.*{other.name}"):
         send(1, "--resources.sbatch.clusters", "nowhere")
 
 

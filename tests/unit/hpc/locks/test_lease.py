@@ -229,7 +229,7 @@ def test_flock_is_trusted_only_where_the_mount_promises_it(kind, options, scope)
     ("flock", "trusted", "second", "status", "words"),
     [
         (fcntl.flock, True, "", "ok", "flock holds between n0 and n1"),
-        (lambda *_: None, False, "", "ok", "flock does not hold between n0 and n1; the owner's signs of life"),
+        (lambda *_: None, False, "", "ok", "flock does not hold between n0 and n1; the owner's heartbeats"),
         (refuse(errno.ENOSYS), False, "", "ok", "flock is not supported"),
         (lambda *_: None, True, "", "fail", "both ranks have got this folder"),
         (fcntl.flock, True, "unseen", "fail", "cannot be locked on n1"),

@@ -438,7 +438,7 @@ def test_other_data_are_named_by_their_path_or_by_keys(structlearn: Called, tmp_
     ("line", "words"),
     [
         ("evaluate nowhere", "nowhere: no such folder"),
-        ("evaluate run --epochs 3", "--epochs: only the data can be others than the run's"),
+        ("evaluate run --epochs 3", "--epochs: only the data can differ from the run's"),
         ("predict run --out table.xlsx", "--out: got table.xlsx; give a file that ends in .csv or .npz"),
         ("predict run --out a.csv", "run: holds no run"),
     ],

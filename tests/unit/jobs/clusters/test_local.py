@@ -29,7 +29,7 @@ from structlearn.jobs.clusters.local import (
 from structlearn.jobs.clusters.local_queue import LocalQueue
 from structlearn.jobs.clusters.local_runner import LocalRunner, LocalSubmission
 from structlearn.jobs.clusters.local_slots import FOLDER_VARIABLE, SlotCount, SlotPool, try_lock_file
-from structlearn.jobs.commands.retry import cancel_sweep as cancel_command
+from structlearn.jobs.commands.cancel import cancel_sweep as cancel_command
 from structlearn.jobs.commands.retry import retry_runs
 from structlearn.jobs.commands.submit import submit_sweep as submit_command
 from structlearn.jobs.sweep.attempts import CANCELLED, append_mark, read_attempts
@@ -329,7 +329,7 @@ def test_a_job_that_cannot_be_started_is_left_and_the_others_are_made(machine) -
 def test_a_runner_that_cannot_begin_is_told(machine, monkeypatch) -> None:
     here = machine(cores=1)
     monkeypatch.setattr(local.sys, "executable", "/bin/false")
-    with pytest.raises(RunError, match=r"\.log: the process that starts the jobs ended with 1; it says there why"):
+    with pytest.raises(RunError, match=r"\.log: the local job runner exited with code 1; this file has the reason"):
         here.submit(1)
     assert not [path for path in SlotPool().path.iterdir() if path.is_dir()]
 
@@ -436,19 +436,17 @@ def test_nothing_that_was_asked_for_is_passed_over_silently(machine, capsys) -> 
     assert resource_warnings(Resources(ranks=4, parallel=1, pack=3), SlotCount(4, 0)) == []
     asked = Resources(ranks=6, nodes=2, partition="main", setup=("module load x",))
     slurm, cores, gpus = resource_warnings(asked, SlotCount(4, 2))
-    assert slurm.startswith(
-        "resources: nodes, partition, setup: SLURM's, and without effect here: all ranks are on this"
-    )
-    assert "asks for 6 CPU core(s), and this machine has 4: runs go on one after the other" in cores
+    assert slurm.startswith("resources: nodes, partition, setup: SLURM only, ignored here: all ranks are on this")
+    assert "asks for 6 CPU core(s), and this machine has 4: runs train one after the other" in cores
     assert "do not see the 2 GPU(s) of this machine; --resources.gpus_per_rank 1 gives one to each rank" in gpus
     here = machine(cores=4, gpus=2)
     here.submit(0, nodes=2, ranks=2, gpus_per_rank=1)
-    assert "resources: nodes: SLURM's" in capsys.readouterr().err
+    assert "resources: nodes: SLURM only" in capsys.readouterr().err
     shown = preview_jobs(Resources(ranks=2, nodes=2), 9)
-    assert "resources: nodes: SLURM's" in shown
-    assert "each job takes 2 CPU core(s) of this machine; at most 2 go on at the same time, without a limit" in shown
+    assert "resources: nodes: SLURM only" in shown
+    assert "each job takes 2 CPU core(s) of this machine; at most 2 run at the same time, without a time limit" in shown
     assert shown.endswith(" train RUN/config.yaml --run_dir RUN --progress plain --ranks 2\n")
-    assert "takes 2 CPU core(s) and 2 GPU(s) of this machine; at most 1 go on" in preview_jobs(
+    assert "takes 2 CPU core(s) and 2 GPU(s) of this machine; at most 1 run at" in preview_jobs(
         Resources(ranks=2, gpus_per_rank=1), 9
     )
 
@@ -494,7 +492,8 @@ def test_a_sweep_goes_on_after_a_kill_and_a_cancel(sweep, tmp_path) -> None:
     submit_command(sweep, ["--epochs", "100000"], "local", dry_run=False, as_json=False)
     first, second = folder.runs()
     until(lambda: read_status(folder.run_dir(first)).get("epoch", 0) > 2)  # the second checkpoint waits for the first
-    (job,) = [each for each in psutil.process_iter() if is_of(each, "structlearn.jobs.clusters.local_runner", "job", "0")
+    (job,) = [each for each in psutil.process_iter()
+              if is_of(each, "structlearn.jobs.clusters.local_runner", "job", "0")
               and str(tmp_path) in " ".join(each.cmdline())]  # fmt: skip
     ranks = of_run(folder.run_dir(first))
     assert len(ranks) >= 4

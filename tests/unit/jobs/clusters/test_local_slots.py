@@ -24,10 +24,10 @@ from structlearn.jobs.clusters.local_slots import (
 
 TAKES = """
 import sys
-from structlearn.jobs.clusters.local_slots import SlotCount as Need, SlotPool as Tokens
-tokens = Tokens()
+from structlearn.jobs.clusters.local_slots import SlotCount, SlotPool
+tokens = SlotPool()
 with tokens.locked():
-    print("got" if tokens.take(Need(int(sys.argv[1]), 0)) else "none", flush=True)
+    print("got" if tokens.acquire(SlotCount(int(sys.argv[1]), 0)) else "none", flush=True)
 sys.stdin.read()
 """
 
@@ -42,15 +42,15 @@ def tokens(tmp_path, monkeypatch) -> SlotPool:
 
 def test_a_job_gets_all_that_it_needs_or_nothing(tokens) -> None:
     with tokens.locked():
-        first = tokens.take(SlotCount(2, 1))
+        first = tokens.acquire(SlotCount(2, 1))
         assert (first.cpus, first.gpus) == (("0", "1"), ("1",))
-        assert tokens.take(SlotCount(2, 1)) is None
-        assert tokens.take(SlotCount(1, 2)) is None
-        second = tokens.take(SlotCount(1, 1))  # what the others did not get is still there
+        assert tokens.acquire(SlotCount(2, 1)) is None
+        assert tokens.acquire(SlotCount(1, 2)) is None
+        second = tokens.acquire(SlotCount(1, 1))  # what the others did not get is still there
         assert (second.cpus, second.gpus) == (("5",), ("GPU-a/2",))
         first.close()
-        assert tokens.take(SlotCount(3, 0)) is None
-        third = tokens.take(SlotCount(2, 1))
+        assert tokens.acquire(SlotCount(3, 0)) is None
+        third = tokens.acquire(SlotCount(2, 1))
         assert (third.cpus, third.gpus) == (("0", "1"), ("1",))
         second.close()
         third.close()
@@ -58,8 +58,8 @@ def test_a_job_gets_all_that_it_needs_or_nothing(tokens) -> None:
 
 def test_a_job_leaves_what_others_wait_for(tokens) -> None:
     with tokens.locked():
-        assert tokens.take(SlotCount(1, 0), [SlotCount(3, 0)]) is None
-        assert tokens.take(SlotCount(2, 0), [SlotCount(1, 2)]).cpus == ("0", "1")
+        assert tokens.acquire(SlotCount(1, 0), [SlotCount(3, 0)]) is None
+        assert tokens.acquire(SlotCount(2, 0), [SlotCount(1, 2)]).cpus == ("0", "1")
 
 
 def test_the_kernel_gives_back_what_was_held_by_a_process_that_is_killed(tmp_path, monkeypatch, cold) -> None:
@@ -88,7 +88,7 @@ def test_the_kernel_gives_back_what_was_held_by_a_process_that_is_killed(tmp_pat
 
 
 def test_one_process_at_a_time(tokens) -> None:
-    refused = pytest.raises(RunError, match=r"lock: held by another process for 0\.05 s; see which")
+    refused = pytest.raises(RunError, match=r"lock: held by another process for 0\.05 s; find it")
     with tokens.locked(), refused, tokens.locked(0.05):
         pass
     with tokens.locked(0):
@@ -108,24 +108,22 @@ def test_tokens_of_somebody_else_are_not_used(tmp_path, monkeypatch) -> None:
     mine = tmp_path / "mine"
     assert SlotPool(mine).path.stat().st_mode & 0o777 == 0o700
     mine.chmod(0o755)
-    with pytest.raises(RunError, match=r"mine: is open to other users \(mode 755\); chmod 700 it"):
+    with pytest.raises(RunError, match=r"mine: is accessible to other users \(mode 755\); chmod 700 it"):
         SlotPool(mine)
     (tmp_path / "link").symlink_to(mine)
-    with pytest.raises(
-        RunError, match="link: is no folder of this user, whose tokens belong there; remove it, or name"
-    ):
+    with pytest.raises(RunError, match=r"link: not a folder owned by this user, so it .*; remove it, or name"):
         SlotPool(tmp_path / "link")
     (tmp_path / "file").touch()
     monkeypatch.setenv(FOLDER_VARIABLE, str(tmp_path / "file"))
-    with pytest.raises(RunError, match=r"file: cannot be made a folder \(File exists\); .* with STRUCTLEARN_LOCAL"):
+    with pytest.raises(RunError, match=r"file: cannot create this folder \(File exists\); .* with STRUCTLEARN_LOCAL"):
         SlotPool()
     mine.chmod(0o700)
     monkeypatch.setattr(os, "geteuid", lambda: 12345)
-    with pytest.raises(RunError, match="is no folder of this user"):
+    with pytest.raises(RunError, match="not a folder owned by this user"):
         SlotPool(mine)
     monkeypatch.delenv(FOLDER_VARIABLE)
     monkeypatch.setattr(module.Path, "mkdir", lambda *_, **__: None)
-    with pytest.raises(RunError, match="/tmp/structlearn-12345: cannot be made a folder"):
+    with pytest.raises(RunError, match="/tmp/structlearn-12345: cannot create this folder"):
         SlotPool()
 
 

@@ -100,7 +100,7 @@ def test_a_shells_own_wishes_do_not_beat_the_sweeps(fake, pair, tmp_path, monkey
 
 def test_what_sbatch_refuses_is_told_in_its_words(fake, pair) -> None:
     fake(srun="", scontrol=slurm_config(10), sbatch="echo 'sbatch: error: invalid partition specified: x' >&2; exit 1")
-    with pytest.raises(RunError, match=r"SLURM did not take the jobs.*invalid partition specified: x"):
+    with pytest.raises(RunError, match=r"SLURM rejected the jobs.*invalid partition specified: x"):
         list(submit_jobs(calls(2), Resources(), pair.logs, "n"))
 
 
@@ -121,7 +121,7 @@ def test_why_jobs_wait_is_told_with_what_to_do(fake) -> None:
     fake(squeue=f"printf '{chr(10).join(rows)}'")
     assert query_pending_reasons(["7_0", "7_1", "8", "10"]) == {
         "7_0": "Resources",
-        "7_1": "it goes on at 2026-11-22 12:28:30",
+        "7_1": "it resumes at 2026-11-22 12:28:30",
         "8": "launch_failed_requeued_held: scontrol release 8",
     }
     fake(squeue="exit 1")

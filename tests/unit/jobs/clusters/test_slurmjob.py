@@ -15,15 +15,16 @@ from slurm_commands import slurm_config
 
 from structlearn.hpc.errors import RunError
 from structlearn.jobs.clusters import slurm_time_limit, slurmjob
-from structlearn.jobs.clusters.slurmjob import SlurmJob, job_name, skip_used_step_ids, wait_for_steps
+from structlearn.jobs.clusters.slurmjob import SlurmJob, skip_used_step_ids, wait_for_steps
 from structlearn.jobs.sweep.attempts import CANCELLED, Attempt, append_attempt, append_mark, read_attempts
+from structlearn.jobs.sweep.job_names import current_job_name
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.sweep_folder import Submission
 
 
 def test_the_job_knows_its_name() -> None:
-    assert job_name({"SLURM_JOB_ID": "12"}) == "12"
-    assert job_name({"SLURM_JOB_ID": "15", "SLURM_ARRAY_JOB_ID": "12", "SLURM_ARRAY_TASK_ID": "0"}) == "12_0"
+    assert current_job_name({"SLURM_JOB_ID": "12"}) == "12"
+    assert current_job_name({"SLURM_JOB_ID": "15", "SLURM_ARRAY_JOB_ID": "12", "SLURM_ARRAY_TASK_ID": "0"}) == "12_0"
 
 
 @pytest.mark.parametrize(("starts", "restarts", "steps"), [(0, 0, 0), (3, 0, 0), (0, 1, 1), (3, 2, 5)])
@@ -59,7 +60,7 @@ def inside(monkeypatch) -> None:
 @pytest.mark.usefixtures("inside")
 def test_a_run_that_stopped_goes_back_into_the_queue(fake, pair) -> None:
     fake(srun=STOPPED, scontrol="", squeue="")
-    pair.note(Submission(0, "slurm", {"12": ["a"]}))
+    pair.append_submission(Submission(0, "slurm", {"12": ["a"]}))
     with pytest.raises(SystemExit, match="75"):
         SlurmJob([pair.run_dir("a")], Resources(), "pmi2")()
     assert fake.called("scontrol") == ["scontrol --oneliner show job 12", "scontrol requeue 12"]
@@ -71,7 +72,7 @@ def test_the_last_task_of_an_array_goes_back_without_the_others(fake, pair, monk
     monkeypatch.setenv("SLURM_ARRAY_JOB_ID", "12")
     monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "9")
     fake(srun=STOPPED, scontrol="", squeue="")
-    pair.note(Submission(0, "slurm", {"12_9": ["a"]}))
+    pair.append_submission(Submission(0, "slurm", {"12_9": ["a"]}))
     with pytest.raises(SystemExit, match="75"):
         SlurmJob([pair.run_dir("a")], Resources(), "pmi2")()
     assert fake.called("scontrol") == ["scontrol --oneliner show job 12", "scontrol requeue 12_9"]
@@ -80,7 +81,7 @@ def test_the_last_task_of_an_array_goes_back_without_the_others(fake, pair, monk
 @pytest.mark.usefixtures("inside")
 def test_a_job_that_is_in_the_queue_already_is_left_there(fake, pair) -> None:
     fake(srun=STOPPED, scontrol="echo Job is pending execution for job 12 >&2; exit 1", squeue="", sbatch="exit 1")
-    pair.note(Submission(0, "slurm", {"12": ["a"]}))
+    pair.append_submission(Submission(0, "slurm", {"12": ["a"]}))
     with pytest.raises(SystemExit, match="75"):
         SlurmJob([pair.run_dir("a")], Resources(), "pmi2")()
     assert fake.called("sbatch") == []
@@ -92,7 +93,7 @@ def test_a_controller_that_is_away_is_waited_for(fake, pair, tmp_path, monkeypat
     count = tmp_path / "asked"
     away = f"echo >> {count}; case $(wc -l < {count}) in 1|2|5|6|7) echo connect failure >&2; exit 1;; esac"
     fake(srun=f"{away}\n{STOPPED}", squeue=away, scontrol=away)
-    pair.note(Submission(0, "slurm", {"12": ["a"]}))
+    pair.append_submission(Submission(0, "slurm", {"12": ["a"]}))
     with pytest.raises(SystemExit, match="75"):
         SlurmJob([pair.run_dir("a")], Resources(), "pmi2")()
     called = [line.split()[0] for line in fake.calls.read_text().splitlines()]
@@ -117,7 +118,7 @@ def test_where_that_is_forbidden_a_new_job_is_made(fake, pair, tmp_path) -> None
         sbatch=f"env > {seen}; echo Submitted batch job 77",
         squeue="",
     )
-    pair.note(Submission(0, "slurm", {"12": ["a"]}))
+    pair.append_submission(Submission(0, "slurm", {"12": ["a"]}))
     with pytest.raises(SystemExit, match="75"):
         SlurmJob([pair.run_dir("a")], Resources(), "pmi2")()
     assert pair.submissions()[-1].jobs == {"77": ["a"]}
@@ -131,8 +132,8 @@ def test_a_new_job_takes_only_what_is_left(fake, pair) -> None:
     fake(scontrol=refused, sbatch="echo Submitted batch job 77", squeue="")
     for name in ("c", "d"):
         pair.run_dir(name).mkdir()
-    pair.note(Submission(0, "slurm", {"12": ["a", "b", "c", "d"]}))
-    pair.note(Submission(1, "slurm", {"13": ["b"]}))
+    pair.append_submission(Submission(0, "slurm", {"12": ["a", "b", "c", "d"]}))
+    pair.append_submission(Submission(1, "slurm", {"13": ["b"]}))
     (pair.run_dir("c") / "status.json").write_text('{"state": "done"}')
     append_mark(pair.run_dir("d"), CANCELLED)
     SlurmJob([pair.run_dir(name) for name in "abcd"], Resources(), "pmi2").requeue_or_resubmit("12")
@@ -142,7 +143,7 @@ def test_a_new_job_takes_only_what_is_left(fake, pair) -> None:
 @pytest.mark.usefixtures("inside")
 def test_where_that_is_forbidden_too_the_run_stays_stopped(fake, pair) -> None:
     fake(srun=STOPPED, scontrol="echo disabled >&2; exit 1", sbatch="exit 1", squeue="")
-    pair.note(Submission(0, "slurm", {"12": ["a"]}))
+    pair.append_submission(Submission(0, "slurm", {"12": ["a"]}))
     with pytest.raises(RunError):
         SlurmJob([pair.run_dir("a")], Resources(), "pmi2")()
     assert len(pair.submissions()) == 1
@@ -163,8 +164,8 @@ def test_a_job_that_nobody_could_note_notes_itself(fake, pair) -> None:
 def test_a_job_leaves_a_run_alone_that_a_newer_one_was_made_for(fake, pair, noted) -> None:
     fake(srun=DONE, squeue="")
     if noted:
-        pair.note(Submission(0, "slurm", {"12": ["a", "b"]}))
-    pair.note(Submission(1, "slurm", {"13": ["a"]}))
+        pair.append_submission(Submission(0, "slurm", {"12": ["a", "b"]}))
+    pair.append_submission(Submission(1, "slurm", {"13": ["a"]}))
     with pytest.raises(SystemExit, match="0"):
         SlurmJob([pair.run_dir("a"), pair.run_dir("b")], Resources(), "pmi2")()
     assert not (pair.run_dir("a") / "status.json").exists()
@@ -196,7 +197,7 @@ def test_a_step_that_does_not_end_is_waited_for_and_then_told(fake, monkeypatch)
 
 def made(pair, *runs: str, job: str = "12", **needs) -> object:
     """The exit code of a job that makes these runs."""
-    pair.note(Submission(0, "slurm", {job: list(runs)}))
+    pair.append_submission(Submission(0, "slurm", {job: list(runs)}))
     with pytest.raises(SystemExit) as end:
         SlurmJob([pair.run_dir(run) for run in runs], Resources(**needs), "pmi2")()
     return end.value.code

@@ -6,7 +6,8 @@ import time
 import pytest
 
 from structlearn.hpc.config.run_config import Config
-from structlearn.jobs.commands.retry import cancel_sweep, print_logs
+from structlearn.jobs.commands.cancel import cancel_sweep
+from structlearn.jobs.commands.logs import print_logs
 from structlearn.jobs.sweep.attempts import Attempt, append_attempt, is_cancelled, read_attempts
 from structlearn.jobs.sweep.expansion import SweepRun
 from structlearn.jobs.sweep.resources import Resources
@@ -19,8 +20,8 @@ class Scene:
     def __init__(self, folder) -> None:
         self.folder, self.now, self.events, self.ended, self.asked = folder, 0, {}, [], 0
         self.jobs = {"7_0": "running", "7_1": "pending"}
-        folder.add([SweepRun(name, name, Config(), Resources(signal_s=100)) for name in "ab"])
-        folder.note(Submission(0, "slurm", {"7_0": ["a"], "7_1": ["b"]}))
+        folder.add_runs([SweepRun(name, name, Config(), Resources(signal_s=100)) for name in "ab"])
+        folder.append_submission(Submission(0, "slurm", {"7_0": ["a"], "7_1": ["b"]}))
         self.say("running")
 
     def say(self, state: str = "stopped") -> None:
@@ -49,9 +50,9 @@ class Scene:
 @pytest.fixture
 def scene(pair, monkeypatch) -> Scene:
     made = Scene(pair)
-    for name in ("cancel", "retry"):
+    for name in ("cancel", "logs"):
         monkeypatch.setattr(f"structlearn.jobs.commands.{name}.time", made)
-    for name in ("cancel", "scheduled"):
+    for name in ("cancel", "job_states"):
         monkeypatch.setattr(f"structlearn.jobs.clusters.slurm.{name}", getattr(made, name))
     return made
 
@@ -77,7 +78,7 @@ def test_a_job_that_is_gone_is_not_waited_for(scene) -> None:
 
 @pytest.mark.parametrize(("runs", "ended"), [(["a"], []), (["a", "b"], [(2, ["7_0"])])])
 def test_a_pack_ends_only_with_all_its_runs_and_after_the_one_that_trains(scene, runs, ended) -> None:
-    scene.folder.note(Submission(1, "slurm", {"7_0": ["a", "b"]}))
+    scene.folder.append_submission(Submission(1, "slurm", {"7_0": ["a", "b"]}))
     scene.events = {1: scene.say, 2: scene.note}
     cancel_sweep(scene.folder.path, runs)
     assert scene.ended == ended
@@ -91,7 +92,7 @@ def test_following_a_run_asks_rarely_and_ends_with_it(scene) -> None:
 
 
 def test_a_requeued_run_is_cancelled_while_another_cluster_is_away(scene, monkeypatch) -> None:
-    scene.folder.note(Submission(1, "slurm", {"8@here": ["a"], "8@away": ["b"]}))
+    scene.folder.append_submission(Submission(1, "slurm", {"8@here": ["a"], "8@away": ["b"]}))
     scene.say("stopped")
     monkeypatch.setattr(
         "structlearn.jobs.clusters.slurm.query_job_states",

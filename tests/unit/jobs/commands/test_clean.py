@@ -94,14 +94,14 @@ def test_all_but_the_newest_go(folder, capsys) -> None:
 
 def test_what_is_said_for_people(folder, capsys) -> None:
     path, freed = folder.path, size(folder.run_dir("a") / "checkpoints" / OLD)
-    stays = "the last of each stays: structlearn export reads it (--all removes it, too)\n"
+    stays = "the last of each is kept: structlearn export reads it (--all removes it, too)\n"
     assert clean_sweep(path, everything=False, dry_run=True, as_json=False) == 0
     said = f"{path}: would free {freed} bytes: 1 checkpoint(s) of 1 run(s) that are done\n{stays}"
     assert capsys.readouterr().out == f"{said}not touched: 1 run(s) that are not done\n"
     assert clean_sweep(path, everything=False, dry_run=False, as_json=False) == 0
     assert capsys.readouterr().out.startswith(f"{path}: freed {freed} bytes: 1 checkpoint(s) of 1 run(s)")
     clean_sweep(path, everything=True, dry_run=False, as_json=False)
-    assert "their networks cannot be exported any more, only trained anew in another run_dir" in capsys.readouterr().out
+    assert "their models cannot be exported any more, only retrained in another run_dir" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
@@ -160,8 +160,8 @@ def test_many_runs(tmp_path, capsys) -> None:
     assert clean_sweep(folder.path, everything=False, dry_run=False, as_json=False) == 1
     said = capsys.readouterr().out
     assert "150 checkpoint(s) of 150 run(s)" in said
-    assert "left: of 150 run(s) that are done\n" in said
-    assert said.endswith("  and 110 more; --json names them all\n")
+    assert "not cleaned: 150 run(s) that are done\n" in said
+    assert said.endswith("  and 110 more; --json lists them all\n")
 
 
 # --- what stays ----------------------------------------------------------------------------------------
@@ -208,7 +208,7 @@ def test_links_are_not_followed(what, folder, capsys) -> None:
     target = elsewhere(folder.run_dir("a") / what)
     before = sorted(target.rglob("*"))
     found = told(folder, capsys, code=1, everything=True)
-    assert "link to elsewhere" in found["problem"]
+    assert "symbolic link" in found["problem"]
     assert (found["removed"], found["bytes"]) == ([], 0)
     assert sorted(path for path in target.rglob("*") if path.name != ".lock") == before
 
@@ -234,10 +234,10 @@ def test_a_name_that_leads_out_of_the_folder_is_no_run(folder, tmp_path, capsys)
     other = tmp_path / "other"
     checkpoint(other, OLD)
     (other / "status.json").write_text('{"state": "done"}')
-    listed = json.loads((folder.own / "runs.json").read_text())
+    listed = json.loads((folder.metadata / "runs.json").read_text())
     listed["runs"] = {"../other": listed["runs"]["a"], "b": listed["runs"]["b"]}
-    (folder.own / "runs.json").write_text(json.dumps(listed))
-    assert "link to elsewhere" in told(folder, capsys, code=1, everything=True)["problem"]
+    (folder.metadata / "runs.json").write_text(json.dumps(listed))
+    assert "symbolic link" in told(folder, capsys, code=1, everything=True)["problem"]
     assert (other / "checkpoints" / OLD / "shared.h5").exists()
 
 
@@ -255,8 +255,8 @@ def alter(path: Path) -> None:
     [
         (shorten, "(rank-0000.h5 has 5 bytes of 100)"),
         (lambda path: (path / "shared.h5").unlink(), "shared.h5: No such file or directory)"),
-        (lambda path: (path / "manifest.json").write_text("{}"), "(manifest.json is none: KeyError('manifest'))"),
-        (lambda path: (path / "manifest.json").write_text("{"), "(manifest.json is none: "),
+        (lambda path: (path / "manifest.json").write_text("{}"), "(manifest.json is invalid: KeyError('manifest'))"),
+        (lambda path: (path / "manifest.json").write_text("{"), "(manifest.json is invalid: "),
         (alter, "(manifest.json was altered)"),
     ],
 )
@@ -282,7 +282,7 @@ def test_what_cannot_be_removed_is_named(folder, capsys, monkeypatch) -> None:
 
 
 def test_a_folder_without_a_sweep(folder) -> None:
-    with pytest.raises(ConfigError, match="holds no sweep"):
+    with pytest.raises(ConfigError, match="contains no sweep"):
         clean_sweep(folder.run_dir("a"), everything=False, dry_run=False, as_json=False)
 
 
@@ -314,7 +314,7 @@ def test_a_run_stays_done(tmp_path, capsys, monkeypatch) -> None:
         record = (run_dir / "record.h5").read_bytes()
         code, out, _ = call("clean", str(folder.path), *options)
         assert (code, "1 checkpoint(s) of 1 run(s)" in out) == (0, True)
-        assert "nothing is to be submitted" in call("submit", str(sweep), "--cluster", "debug")[1]
+        assert "nothing to submit" in call("submit", str(sweep), "--cluster", "debug")[1]
         assert json.loads(call("status", str(folder.path), "--json")[1])["counts"] == {"done": 1}
         for way in ([], ["--ranks", "2"]) if options else ([],):
             code, out, err = call("train", config, "--json", "--progress", "plain", *way)

@@ -150,7 +150,7 @@ def test_what_belongs_to_a_run_is_beside_its_record(folder, tmp_path) -> None:
         for name in ("config.yaml", "status.json", "attempts.jsonl"):
             assert b"\n".join(group[name][()]) + b"\n" == (folder.run_dir("run1") / name).read_bytes()
         for name in ("runs.json", "submissions.jsonl"):
-            assert b"\n".join(file["sweep"][name][()]) + b"\n" == (folder.own / name).read_bytes()
+            assert b"\n".join(file["sweep"][name][()]) + b"\n" == (folder.metadata / name).read_bytes()
         assert (group.attrs["label"], group.attrs["state"], group.attrs["reason"]) == (b"lr=1", b"done", b"")
         assert group.attrs["bytes"] == (folder.run_dir("run1") / "record.h5").stat().st_size
         assert file["run5"].attrs["error"] == b"rank 1: it broke"
@@ -204,7 +204,7 @@ def pipe(path: Path) -> None:
         (damaged_data, "record.h5 cannot be read ("),
         (foreign, "record.h5 cannot be read (an HDF5 file of something else"),
         (Path.unlink, "no record"),
-        (pipe, "record.h5 cannot be read (no plain file)"),
+        (pipe, "record.h5 cannot be read (not a regular file)"),
     ],
 )
 def test_a_record_that_cannot_be_read_is_named_and_the_others_are_there(
@@ -236,12 +236,12 @@ def test_what_is_missing_is_told_and_is_the_exit_code(folder, tmp_path, capsys) 
         "not done: 2 run(s)\n"
         "  run5  lr=4  failed  as far as epoch 2 of 3: rank 1: it broke\n"
         "  run6  lr=5  stopped  as far as epoch 1 of 3\n"
-        "left out, for the sweep does not know them: by_hand\n"
+        "skipped, because they are not part of the sweep: by_hand\n"
     )
 
 
 def test_a_whole_sweep_is_a_success_and_lies_beside_its_folder(folder, tmp_path, capsys, monkeypatch) -> None:
-    path = folder.own / "runs.json"
+    path = folder.metadata / "runs.json"
     listed = json.loads(path.read_text())["runs"]
     path.write_text(json.dumps({"runs": {name: listed[name] for name in ("run1", "run2")}}))
     for name in ("run3", "run4", "run5", "run6", "run8"):
@@ -269,7 +269,7 @@ def test_many_runs_are_named_in_the_file(tmp_path, capsys) -> None:
     config = validate_config({})
     folder.add_runs([SweepRun(f"{number:03}", "same", config, Resources()) for number in range(150)])
     assert collect_sweep(folder.path, None, as_json=False) == 1
-    assert "  and 110 more; --json and the file's /sweep/runs name them all\n" in capsys.readouterr().out
+    assert "  and 110 more; --json and the file's /sweep/runs list them all\n" in capsys.readouterr().out
     assert len(told(folder, tmp_path / "s.h5", capsys)["missing"]) == 150
     with h5py.File(tmp_path / "s.h5", "r") as file:
         assert len(file["sweep/runs/id"]) == 150
@@ -377,12 +377,12 @@ def test_places_that_cannot_take_the_file(folder, tmp_path) -> None:
         collect_sweep(folder.path, tmp_path, as_json=False)
     record = folder.run_dir("run1") / "record.h5"
     before = record.read_bytes()
-    with pytest.raises(ConfigError, match="is there and was not written by collect; choose another name, or remove it"):
+    with pytest.raises(ConfigError, match="exists and was not written by collect; choose another name, or remove it"):
         collect_sweep(folder.path, record, as_json=False)
     assert record.read_bytes() == before
-    with pytest.raises(RunError, match=r"cannot be written \(.*\); make room there, or choose another --out"):
+    with pytest.raises(RunError, match=r"cannot be written \(.*\); free some space, or choose another --out"):
         collect_sweep(folder.path, record / "all.h5", as_json=False)
-    with pytest.raises(ConfigError, match="holds no sweep"):
+    with pytest.raises(ConfigError, match="contains no sweep"):
         collect_sweep(folder.run_dir("run1"), None, as_json=False)
 
 

@@ -30,7 +30,7 @@ def finding(*found: Finding) -> Check:
     return lambda: iter(found)
 
 
-WORKS = Finding("training", "ok", "one rank made 6 steps")
+WORKS = Finding("training", "ok", "one rank trained 6 steps")
 
 
 # --- the whole -----------------------------------------------------------------------------------------
@@ -50,7 +50,8 @@ def test_the_exit_code_is_whether_training_works(status: Any, code: int, checks:
 
 
 @pytest.mark.parametrize(
-    ("job", "code", "words"), [("ok", 0, "The test job worked."), ("warn", 0, "worked"), ("fail", 1, "see above what")]
+    ("job", "code", "words"),
+    [("ok", 0, "The test job worked."), ("warn", 0, "worked"), ("fail", 1, "see the advice above")],
 )
 def test_a_test_job_counts(job: Any, code: int, words: str, checks: Any, capsys: Any, monkeypatch: Any) -> None:
     asked: list[Any] = []
@@ -105,7 +106,7 @@ def test_a_check_that_hangs_or_breaks_does_not_hold_up_the_others(checks: Any, m
     monkeypatch.setattr(table, "DEADLINE_S", 0.3)
     checks({"training": hang, "mpi": broken, "cpu": finding(Finding("cpu", "ok", "2"))})
     training, mpi, cpu = run_checks()
-    assert (training.status, training.finding) == ("fail", "no answer within 0.3 s")
+    assert (training.status, training.finding) == ("fail", "no response within 0.3 s")
     assert (mpi.status, mpi.finding) == ("fail", "the check itself failed: ZeroDivisionError: division by zero")
     assert cpu.status == "ok"
 

@@ -45,7 +45,7 @@ def test_pack_info_and_verify(images: Path, tmp_path: Path, run: Run) -> None:
     out = tmp_path / "x.h5"
     code, text = run("pack", images, "--out", out)
     assert (code, text.startswith(f"{out}: 12 images, ")) == (0, True)
-    assert run("pack", images, "--out", out)[1].startswith(f"{out}: is there already")
+    assert run("pack", images, "--out", out)[1].startswith(f"{out}: already exists")
     for path in (images, out):
         code, text = run("info", path)
         assert code == 0
@@ -60,9 +60,9 @@ def test_what_cannot_be_read_is_named(images: Path, tmp_path: Path, run: Run) ->
         (images / "train" / "a" / f"bad{number}.jpg").write_text("text")
     code, text = run("pack", images, "--out", tmp_path / "x.h5")
     assert code == 0
-    assert "left out, for they cannot be read: 7 image(s)" in text
+    assert "skipped, because they cannot be read: 7 image(s)" in text
     assert "bad0.jpg: is no image" in text
-    assert f"and 2 more; structlearn data verify {images} names them all" in text
+    assert f"and 2 more; structlearn data verify {images} lists them all" in text
     code, text = run("verify", images)
     assert code == 1
     assert text.count("is no image") == 7

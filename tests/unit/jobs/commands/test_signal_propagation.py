@@ -30,7 +30,7 @@ def test_it_warns_and_draws_and_writes_nothing_else(signal, tmp_path):
 def test_it_takes_the_file_of_a_sweep_and_keys_and_answers_in_json(signal, tmp_path):
     (tmp_path / "deep.yaml").write_text(DEEP + "sweep: {seeds: 500}\noptimizer: {name: alrao}\n")
     done = signal("deep.yaml", "--model.initialisation", "edge", "--json", "--out", "a/b.pdf")
-    assert "the values under sweep are left out" in done.stderr
+    assert "the values under sweep are ignored" in done.stderr
     found = json.loads(done.stdout)
     assert (len(found["layers"]), found["warnings"], found["figure"]) == (51, [], "a/b.pdf")
     assert (tmp_path / "a" / "b.pdf").read_bytes().startswith(b"%PDF")

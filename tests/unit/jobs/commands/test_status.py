@@ -100,7 +100,7 @@ def test_a_run_that_failed_to_learn_is_told_apart_from_others_that_are_done(tmp_
 def test_a_single_run_has_a_status_too(said, told, tmp_path, capsys) -> None:
     run_dir = tmp_path / "run"
     run_dir.mkdir()
-    with pytest.raises(ConfigError, match="holds no sweep"):
+    with pytest.raises(ConfigError, match="contains no sweep"):
         print_status(run_dir, everything=False, as_json=False)
     (run_dir / "config.yaml").write_text("epochs: 3")
     (run_dir / "status.json").write_text(json.dumps({"run_id": "1a2b", "epoch": 2, "epochs": 3} | said))

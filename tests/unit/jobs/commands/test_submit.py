@@ -17,7 +17,9 @@ from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.run_folder import read_status
 from structlearn.jobs.clusters.backends import BACKENDS
-from structlearn.jobs.commands.retry import cancel_sweep, print_logs, retry_runs
+from structlearn.jobs.commands.cancel import cancel_sweep
+from structlearn.jobs.commands.logs import print_logs
+from structlearn.jobs.commands.retry import retry_runs
 from structlearn.jobs.commands.status import print_status
 from structlearn.jobs.commands.submit import group_by_resources, submit_runs, submit_sweep
 from structlearn.jobs.sweep.attempts import Attempt, append_attempt, read_attempts
@@ -76,7 +78,7 @@ def test_a_sweep_in_this_process(sweep, tmp_path, capsys) -> None:
     assert found["counts"] == {"done": 2}
     first = found["runs"][0]["id"]
     submit_sweep(sweep, [], "debug", dry_run=False, as_json=False)
-    assert "nothing is to be submitted" in capsys.readouterr().out
+    assert "nothing to submit" in capsys.readouterr().out
     print_status(folder, everything=False, as_json=False)
     assert first in capsys.readouterr().out
     assert read_status(folder / first)["state"] == "done"
@@ -98,7 +100,7 @@ def test_failed_runs_alone_are_retried(tmp_path, capsys, monkeypatch) -> None:
         freeze_config(run.config)
         (folder.path / run.id / "status.json").write_text(json.dumps({"state": state, "error": "why\nmore"}))
         append_attempt(folder.path / run.id, Attempt("1", 0, 1, 1, "failed", "why"))
-    with pytest.raises(ConfigError, match="was never handed to a cluster; say which one with --cluster"):
+    with pytest.raises(ConfigError, match="was never submitted to a cluster; choose one with --cluster"):
         retry_runs(folder.path, None, failed=True)
     given = []
     monkeypatch.setattr(
@@ -108,7 +110,7 @@ def test_failed_runs_alone_are_retried(tmp_path, capsys, monkeypatch) -> None:
     assert given == [([("ab", Resources())], "slurm")]
     found = seen(folder.path, capsys)
     assert found["runs"][0]["error"] == "why"
-    with pytest.raises(ConfigError, match="a: no run of this sweep is called that; it begins 2 of them: ab, ac"):
+    with pytest.raises(ConfigError, match="a: no run of this sweep has this id; it is a prefix of 2 ids: ab, ac"):
         print_logs(folder.path, "a", follow=False)
     with pytest.raises(ConfigError, match=r"output\.log: not there yet"):
         print_logs(folder.path, "ab", follow=False)
@@ -129,7 +131,7 @@ def two(tmp_path) -> SweepFolder:
 
 def test_runs_go_on_where_the_sweep_was_submitted(two, tmp_path, monkeypatch) -> None:
     (tmp_path / "home").mkdir()
-    two.note(Submission(0, "slurm", {"1": ["ab"]}, {"folder": str(tmp_path / "home")}))
+    two.append_submission(Submission(0, "slurm", {"1": ["ab"]}, {"folder": str(tmp_path / "home")}))
     given: list[Path] = []
     monkeypatch.setattr("structlearn.jobs.commands.retry.submit_runs", lambda *_: given.append(Path.cwd()) or ["1"])
     monkeypatch.setattr("structlearn.jobs.clusters.slurm.query_job_states", lambda _: {})
@@ -147,13 +149,13 @@ def test_a_run_whose_folder_is_gone_is_told(two, capsys) -> None:
 
 
 def test_what_one_cluster_refuses_to_end_others_do(two, monkeypatch) -> None:
-    two.note(Submission(0, "debug", {"debug-0": ["ab"]}))
-    two.note(Submission(0, "slurm", {"7": ["ac"]}))
+    two.append_submission(Submission(0, "debug", {"debug-0": ["ab"]}))
+    two.append_submission(Submission(0, "slurm", {"7": ["ac"]}))
     (two.run_dir("ab") / "status.json").write_text(json.dumps({"state": "running", "heartbeat": time.time()}))
     ended: list[str] = []
     monkeypatch.setattr("structlearn.jobs.clusters.slurm.query_job_states", lambda _: {"7": "pending"})
     monkeypatch.setattr("structlearn.jobs.clusters.slurm.cancel_jobs", ended.extend)
-    with pytest.raises(RunError, match="end that, with Ctrl-C"):
+    with pytest.raises(RunError, match="stop that command with Ctrl-C"):
         cancel_sweep(two.path, [])
     assert ended == ["7"]
 
@@ -165,15 +167,15 @@ def test_what_a_cluster_took_before_it_refused_is_told(two, monkeypatch) -> None
             raise RunError("QOSMaxSubmitJobPerUserLimit")
 
     monkeypatch.setitem(BACKENDS, "slurm", Full())
-    with pytest.raises(RunError, match=r"QOSMax\w+; 1 job\(s\) were taken before, and go on"):
+    with pytest.raises(RunError, match=r"QOSMax\w+; 1 job\(s\) were already accepted"):
         submit_runs(two, [("ab", Resources()), ("ac", Resources())], "slurm")
     assert [each.jobs for each in two.submissions()] == [{"7": ["ab"]}]
 
 
 def test_a_line_that_was_cut_off_costs_no_other(two) -> None:
     for number in range(2):
-        two.note(Submission(number, "slurm", {str(number): ["ab"]}))
-        with (two.own / SUBMISSIONS_FILE).open("a") as file:
+        two.append_submission(Submission(number, "slurm", {str(number): ["ab"]}))
+        with (two.metadata / SUBMISSIONS_FILE).open("a") as file:
             file.write('{"time": 3, "clu')
     assert [each.time for each in two.submissions()] == [0, 1]
 

@@ -56,7 +56,7 @@ LEVEL = {"library": "MPICH Version: 5.0", "standard": [5, 0], "level": "MPI_THRE
         (said("a note", '{"rank": 0, "size": 2}', '{"rank": 1, "size": 2}'), "ok", "two ranks find each other"),
         (said('{"rank": 0, "size": 1}', '{"rank": 0, "size": 1}'), "fail", "each finds itself alone"),
         (said('{"rank": 0, "size": 2}'), "fail", "[(2, 0)]"),
-        (no("no answer within 90 s"), "fail", "no answer within 90 s"),
+        (no("no response within 90 s"), "fail", "no response within 90 s"),
     ],
 )
 def test_the_pairing_of_launcher_and_library(
@@ -87,7 +87,7 @@ def test_an_mpi_says_what_memory_it_takes(cuda: bool, words: str, answers: Any, 
     monkeypatch.setattr(machine_checks, "find_mpiexec", lambda: Path("/opt/mpiexec"))
     answers({"/opt/mpiexec": no(""), MPI_PROBE: LEVEL | {"cuda": cuda}})
     assert found("mpi")["mpi"].status == "ok"
-    assert found("mpi")["mpi"].finding.endswith(f"says that it takes {words}")
+    assert found("mpi")["mpi"].finding.endswith(f"reports support for {words}")
 
 
 def test_without_mpi_one_rank_is_left(answers: Any) -> None:

@@ -123,11 +123,11 @@ def test_a_small_cluster(cluster: Fakes) -> None:
     assert main == "default; 2 node(s), 2 idle; 2 core(s), 3.9 GB, no GPU each; at most 1:00:00"
     assert low.endswith("jobs may be preempted (requeue, 10 s after the notice)")
     assert list(found).index("partition main") < list(found).index("partition low")
-    assert found["srun"].finding == "--mpi=cray_shasta, pmi2, pmix, pmix_v4; the MPI library here takes pmi2"
+    assert found["srun"].finding == "--mpi=cray_shasta, pmi2, pmix, pmix_v4; the MPI library here needs pmi2"
     assert found["arrays"].finding.startswith("up to 1,001 jobs (MaxArraySize)")
-    assert found["requeue"].finding == "on by default; a job that goes back into the queue waits 5 s at least"
+    assert found["requeue"].finding == "on by default; a requeued job waits at least 5 s"
     assert "after 5 s (KillWait)" in found["end"].finding
-    assert "told at once (SIGUSR2)" in found["preemption"].finding
+    assert "signalled at once (SIGUSR2)" in found["preemption"].finding
     assert "is not needed (sacct: error: no)" in found["accounting"].finding
     assert found["accounts"].finding == "not known (sacctmgr: error: no)"
 
@@ -144,14 +144,14 @@ def test_a_large_cluster(cluster: Fakes) -> None:
     )
     old = found["partition old"]
     assert (old.status, old.finding.endswith("it is down"), "2 GPU each" in old.finding) == ("warn", True, True)
-    assert (found["srun"].status, "structlearn[openmpi] takes pmix" in found["srun"].remedy) == ("warn", True)
+    assert (found["srun"].status, "structlearn[openmpi] uses pmix" in found["srun"].remedy) == ("warn", True)
     assert "up to 10,001 jobs" in found["arrays"].finding
-    assert "asked for by every job; a job that goes back into the queue waits 120 s" in found["requeue"].finding
-    assert "filter (lua) forbids it, runs go on in new jobs" in found["requeue"].finding
+    assert "asked for by every job; a requeued job waits at least 120 s" in found["requeue"].finding
+    assert "filter (lua) forbids it, runs resume in new jobs" in found["requeue"].finding
     assert found["preemption"].status == "warn"
-    assert "by qos: structlearn retry goes on with what was cancelled" in found["preemption"].finding
-    assert "told by SIGTERM, and killed after the partition's grace time and 30 s" in found["preemption"].finding
-    assert found["accounting"].finding.startswith("sacct answers")
+    assert "by qos: structlearn retry resumes runs whose jobs were cancelled" in found["preemption"].finding
+    assert "gets SIGTERM, and is killed after the partition's grace time and 30 s" in found["preemption"].finding
+    assert found["accounting"].finding.startswith("sacct responds")
     assert found["accounts"].finding == (
         "physics, chemistry; QOS long, normal; at most 500 job(s) of physics (MaxSubmitJobs); "
         "QOS normal: at most 1000 job(s) of 1-00:00:00; QOS long: at most 7-00:00:00"
@@ -171,9 +171,9 @@ def test_a_large_cluster(cluster: Fakes) -> None:
         ({SINFO: "\x00\xff|||||\n|up|1|1|0/0/0/0|1|1|OFF|x\na|b|c|d|e|f|g|h|i\n"}, "partitions", "warn", "shows none"),
         ({SINFO: "all*|up|1:00|1-infinite|0/0/4/4|8|N/A|OFF|(null)"}, "partition all", "warn", "4 out of service"),
         ({CONFIG: "DO exit 1"}, "configuration", "warn", "exit code 1"),
-        ({CONFIG: "garbage\n= =\n"}, "configuration", "warn", "nothing that is understood"),
+        ({CONFIG: "garbage\n= =\n"}, "configuration", "warn", "output was not recognized"),
         ({CONFIG: "MaxArraySize = 0"}, "arrays", "warn", "MaxArraySize 0"),
-        ({CONFIG: "PreemptType = (null)\nPreemptMode = OFF"}, "preemption", "ok", "let be"),
+        ({CONFIG: "PreemptType = (null)\nPreemptMode = OFF"}, "preemption", "ok", "never preempted"),
         ({CONFIG: "AccountingStorageEnforce = wckeys"}, "wckey", "warn", "the wckey submitit"),
         ({CONFIG: "AccountingStorageEnforce = associations", ASSOC: ""}, "accounts", "warn", "none is yours"),
         ({PARTITIONS: "DO exit 1"}, "partition low", "ok", "requeue, 0 s"),
@@ -203,7 +203,7 @@ def test_commands_that_hang_hold_up_the_answer_once(cluster: Fakes, monkeypatch:
     )
     assert time.monotonic() - began < 60
     for what in ("configuration", "partitions", "srun", "accounts"):
-        assert "no answer within 1 s" in found[what].finding
+        assert "no response within 1 s" in found[what].finding
     found = cluster(SMALL | {PING: hang})
     assert list(found) == ["slurm"]
 
@@ -262,7 +262,7 @@ LISTS = {
 @pytest.mark.parametrize("versions", LISTS)
 def test_the_plugins_of_each_version_are_read(versions: str, cluster: Fakes) -> None:
     found = cluster(SMALL | {LIST: LISTS[versions]})["srun"]
-    assert found.finding == "--mpi=cray_shasta, pmi2, pmix, pmix_v3, pmix_v4; the MPI library here takes pmi2"
+    assert found.finding == "--mpi=cray_shasta, pmi2, pmix, pmix_v3, pmix_v4; the MPI library here needs pmi2"
 
 
 @pytest.mark.parametrize(("version", "takes"), [("8.1.25.17", "cray_shasta"), ("7.7.14", "pmi2")])
@@ -282,7 +282,7 @@ def test_the_mpich_of_cray_takes_its_own_plugin(version: str, takes: str) -> Non
 def test_the_signal_at_preemption_is_known_by_both_names(lines: str, asked_for: str, cluster: Fakes) -> None:
     found = cluster(SMALL | {CONFIG: f"PreemptType = preempt/qos\nPreemptMode = REQUEUE\n{lines}"})["preemption"]
     assert found.remedy.rpartition(" ")[2] == asked_for
-    assert ("told at once" in found.finding) == (not asked_for)
+    assert ("signalled at once" in found.finding) == (not asked_for)
 
 
 def test_cpus_that_are_not_whole_cores_are_told(cluster: Fakes) -> None:

@@ -70,7 +70,7 @@ def device(number: int, identity: str, visible: str = "0") -> str:
         ),
         ("srun: error: Invalid MPI type 'pmi2'", TWO, "ranks", "fail", "Invalid MPI type", "srun --mpi=list"),
         ("RuntimeError: cannot load MPI library", TWO, "ranks", "fail", "cannot load", "module load"),
-        ("", TWO, "ranks", "fail", "srun ended with code 7", "see what they have printed"),
+        ("", TWO, "ranks", "fail", "srun ended with code 7", "see the ranks' output"),
         (device(0, "a") + device(1, "b"), GPUS, "gpus", "ok", "rank 1: 1 device(s) (H100), CUDA_VISIBLE_DEVICES 0", ""),
         (device(0, "a") + device(1, "b"), TWO, "gpus", "ok", "rank 0: 1 device(s)", ""),
         (rank(0) + rank(1), GPUS, "gpus", "fail", "0 device(s), CUDA_VISIBLE_DEVICES not set", "gpus-per-node"),
@@ -118,8 +118,8 @@ def test_what_sbatch_refuses(said: str, remedy: str) -> None:
         ("PENDING", "launch_failed_requeued_held", None, "held", "scontrol release"),
         ("RUNNING", "None", None, "did not end in time", "--wait MINUTES"),
         ("FAILED", "NonZeroExitCode", "bash: module: command not found\n", "command not found", "module load"),
-        ("FAILED", "NonZeroExitCode", "", "without a word", "resources.setup"),
-        ("", "", None, "left nothing (it is gone): does its node see", "disk that all nodes share"),
+        ("FAILED", "NonZeroExitCode", "", "no output", "resources.setup"),
+        ("", "", None, "left nothing (it is gone): does its node see", "file system that all nodes share"),
     ],
 )
 def test_no_outcome(state: str, reason: str, said: str | None, words: str, remedy: str) -> None:
@@ -241,13 +241,13 @@ def test_a_job_that_works_leaves_nothing(scheduler: Scheduler, tmp_path: Path) -
 
 def test_a_job_of_another_cluster_is_watched_and_cancelled_there(scheduler: Scheduler, monkeypatch: Any) -> None:
     scheduler("CLUSTER: beta\nPENDING|Priority|")
-    ask, asked = slurm_test_job.probes.ask, set()
+    ask, asked = slurm_test_job.probes.run_with_timeout, set()
 
     def noted(line: tuple[str, ...], limit_s: float, env: dict[str, str]) -> CommandResult:
         asked.update((word, env.get("SLURM_CLUSTERS")) for word in line if "7" in word)
         return ask(line, limit_s, env)
 
-    monkeypatch.setattr(slurm_test_job.probes, "ask", noted)
+    monkeypatch.setattr(slurm_test_job.probes, "run_with_timeout", noted)
     monkeypatch.setattr(slurm, "submit_job", lambda *_: "7@beta")
     (found,) = make(TWO, 0.05)
     assert "job 7@beta has not started in time: Priority" in found.finding
@@ -285,7 +285,9 @@ def test_a_scheduler_that_does_not_answer_for_a_while_is_asked_again(scheduler: 
     scheduler("")
     folders: list[Path] = []
     monkeypatch.setattr(slurm, "submit_job", lambda call, *_: folders.append(call.folder) or "7")
-    answers = iter([CommandResult(ok=False, out="", problem="no answer within 10 s"), ok("???"), ok("RUNNING|None|n1")])
+    answers = iter(
+        [CommandResult(ok=False, out="", problem="no response within 10 s"), ok("???"), ok("RUNNING|None|n1")]
+    )
 
     def ask(*_: object) -> CommandResult:
         answer = next(answers, None)
@@ -301,7 +303,7 @@ def test_what_slurm_refuses_leaves_nothing(scheduler: Scheduler, tmp_path: Path,
     asked = scheduler("")
 
     def no(*_: object) -> str:
-        raise RunError("SLURM did not take the jobs: sbatch: error: Invalid account")
+        raise RunError("SLURM rejected the jobs: sbatch: error: Invalid account")
 
     monkeypatch.setattr(slurm, "submit_job", no)
     (found,) = make(TWO, 10)

@@ -25,13 +25,13 @@ def build(input_shape, outputs):
 """
 STARTS = """
 import os, sys, library
-from structlearn.jobs.ranks import fork_server as worker
-worker.set_up_process = lambda *_: None
+from structlearn.jobs.ranks import fork_server
+fork_server.set_up_process = lambda *_: None
 {before}
-worker.preload_torch(1)
+fork_server.preload_torch(1)
 {after}
 with open("said", "wb") as file:
-    child = worker.start_process([sys.executable, "-m", "structlearn.jobs", "--nonsense"], None, file, bound=True)
+    child = fork_server.start_process([sys.executable, "-m", "structlearn.jobs", "--nonsense"], None, file, bound=True)
 print(type(child).__name__, child.wait(120))
 """
 
@@ -62,8 +62,8 @@ def test_runs_of_a_worker_have_the_same_bits_and_nothing_of_each_other(cold, tra
     [
         ("", "", "Fork"),
         ("", "os.utime('library.py', (0, 0))", "Popen"),
-        ("worker.set_up_process = lambda *_: __import__('absent')", "", "Popen"),
-        ("worker._GPU_DEVICE_FILES, driver = ('/dev/zero',), open('/dev/zero')", "", "Popen"),
+        ("fork_server.set_up_process = lambda *_: __import__('absent')", "", "Popen"),
+        ("fork_server._GPU_DEVICE_FILES, driver = ('/dev/zero',), open('/dev/zero')", "", "Popen"),
     ],
     ids=["as a rule", "code has changed", "torch is broken", "a driver is open"],
 )

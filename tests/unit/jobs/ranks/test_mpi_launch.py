@@ -79,7 +79,7 @@ def test_an_ordinary_user_needs_no_leave(tmp_path: Path, monkeypatch: pytest.Mon
 
 def test_an_mpiexec_that_cannot_run_is_told(tmp_path: Path) -> None:
     (tmp_path / "mpiexec").touch(mode=0o644)
-    with pytest.raises(ConfigError, match=r"--ranks: .*mpiexec --version does not answer"):
+    with pytest.raises(ConfigError, match=r"--ranks: .*mpiexec --version fails"):
         mpiexec_command(tmp_path / "mpiexec", 2, ["x"])
 
 
@@ -195,9 +195,10 @@ def test_who_starts_ranks_and_is_killed_leaves_none(tmp_path: Path) -> None:
     )
     program = (
         "import sys; from pathlib import Path; from structlearn.hpc.stop_signals import StopRequest; "
-        "from structlearn.jobs.ranks import mpi_launch as launch; "
-        f"launch.find_mpiexec = lambda: Path({str(tmp_path / 'mpiexec')!r}); "
-        f"launch.launch_ranks(1, [sys.executable, {str(tmp_path / 'wait.py')!r}, {str(tmp_path / 'pid')!r}], StopRequest())"
+        "from structlearn.jobs.ranks import mpi_launch; "
+        f"mpi_launch.find_mpiexec = lambda: Path({str(tmp_path / 'mpiexec')!r}); "
+        f"mpi_launch.launch_ranks(1, [sys.executable, {str(tmp_path / 'wait.py')!r}, {str(tmp_path / 'pid')!r}], "
+        "StopRequest())"
     )
     starter = subprocess.Popen([sys.executable, "-c", program])
     until = time.monotonic() + 30

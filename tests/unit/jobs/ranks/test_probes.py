@@ -65,7 +65,7 @@ if child:
 time.sleep(900)
 """
     answer = run_with_timeout(program(text), 1.5)
-    assert answer == CommandResult(ok=False, out="", problem="no answer within 1.5 s")
+    assert answer == CommandResult(ok=False, out="", problem="no response within 1.5 s")
     until = time.monotonic() + 30
     pids = [int(pid) for pid in (tmp_path / "pids").read_text(encoding="utf-8").split()]
     while any(map(alive, pids)) and time.monotonic() < until:

@@ -82,7 +82,7 @@ def test_an_interrupted_script_goes_on_to_what_the_command_gives(ranks, started,
     process = started(ranks)
     process.send_signal(signal.SIGINT)
     said = process.communicate(timeout=300)[0]
-    assert "interrupted: the run in runs/example has stopped; make the same call again to go on" in said
+    assert "interrupted: the run in runs/example has stopped; make the same call again to resume" in said
     assert said.splitlines()[-1] == "ended: done"
     (tmp_path / "mine.py").write_text(MINE)
     done = train("run.yaml", "--run_dir", "whole", "--ranks", str(ranks), "--progress", "none")
@@ -198,7 +198,9 @@ def test_the_second_interrupt_ends_at_once(monkeypatch) -> None:
 
 def test_a_run_that_says_nothing_is_an_error_all_the_same(monkeypatch) -> None:
     monkeypatch.setattr(python_api, "_run_and_stream", lambda *_: (-signal.SIGKILL, 0, ""))
-    with pytest.raises(structlearn.RunError, match="run: the run has ended with exit code -9, and did not say why"):
+    with pytest.raises(
+        structlearn.RunError, match="run: the run has ended with exit code -9, without an error message"
+    ):
         structlearn.train(SMALL)
 
 

@@ -102,7 +102,7 @@ def test_data_that_would_be_taken_for_copies_are_told(tmp_path) -> None:
         Path(root).mkdir(parents=True)
     sections = {"data": {"name": "images", "root": roots[0]}, "model": {"name": "resnet18"}}
     message = told(tmp_path, **sections, sweep={"grid": {"data.root": roots}})
-    assert f"data.root: {roots[0]} and {roots[1]} are taken for copies of the same data" in message
+    assert f"data.root: {roots[0]} and {roots[1]} count as copies of the same data" in message
 
 
 def test_a_file_without_a_sweep_is_one_run(tmp_path) -> None:
@@ -140,13 +140,13 @@ def test_combinations_are_those_of_the_product(grid, rows, seeds, rule) -> None:
         ({"sweep": {"grid": {"optimizer.lr": []}}}, "sweep.grid.optimizer.lr: got []"),
         ({"sweep": {"grid": {"optimizer.lr": 0.1}}}, "sweep.grid.optimizer.lr: got 0.1"),
         ({"sweep": {"grid": {"epochs": [1, 0]}}}, "input should be greater than or equal to 1 (in epochs=0)"),
-        ({"sweep": {"zip": {"epochs": [1, 2], "seed": [1]}}}, "sweep.zip: its lists go together"),
-        ({"sweep": {"grid": {"epochs": [1]}, "zip": {"epochs": [1]}}}, "sweep: epochs stands in grid and in zip"),
-        ({"sweep": {"grid": {"seed": [1]}, "seeds": 2}}, "sweep: seed stands in grid or zip, and there is sweep.seeds"),
+        ({"sweep": {"zip": {"epochs": [1, 2], "seed": [1]}}}, "sweep.zip: its lists must have equal lengths"),
+        ({"sweep": {"grid": {"epochs": [1]}, "zip": {"epochs": [1]}}}, "sweep: epochs is both in grid and in zip"),
+        ({"sweep": {"grid": {"seed": [1]}, "seeds": 2}}, "sweep: seed is in grid or zip, and sweep.seeds is set"),
         ({"sweep": {"grid": {"run_dir": ["a", "b"]}}}, "sweep: run_dir cannot vary"),
         ({"sweep": {"grid": {"epochs": [1]}, "exclude": [{"seed": 1}]}}, "sweep.exclude: seed does not vary"),
         ({"sweep": {"grid": {"epochs": [1]}, "exclude": [{}]}}, "sweep.exclude: an empty rule"),
-        ({"sweep": {"grid": {"epochs": [1]}, "exclude": [{"epochs": 1}]}}, "sweep.exclude: it leaves no run"),
+        ({"sweep": {"grid": {"epochs": [1]}, "exclude": [{"epochs": 1}]}}, "sweep.exclude: it excludes every run"),
         ({"sweep": {"seeds": 0}}, "sweep.seeds: got 0"),
         ({"sweep": {"seeds": 10**9}}, "sweep: it has 1,000,000,000 combinations, and 100,000 are allowed"),
         ({"sweep": {"grid": {"epochs": [1] * 3000, "seed": [1] * 3000}}}, "sweep: it has 9,000,000 combinations"),
@@ -224,7 +224,7 @@ def test_a_rule_excludes_however_it_is_spelled(tmp_path, varied, rule, left) -> 
         ("sweep: {grid: {data.batch-size: [8], data.Batch_size: [4]}}", "are the same key"),
         ("sweep: {grid: {epochs: [8], Epochs: [4]}}", "for the second time"),
         ("sweep: {grid: {run-dir: [a, b]}}", "run_dir cannot vary"),
-        ("sweep: {seeds: 2, grid: {Seed: [5, 6]}}", "there is sweep.seeds"),
+        ("sweep: {seeds: 2, grid: {Seed: [5, 6]}}", "sweep.seeds is set"),
         ("1: 2", "1: unknown key"),
     ],
 )
@@ -283,4 +283,4 @@ def test_no_run_is_made_again_in_a_folder_that_has_runs_of_several_versions(tmp_
 
 @pytest.mark.parametrize("resources", [{"partition": "a\nb"}, {"sbatch": {"comment": "a\nb"}}])
 def test_an_option_of_sbatch_is_one_line(resources, tmp_path) -> None:
-    assert "take the line break out" in told(tmp_path, resources=resources)
+    assert "remove the line break" in told(tmp_path, resources=resources)

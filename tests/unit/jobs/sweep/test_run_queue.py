@@ -14,8 +14,9 @@ from structlearn.hpc.config import yaml_io
 from structlearn.hpc.errors import EXIT_STOPPED, ConfigError
 from structlearn.hpc.run_folder import read_status
 from structlearn.jobs.clusters.backends import BACKENDS, query_run_states
+from structlearn.jobs.commands.cancel import cancel_sweep
 from structlearn.jobs.commands.promote import submit_promoted
-from structlearn.jobs.commands.retry import cancel_sweep, retry_runs
+from structlearn.jobs.commands.retry import retry_runs
 from structlearn.jobs.commands.status import print_status
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.ranks.job_controller import JobController
@@ -230,9 +231,9 @@ def test_a_job_whose_time_is_over_does_not_wait_for_the_lock(lab) -> None:
 def test_another_rule_goes_on_from_what_is_trained(lab, halving, epochs) -> None:
     lab.send()
     lab.finish()
-    before = lab.folder.halving.read_bytes()
+    before = lab.folder.halving_file.read_bytes()
     lab.send(halving=halving, dry_run=True)
-    assert lab.folder.halving.read_bytes() == before
+    assert lab.folder.halving_file.read_bytes() == before
     lab.send(halving=halving)
     assert lab.finish() == epochs
     assert lab.counts().keys() <= {"done", "paused"}
@@ -340,13 +341,13 @@ def test_jobs_die_at_any_moment_and_retry_finishes_the_sweep(lab, monkeypatch, s
 def test_a_damaged_file_and_a_removed_run_are_made_anew(lab) -> None:
     lab.send()
     lab.finish()
-    before = lab.folder.halving.read_text()
-    lab.folder.halving.write_text(before[:50])
+    before = lab.folder.halving_file.read_text()
+    lab.folder.halving_file.write_text(before[:50])
     with pytest.raises(ConfigError, match=r"halving\.json: cannot be read.*moved away"):
         lab.counts()
-    lab.folder.halving.unlink()
+    lab.folder.halving_file.unlink()
     lab.send()
-    assert (lab.jobs, lab.folder.halving.read_text()) == ({}, before)
+    assert (lab.jobs, lab.folder.halving_file.read_text()) == ({}, before)
     shutil.rmtree(lab.folder.run_dir(lab.run(0)))
     lab.send()
     assert lab.finish() == HALVED

@@ -145,7 +145,7 @@ def test_the_states_of_a_sweep(tmp_path) -> None:
 
 
 def test_a_folder_that_is_none_is_told(tmp_path) -> None:
-    with pytest.raises(ConfigError, match="holds no sweep; give the run_dir"):
+    with pytest.raises(ConfigError, match="contains no sweep; give the run_dir"):
         SweepFolder.existing(tmp_path)
     (tmp_path / METADATA_DIR).mkdir()
     (tmp_path / METADATA_DIR / RUNS_FILE).write_text('{"runs": {"a": {}}}')

@@ -1,0 +1,35 @@
+"""Shared by the commands that use a trained model: checks before torch is imported, and wording of the output."""
+
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Final
+
+from structlearn.hpc.errors import ConfigError, RunError
+
+SPLIT_NAMES: Final = {"train": "training", "valid": "validation", "test": "test"}
+
+
+def check_run_and_packages(run_dir: Path, command: str, extra: str, *packages: str) -> None:
+    """Check that a run folder exists and that the required packages are installed, without importing torch.
+
+    Args:
+        run_dir: the folder of a finished run.
+        command: the command's name, for the message.
+        extra: the pip extra that installs everything the command needs.
+        *packages: the required packages besides torch.
+
+    Raises:
+        ConfigError: the folder does not exist.
+        RunError: a package is missing.
+    """
+    if not run_dir.is_dir():
+        raise ConfigError(f"{run_dir}: no such folder; give the folder that a run was trained in")
+    if missing := [name for name in ("torch", *packages) if find_spec(name) is None]:
+        needed = " and ".join(missing)
+        raise RunError(f"{command} needs {needed}, not installed here; pip install 'structlearn[{extra}]'")
+
+
+def format_inference_time(timed: dict[str, Any]) -> str:
+    """Return one line that describes a model's inference time."""
+    batch = f", {timed['batch_ms']} ms for {timed['batch']}" if timed["batch_ms"] else ""
+    return f"inference in torch: {timed['ms']} ms for one sample{batch} ({timed['device']})"
