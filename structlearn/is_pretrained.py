@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-MARGIN: Final = 3.0
+NORM_MARGIN: Final = 3.0
 """An n x m matrix of independent weights with standard deviation s has a spectral norm above s (sqrt(n) + sqrt(m) + t)
 with a probability of at most exp(-t^2 / 2). This is t; at this margin the real probability is far below the bound.
 """
-STEPS: Final = 20
+POWER_ITERATIONS: Final = 20
 """Steps of the power iteration. A direction 1.2 times stronger than all others is found to within a thousandth."""
 
 
-def has_learnt(model: "nn.Module") -> bool:
+def looks_pretrained(model: "nn.Module") -> bool:
     """Return whether a model appears to have been trained.
 
     Training leaves directions in which a layer's weights are stronger than independent draws can be. After five epochs
@@ -28,7 +28,7 @@ def has_learnt(model: "nn.Module") -> bool:
         weight = getattr(module, "weight", None)
         if isinstance(weight, Parameter) and weight.dim() > 1 and weight.numel() > 1:
             matrix = weight.detach().flatten(1).float()
-            limit = sum(math.sqrt(side) for side in matrix.shape) + MARGIN
+            limit = sum(math.sqrt(side) for side in matrix.shape) + NORM_MARGIN
             if _spectral_norm(matrix) > limit * float(matrix.std()):
                 return True
     return False
@@ -40,6 +40,6 @@ def _spectral_norm(matrix: "Tensor") -> float:
 
     generator = torch.Generator().manual_seed(0)
     vector = torch.randn(matrix.shape[1], generator=generator).to(matrix)
-    for _ in range(STEPS):
+    for _ in range(POWER_ITERATIONS):
         vector = matrix.T @ (matrix @ (vector / vector.norm()))
     return math.sqrt(float(vector.norm()))

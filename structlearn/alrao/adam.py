@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
+from structlearn import method_defaults as defaults
 from structlearn.alrao.array_backend import to_backend_array
 from structlearn.alrao.per_unit_optimizer import PerUnit
 from structlearn.checks import check_positive, check_share
@@ -25,7 +26,8 @@ class Adam(PerUnit):
         network: Any model; usually an :class:`structlearn.alrao.Alrao`.
         lr_min: Lower end of the interval of rates.
         lr_max: Upper end. Steps are about as long as the rate, however small the gradient is: a rate of 10, as in
-            Alrao-SGD, can make units jump from step to step. With 0.1 the middle of the interval is Adam's usual 0.001.
+            Alrao-SGD, can make units jump from step to step. With 0.1 the middle of the interval is Adam's usual 0.001;
+            the method `alrao_adam` takes that, while this class keeps the published default.
         betas: Decay rates of the running averages of gradients and of their squares.
         eps: Added to the denominator.
         weight_decay: This factor times the weight is added to the gradient.
@@ -41,10 +43,10 @@ class Adam(PerUnit):
         self,
         network: nn.Module,
         *,
-        lr_min: float = 1e-5,
-        lr_max: float = 10.0,
-        betas: tuple[float, float] = (0.9, 0.999),
-        eps: float = 1e-8,
+        lr_min: float = defaults.ALRAO_LR_MIN,
+        lr_max: float = defaults.ALRAO_LR_MAX,
+        betas: tuple[float, float] = defaults.ADAM_BETAS,
+        eps: float = defaults.ADAM_EPS,
         weight_decay: float = 0.0,
         frozen: float = 0.0,
         seed: int = 0,

@@ -7,10 +7,10 @@ from typing import Final
 import torch
 from torch import Tensor
 
+from structlearn import method_defaults as defaults
 from structlearn.checks import check_count, check_interval, check_share
 
-MAX_LEARNING_RATE: Final = 1e9
-"""The largest allowed rate: with it an exploded unit is noticed before its weights exceed float32."""
+MAX_LEARNING_RATE: Final = defaults.ALRAO_LR_LIMIT
 
 
 def draw_rates(count: int, low: float, high: float, *, frozen: float = 0.0, seed: int = 0) -> Tensor:

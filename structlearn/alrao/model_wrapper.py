@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from structlearn import method_defaults as defaults
 from structlearn.alrao.array_backend import is_on_host, to_backend_array
 from structlearn.alrao.heads import Heads
 from structlearn.alrao.mixture_loss import Task, head_log_weights, mixture_loss
@@ -74,10 +75,10 @@ class Alrao(nn.Module):
         model: nn.Module,
         *,
         task: Task = "classification",
-        heads: int = 10,
+        heads: int = defaults.ALRAO_HEADS,
         head: str | None = None,
-        theta: float = 0.999,
-        per: Literal["batch", "example"] = "batch",
+        theta: float = defaults.ALRAO_THETA,
+        per: Literal["batch", "example"] = defaults.ALRAO_PER,
         same: bool = False,
     ) -> None:
         super().__init__()
@@ -136,7 +137,7 @@ class Alrao(nn.Module):
         if not isinstance(stacked, Tensor) or stacked.shape[:1] != (times * count * x.shape[0],):
             got = f"shape {tuple(stacked.shape)}" if isinstance(stacked, Tensor) else type(stacked).__name__
             raise ValueError(
-                f"the network answers {x.shape[0]} examples with {got}; Alrao needs one tensor whose first axis is the "
+                f"for {x.shape[0]} examples the model returns {got}; Alrao needs one tensor whose first axis is the "
                 f"batch, each example treated apart from the output layer on"
             )
         outputs = stacked.view(times, count, x.shape[0], *stacked.shape[1:])
@@ -216,7 +217,7 @@ class Alrao(nn.Module):
         """
         count, name = self.switch.count, f"model.{self.head}"
         if not 0 <= head < count:
-            raise ValueError(f"this network has {count} head(s), numbered from 0, got {head}")
+            raise ValueError(f"this model has {count} head(s), numbered from 0, got {head}")
         parameters = dict(self.named_parameters())
         state = collect_optimizer_state(optimizer, parameters)
         numbers = np.arange(count)
@@ -290,7 +291,7 @@ class Alrao(nn.Module):
             del wanted[axis - 2]
         if list(targets.shape) != wanted:
             raise ValueError(
-                f"the targets have the shape {tuple(targets.shape)}, but the answers {tuple(shape)} for {self.task} "
+                f"the targets have the shape {tuple(targets.shape)}, but the outputs {tuple(shape)} for {self.task} "
                 f"need {tuple(wanted)}"
             )
         if outputs.dim() == 4:  # flat already; each view would be a step of the backward pass
@@ -308,11 +309,11 @@ def _find_output_layer(model: nn.Module, name: str | None) -> tuple[str, nn.Line
     found = name if name is not None else last_layer(model, (nn.Linear, nn.Conv2d))
     layers = dict(model.named_modules())
     layer = layers.get(found or "")
-    if not found or not (isinstance(layer, nn.Linear) or (isinstance(layer, nn.Conv2d) and _is_pointwise(layer))):
+    if not found or not (isinstance(layer, nn.Linear) or (isinstance(layer, nn.Conv2d) and is_pointwise(layer))):
         raise ValueError(
-            f"the output layer must be a Linear or a 1x1 Conv2d inside the network, got "
-            f"{f'{found}: {type(layer).__name__}' if found else 'a network in which none was found'}; "
-            f"name it: head='classifier.6', say"
+            f"the output layer must be a Linear or a 1x1 Conv2d inside the model, got "
+            f"{f'{found}: {type(layer).__name__}' if found else 'a model in which none was found'}; "
+            f"name it: for example head='classifier.6'"
         )
     for other, parameter in model.named_parameters(remove_duplicate=False):
         if any(parameter is mine for mine in layer.parameters()) and not other.startswith(f"{found}."):
@@ -323,6 +324,6 @@ def _find_output_layer(model: nn.Module, name: str | None) -> tuple[str, nn.Line
     return found, layer
 
 
-def _is_pointwise(layer: nn.Conv2d) -> bool:
+def is_pointwise(layer: nn.Conv2d) -> bool:
     """Return whether a convolution is 1x1, and so a linear layer at each position."""
     return layer.kernel_size == layer.stride == (1, 1) and layer.padding == (0, 0) and layer.groups == 1

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.optim import Optimizer
 
+from structlearn import method_defaults as defaults
 from structlearn.alrao.array_backend import is_on_host, to_backend_array
 from structlearn.alrao.heads import Heads
 from structlearn.alrao.learning_rates import draw_rates, rate_grid
@@ -36,7 +37,7 @@ class PerUnit(Optimizer):
     """An optimizer with one learning rate per unit, drawn once at the start (Wolinski 2020, section 2.4.3).
 
     A parameter group's ``rates`` holds the rates of all units as one vector, in the order of
-    :func:`structlearn.unit_table.build_unit_table`; ``lr`` is a factor on all of them, initially 1, so that any learning
+    :mod:`structlearn.unit_table`; ``lr`` is a factor on all of them, initially 1, so that any learning
     rate scheduler scales them all. A head of :class:`Alrao` is one unit; the heads' rates form a grid.
 
     In an :class:`Alrao` model, a diverging unit does not ruin the others. It shows in the next loss. If that is out of
@@ -56,7 +57,7 @@ class PerUnit(Optimizer):
         frozen: Probability that a unit has the rate 0.
         seed: Seed for drawing the rates.
         decay: Parameters that weight decay applies to (:func:`structlearn.weight_decay.no_decay_parameters`).
-        clip_units: Longest step of a unit, relative to its weights (:class:`structlearn.alrao.step_clipping.StepClipper`);
+        clip_units: Longest step of a unit, relative to its weights (:mod:`structlearn.alrao.step_clipping`);
             None: no limit.
 
     Raises:
@@ -71,8 +72,8 @@ class PerUnit(Optimizer):
         network: nn.Module,
         defaults: dict[str, Any],
         *,
-        lr_min: float = 1e-5,
-        lr_max: float = 10.0,
+        lr_min: float = defaults.ALRAO_LR_MIN,
+        lr_max: float = defaults.ALRAO_LR_MAX,
         frozen: float = 0.0,
         seed: int = 0,
         decay: Decay = "all",
@@ -82,7 +83,7 @@ class PerUnit(Optimizer):
         table = build_unit_table(network)
         named = {name: each for name, each in network.named_parameters() if each.requires_grad and each.numel()}
         if not named:
-            raise ValueError("the network has no parameter that can be trained; give one that has")
+            raise ValueError("the model has no parameter that can be trained; give one that has")
         device = next(iter(named.values())).device
         rates = draw_rates(len(table), lr_min, lr_max, frozen=frozen, seed=seed)
         for name, module in network.named_modules():
@@ -194,7 +195,7 @@ class PerUnit(Optimizer):
         """Load the result of `state_dict`, rates and lost units included."""
         device, count = self.param_groups[0]["rates"].device, len(self._table)
         if (saved := len(state_dict["param_groups"][0]["rates"])) != count:
-            raise ValueError(f"the state is of a network of {saved} units, but this one has {count}")
+            raise ValueError(f"the state is of a model of {saved} units, but this one has {count}")
         clip = self.param_groups[0]["clip_units"]
         super().load_state_dict(state_dict)
         for group in self.param_groups:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from structlearn import method_defaults as defaults
 from structlearn.checks import check_choice, check_interval
 from structlearn.fx_graph import last_layer
 from structlearn.unit_table import UnitTable, build_unit_table
@@ -37,7 +38,7 @@ def narrow(
     *,
     filling: Filling = "zero",
     initial: Mapping[str, Tensor] | None = None,
-    interval: tuple[float, float] = (1e-5, 10.0),
+    interval: tuple[float, float] = (defaults.ALRAO_LR_MIN, defaults.ALRAO_LR_MAX),
     factor: float = 2.0,
     seed: int = 0,
 ) -> list[Kept]:
@@ -51,7 +52,7 @@ def narrow(
         plain = net.best().eval()
         for low, high, accuracy, left in narrow(plain, optimizer.rates, "features.0", lambda: accuracy_of(plain)): ...
 
-    A unit is pruned with all its incoming parameters (:mod:`structlearn.unit_table`): its weights, its bias, the scale and
+    A unit is pruned with all its incoming parameters (:mod:`structlearn.unit_table`): weights, bias, the scale and
     shift of the normalization that follows. Running statistics stay those of the trained unit, as the publication does
     not mention them. `evaluate` may compute new ones: each call starts from the trained ones. Afterwards all parameters
     and buffers are as before, bit for bit, even if `evaluate` raised.
@@ -165,12 +166,12 @@ def _layer_rates(model: nn.Module, table: UnitTable, rates: Mapping[str, Tensor]
         raise ValueError(f"the units of the output layer {layer!r} share one rate, that of their head; take another")
     name = f"model.{layer}" if of_alrao else layer
     if name not in rates:
-        raise ValueError(f"there are no rates for the layer {layer!r}; give those of the optimiser that trained it")
+        raise ValueError(f"there are no rates for the layer {layer!r}; give those of the optimizer that trained it")
     count = len(table.layers[layer])
     if rates[name].shape != (count,):
         raise ValueError(
             f"the layer {layer!r} has {count} units, but its rates have the shape {tuple(rates[name].shape)}; give "
-            f"those of the optimiser that trained this network"
+            f"those of the optimizer that trained this model"
         )
     return rates[name].detach()
 

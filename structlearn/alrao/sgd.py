@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
+from structlearn import method_defaults as defaults
 from structlearn.alrao.per_unit_optimizer import PerUnit
 from structlearn.checks import check_positive, check_share
 
@@ -40,8 +41,8 @@ class SGD(PerUnit):
         self,
         network: nn.Module,
         *,
-        lr_min: float = 1e-5,
-        lr_max: float = 10.0,
+        lr_min: float = defaults.ALRAO_LR_MIN,
+        lr_max: float = defaults.ALRAO_LR_MAX,
         momentum: float = 0.0,
         weight_decay: float = 0.0,
         nesterov: bool = False,

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from structlearn import method_defaults as defaults
 from structlearn.alrao.array_backend import array_backend_of, to_backend_array
 from structlearn.alrao.mixture_loss import is_within_range
 from structlearn.checks import check_count, check_share
@@ -48,7 +49,9 @@ class Switch(nn.Module):
     steps: Tensor
     _refill: Tensor
 
-    def __init__(self, count: int, *, theta: float = 0.999, per: Literal["batch", "example"] = "batch") -> None:
+    def __init__(
+        self, count: int, *, theta: float = defaults.ALRAO_THETA, per: Literal["batch", "example"] = defaults.ALRAO_PER
+    ) -> None:
         super().__init__()
         self._known: tuple[Any, ...] | None = None
         self.count, self.theta, self.per = check_count("heads", count), check_share("theta", theta), per

@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field, Strict
 
+from structlearn import method_defaults as defaults
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Count, Flag, Fraction, NonNegative, Positive, Text, section
 
@@ -14,26 +15,29 @@ if TYPE_CHECKING:
 
     from structlearn.alrao import PerUnit
 
+MaxRate = Annotated[float, Strict(), Field(gt=0, le=defaults.ALRAO_LR_LIMIT)]
+
 
 @section
 class AllRates(Method):
-    """Options common to both forms of Alrao: a random rate for every unit, and an output layer for each of many rates.
+    """Options common to both forms of Alrao: a random learning rate for every unit, and several output layers (heads).
 
-    The optimiser's ``lr`` is a factor on all rates.
+    The optimizer's ``lr`` is a factor on all rates.
     """
 
-    lr_min: Positive = 1e-5
+    lr_min: Positive = defaults.ALRAO_LR_MIN
     """Lower end of the interval from which each unit's learning rate is drawn, log-uniformly."""
-    lr_max: Annotated[float, Strict(), Field(gt=0, le=1e9)] = 10.0
+    lr_max: MaxRate = defaults.ALRAO_LR_MAX
     """Upper end of the interval."""
-    heads: Count = 10
+    heads: Count = defaults.ALRAO_HEADS
     """Number of copies of the output layer. Their rates go from `lr_min` to `lr_max`, evenly spaced on a log scale; a
-    single copy has the geometric mean of both."""
+    single copy has the geometric mean of both.
+    """
     head: Text | None = None
-    """Name of the output layer within the network; null: found automatically."""
-    theta: Annotated[float, Strict(), Field(gt=0, lt=1)] = 0.999
+    """Name of the output layer within the model; null: found automatically."""
+    theta: Annotated[float, Strict(), Field(gt=0, lt=1)] = defaults.ALRAO_THETA
     """Prior probability that, after a change of the best copy of the output layer, one more change comes."""
-    per: Literal["batch", "example"] = "batch"
+    per: Literal["batch", "example"] = defaults.ALRAO_PER
     """Observations by which the copies of the output layer are weighted. batch: one for each mini-batch, the mean of
     its log-likelihoods; example: one for each example, which reacts about as many times faster as a mini-batch has
     examples."""
@@ -43,11 +47,12 @@ class AllRates(Method):
     """Weight decay: this factor times the weight is added to the gradient."""
     decay: Literal["all", "weights"] = "all"
     """Parameters that weight decay acts on. all: every one; weights: neither biases nor the scales and shifts of
-    normalisations."""
+    normalizations."""
 
     clip_units: Positive | None = 1.0
-    """Longest step of a unit with n weights: this share of their 2-norm (or of 1, if that is less) over the root of n.
-    It keeps units whose rate is too high from exploding; null: any step, as in Wolinski 2020."""
+    """Longest step of a unit with n weights: this fraction of their 2-norm (at least 1), divided by sqrt(n). It keeps
+    units with too high a rate from diverging; null: no limit, as in Wolinski 2020.
+    """
 
     key = "optimizer"
     stream = "heads"
@@ -99,14 +104,14 @@ class alrao_adam(AllRates):
     """Alrao-Adam: Adam with a random learning rate for every unit. Less reliable than Alrao-SGD (Wolinski 2020)."""
 
     name: Literal["alrao-adam"] = "alrao-adam"
-    lr_max: Annotated[float, Strict(), Field(gt=0, le=1e9)] = 0.1
+    lr_max: MaxRate = 0.1
     """Upper end of the interval. Adam's steps are about as long as the rate, however small the gradient is, so it is
     lower than for Alrao-SGD."""
     clip_units: Positive | None = 0.3
     """As for ``alrao``."""
-    betas: tuple[Fraction, Fraction] = (0.9, 0.999)
+    betas: tuple[Fraction, Fraction] = defaults.ADAM_BETAS
     """Decay rates of the two running averages."""
-    eps: Positive = 1e-8
+    eps: Positive = defaults.ADAM_EPS
     """Small number added to the denominator of the step."""
 
     def optimizer(self, model: "nn.Module", seed: int) -> "PerUnit":

@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING, Literal
 
+from structlearn import method_defaults as defaults
 from structlearn.methods.method import Setting, is_torch_sgd
 from structlearn.methods.options import Flag, NonNegative, section
 from structlearn.methods.scala import add_scaling
@@ -17,20 +18,21 @@ if TYPE_CHECKING:
 
 @section
 class bn_lasso(UnitPruning):
-    """Network slimming: an L1 penalty on the scales of BatchNorms, which the network has or gets by ``scaling``."""
+    """Model slimming: an L1 penalty on the scales of BatchNorms, which the model has or gets by ``scaling``."""
 
     name: Literal["bn_lasso"] = "bn_lasso"
     strength: NonNegative = 1e-3
     """Factor of the penalty in the loss of a mini-batch."""
-    threshold: NonNegative = 1e-3
+    threshold: NonNegative = defaults.PRUNING_THRESHOLD
     """Remove a unit when the absolute value of its scale is below this."""
     proximal: Flag | None = None
-    """Shrink scales by a proximal step after each step of the optimiser, instead of by the gradient. They then become
-    exactly 0; by the gradient, they hover above the threshold. Needs ``optimizer: {name: sgd}``; null: true with that
-    optimiser."""
+    """Apply the penalty by a proximal step after each optimizer step, instead of through the gradient. Scales then
+    become exactly 0; with the gradient, they hover above the threshold. Needs ``optimizer: {name: sgd}``; null: true
+    with that optimizer.
+    """
     scaling: Literal["uniform", "sqrt_log", "inverse"] | None = None
     """Add a scaling before each layer, as `scala` does, and a BatchNorm after each layer that has none; then train with
-    ``optimizer: {name: sgd, lr: 1, momentum: 0}``. null: leave the network as it is."""
+    ``optimizer: {name: sgd, lr: 1, momentum: 0}``. null: leave the model as it is."""
 
     def shrinks(self, *, sgd: bool) -> bool:
         """Return whether the method takes proximal steps: by default, whenever the optimizer allows them."""

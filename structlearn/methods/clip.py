@@ -12,17 +12,18 @@ if TYPE_CHECKING:
 
 @section
 class clip(Method):
-    """Scale the gradient down when it is longer than a norm, after penalties have added theirs.
+    """Clip the gradient to a maximum global norm, after penalties have added their gradients.
 
-    Each of Alrao's output layers learns from its own loss, whose gradient is unrelated to the norm of the others: they
-    are left out.
+    Alrao's heads are excluded: each learns from its own loss, whose gradient is unrelated to the norm of the others.
     """
 
     name: Literal["clip"] = "clip"
     norm: Positive = 1.0
     """Largest 2-norm of the gradient, over all parameters together."""
     shorten: Flag = True
-    """Make proximal steps shorter by the same factor: otherwise the penalty is stronger, beside the clipped loss."""
+    """Shorten proximal steps by the clipping factor, too; otherwise clipping strengthens the penalty relative to the
+    loss.
+    """
 
     key = ""  # a run has optimizer.clip_norm
     last = True

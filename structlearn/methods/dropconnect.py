@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 @section
 class dropconnect(Method):
-    """Set each weight of a linear layer to 0 with some probability, for each batch anew.
+    """Set each weight of a linear layer to 0 with some probability, with a new mask for each batch.
 
     The others are scaled up, so that their expectation stays the same. In evaluation nothing is set to 0.
     """

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 @section
 class dropout(Method):
-    """Set each input of a linear layer to 0 with some probability, for each example anew.
+    """Set each input of a linear layer to 0 with some probability, independently for each example.
 
     The others are scaled up, so that their expectation stays the same. In evaluation nothing is set to 0.
     """
@@ -22,7 +22,7 @@ class dropout(Method):
     rate: Fraction = 0.5
     """Probability that an input is set to 0."""
     layers: Layers = None
-    """Names of the layers whose inputs are dropped; null: all linear layers except those that see the network's
+    """Names of the layers whose inputs are dropped; null: all linear layers except those that see the model's
     input."""
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":

@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 
 @section
 class ema(Method):
-    """An exponential moving average of the weights, which the training answers with. It follows cuts."""
+    """An exponential moving average of the weights, which becomes the final model. It is pruned with the model."""
 
     name: Literal["ema"] = "ema"
     decay: Fraction = 0.999
-    """Weight of the past in each step. While there are few steps, it is smaller: n / (n + 9) at most after n steps."""
+    """Weight of the old average in each update. After n steps it is at most n / (n + 9)."""
 
     key = ""
     last = True  # the average is that of weights after all changes
@@ -32,7 +32,7 @@ class ema(Method):
 
 
 class MovingAverage(Acting):
-    """A moving average of a model's parameters and buffers, by the rules of :mod:`structlearn.torch_utils.averaging_rules`.
+    """A moving average of a model's parameters and buffers (see :mod:`structlearn.torch_utils.averaging_rules`).
 
     Unlike torch's AveragedModel, it holds no second model, and keeps working after the model is pruned.
 

@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING, Literal
 
+from structlearn import method_defaults as defaults
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Fraction, section
 
@@ -13,11 +14,11 @@ if TYPE_CHECKING:
 
 @section
 class label_smoothing(Method):
-    """Label smoothing: spread a share of each target evenly over all classes. For classification."""
+    """Label smoothing: spread a fraction of each target evenly over all classes. For classification."""
 
     name: Literal["label_smoothing"] = "label_smoothing"
-    rate: Fraction = 0.1
-    """Share of each target that is spread over all classes, the right one included."""
+    rate: Fraction = defaults.LABEL_SMOOTHING_RATE
+    """Fraction of each target that is spread over all classes, the correct one included."""
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model."""

@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING, Literal
 
+from structlearn import method_defaults as defaults
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Flag, Text, section
 
@@ -14,12 +15,12 @@ class maxmin(Method):
     """MaxMin in place of each ReLU: layers see a unit's positive and its negative part."""
 
     name: Literal["maxmin"] = "maxmin"
-    keep: Literal["width", "parameters"] = "width"
-    """Number that stays equal: of units in each layer (width), or of all parameters."""
+    keep: Literal["width", "parameters"] = defaults.MAXMIN_KEEP
+    """The quantity to preserve: the number of units in each layer (width), or the total number of parameters."""
     skip: tuple[Text, ...] = ()
     """Names of modules that stay as they are."""
     draw: Flag | None = None
-    """Draw all weights anew; null: only where the network's function cannot stay as it is."""
+    """Reinitialize all weights; null: only if the model's function cannot be preserved."""
 
     key = ""  # a run has model.activation: maxmin
     first = True  # it changes the sizes of layers

@@ -42,15 +42,15 @@ class Setting:
         """An example batch for the model; raises ValueError if none was given."""
         if self.inputs is None:
             raise MissingArgumentError(
-                "it follows an example through the network; give one: prepare(..., example=inputs[:2])"
+                "it follows an example through the model; give one: prepare(..., example=inputs[:2])"
             )
         return self.inputs
 
     def keeps(self, model: "nn.Module") -> bool:
         """Return whether the model is pretrained, so that new layers must preserve its function."""
-        from structlearn.is_pretrained import has_learnt
+        from structlearn.is_pretrained import looks_pretrained
 
-        return has_learnt(model) if self.trained is None else self.trained
+        return looks_pretrained(model) if self.trained is None else self.trained
 
     def share(self, strength: float | None, share: float = 1.0) -> float:
         """Return `strength`, or if it is None, `share` / N for N training samples. A prior corresponds to 1 / N."""

@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from pydantic import Field, Strict
 
+from structlearn import method_defaults as defaults
 from structlearn.methods.method import Method, Setting, resolve_layer_names
 from structlearn.methods.options import Fraction, Layers, NonNegative, Positive, section
 
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
 
 @section
 class input_noise(Method):
-    """Gaussian noise on the network's inputs during training."""
+    """Gaussian noise on the model's inputs during training."""
 
     name: Literal["input_noise"] = "input_noise"
     deviation: Positive = 0.1
@@ -27,7 +28,7 @@ class input_noise(Method):
 
         if not getattr(setting.inputs, "is_floating_point", lambda: True)():
             raise ValueError(
-                "it is for numbers, and this network is given tokens; use dropout or noise on weights instead"
+                "it is for numbers, and this model is given tokens; use dropout or noise on weights instead"
             )
         return regularizers.InputNoise(model, self.deviation)
 
@@ -38,7 +39,7 @@ class weight_noise(Method):
 
     name: Literal["weight_noise"] = "weight_noise"
     deviation: Positive = 0.05
-    """Standard deviation of the noise, as a share of the root mean square of each layer's weights."""
+    """Standard deviation of the noise, as a fraction of the root mean square of each layer's weights."""
     layers: Layers = None
     """Names of the layers, linear or convolutions; null: all of them."""
 
@@ -51,18 +52,18 @@ class weight_noise(Method):
 
 @section
 class norm_noise(Method):
-    """A random shift and scale behind each BatchNorm during training, from another distribution in each step.
+    """A random shift and scale after each BatchNorm during training, from a different distribution in each step.
 
-    It is a control for experiments (Santurkar and others 2018): it takes away the stable means and variances of
-    BatchNorm's outputs, and leaves the rest.
+    It is a control for experiments (Santurkar et al. 2018): it removes the stable means and variances of BatchNorm's
+    outputs, and leaves its other effects.
     """
 
     name: Literal["norm_noise"] = "norm_noise"
-    shift: NonNegative = 0.5
-    """In each step, a unit's mean shift is drawn evenly between minus this and this."""
-    scale: Annotated[float, Strict(), Field(ge=1, allow_inf_nan=False)] = 1.25
-    """In each step, a unit's mean scale is drawn evenly between 1 and this."""
-    spread: NonNegative = 0.1
+    shift: NonNegative = defaults.NORM_NOISE_SHIFT
+    """In each step, a unit's mean shift is drawn uniformly between minus this and this."""
+    scale: Annotated[float, Strict(), Field(ge=1, allow_inf_nan=False)] = defaults.NORM_NOISE_SCALE
+    """In each step, a unit's mean scale is drawn uniformly between 1 and this."""
+    spread: NonNegative = defaults.NORM_NOISE_SPREAD
     """How far the samples of a batch differ from these means: at most in the shift, as a deviation in the scale."""
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
@@ -81,7 +82,7 @@ class label_noise(Method):
     """In a classification, the probability that a label is replaced by one of the other classes; null: 0.1."""
     deviation: Positive | None = None
     """In a regression, the standard deviation of Gaussian noise on the targets, in their own units; null: a tenth of
-    their own deviation where the run standardises them, else 0.1."""
+    their own deviation where the run standardizes them, else 0.1."""
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model."""

@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING, Literal
 
+from structlearn import method_defaults as defaults
 from structlearn.methods.method import Setting, is_torch_sgd
 from structlearn.methods.options import Flag, Fraction, NonNegative, section
 from structlearn.methods.unit_pruning import UnitPruning
@@ -18,25 +19,26 @@ class norm(UnitPruning):
     """A penalty on the weights themselves, without scaling. Units whose weights have a small norm are removed."""
 
     name: Literal["norm"] = "norm"
-    penalty: Literal["l2", "l1", "group_lasso", "sparse_group_lasso", "reversed_group_lasso"] = "group_lasso"
+    penalty: Literal["l2", "l1", "group_lasso", "sparse_group_lasso", "reversed_group_lasso"] = defaults.PRUNING_PENALTY
     """Penalty: the sum of squares (l2), of absolute values (l1), of the 2-norms of each unit's incoming weights
     (group_lasso), a mixture of the last two (sparse_group_lasso), or of the 2-norms of each unit's outgoing weights
     (reversed_group_lasso)."""
     strength: NonNegative | None = 1e-3
     """Factor of the penalty in the loss of a mini-batch; null: 1 over the number of training samples."""
-    factors: Literal["usual", "bayesian"] = "usual"
+    factors: Literal["usual", "bayesian"] = defaults.NORM_FACTORS
     """Factor of each layer, which multiplies `strength`. usual: 1, and for norms the square root of the number of
     weights in them; bayesian: by the layer's size, so that the penalty is a prior from which weights could be drawn.
     The formulas are those of ``penalties``."""
-    threshold: NonNegative = 1e-3
+    threshold: NonNegative = defaults.PRUNING_THRESHOLD
     """Remove a unit when its incoming weights (reversed_group_lasso: its outgoing ones) have a 2-norm of at most
     this."""
     proximal: Flag | None = None
-    """Shrink weights by the penalty's proximal step after each step of the optimiser, instead of by its gradient. They
-    then become exactly 0; by the gradient, their norms hover above the threshold. Needs ``optimizer: {name: sgd}``, and
-    a penalty other than l2; null: true where it is possible."""
+    """Apply the penalty by a proximal step after each optimizer step, instead of through the gradient. Weights then
+    become exactly 0; with the gradient, their norms hover above the threshold. Needs ``optimizer: {name: sgd}``, and a
+    penalty other than l2; null: true where possible.
+    """
     mix: Fraction | None = None
-    """With `penalty: sparse_group_lasso`, the share of l1 in the mixture; null: 0.5."""
+    """With `penalty: sparse_group_lasso`, the weight of l1 in the mixture; null: 0.5."""
 
     def shrinks(self, *, sgd: bool) -> bool:
         """Return whether the method takes proximal steps: by default, whenever the optimizer allows them."""
@@ -52,5 +54,5 @@ class norm(UnitPruning):
         return Norm(
             structure, penalty=self.penalty, strength=setting.share(self.strength), factors=self.factors,
             threshold=self.threshold, proximal=self.shrinks(sgd=is_torch_sgd(optimizer)),
-            mix=0.5 if self.mix is None else self.mix, **self._phase_options(optimizer),
+            mix=defaults.SPARSE_GROUP_LASSO_MIX if self.mix is None else self.mix, **self._phase_options(optimizer),
         )  # fmt: skip

@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field
 
+from structlearn import method_defaults as defaults
 from structlearn.methods.method import DEFAULT_SHARE, Method, Setting, overridden_share, unwrap_alrao
 from structlearn.methods.options import Flag, Fraction, NonNegative, Positive, Text, section
 
@@ -22,16 +23,19 @@ class LayerPenalty(Method):
     """Keys common to all penalties. :mod:`structlearn.penalties` implements them."""
 
     strength: NonNegative | None = None
-    """Factor of the whole penalty in the loss of a mini-batch; null: `share` over the number of training samples (of a
-    text: of characters)."""
+    """Factor of the whole penalty in the loss of a mini-batch; null: `share` / N for N training samples (for a text:
+    characters).
+    """
     share: Positive = DEFAULT_SHARE
-    """With `strength: null`, the share of what a prior would have, which is 1. The best is usually 0.01 to 0.1
-    (``experiments/penalty_factors``)."""
-    factors: Factors = "bayesian"
+    """With `strength: null`, the strength relative to that of a prior, 1 / N. The best value is usually 0.01 to 0.1
+    (``experiments/penalty_factors``).
+    """
+    factors: Factors = defaults.PENALTY_FACTORS
     """Factor of each layer. bayesian: by the layer's size, so that the penalty is a prior from which weights could be
-    drawn; usual: the customary factors, without such a reason; ``{LAYER: factor, ...}``: your own, and layers that
-    are not named are not penalised. In the formulas below, P is the number of a unit's incoming weights; it is 1 behind
-    a scaling (scala) and for embeddings. When units are pruned, the factors follow."""
+    drawn; usual: the customary factors; ``{LAYER: factor, ...}``: custom factors, and layers that are not named are not
+    penalized. In the formulas below, P is the number of a unit's incoming weights; it is 1 after a scaling (scala) and
+    for embeddings. The factors are updated when units are pruned.
+    """
 
     key = "penalties"
 
@@ -55,8 +59,9 @@ class KinkedPenalty(LayerPenalty):
     """Keys common to penalties that can make weights exactly 0."""
 
     proximal: Flag = False
-    """Shrink weights by the penalty's proximal step after each step of the optimiser, instead of by its gradient. They
-    then become exactly 0, and do not hover around it. Needs ``optimizer: {name: sgd}``."""
+    """Apply the penalty by a proximal step after each optimizer step, instead of through the gradient. Weights then
+    become exactly 0, and do not hover around it. Needs ``optimizer: {name: sgd}``.
+    """
 
 
 @section
@@ -98,8 +103,8 @@ class sparse_group_lasso_penalty(KinkedPenalty):
     """A mixture of l1 and group_lasso, each with its own factors."""
 
     name: Literal["sparse_group_lasso"] = "sparse_group_lasso"
-    mix: Fraction = 0.5
-    """Share of l1 in the mixture."""
+    mix: Fraction = defaults.SPARSE_GROUP_LASSO_MIX
+    """Weight of l1 in the mixture."""
 
 
 @section

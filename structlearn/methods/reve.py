@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING, Literal
 
+from structlearn import method_defaults as defaults
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Count, NonNegative, OneOrTwo, Positive, section
 
@@ -18,22 +19,22 @@ class reve(Method):
     """REVE: reduce the information in the output layer's input that is not about the class. For classification."""
 
     name: Literal["reve"] = "reve"
-    strength: NonNegative = 1e-4
+    strength: NonNegative = defaults.REVE_STRENGTH
     """Factor of this term in the loss of a mini-batch. Choose it on validation samples."""
-    variance: Positive = 1e-2
+    variance: Positive = defaults.REVE_VARIANCE
     """Variance of the noise on the output layer's input, in this term."""
-    samples: Count = 12
+    samples: Count = defaults.REVE_SAMPLES
     """Number of draws of the noise for each example."""
-    refresh: Count = 1
+    refresh: Count = defaults.REVE_REFRESH
     """Number of batches between two decompositions of the output layer's weights."""
-    on: Literal["z", "y"] = "z"
+    on: Literal["z", "y"] = defaults.REVE_ON
     """z: only the part of the input that affects the output layer; y: all of the input."""
     modes: OneOrTwo = 2
     """Number of Gaussians in the density of each coordinate: a mixture of two, or one."""
 
     def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":
         """Yield `refresh` if no weights are decomposed."""
-        if self.on == "y" and self.refresh != 1:
+        if self.on == "y" and self.refresh != defaults.REVE_REFRESH:
             yield "refresh", "it has no effect with on: y, which decomposes no weights; leave it out"
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":

@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING, Literal
 
+from structlearn import method_defaults as defaults
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Flag, section
 
@@ -25,11 +26,11 @@ def add_scaling(model: "nn.Module", scaling: str, setting: Setting, *, batch_nor
 class Scaled(Method):
     """Keys common to methods with scaling layers (ScaLa).
 
-    A fixed scaling before each layer makes learning rate 1 suit networks of any width: train with
+    A fixed scaling before each layer makes learning rate 1 suit models of any width: train with
     ``optimizer: {name: sgd, lr: 1, momentum: 0}``.
     """
 
-    scaling: Literal["uniform", "sqrt_log", "inverse"] = "sqrt_log"
+    scaling: Literal["uniform", "sqrt_log", "inverse"] = defaults.SCALING
     """Scaling factor of a layer's k-th input: the same for all (uniform), falling as 1/(sqrt(k) log k) (sqrt_log), or
     falling as 1/k (inverse). In the first layer it is the same for all."""
     batch_norm: Flag = True

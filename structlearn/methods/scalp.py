@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING, Literal
 
+from structlearn import method_defaults as defaults
 from structlearn.methods.method import Setting, is_torch_sgd
 from structlearn.methods.options import Flag, NonNegative, section
 from structlearn.methods.scala import Scaled
@@ -22,17 +23,18 @@ class scalp(UnitPruning, Scaled):
     """
 
     name: Literal["scalp"] = "scalp"
-    penalty: Literal["l2", "l1", "group_lasso"] = "group_lasso"
+    penalty: Literal["l2", "l1", "group_lasso"] = defaults.PRUNING_PENALTY
     """Penalty: the sum of squares (l2), of absolute values (l1), or of the 2-norms of each unit's outgoing weights
     (group_lasso)."""
     strength: NonNegative = 3e-3
     """Factor of the penalty in the loss of a mini-batch."""
-    threshold: NonNegative = 1e-3
+    threshold: NonNegative = defaults.PRUNING_THRESHOLD
     """Remove a unit when the average size of its scaled outgoing weights is below this: the root of their mean square,
     or with `penalty: l1` the mean of their absolute values."""
     proximal: Flag = False
-    """Shrink weights by the penalty's proximal step after each step of the optimiser, instead of by its gradient. They
-    then become exactly 0. Needs ``optimizer: {name: sgd}``, and a penalty other than l2."""
+    """Apply the penalty by a proximal step after each optimizer step, instead of through the gradient. Weights then
+    become exactly 0. Needs ``optimizer: {name: sgd}``, and a penalty other than l2.
+    """
 
     def shrinks(self, *, sgd: bool) -> bool:
         """Return whether the method takes proximal steps."""

@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING, Literal
 
+from structlearn import method_defaults as defaults
 from structlearn.methods.method import Setting
 from structlearn.methods.options import Fraction, NonNegative, OneOrTwo, Positive, section
 from structlearn.methods.unit_pruning import UnitPruning
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 
 @section
 class shrinknets(UnitPruning):
-    """Multiply each unit by a learnt switch under an L1 penalty, and remove it for good once its switch is off."""
+    """Multiply each unit by a learned switch with an L1 penalty, and remove the unit once its switch is off."""
 
     name: Literal["shrinknets"] = "shrinknets"
     strength: NonNegative = 3e-3
@@ -26,24 +27,24 @@ class shrinknets(UnitPruning):
     weight_strength: Positive = 1e-4
     """Factor of the penalty on all other parameters; without this penalty the loss has no minimum. Leave
     ``optimizer.weight_decay`` at 0: it would act on the switches, too."""
-    power: OneOrTwo = 2
+    power: OneOrTwo = defaults.SHRINKNETS_POWER
     """Penalty on all other parameters: the sum of absolute values (1) or of squares (2)."""
-    rule: Literal["threshold", "sign_change", "sign_variance"] = "sign_variance"
+    rule: Literal["threshold", "sign_change", "sign_variance"] = defaults.SHRINKNETS_RULE
     """A switch is off once it is close to 0 (threshold), once it changes its sign (sign_change), or once the running
     variance of its sign is above 0.5 (sign_variance)."""
     threshold: Positive | None = None
     """With `rule: threshold`, a switch is off when its absolute value is below this; null: 0.001."""
     gamma: Fraction | None = None
     """With `rule: sign_variance`, the decay rate of the running averages of the sign; null: 0.99."""
-    init: Literal["positive", "uniform", "normal"] = "positive"
+    init: Literal["positive", "uniform", "normal"] = defaults.SHRINKNETS_INIT
     """Distribution from which switches are drawn at the start: U(0, 1], U(-1, 1) or N(0, 1)."""
 
     undecayed = "switches"
 
     def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":
         """Yield `init` if no switches are drawn."""
-        if self.init != "positive" and trained():
-            yield "init", "it has no effect on a trained network, whose switches start at 1; leave it out"
+        if self.init != defaults.SHRINKNETS_INIT and trained():
+            yield "init", "it has no effect on a trained model, whose switches start at 1; leave it out"
 
     def convert(self, model: "nn.Module", setting: Setting) -> "nn.Module":
         """Insert a switch after each unit."""
@@ -66,6 +67,7 @@ class shrinknets(UnitPruning):
 
         return ShrinkNets(
             structure, strength=self.strength, weight_strength=self.weight_strength, p=self.power, rule=self.rule,
-            memory=0.99 if self.gamma is None else self.gamma,
-            threshold=0.001 if self.threshold is None else self.threshold, **self._phase_options(optimizer),
+            memory=defaults.SHRINKNETS_GAMMA if self.gamma is None else self.gamma,
+            threshold=defaults.PRUNING_THRESHOLD if self.threshold is None else self.threshold,
+            **self._phase_options(optimizer),
         )  # fmt: skip

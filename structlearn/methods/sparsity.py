@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 from pydantic import Field, Strict
 
+from structlearn import method_defaults as defaults
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Count, Flag, Fraction, Layers, Natural, section
 
@@ -13,19 +14,19 @@ if TYPE_CHECKING:
     from structlearn.structure import Structure
 
 Share = Annotated[float, Strict(), Field(gt=0, lt=1)]
-SHARE: Final = 0.9
+SHARE: Final = defaults.SPARSITY
 RATE: Final = 0.2
 MAX_ROUNDS: Final = 1000
 
 
 @section
 class Sparsity(Method):
-    """Keys common to methods that prune single weights."""
+    """Keys common to the unstructured pruning methods, which prune single weights."""
 
     layers: Layers = None
     """Names of the layers to prune; null: all linear layers and convolutions."""
     remove_units: Flag = True
-    """Remove the units that are left without connections, so that the network gets smaller and quicker."""
+    """Remove the units that are left without connections, so that the model gets smaller and faster."""
 
     key = "sparsity"
 
@@ -39,11 +40,13 @@ class AtStart(Sparsity):
     """Keys common to methods that prune once, before the first step."""
 
     rescale: Flag | None = None
-    """Multiply the kept weights of each layer so that their squares add up to those of all its weights before; null:
-    unless the network starts from trained weights."""
+    """Scale the kept weights of each layer so that their sum of squares equals that of all its weights before pruning;
+    null: true unless the model is pretrained.
+    """
     control: Literal["none", "shuffle", "reinitialise"] = "none"
-    """A control experiment. shuffle: each layer keeps as many weights, at random places; reinitialise: the same places
-    get other initial values."""
+    """A control experiment. shuffle: each layer keeps the same number of weights, at random positions; reinitialise:
+    the same positions get new initial values.
+    """
 
     def _sparsifier_options(self, structure: "Structure", setting: Setting, seed: int | None) -> dict[str, Any]:
         rescale = not setting.keeps(structure.model) if self.rescale is None else self.rescale
@@ -56,9 +59,9 @@ class ByScore(AtStart):
     """Keys common to methods that keep the weights with the highest scores."""
 
     share: Fraction = SHARE
-    """Share of the weights that is pruned."""
-    scope: Literal["global", "layer"] = "global"
-    """global: one threshold for all layers; layer: each layer loses that share."""
+    """Sparsity: the fraction of the weights that is pruned."""
+    scope: Literal["global", "layer"] = defaults.SPARSITY_SCOPE
+    """global: one threshold for all layers; layer: each layer loses that fraction."""
 
     def sparsifier(self, structure: "Structure", setting: Setting, seed: int | None) -> "Sparsifier":
         """Return the sparsifier that keeps the weights with the highest scores."""
@@ -75,8 +78,9 @@ class ByLoss(ByScore):
     """Keys common to methods that score weights by the loss of some samples."""
 
     rounds: Annotated[Count, Field(le=MAX_ROUNDS)] = 1
-    """Number of times that the weights are scored; each round prunes the same share of those that are left. Many
-    rounds help where one would empty a layer, and can cost accuracy elsewhere."""
+    """Number of times that the weights are scored; each round prunes the same fraction of the remaining ones. Many
+    rounds help where a single one would empty a layer, and can cost accuracy elsewhere.
+    """
 
     def _sparsifier_options(self, structure: "Structure", setting: Setting, seed: int | None) -> dict[str, Any]:
         return super()._sparsifier_options(structure, setting, seed) | {"rounds": self.rounds}
@@ -94,7 +98,7 @@ class obd(ByLoss):
     """Optimal Brain Damage: keep the weights without which the loss would rise most, by H_ii w^2 / 2 (LeCun 1990).
 
     H is the Gauss-Newton matrix, whose diagonal is estimated from random directions. The score assumes a minimum of the
-    loss, so it is for a trained network (``model.weights``).
+    loss, so it is for a trained model (``model.weights``).
     """
 
     name: Literal["obd"] = "obd"
@@ -105,7 +109,7 @@ class magnitude(ByScore):
     """Keep the largest initial weights.
 
     One threshold for all empties the layers with the smallest weights: wide ones, and the output layer of the built-in
-    networks. ``scope: layer`` does not.
+    models. ``scope: layer`` does not.
     """
 
     name: Literal["magnitude"] = "magnitude"
@@ -122,24 +126,23 @@ class random(ByScore):
 class ticket(Sparsity):
     """Lottery tickets: train, prune the smallest weights, and train the others again from their initial values.
 
-    Level 0 is the dense network, and each round adds a level. In a run each level has all ``epochs``, and the result is
+    Level 0 is the dense model, and each round adds a level. In a run each level has all ``epochs``, and the result is
     that of the last one. Any two of ``share``, ``rate`` and ``rounds`` decide the third (Frankle and Carbin 2019).
     """
 
     name: Literal["ticket"] = "ticket"
     share: Share | None = None
-    """Share of the weights that the last level lacks; null: 0.9, unless `rounds` is given."""
+    """Sparsity of the last level; null: 0.9, unless `rounds` is given."""
     rate: Share | None = None
-    """Share of the remaining weights that a round prunes; null: 0.2, unless `share` and `rounds` are given."""
+    """Fraction of the remaining weights that a round prunes; null: 0.2, unless `share` and `rounds` are given."""
     rounds: Annotated[Count, Field(le=MAX_ROUNDS)] | None = None
-    """Number of prunings; null: as many as reach `share`."""
-    scope: Literal["layer", "global"] = "layer"
+    """Number of pruning rounds; null: as many as are needed to reach `share`."""
+    scope: Literal["layer", "global"] = defaults.TICKET_SCOPE
     """layer: each layer is pruned at that rate, the output layer at half of it; global: by one threshold for all."""
     rewind: Natural = 0
-    """Number of steps of level 0 after which the weights are those that later levels start from. Deep networks need
-    about a hundredth of a level's steps."""
+    """The step of level 0 to whose weights later levels are rewound. Deep models need about 1 % of a level's steps."""
     rescale: Flag = False
-    """Multiply the kept weights of each layer so that their squares add up to those of all its weights at the start."""
+    """Scale the kept weights of each layer so that their sum of squares equals that of all its initial weights."""
 
     def rates(self) -> list[float]:
         """Return the fraction of the remaining weights that each round prunes; raise ValueError if options conflict."""

@@ -17,16 +17,16 @@ START: Final = 0.75
 
 @section
 class swa(Method):
-    """The plain mean of the weights after each of the last steps, which the training answers with. It follows cuts.
+    """The uniform mean of the weights over the last steps, which becomes the final model. It is pruned with the model.
 
-    The statistics of BatchNorms are measured anew for the mean, on the `batches` of :func:`structlearn.prepare`.
+    BatchNorm statistics are recomputed for the mean, on the `batches` of :func:`structlearn.prepare`.
     """
 
     name: Literal["swa"] = "swa"
     steps: Count
-    """Number of the optimiser's steps in the whole training; of a ticket, in one level."""
+    """Total number of optimizer steps; for a lottery ticket, those of one level."""
     start: Fraction = START
-    """Share of these steps that are not in the mean."""
+    """Fraction of the training's steps that pass before averaging starts."""
 
     key = ""
     last = True  # the mean is that of weights after all changes
@@ -39,7 +39,7 @@ class swa(Method):
             norm.training == model.training for norm in tracking_batch_norms(model).values()
         ):
             raise MissingArgumentError(
-                "it measures the statistics of BatchNorms anew, on training samples; give prepare(..., batches=loader)"
+                "it measures the statistics of BatchNorms again, on training samples; give prepare(..., batches=loader)"
             )
         return UniformAverage(model, steps_before_averaging(self.start, self.steps), setting.batches)
 

@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING, Literal
 
+from structlearn import method_defaults as defaults
 from structlearn.methods.method import Method, Setting, resolve_layer_names
 from structlearn.methods.options import Fraction, Layers, section
 
@@ -13,15 +14,15 @@ if TYPE_CHECKING:
 
 @section
 class targeted_dropout(Method):
-    """Set each unit's smallest weights to 0 with some probability, for each batch anew (Gomez and others 2019).
+    """Set each unit's smallest weights to 0 with some probability, with a new mask for each batch (Gomez et al. 2019).
 
-    The network learns to do without them, so that pruning by magnitude costs less. In evaluation nothing is set to 0.
+    The model learns to do without them, so that magnitude pruning costs less. In evaluation nothing is set to 0.
     """
 
     name: Literal["targeted_dropout"] = "targeted_dropout"
-    share: Fraction = 0.5
-    """Share of a unit's incoming weights that are candidates: the smallest ones."""
-    rate: Fraction = 0.5
+    share: Fraction = defaults.TARGETED_DROPOUT_SHARE
+    """Fraction of a unit's incoming weights that are candidates: the smallest ones."""
+    rate: Fraction = defaults.TARGETED_DROPOUT_RATE
     """Probability that a candidate is set to 0."""
     layers: Layers = None
     """Names of the layers, linear or convolutions; null: all of them."""

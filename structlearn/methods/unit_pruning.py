@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING, Any
 
+from structlearn import method_defaults as defaults
 from structlearn.methods.method import Method
 from structlearn.methods.options import Count, Flag, Positive, section
 
@@ -14,28 +15,29 @@ MIN_LR = 1e-7
 
 @section
 class UnitPruning(Method):
-    """Keys common to methods that prune.
+    """Keys common to the structured pruning methods.
 
     :class:`structlearn.pruning.Pruner` describes the two phases.
     """
 
-    patience: Count = 50
+    patience: Count = defaults.PRUNING_PATIENCE
     """Epochs without improvement that end pruning, and then each of the three stages of fine-tuning. Each stage has a
     tenth of the learning rate of the stage before. `schedule` multiplies the rate, too: leave it constant."""
     fine_tuning: Flag = True
-    """Fine-tune the network once pruning no longer improves it. false: prune to the end, as ShrinkNets was published.
+    """Fine-tune the model once pruning no longer improves it. false: prune to the end, as ShrinkNets was published.
     The learning rate is then divided by 10 after every `patience` epochs without a better validation accuracy, and
     training ends where it would fall below `min_lr`."""
     min_lr: Positive | None = None
-    """With `fine_tuning: false`, the least learning rate; null: 1e-7."""
+    """With `fine_tuning: false`, the minimum learning rate; null: 1e-7."""
     every_epochs: Count = 1
     """Number of epochs between two removals of units."""
     absorb: Flag = False
     """Add the contribution of removed units to the biases of the next layers, if it is constant on validation samples
     (as for a unit whose incoming weights are 0)."""
     until_epoch: Count | None = None
-    """Last epoch of pruning, if `patience` has not ended it before; fine-tuning follows. null: only `patience` ends it.
-    A run of three epochs or more that gives neither key prunes for 70 % of the `epochs` that it begins with."""
+    """Last epoch of pruning, if `patience` has not ended it earlier; fine-tuning follows. null: only `patience` ends
+    it. A run of three epochs or more that sets neither key prunes for 70 % of its initial `epochs`.
+    """
 
     key = "pruning"
 

@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING, Literal
 
+from structlearn import method_defaults as defaults
 from structlearn.methods.method import DEFAULT_SHARE, Method, Setting, overridden_share, resolve_layer_names
 from structlearn.methods.options import Count, Layers, NonNegative, Positive, section
 
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
 
 @section
 class variational(Method):
-    """Variational inference: each weight is a Gaussian, whose mean and standard deviation are learnt.
+    """Variational inference: each weight is a Gaussian, whose mean and standard deviation are learned.
 
     Weights are drawn for each batch, and the divergence of their distribution from a prior is added to the loss.
     Predictions are means over draws; an export holds the means of the weights.
@@ -23,21 +24,23 @@ class variational(Method):
 
     name: Literal["variational"] = "variational"
     strength: NonNegative | None = None
-    """Factor of the divergence in the loss of a mini-batch; null: `share` over the number of training samples (of a
-    text: of characters)."""
+    """Factor of the KL divergence in the loss of a mini-batch; null: `share` / N for N training samples (for a text:
+    characters).
+    """
     share: Positive = DEFAULT_SHARE
-    """With `strength: null`, the share of the divergence that counts. 1 is variational inference for a classification,
-    and for a regression with a likelihood of variance 1/2, where the run standardises targets in units of their
-    variance. Less trains better where samples are few."""
-    prior: Literal["gaussian", "laplace"] = "gaussian"
+    """With `strength: null`, the weight of the KL divergence. 1 is exact variational inference for a classification;
+    for a regression it corresponds to a likelihood of variance 1/2, in units of the targets' variance if the run
+    standardizes them. Smaller values train better with few samples.
+    """
+    prior: Literal["gaussian", "laplace"] = defaults.VARIATIONAL_PRIOR
     """Prior distribution of each weight, with mean 0."""
     prior_deviation: Positive | None = None
     """Standard deviation of the prior; null: 1 over the square root of the number of a unit's incoming weights, so that
     weights could be drawn from it (with scaling layers: 1)."""
-    deviation: Positive = 0.1
+    deviation: Positive = defaults.VARIATIONAL_DEVIATION
     """Standard deviation of the weights at the start, in units of the prior's."""
-    samples: Count = 10
-    """Number of draws that are averaged for a prediction: their probabilities, or in a regression their answers."""
+    samples: Count = defaults.VARIATIONAL_SAMPLES
+    """Number of draws that a prediction averages: their probabilities, or in a regression their outputs."""
     layers: Layers = None
     """Names of the layers, linear or convolutions; null: all of them."""
 

@@ -10,7 +10,7 @@ from torch import Tensor, fx, nn
 from structlearn.alrao import Alrao, Heads
 from structlearn.checks import check_share
 from structlearn.fx_graph import sequential_graph, trace_graph
-from structlearn.regularizers.regularizer import Regularizer, remove_hooks
+from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -38,15 +38,12 @@ class Dropout(Regularizer):
         self.layers = _check_layer_names(model, layers) if layers is not None else hidden_linear_layers(model)
         if not self.layers:
             raise ValueError(
-                "dropout acts before linear layers that another layer feeds, and this network has none; name layers of "
+                "dropout acts before linear layers that another layer feeds, and this model has none; name layers of "
                 "it, or leave dropout out"
             )
         drop = _DropoutHook(self.rate)
         for name in self.layers:
-            layer = model.get_submodule(name)
-            if any(
-                isinstance(getattr(hook, "__self__", None), _DropoutHook) for hook in layer._forward_pre_hooks.values()
-            ):  # noqa: SLF001
+            if has_hook_of(model.get_submodule(name), _DropoutHook):
                 raise ValueError(f"there is dropout before {name} already; attach it once, with all layers")
         for name in self.layers:
             model.get_submodule(name).register_forward_pre_hook(drop.before)
@@ -81,7 +78,7 @@ def _check_layer_names(model: nn.Module, layers: Iterable[str]) -> list[str]:
     for name in found:
         if not name or name not in known:
             raise ValueError(
-                f"dropout before {name!r}: this network has no such layer; its linear ones are "
+                f"dropout before {name!r}: this model has no such layer; its linear ones are "
                 f"{', '.join(_linear_layer_names(model)) or 'none'}"
             )
     return found

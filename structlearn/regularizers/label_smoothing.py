@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 import torch
 
+from structlearn import method_defaults as defaults
 from structlearn.checks import check_count, check_share
 from structlearn.regularizers.output_layer import are_probabilities, find_output_layer
 from structlearn.regularizers.regularizer import Regularizer
@@ -33,7 +34,9 @@ class LabelSmoothing(Regularizer):
             neither classes nor their probabilities.
     """
 
-    def __init__(self, model: nn.Module, rate: float = 0.1, *, classes: int | None = None) -> None:
+    def __init__(
+        self, model: nn.Module, rate: float = defaults.LABEL_SMOOTHING_RATE, *, classes: int | None = None
+    ) -> None:
         super().__init__(model)
         self.rate = check_share("rate", rate, zero=True)
         self._axis, self._dtype = -1, torch.float32

@@ -11,7 +11,7 @@ from torch.utils._pytree import tree_map_only
 from structlearn.alrao import Heads
 from structlearn.checks import check_count, check_positive
 from structlearn.regularizers.output_layer import are_probabilities, find_output_layer
-from structlearn.regularizers.regularizer import Regularizer, remove_hooks
+from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
 from structlearn.regularizers.shadow import WEIGHT_LAYERS, Shadow, Shadowed, chosen
 
 if TYPE_CHECKING:
@@ -34,9 +34,8 @@ class InputNoise(Regularizer):
     def __init__(self, model: nn.Module, deviation: float) -> None:
         super().__init__(model)
         self.deviation = check_positive("deviation", deviation, zero=True)
-        hooks = model._forward_pre_hooks.values()  # noqa: SLF001
-        if any(isinstance(getattr(hook, "__self__", None), _InputNoiseHook) for hook in hooks):
-            raise ValueError("this network has noise on its inputs already; attach it once")
+        if has_hook_of(model, _InputNoiseHook):
+            raise ValueError("this model has noise on its inputs already; attach it once")
         model.register_forward_pre_hook(_InputNoiseHook(self.deviation).before, with_kwargs=True)
 
     def remove(self) -> None:
@@ -61,7 +60,7 @@ class _InputNoiseHook:
             return given
         if not given.is_floating_point():
             raise ValueError(
-                f"noise on inputs is for floating-point numbers, and this network is given {given.dtype} (symbols, "
+                f"noise on inputs is for floating-point numbers, and this model is given {given.dtype} (symbols, "
                 f"say); use dropout or noise on weights instead"
             )
         return torch.randn_like(given).mul_(self._deviation).add_(given)

@@ -8,8 +8,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
+from structlearn import method_defaults as defaults
 from structlearn.checks import check_positive
-from structlearn.regularizers.regularizer import Regularizer, remove_hooks
+from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
 
 
 class NormNoise(Regularizer):
@@ -32,7 +33,13 @@ class NormNoise(Regularizer):
         ValueError: a number is out of range, or the model has no BatchNorm, or has this noise already.
     """
 
-    def __init__(self, model: nn.Module, shift: float = 0.5, scale: float = 1.25, spread: float = 0.1) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        shift: float = defaults.NORM_NOISE_SHIFT,
+        scale: float = defaults.NORM_NOISE_SCALE,
+        spread: float = defaults.NORM_NOISE_SPREAD,
+    ) -> None:
         super().__init__(model)
         if check_positive("scale", scale) < 1:
             raise ValueError(f"scale must be at least 1, got {scale!r}; 1 leaves the mean scale as it is")
@@ -41,10 +48,9 @@ class NormNoise(Regularizer):
         )
         self._norms = [layer for layer in model.modules() if isinstance(layer, _BatchNorm)]
         if not self._norms:
-            raise ValueError("this noise acts behind BatchNorms, and this network has none; add some, or leave it out")
-        hooks = [hook for norm in self._norms for hook in norm._forward_hooks.values()]  # noqa: SLF001
-        if any(isinstance(getattr(hook, "__self__", None), _NormNoiseHook) for hook in hooks):
-            raise ValueError("this network has noise behind its BatchNorms already; attach it once")
+            raise ValueError("this noise acts behind BatchNorms, and this model has none; add some, or leave it out")
+        if any(has_hook_of(norm, _NormNoiseHook) for norm in self._norms):
+            raise ValueError("this model has noise behind its BatchNorms already; attach it once")
         for norm in self._norms:
             norm.register_forward_hook(noise.after)
 

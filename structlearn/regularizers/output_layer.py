@@ -8,6 +8,7 @@ from torch import Tensor, nn
 
 from structlearn.alrao import Alrao, Heads
 from structlearn.alrao.array_backend import is_on_host
+from structlearn.alrao.model_wrapper import is_pointwise
 from structlearn.fx_graph import last_layer
 from structlearn.scala import Scaled
 
@@ -76,15 +77,10 @@ def find_output_layer(model: nn.Module, head: str | None = None) -> OutputLayer:
     layer = layers.get(found or "")
     if found and isinstance(layer, Heads) and alrao is not None and layer is alrao.heads:
         return OutputLayer(found, layer, alrao)
-    if not found or not (isinstance(layer, nn.Linear) or (isinstance(layer, nn.Conv2d) and _is_pointwise(layer))):
-        got = f"{found}: {type(layer).__name__}" if found else "a network in which none was found"
+    if not found or not (isinstance(layer, nn.Linear) or (isinstance(layer, nn.Conv2d) and is_pointwise(layer))):
+        got = f"{found}: {type(layer).__name__}" if found else "a model in which none was found"
         raise ValueError(
-            f"the output layer must be a Linear or a 1x1 Conv2d inside the network, got {got}; name it: "
-            f"head='classifier.6', say"
+            f"the output layer must be a Linear or a 1x1 Conv2d inside the model, got {got}; name it: "
+            f"for example head='classifier.6'"
         )
     return OutputLayer(found, layer, None)
-
-
-def _is_pointwise(layer: nn.Conv2d) -> bool:
-    """Return whether a convolution is a linear layer at each position."""
-    return layer.kernel_size == layer.stride == (1, 1) and layer.padding == (0, 0) and layer.groups == 1

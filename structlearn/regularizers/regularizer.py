@@ -1,7 +1,4 @@
-"""The base class of regularizers, and a container for several of them.
-
-Several regularizers of one model, as one.
-"""
+"""The base class of regularizers, and a container for several of them."""
 
 from __future__ import annotations
 
@@ -54,6 +51,12 @@ class Regularizer:
     def remove(self) -> None:
         """Remove the regularizer's hooks and buffers from the model."""
         raise NotImplementedError
+
+
+def has_hook_of(module: nn.Module, owner: type) -> bool:
+    """Return whether a forward hook or pre-hook of a module is a method of an object of the class `owner`."""
+    hooks = [*module._forward_pre_hooks.values(), *module._forward_hooks.values()]  # noqa: SLF001
+    return any(type(getattr(hook, "__self__", None)) is owner for hook in hooks)
 
 
 def remove_hooks(module: nn.Module, hook: Any) -> None:

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, linear
 
+from structlearn import method_defaults as defaults
 from structlearn.alrao.mixture_loss import mixture_loss
 from structlearn.checks import check_choice, check_count, check_positive
 from structlearn.regularizers.output_layer import are_probabilities, find_output_layer
@@ -69,12 +70,12 @@ class Reve(Regularizer):
         self,
         model: nn.Module,
         *,
-        strength: float = 1e-4,
-        variance: float = 1e-2,
-        samples: int = 12,
-        refresh: int = 1,
+        strength: float = defaults.REVE_STRENGTH,
+        variance: float = defaults.REVE_VARIANCE,
+        samples: int = defaults.REVE_SAMPLES,
+        refresh: int = defaults.REVE_REFRESH,
         mixture: bool = True,
-        on: str = "z",
+        on: str = defaults.REVE_ON,
         head: str | None = None,
         after: Callable[[Tensor], Tensor] | None = None,
     ) -> None:
@@ -87,12 +88,10 @@ class Reve(Regularizer):
         self.output = find_output_layer(model, head)
         if self.output.alrao is not None and self.output.alrao.task != "classification":
             raise ValueError(
-                "REVE compresses features given a class, and this network's task is regression; leave it out"
+                "REVE compresses features given a class, and this model's task is regression; leave it out"
             )
         if hasattr(model, SUBMODULE_NAME):
-            raise ValueError(
-                f"this network has REVE already, or another part called {SUBMODULE_NAME!r}; attach it once"
-            )
+            raise ValueError(f"this model has REVE already, or another part called {SUBMODULE_NAME!r}; attach it once")
         self._after = after if after is not None else self._find_pooling()
         self.part = ReveState(refresh)
         model.add_module(SUBMODULE_NAME, self.part)
@@ -196,8 +195,8 @@ class Reve(Regularizer):
         targets = targets.flatten(0, -2) if targets.is_floating_point() else targets.reshape(-1)
         if len(targets) != rows:
             raise ValueError(
-                f"REVE got {len(targets) // self.samples} targets for {rows // self.samples} answers of the output "
-                f"layer; give what the network does after it: after=lambda scores: ..."
+                f"REVE got {len(targets) // self.samples} targets for {rows // self.samples} outputs of the output "
+                f"layer; give what the model does after it: after=lambda scores: ..."
             )
         return targets
 
@@ -222,8 +221,8 @@ class Reve(Regularizer):
         pool = getattr(self.model.get_submodule(parent), "pool", None)
         if pool is None:
             raise ValueError(
-                f"the output layer {self.output.name} is a convolution, and what the network makes of its scores is "
-                f"not known; say it: after=nn.Sequential(nn.AdaptiveAvgPool2d(1), nn.Flatten()), say"
+                f"the output layer {self.output.name} is a convolution, and what the model makes of its scores is "
+                f"not known; pass it, as in after=nn.Sequential(nn.AdaptiveAvgPool2d(1), nn.Flatten())"
             )
         found: Callable[[Tensor], Tensor] = pool
         return found

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from abc import abstractmethod
+from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
 from torch import Tensor, nn
 
 from structlearn.alrao import Heads
-from structlearn.regularizers.regularizer import Regularizer, remove_hooks
+from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
 from structlearn.sparse.prunable_layers import apply_layer_mask
 
 if TYPE_CHECKING:
@@ -36,9 +36,8 @@ class Shadowed(Regularizer):
     def __init__(self, model: nn.Module, layers: Iterable[str], shadow: Shadow) -> None:
         super().__init__(model)
         self.layers = list(layers)
-        hooks = model._forward_pre_hooks.values()  # noqa: SLF001
-        if any(type(getattr(hook, "__self__", None)) is type(shadow) for hook in hooks):
-            raise ValueError(f"this network has {type(self).__name__} already; attach it once, with all layers")
+        if has_hook_of(model, type(shadow)):
+            raise ValueError(f"this model has {type(self).__name__} already; attach it once, with all layers")
         for name in self.layers:
             shadow.layers.append(model.get_submodule(name))
         self._shadow = shadow
@@ -50,7 +49,7 @@ class Shadowed(Regularizer):
         remove_hooks(self.model, type(self._shadow))
 
 
-class Shadow:
+class Shadow(ABC):
     """Forward hooks that shadow layers' weights: Python finds an instance attribute before a parameter of its name.
 
     The hooks are bound methods, so the object is copied and pickled with the model, and then refers to the copy.
@@ -106,19 +105,19 @@ def chosen(
         found = [name for name, layer in layers.items() if isinstance(layer, kinds) and _has_weight_parameter(layer)]
         if not found:
             raise ValueError(
-                f"{method} acts on {_format_types(kinds)}, and this network has none; name other layers, or leave it out"
+                f"{method} acts on {_format_types(kinds)}, and this model has none; name other layers, or leave it out"
             )
         return found
     found = [names] if isinstance(names, str) else list(names)
     for name in found:
         if not isinstance(layers.get(name), every):
-            got = f"is a {type(layers[name]).__name__}" if name in layers else "is not in this network"
+            got = f"is a {type(layers[name]).__name__}" if name in layers else "is not in this model"
             raise ValueError(  # noqa: TRY004  what was given is the name
                 f"{method} can act on {_format_types(every)}, but {name!r} {got}; name others of its layers"
             )
         if not _has_weight_parameter(layers[name]):
             raise ValueError(
-                f"{method} changes weights that are parameters, but that of {name!r} is computed (a parametrisation, "
+                f"{method} changes weights that are parameters, but that of {name!r} is computed (a parametrization, "
                 f"weight_norm or a mask); name others of its layers, or take that away"
             )
     if len(set(found)) < len(found):

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from structlearn import method_defaults as defaults
 from structlearn.alrao import Heads
 from structlearn.checks import check_share
 from structlearn.regularizers.shadow import WEIGHT_LAYERS, Shadow, Shadowed, chosen
@@ -34,7 +35,12 @@ class TargetedDropout(Shadowed):
     """
 
     def __init__(
-        self, model: nn.Module, share: float = 0.5, rate: float = 0.5, *, layers: Iterable[str] | None = None
+        self,
+        model: nn.Module,
+        share: float = defaults.TARGETED_DROPOUT_SHARE,
+        rate: float = defaults.TARGETED_DROPOUT_RATE,
+        *,
+        layers: Iterable[str] | None = None,
     ) -> None:
         self.share, self.rate = check_share("share", share, zero=True), check_share("rate", rate, zero=True)
         super().__init__(

@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 import torch
 from torch import Tensor, nn
 
+from structlearn import method_defaults as defaults
 from structlearn.checks import check_choice, check_count, check_positive
-from structlearn.regularizers.regularizer import Regularizer, remove_hooks
+from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
 from structlearn.regularizers.shadow import chosen
 from structlearn.scala import Scaled
 from structlearn.sparse.prunable_layers import apply_layer_mask
@@ -62,10 +63,10 @@ class Variational(Regularizer):
         model: nn.Module,
         *,
         strength: float,
-        prior: str | Callable[[Tensor], Tensor] = "gaussian",
+        prior: str | Callable[[Tensor], Tensor] = defaults.VARIATIONAL_PRIOR,
         prior_deviation: float | None = None,
-        deviation: float = 0.1,
-        samples: int = 10,
+        deviation: float = defaults.VARIATIONAL_DEVIATION,
+        samples: int = defaults.VARIATIONAL_SAMPLES,
         task: str = "classification",
         layers: Iterable[str] | None = None,
     ) -> None:
@@ -81,8 +82,8 @@ class Variational(Regularizer):
         self.prior = prior
         names = chosen(model, layers, VARIATIONAL_LAYERS, "variational inference", every=VARIATIONAL_LAYERS)
         _check_untied(model, names)
-        if any(isinstance(getattr(hook, "__self__", None), _WeightSampler) for hook in model._forward_hooks.values()):  # noqa: SLF001
-            raise ValueError("this network is variational already; attach it once, with all layers")
+        if has_hook_of(model, _WeightSampler):
+            raise ValueError("this model is variational already; attach it once, with all layers")
         self._draws = _WeightSampler(samples, regression=task == "regression")
         for name in names:
             layer = model.get_submodule(name)
@@ -202,8 +203,8 @@ class _WeightSampler:
             return output
         if not isinstance(output, Tensor):
             raise ValueError(  # noqa: TRY004  the model's output is wrong, not an argument
-                f"a variational network answers with a mean over draws, and this one answers with a "
-                f"{type(output).__name__}; let it answer with one tensor"
+                f"a variational model returns a mean over draws, and this one returns a "
+                f"{type(output).__name__}; make it return one tensor"
             )
         outputs = [output]
         try:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from structlearn.is_pretrained import has_learnt
+from structlearn.is_pretrained import looks_pretrained
 from structlearn.pruning.cut_decision import Decision
 from structlearn.sparse.connectivity import Connectivity
 from structlearn.sparse.dead_unit_removal import decide_unit_removal
@@ -98,7 +98,7 @@ class Sparsifier(Acting, ABC):
         self.masks = Masks(prunable_layers(self.model, layers))
         self.levels: list[Level] = []
         self._zeros_are_kept = False
-        self._rescale, self._remove_units = not has_learnt(self.model) if rescale is None else rescale, remove_units
+        self._rescale, self._remove_units = not looks_pretrained(self.model) if rescale is None else rescale, remove_units
 
     # --- one pruning -----------------------------------------------------------------------------------
 

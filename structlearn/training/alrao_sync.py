@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 from torch import distributed
 
-from structlearn.process_group import broadcast_value as broadcast_value  # noqa: PLC0414 - offered here, too
 from structlearn.process_group import is_distributed
 from structlearn.step_hook import Acting
 

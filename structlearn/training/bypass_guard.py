@@ -1,8 +1,14 @@
-"""Guards that raise an error if a prepared model is trained in a way that bypasses its methods."""
+"""Guards that raise an error if a prepared model is trained in a way that bypasses its methods.
+
+Nothing here holds a weak reference to a parameter: torch.utils.swap_tensors, which ``model.to(...)`` and
+``load_state_dict`` use under ``torch.__future__.set_swap_module_params_on_conversion(True)``, rejects such tensors.
+Parameters are identified by their module and their name in it instead.
+"""
 
 from __future__ import annotations
 
 import weakref
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
@@ -13,10 +19,11 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.weak import WeakIdKeyDictionary
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
     from torch import Tensor
     from torch.optim import Optimizer
+    from torch.utils.hooks import RemovableHandle
 
 
 @dataclass(frozen=True)
@@ -33,31 +40,45 @@ class _Reservation:
 
 
 _RESERVED: Final[Any] = WeakIdKeyDictionary()
-"""The reservations by parameter. They outlive a Training, of which a program may keep only the model."""
+"""Reservations by module and parameter name. They outlive a Training, of which a program may keep only the model."""
 _CHECKED: Final[weakref.WeakKeyDictionary[Optimizer, int]] = weakref.WeakKeyDictionary()
 """Optimizers that may step, with their number of parameter groups at the time."""
 
 
 def reserve_until_optimizer(model: nn.Module, methods: str) -> None:
-    """Refuse the steps of all optimizers on a model's trainable parameters, until one is reserved for them."""
-    _reserve_parameters((each for each in model.parameters() if each.requires_grad), _Reservation(methods))
+    """Reject the steps of all optimizers on a model's trainable parameters, until they are reserved for one."""
+    _reserve_parameters(model, (each for each in model.parameters() if each.requires_grad), _Reservation(methods))
 
 
-def reserve_for_optimizer(owner: Optimizer) -> None:
+def reserve_for_optimizer(model: nn.Module, owner: Optimizer) -> None:
     """Reject steps of other optimizers on this one's parameters, while it exists: they would bypass the methods."""
-    _reserve_parameters(_optimizer_parameters(owner), _Reservation(optimizer=weakref.ref(owner)))
+    _reserve_parameters(model, _optimizer_parameters(owner), _Reservation(optimizer=weakref.ref(owner)))
 
 
-def _reserve_parameters(parameters: Iterable[Tensor], reservation: _Reservation) -> None:
+def _reserve_parameters(model: nn.Module, parameters: Iterable[Tensor], reservation: _Reservation) -> None:
     _register_hook()
     _CHECKED.clear()
-    for each in parameters:
-        _RESERVED[each] = reservation
+    selected = {id(each) for each in parameters}
+    for module in model.modules():
+        for name, parameter in module.named_parameters(recurse=False):
+            if id(parameter) in selected:
+                _RESERVED.setdefault(module, {})[name] = reservation
+
+
+def _reservations_of(optimizer: Optimizer) -> list[_Reservation]:
+    """Return the reservations of an optimizer's parameters."""
+    held = {id(each) for each in _optimizer_parameters(optimizer)}
+    return [
+        reservations[name]
+        for module, reservations in list(_RESERVED.items())
+        for name, parameter in module.named_parameters(recurse=False)
+        if name in reservations and id(parameter) in held
+    ]
 
 
 @cache
 def _register_hook() -> None:
-    """Check the steps of all optimizers. The hook is never removed: amid a step, that would break torch's loop."""
+    """Check the steps of all optimizers. The hook is never removed: during a step, that would break torch's loop."""
     register_optimizer_step_pre_hook(_check_step)
 
 
@@ -65,7 +86,7 @@ def _check_step(optimizer: Optimizer, _args: Any, _named: Any) -> None:
     if _CHECKED.get(optimizer) == len(optimizer.param_groups):
         return
     kind = type(optimizer).__name__
-    for reservation in filter(None, map(_RESERVED.get, _optimizer_parameters(optimizer))):
+    for reservation in _reservations_of(optimizer):
         if reservation.optimizer is None:
             raise RuntimeError(
                 f"this optimizer ({kind}) did not come from run.optimizer(...), so its steps would bypass "
@@ -75,7 +96,7 @@ def _check_step(optimizer: Optimizer, _args: Any, _named: Any) -> None:
             )
         if reservation.optimizer() not in {None, optimizer}:
             raise RuntimeError(
-                f"another optimiser ({kind}) trains this network, and its methods know nothing of it; step with the "
+                f"another optimizer ({kind}) trains this model, and its methods know nothing of it; step with the "
                 f"one that run.optimizer(...) returned"
             )
     _CHECKED[optimizer] = len(optimizer.param_groups)
@@ -88,7 +109,9 @@ def _optimizer_parameters(optimizer: Optimizer) -> list[Tensor]:
 class ManualUpdateDetector:
     """Detects training that no optimizer hook sees: manual updates, or updates through copies of the weights.
 
-    It takes a snapshot of the first parameter that gets a gradient, and compares it later, until :meth:`stop`.
+    It takes a snapshot of the first parameter that gets a gradient, and compares it later, until :meth:`stop`. Loading
+    a state dict is not an update, and neither is a cast. To notice a load, the parameter's module has two hooks for as
+    long as the snapshot exists.
 
     Args:
         model: The prepared model.
@@ -96,37 +119,91 @@ class ManualUpdateDetector:
     """
 
     def __init__(self, model: nn.Module, methods: str) -> None:
-        self._methods = methods
-        self._snapshot: list[tuple[Tensor, Tensor]] = []
-        trained = [each for each in model.parameters() if methods and each.requires_grad and not is_lazy(each)]
-        note = partial(_on_gradient, weakref.ref(self))
-        self._hooks = [each.register_post_accumulate_grad_hook(note) for each in trained]
+        self._model, self._methods = model, methods
+        self._snapshot: tuple[Tensor, Tensor] | None = None
+        self._updated_before_load = False
+        self._load_hooks: list[RemovableHandle] = []
+        trainable = [each for each in model.parameters() if methods and each.requires_grad and not is_lazy(each)]
+        on_gradient = partial(_on_gradient, weakref.ref(self))
+        self._gradient_hooks = [each.register_post_accumulate_grad_hook(on_gradient) for each in trainable]
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Let a copy watch nothing: the copies of parameters have no hooks."""
+        """Make a copy monitor nothing: copies of parameters have no hooks."""
         return ManualUpdateDetector, (nn.Identity(), "")
 
     def take_snapshot(self, parameter: Tensor) -> None:
         """Copy a parameter before any update, if it is the first one with a gradient."""
-        if not self._snapshot:
-            self._snapshot.append((parameter, parameter.detach().clone()))
+        if self._snapshot is None:
+            self._snapshot = parameter, parameter.detach().clone()
+            self._register_load_hooks()
+
+    def before_load(self) -> None:
+        """Remember an update that a state dict is about to overwrite."""
+        self._updated_before_load = self._is_updated()
+
+    def after_load(self) -> None:
+        """Compare with the loaded values from now on."""
+        if self._snapshot is not None:
+            self._snapshot = self._snapshot[0], self._snapshot[0].detach().clone()
 
     def stop(self, *_: Any) -> None:
-        """Stop watching: the methods have seen a step, or have been given their state."""
-        while self._hooks:
-            self._hooks.pop().remove()
-        self._snapshot.clear()
+        """Stop monitoring: the methods have seen a step, or their state was loaded."""
+        _remove_all(self._gradient_hooks)
+        _remove_all(self._load_hooks)
+        self._snapshot, self._updated_before_load = None, False
+
+    @contextmanager
+    def detached(self) -> Iterator[None]:
+        """Remove the hooks from the model's modules within the block, so that a copy does not get them."""
+        _remove_all(self._load_hooks)
+        try:
+            yield
+        finally:
+            self._register_load_hooks()
 
     def check(self) -> None:
         """Raise RuntimeError if the model has been trained."""
-        for parameter, before in self._snapshot:
-            if not parameter.detach().to(before).equal(before):
-                raise RuntimeError(
-                    f"the weights were updated without a step of the optimizer from run.optimizer(...), which has "
-                    f"bypassed {self._methods}; train with that optimizer"
-                )
+        if self._is_updated():
+            raise RuntimeError(
+                f"the weights were updated without a step of the optimizer from run.optimizer(...), which has "
+                f"bypassed {self._methods}; train with that optimizer"
+            )
+
+    def _is_updated(self) -> bool:
+        if self._snapshot is None or self._updated_before_load:
+            return self._updated_before_load
+        parameter, before = self._snapshot
+        return not parameter.detach().equal(before.to(parameter))
+
+    def _register_load_hooks(self) -> None:
+        if self._snapshot is None:
+            return
+        for module in self._model.modules():
+            if any(each is self._snapshot[0] for each in module.parameters(recurse=False)):
+                _DETECTORS[module] = weakref.ref(self)
+                self._load_hooks.append(module.register_load_state_dict_pre_hook(_before_load))  # type: ignore[no-untyped-call]
+                self._load_hooks.append(module.register_load_state_dict_post_hook(_after_load))  # type: ignore[no-untyped-call]
 
 
-def _on_gradient(watch: weakref.ref[ManualUpdateDetector], parameter: Tensor) -> None:
-    if (alive := watch()) is not None:
-        alive.take_snapshot(parameter)
+_DETECTORS: Final[Any] = WeakIdKeyDictionary()
+"""A weak reference to the detector of each module with load hooks. Hooks with one would not be picklable."""
+
+
+def _on_gradient(reference: weakref.ref[ManualUpdateDetector], parameter: Tensor) -> None:
+    if (detector := reference()) is not None:
+        detector.take_snapshot(parameter)
+
+
+def _before_load(module: nn.Module, *_: Any) -> None:
+    if module in _DETECTORS and (detector := _DETECTORS[module]()) is not None:
+        detector.before_load()
+
+
+def _after_load(module: nn.Module, *_: Any) -> None:
+    if module in _DETECTORS and (detector := _DETECTORS[module]()) is not None:
+        detector.after_load()
+
+
+def _remove_all(handles: list[RemovableHandle]) -> None:
+    while handles:
+        handles.pop().remove()

@@ -66,7 +66,7 @@ def check_methods(methods: Sequence[Method], *, criterion: bool) -> None:
     for each in methods:
         if not isinstance(each, Method):
             given = f"the class {each.__name__}; call it, with its options" if isinstance(each, type) else repr(each)
-            raise TypeError(f"prepare takes a network, then methods of structlearn.methods, got {given}")
+            raise TypeError(f"prepare takes a model, then methods of structlearn.methods, got {given}")
     names = [each.name for each in methods if each.key != "penalties"]
     if repeated := next((name for name in names if names.count(name) > 1), None):
         raise ValueError(f"{repeated} is there twice; give it once")
@@ -74,8 +74,8 @@ def check_methods(methods: Sequence[Method], *, criterion: bool) -> None:
         "puts layers behind a scaling": [each for each in methods if is_scaled(each)],
         "decides which units go, and when pruning ends": [each for each in methods if isinstance(each, UnitPruning)],
         "decides which weights and units go": [each for each in methods if isinstance(each, UnitPruning | Sparsity)],
-        "has an optimiser of its own": [each for each in methods if isinstance(each, AllRates)],
-        "answers with an average of the weights": [each for each in methods if isinstance(each, ema | swa)],
+        "has an optimizer of its own": [each for each in methods if isinstance(each, AllRates)],
+        "exports an average of the weights": [each for each in methods if isinstance(each, ema | swa)],
     }
     for what, same in exclusive.items():
         if len(same) > 1:
@@ -114,18 +114,18 @@ def check_optimizer(optimizer: Optimizer, model: nn.Module, methods: Sequence[Me
     """Raise ValueError if an optimizer lacks parameters of the model, or is incompatible with its methods."""
     if isinstance(optimizer, LBFGS):
         raise ValueError(  # noqa: TRY004
-            "LBFGS computes the loss several times a step, which no method allows for; take SGD, say"
+            "LBFGS computes the loss several times a step, which no method allows for; use SGD or Adam"
         )
     held = {id(each) for group in optimizer.param_groups for each in group["params"]}
     missing = [name for name, each in model.named_parameters() if each.requires_grad and id(each) not in held]
     if missing:
         raise ValueError(
-            f"the optimiser does not train {len(missing)} of the network's parameters ({missing[0]}, ...); make it by "
+            f"the optimizer does not train {len(missing)} of the model's parameters ({missing[0]}, ...); make it by "
             f"run.optimizer(...), or freeze them before"
         )
     if isinstance(model, Alrao) and not isinstance(optimizer, PerUnit):
         raise ValueError(  # noqa: TRY004  each alone is of the right type
-            "alrao needs its own optimiser, with a rate for every unit; call run.optimizer()"
+            "alrao needs its own optimizer, with a rate for every unit; call run.optimizer()"
         )
     decays = any(group.get("weight_decay") for group in optimizer.param_groups)
     for each in methods:
@@ -133,7 +133,7 @@ def check_optimizer(optimizer: Optimizer, model: nn.Module, methods: Sequence[Me
             raise ValueError(f"{each.name}: weight decay would act on {each.undecayed}, too; set weight_decay=0")
         if getattr(each, "proximal", None) and not isinstance(optimizer, SGD):
             raise ValueError(
-                f"{each.name}: proximal steps are as long as the optimiser's, and those of {type(optimizer).__name__} "
+                f"{each.name}: proximal steps are as long as the optimizer's, and those of {type(optimizer).__name__} "
                 f"have another length for each unit or parameter; take torch.optim.SGD, or proximal=False"
             )
     _check_proximal([each for each in methods if _takes_proximal_steps(each, optimizer)])

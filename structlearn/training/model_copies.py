@@ -29,7 +29,7 @@ class ModelCopies:
         for name, parameter in inner.named_parameters():
             if parameter.shape != parameters[name].shape:
                 raise ValueError(
-                    f"the copy's {name} has the shape {tuple(parameter.shape)}, the network's "
+                    f"the copy's {name} has the shape {tuple(parameter.shape)}, the model's "
                     f"{tuple(parameters[name].shape)}; add a copy right after it is made, before the next cut"
                 )
         if inner not in self._copies:

@@ -80,7 +80,7 @@ class OptimizerHooks:
             )
         self._regularizers.heard = False
         if self._device != (now := next(_iter_parameters(optimizer)).device):
-            raise RuntimeError(f"the network went from {self._device} to {now} after run.optimizer(); move it before")
+            raise RuntimeError(f"the model went from {self._device} to {now} after run.optimizer(); move it before")
 
     def _post_step(self, optimizer: Optimizer, _args: tuple[Any, ...], _named: dict[str, Any]) -> None:
         for each in self._hooks:

@@ -24,6 +24,18 @@ def plain(model: nn.Module) -> nn.Module:
     return fold_residuals(fold(unscaled(model.best() if isinstance(model, Alrao) else model)))
 
 
+def export_or_warn(model: nn.Module, example: Example | None) -> nn.Module:
+    """Return :func:`export_verified` in evaluation mode; if folding changes the outputs, warn and do not fold."""
+    model.eval()
+    try:
+        model = export_verified(model, example)
+    except ValueError as error:
+        warnings.warn(f"{error}; they stay in the model that is returned", stacklevel=3)
+        model = model.best() if isinstance(model, Alrao) else model
+    model.eval()
+    return model
+
+
 def export_verified(model: nn.Module, example: Example | None) -> nn.Module:
     """Return :func:`plain` of a model in evaluation mode, after comparing the outputs of both.
 
@@ -45,7 +57,7 @@ def export_verified(model: nn.Module, example: Example | None) -> nn.Module:
             else:
                 reference = ReferenceOutputs(model, example_arguments(model, example), call_with_arguments)
         except RuntimeError as error:  # it needs a GPU, or other dtypes of several arguments
-            warnings.warn(f"the folded network is not checked: the model fails on the example ({error})", stacklevel=3)
+            warnings.warn(f"the folded model is not checked: the model fails on the example ({error})", stacklevel=4)
             return folded
         if not reference.matches(folded):
             raise ValueError(

@@ -69,7 +69,7 @@ def find_rectifier_calls(model: nn.Module, example: Example) -> RectifierCalls:
     except AmbiguousError:
         raise
     except Exception as error:
-        problem = f"the network cannot be run with the example: {error}; give a batch as it takes it"
+        problem = f"the model cannot be run with the example: {error}; give a batch as it takes it"
         raise ValueError(problem) from error
 
 

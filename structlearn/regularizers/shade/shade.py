@@ -107,7 +107,7 @@ class Sites(nn.ModuleList):
         if self._call == len(self):
             raise ValueError(
                 f"a rectifier is called more often than the {len(self)} time(s) of SHADE's example in one forward "
-                f"pass of the network: give an example of the same length, or a rectifier of its own to each call"
+                f"pass of the model: give an example of the same length, or a rectifier of its own to each call"
             )
         seen: Tensor
         seen, term = self[self._call](y, self.strength, overwritten=overwritten)
@@ -165,11 +165,11 @@ class Shade(Regularizer):
         found = find_rectifier_calls(model, example)
         if not found.modules and not found.functions:
             raise ValueError(
-                "SHADE is for units before a ReLU (or a relative of it), and this network calls none; give the network "
+                "SHADE is for units before a ReLU (or a relative of it), and this model calls none; give the model "
                 "such an activation, or leave SHADE out"
             )
         if self.sites:
-            raise ValueError("this network has SHADE already; attach it once")
+            raise ValueError("this model has SHADE already; attach it once")
         watch = self._register_hooks(found)
         if logits:
             self._attach_to_logits(watch)

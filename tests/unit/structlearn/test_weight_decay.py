@@ -76,7 +76,7 @@ def test_a_loop_by_hand_takes_it_too() -> None:
     assert (weights["weight_decay"], rest["weight_decay"]) == (0.3, 0.0)
     assert [each.dim() for each in weights["params"]] == [2, 2]
     assert len(rest["params"]) == 4
-    with pytest.raises(ValueError, match="alrao has an optimiser of its own"):
+    with pytest.raises(ValueError, match="alrao has an optimizer of its own"):
         structlearn.prepare(network(), m.alrao()).optimizer(decay="weights")
     with pytest.raises(ValueError, match="unknown decay 'weight'"):
         structlearn.prepare(network(), m.dropout()).optimizer(weight_decay=0.1, decay="weight")

@@ -237,7 +237,7 @@ def test_a_schedule_of_momentum_is_torchs(nesterov: bool) -> None:
 
 
 def test_a_state_of_another_network_is_refused() -> None:
-    with pytest.raises(ValueError, match="of a network of 7 units, but this one has 5"):
+    with pytest.raises(ValueError, match="of a model of 7 units, but this one has 5"):
         SGD(nn.Linear(2, 5)).load_state_dict(SGD(nn.Linear(2, 7)).state_dict())
 
 

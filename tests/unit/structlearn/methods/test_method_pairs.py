@@ -89,7 +89,7 @@ def test_scaled_layers_are_pruned_by_any_method(pruning):
         ([m.scala(), m.scalp()], "each of scala, scalp puts layers behind a scaling"),
         ([m.scala(), m.bn_lasso(scaling="uniform")], "each of scala, bn_lasso puts layers behind a scaling"),
         ([m.norm(), m.shrinknets()], "each of norm, shrinknets decides which units go"),
-        ([m.alrao(), m.alrao_adam()], "each of alrao, alrao-adam has an optimiser of its own"),
+        ([m.alrao(), m.alrao_adam()], "each of alrao, alrao-adam has an optimizer of its own"),
     ],
 )
 def test_what_can_be_there_once_is_refused_twice(methods, reason):

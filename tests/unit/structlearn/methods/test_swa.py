@@ -120,7 +120,7 @@ def test_batches_are_needed_only_for_batch_norms():
 
 
 def test_mistakes_are_told():
-    with pytest.raises(ValueError, match="each of swa, ema answers with an average"):
+    with pytest.raises(ValueError, match="each of swa, ema exports an average"):
         prepared(m.swa(steps=4), m.ema())
     with pytest.raises(ValueError, match="swa needs the option steps"):
         m.swa()

@@ -185,7 +185,7 @@ def test_what_cannot_be_masked_is_refused() -> None:
         DropConnect(recurrent, 0.5, layers=["0"])
     with pytest.raises(ValueError, match="none; name other"):
         DropConnect(recurrent, 0.5)
-    with pytest.raises(ValueError, match="not in this network"):
+    with pytest.raises(ValueError, match="not in this model"):
         DropConnect(network(), 0.5, layers=["7"])
     with pytest.raises(ValueError, match="empty"):
         DropConnect(network(), 0.5, layers=[])

@@ -38,7 +38,7 @@ def test_it_follows_torchs_random_state_and_acts_only_while_the_network_learns()
 
 
 def test_mistakes_are_told():
-    with pytest.raises(ValueError, match="this network has none"):
+    with pytest.raises(ValueError, match="this model has none"):
         NormNoise(nn.LayerNorm(3))
     net = nn.BatchNorm1d(3)
     with pytest.raises(ValueError, match="scale must be at least 1"):

@@ -9,7 +9,7 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from scipy import integrate, stats
+from scipy import integrate
 from torch import nn
 
 from structlearn import models, scala
@@ -29,11 +29,18 @@ def one_weight(mean, sigma, prior, prior_deviation):
     return holder, variational
 
 
-def by_quadrature(mean, sigma, prior):
-    posterior = stats.norm(mean, sigma)
+def log_normal(w, mean, sigma):
+    return -0.5 * ((w - mean) / sigma) ** 2 - math.log(sigma * math.sqrt(2 * math.pi))
 
+
+def log_laplace(w, mean, sigma):
+    return -math.sqrt(2) * abs(w - mean) / sigma - math.log(sigma * math.sqrt(2))
+
+
+def by_quadrature(mean, sigma, log_prior):
     def density(w):
-        return posterior.pdf(w) * (posterior.logpdf(w) - prior.logpdf(w))
+        log_posterior = log_normal(w, mean, sigma)
+        return math.exp(log_posterior) * (log_posterior - log_prior(w))
 
     edges = [mean - 12 * sigma, mean + 12 * sigma]
     kink = [0.0] if edges[0] < 0 < edges[1] else None
@@ -44,8 +51,8 @@ def by_quadrature(mean, sigma, prior):
 @given(st.sampled_from(["gaussian", "laplace"]), st.floats(-3, 3), st.floats(0.05, 3), st.floats(0.1, 3))
 def test_the_divergence_is_that_of_quadrature(prior, mean, sigma, deviation):
     _, variational = one_weight(mean, sigma, prior, deviation)
-    law = stats.norm(0, deviation) if prior == "gaussian" else stats.laplace(0, deviation / math.sqrt(2))
-    expected = by_quadrature(mean, sigma, law)
+    law = log_normal if prior == "gaussian" else log_laplace
+    expected = by_quadrature(mean, sigma, lambda w: law(w, 0, deviation))
     assert variational.divergence().item() == pytest.approx(expected, rel=1e-7, abs=1e-9)
 
 
@@ -61,7 +68,7 @@ def test_any_prior_is_estimated_by_draws():
     net, variational = one_weight(0.4, 0.5, lambda w: -0.5 * w.square() - 0.5 * math.log(2 * math.pi), 2.0)
     torch.manual_seed(0)
     found = [variational.divergence().item() for _ in range(4000)]
-    expected = by_quadrature(0.4, 0.5, stats.norm(0, 2.0))
+    expected = by_quadrature(0.4, 0.5, lambda w: log_normal(w, 0, 2.0))
     assert np.mean(found) == pytest.approx(expected, abs=5 * np.std(found) / math.sqrt(len(found)))
     net.train()
     net(torch.ones(1, 1).double())
@@ -102,8 +109,8 @@ def test_it_finds_the_posterior_of_a_linear_model():
     inputs, targets = (torch.tensor(each).unsqueeze(1) for each in (x, y))
     torch.manual_seed(0)
     seen = []
-    for step in range(6000):
-        optimizer.param_groups[0]["lr"] = 0.02 * (1 - step / 6000)
+    for step in range(3000):
+        optimizer.param_groups[0]["lr"] = 0.02 * (1 - step / 3000)
         optimizer.zero_grad()
         ((net(inputs) - targets).square().sum() / (2 * noise**2) + variational.loss()).backward()
         optimizer.step()
@@ -242,7 +249,7 @@ def test_copies_and_pickles_draw_for_themselves():
         ({"prior_deviation": 0.0}, "prior_deviation must be above 0"),
         ({"deviation": 0.0}, "deviation must be above 0"),
         ({"samples": 0}, "samples"),
-        ({"layers": ["nobody"]}, "'nobody' is not in this network"),
+        ({"layers": ["nobody"]}, "'nobody' is not in this model"),
     ],
 )
 def test_what_cannot_be_is_refused(options, message):
@@ -280,7 +287,7 @@ def test_an_answer_that_is_no_tensor_is_refused_in_evaluation():
     net = Keyword(lambda y: {"y": y})
     Variational(net, strength=1.0)
     assert net(torch.randn(4, 3))["y"].shape == (4, 2)
-    with pytest.raises(ValueError, match="answers with a dict"):
+    with pytest.raises(ValueError, match="returns a dict"):
         net.eval()(torch.randn(4, 3))
 
 

@@ -1,5 +1,6 @@
 """What would bypass the methods of a prepared model, or one of their options, is an error or a warning."""
 
+import copy
 import gc
 import pickle
 
@@ -58,7 +59,7 @@ def test_begin_takes_an_optimizer_and_others_may_train_other_parameters_only():
     other.step()
     assert int(run.plain()[0].weight.count_nonzero()) <= 24
     other.add_param_group({"params": [run.model[0].weight]})
-    with pytest.raises(RuntimeError, match=r"another optimiser \(SGD\)"):
+    with pytest.raises(RuntimeError, match=r"another optimizer \(SGD\)"):
         other.step()
 
 
@@ -70,6 +71,80 @@ def test_updates_by_hand_are_refused_by_plain_and_a_gradient_alone_is_not():
         each.data -= 0.1 * each.grad
     with pytest.raises(RuntimeError, match=r"updated without a step of the optimizer .* bypassed magnitude"):
         run.plain()
+
+
+@pytest.fixture
+def swapping():
+    before = torch.__future__.get_swap_module_params_on_conversion()
+    torch.__future__.set_swap_module_params_on_conversion(True)
+    yield
+    torch.__future__.set_swap_module_params_on_conversion(before)
+
+
+@pytest.mark.usefixtures("swapping")
+@pytest.mark.parametrize("method", NEEDING, ids=lambda each: each.name)
+def test_parameters_can_be_swapped_and_stay_guarded(method):
+    run = prepared(method)
+    run.model.double().float()
+    with pytest.raises(RuntimeError, match=r"did not come from run\.optimizer"):
+        torch.optim.SGD(run.model.parameters()).step()
+    optimizer = run.optimizer()
+    run.model.load_state_dict(copy.deepcopy(run.model.state_dict()))
+    run.model.double()
+    assert next(run.model.parameters()).dtype == torch.float64
+    with pytest.raises(RuntimeError, match=r"another optimizer \(SGD\)"):
+        torch.optim.SGD(run.model.parameters()).step()
+    del optimizer
+
+
+def after_backward():
+    run = prepared(m.ema())
+    run.optimizer()
+    run.loss(run.model(INPUTS), CLASSES).backward()
+    return run, {name: each + 1 for name, each in run.model.state_dict().items()}
+
+
+def update_by_hand(model):
+    for each in model.parameters():
+        each.data -= 0.1 * each.grad
+
+
+@pytest.mark.parametrize("into", ["model", "layer", "training"])
+def test_loading_a_state_between_backward_and_the_first_step_is_no_update(into):
+    run, weights = after_backward()
+    if into == "model":
+        run.model.load_state_dict(weights)
+    elif into == "layer":
+        run.model[2].load_state_dict({"weight": weights["2.weight"], "bias": weights["2.bias"]})
+    else:
+        run.load_state_dict(run.state_dict() | {"model": weights})
+    exported = run.export_model()
+    assert b"structlearn" not in pickle.dumps(exported)
+    assert pickle.loads(pickle.dumps(run.model)).load_state_dict(weights)
+
+
+@pytest.mark.parametrize("first", ["load", "update"])
+def test_loading_a_state_does_not_hide_an_update_by_hand(first):
+    run, weights = after_backward()
+    run.export_model()
+    for action in (first, *{"load", "update"} - {first}):
+        if action == "load":
+            run.model.load_state_dict(weights)
+        else:
+            update_by_hand(run.model)
+    with pytest.raises(RuntimeError, match="updated without a step of the optimizer"):
+        run.export_model()
+
+
+def test_a_cast_between_backward_and_the_first_step_is_no_update():
+    run, _ = after_backward()
+    run.model.bfloat16()
+    assert run.export_model()[0].weight.dtype == torch.bfloat16
+
+
+def test_plain_is_the_old_name_of_export_model():
+    run = prepared(m.scala())
+    torch.testing.assert_close(run.plain().state_dict(), run.export_model().state_dict(), rtol=0, atol=0)
 
 
 def test_a_training_can_be_sent_to_a_spawned_process():
@@ -111,7 +186,7 @@ def test_a_model_that_was_cast_after_prepare_is_folded(dtype):
 def test_a_model_that_fails_on_its_example_is_folded_with_a_warning():
     run = structlearn.prepare(prepared().model, m.shrinknets(), example=(INPUTS,))
     run.model.double()
-    with pytest.warns(UserWarning, match="the folded network is not checked"):
+    with pytest.warns(UserWarning, match="the folded model is not checked"):
         assert run.plain()(INPUTS.double()).shape == (12, 3)
 
 

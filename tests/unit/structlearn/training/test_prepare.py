@@ -14,7 +14,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 import structlearn
 from structlearn import methods as m
 from structlearn import models, scala
-from structlearn.methods.learnt import has_learnt
+from structlearn.is_pretrained import looks_pretrained
 from structlearn.methods.method import Method
 from structlearn.penalties import penalise
 from structlearn.regularizers import Shade
@@ -55,7 +55,7 @@ def test_a_network_that_answers_with_more_than_one_tensor_needs_a_loss_of_its_ow
     run = prepared(m.ema())
     run.optimizer()
     answer = run.model(SAMPLES)
-    with pytest.raises(TypeError, match=r"takes one tensor of answers, and got .* the type dict; .*criterion"):
+    with pytest.raises(TypeError, match=r"takes one tensor of outputs, and got .* the type dict; .*criterion"):
         run.loss({"logits": answer}, CLASSES)
     run = prepared(criterion=lambda answers, targets: cross_entropy(answers["logits"], targets))
     assert run.loss({"logits": answer}, CLASSES) == cross_entropy(answer, CLASSES)
@@ -198,7 +198,7 @@ def test_scaling_keeps_what_a_network_has_learnt():
         cross_entropy(model(x), y).backward()
         optimizer.step()
         optimizer.zero_grad()
-    assert has_learnt(model)
+    assert looks_pretrained(model)
     torch.testing.assert_close(prepared(m.scala(), model=model).model(SAMPLES), model(SAMPLES))
     fresh = prepared(m.scala(), model=model, trained=False).model(SAMPLES)
     assert (fresh - model(SAMPLES)).abs().max() > 0.5
@@ -217,14 +217,14 @@ def test_networks_as_they_are_made_have_learnt_nothing(name):
     shape = (12,) if name == "lstm" else (3, 32, 32)
     for seed in range(3):
         torch.manual_seed(seed)
-        assert not has_learnt(models.build(name, shape, 10, width=0.25))
+        assert not looks_pretrained(models.build(name, shape, 10, width=0.25))
 
 
 def test_layers_as_torch_draws_them_have_learnt_nothing():
     torch.manual_seed(0)
     for _ in range(300):
         one, other = (int(2 ** (8 * torch.rand(()) + 1)) for _ in range(2))
-        assert not has_learnt(nn.Linear(one, other))
+        assert not looks_pretrained(nn.Linear(one, other))
 
 
 def test_regularisers_and_the_average_follow_a_cut():
@@ -277,7 +277,7 @@ def test_training_in_evaluation_mode_is_told():
 
 def test_an_optimiser_that_lacks_parameters_is_told():
     run = prepared()
-    with pytest.raises(ValueError, match=r"does not train 2 of the network's parameters \(0\.weight"):
+    with pytest.raises(ValueError, match=r"does not train 2 of the model's parameters \(0\.weight"):
         run.optimizer(lambda parameters: torch.optim.SGD(parameters[2:], lr=0.1))
 
 
@@ -286,7 +286,7 @@ def test_an_optimiser_of_somebody_else_is_told_and_other_networks_are_free():
     run.optimizer()
     mine, other = torch.optim.SGD(run.model.parameters(), lr=0.1), net()
     run.loss(run.model(SAMPLES), CLASSES).backward()
-    with pytest.raises(RuntimeError, match=r"another optimiser \(SGD\) trains this network"):
+    with pytest.raises(RuntimeError, match=r"another optimizer \(SGD\) trains this model"):
         mine.step()
     cross_entropy(other(SAMPLES), CLASSES).backward()
     torch.optim.Adam(other.parameters()).step()
@@ -312,7 +312,7 @@ def test_two_losses_of_one_answer_are_told():
     run.optimizer()
     outputs = run.model(SAMPLES)
     run.loss(outputs, CLASSES)
-    with pytest.raises(RuntimeError, match="twice for one answer"):
+    with pytest.raises(RuntimeError, match="twice for one output"):
         run.loss(outputs, CLASSES)
 
 
@@ -326,7 +326,7 @@ def test_two_losses_of_one_answer_are_told():
         ([m.alrao()], {"criterion": cross_entropy}, "it has its own loss; give task instead"),
         ([m.reve()], {"task": "regression"}, "reve does not suit this network: it is for classes"),
         ([], {"task": "clasification"}, "did you mean 'classification'"),
-        ([m.dropconnect(layers=["9"]), m.alrao()], {}, "'9' is not in this network"),
+        ([m.dropconnect(layers=["9"]), m.alrao()], {}, "'9' is not in this model"),
     ],
 )
 def test_methods_that_do_not_fit_are_told(methods, options, said):
@@ -513,7 +513,9 @@ def test_a_training_goes_back_to_a_state_unless_units_are_gone_since():
         states.append(copy.deepcopy(run.state_dict()))
     assert states[-1]["plan"]
     run.load_state_dict(states[-1])
-    with pytest.raises(ValueError, match="has removed units of 0 that the state has; prepare the network again"):
+    with pytest.raises(
+        ValueError, match=r"has removed units of 0 that the state has; prepare the (model|network) again"
+    ):
         run.load_state_dict(first)
     again = prepared(m.norm(strength=0.05, threshold=0.5), m.ema(decay=0.5))
     again.optimizer()
@@ -543,7 +545,7 @@ def test_output_layers_that_are_dropped_leave_the_optimiser_and_all_methods():
         torch.set_rng_state(chance)
         steps(run, stepper, 2)
     assert torch.equal(weights(whole.plain()), weights(again.plain()))
-    with pytest.raises(ValueError, match="has removed output layers that the state has; prepare the network again"):
+    with pytest.raises(ValueError, match="has removed output layers that the state has; prepare the model again"):
         whole.load_state_dict(full)
     with pytest.raises(ValueError, match="only alrao has several output layers"):
         prepared(m.ema()).drop_heads()

@@ -192,7 +192,9 @@ def test_two_forward_passes_before_a_backward_do_not_share_the_room():
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # torch's own, when its compiler is imported
 def test_a_compiled_network_has_the_same_gradients():
     """Its backward pass must take the averages as they were, though they have gone on since."""
-    net, x = models.build("cnn", (1, 28, 28), 10, width=0.25).double(), drawn(0, 8, 1, 28, 28)
+    torch.manual_seed(0)
+    maps = nn.Conv2d(1, 4, 3), nn.ReLU(), nn.MaxPool2d(2), nn.Flatten()
+    net, x = nn.Sequential(*maps, nn.Linear(36, 8), nn.ReLU(), nn.Linear(8, 3)).double(), drawn(0, 8, 1, 8, 8)
     other = copy.deepcopy(net)
     shades = [Shade(each, x[:2], strength=0.1) for each in (net, other)]
     compiled = torch.compile(other)

@@ -1,0 +1,70 @@
+"""The one definition of each default that both a method's options and the class that implements it have.
+
+The options in :mod:`structlearn.methods` serve :func:`structlearn.prepare` and a run's configuration alike. The classes
+that implement them can be used alone, and cannot import the options, so both read their defaults here. A default that
+only the options have is defined there. This module imports nothing, since configurations are checked without torch.
+
+Changing a value changes new runs: add a set of defaults to :mod:`structlearn.hpc.config.defaults`, so that runs that
+have begun keep the old one.
+"""
+
+from typing import Final
+
+# SGD, where no optimizer is chosen.
+SGD_LR: Final = 0.02
+SGD_MOMENTUM: Final = 0.9
+SCALED_SGD_LR: Final = 1.0
+"""With scaling layers (Wolinski 2020, section 3.2)."""
+SCALED_SGD_MOMENTUM: Final = 0.0
+
+# Adam, and Alrao-Adam.
+ADAM_BETAS: Final = (0.9, 0.999)
+ADAM_EPS: Final = 1e-8
+
+# Alrao.
+ALRAO_LR_MIN: Final = 1e-5
+ALRAO_LR_MAX: Final = 10.0
+ALRAO_LR_LIMIT: Final = 1e9
+"""The largest allowed rate: up to it, a diverging unit is detected before its weights overflow float32."""
+ALRAO_HEADS: Final = 10
+ALRAO_THETA: Final = 0.999
+ALRAO_PER: Final = "batch"
+
+# Structured pruning.
+PRUNING_PATIENCE: Final = 50
+PRUNING_THRESHOLD: Final = 1e-3
+PRUNING_PENALTY: Final = "group_lasso"
+NORM_FACTORS: Final = "usual"
+SCALING: Final = "sqrt_log"
+SHRINKNETS_POWER: Final = 2
+SHRINKNETS_RULE: Final = "sign_variance"
+SHRINKNETS_GAMMA: Final = 0.99
+SHRINKNETS_INIT: Final = "positive"
+
+# Unstructured pruning.
+SPARSITY: Final = 0.9
+SPARSITY_SCOPE: Final = "global"
+TICKET_SCOPE: Final = "layer"
+
+# Penalties.
+PENALTY_FACTORS: Final = "bayesian"
+SPARSE_GROUP_LASSO_MIX: Final = 0.5
+
+# MaxMin.
+MAXMIN_KEEP: Final = "width"
+
+# Regularizers.
+LABEL_SMOOTHING_RATE: Final = 0.1
+TARGETED_DROPOUT_SHARE: Final = 0.5
+TARGETED_DROPOUT_RATE: Final = 0.5
+NORM_NOISE_SHIFT: Final = 0.5
+NORM_NOISE_SCALE: Final = 1.25
+NORM_NOISE_SPREAD: Final = 0.1
+REVE_STRENGTH: Final = 1e-4
+REVE_VARIANCE: Final = 1e-2
+REVE_SAMPLES: Final = 12
+REVE_REFRESH: Final = 1
+REVE_ON: Final = "z"
+VARIATIONAL_PRIOR: Final = "gaussian"
+VARIATIONAL_DEVIATION: Final = 0.1
+VARIATIONAL_SAMPLES: Final = 10

@@ -1,0 +1,82 @@
+"""The end of an epoch in a user's training loop: tracking of the best score, and the schedule of pruning."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from math import inf
+from typing import TYPE_CHECKING, NamedTuple
+
+from structlearn.process_group import broadcast_value
+from structlearn.pruning.cut_decision import Decision, decide_cut
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    import torch
+
+    from structlearn.methods.unit_pruning import UnitPruning
+    from structlearn.pruning import Pruner
+    from structlearn.torch_utils.example_inputs import Example
+
+
+class Epoch(NamedTuple):
+    """Result of :meth:`structlearn.Training.end_epoch`."""
+
+    changed: bool
+    """Whether units were removed. Recreate any wrapper (DistributedDataParallel) then, or its next steps fail."""
+    best: bool
+    """Whether this was the best epoch so far: keep a copy of the model, by ``run.export_model()``.
+
+    With a pruning method, only fine-tuning epochs count.
+    """
+    phase: str
+    """``pruning``, ``fine_tuning`` or ``done``; empty without a pruning method."""
+
+
+@dataclass
+class EpochTracker:
+    """The state that is carried from one epoch's end to the next. Rank 0's score and decision apply to all ranks."""
+
+    epochs: int = 0
+    """Number of completed epochs; counted only with a pruner."""
+    best_score: float = -inf
+    """The best score so far; a pruner keeps its own."""
+
+    def end_epoch(self, score: float, device: torch.device) -> Epoch:
+        """End an epoch of a training without a pruner."""
+        score = broadcast_value(float(score), device)
+        is_best, self.best_score = score > self.best_score, max(self.best_score, score)
+        return Epoch(changed=False, best=is_best, phase="")
+
+    def end_pruning_epoch(
+        self,
+        score: float,
+        device: torch.device,
+        *,
+        method: UnitPruning,
+        pruner: Pruner,
+        samples: Callable[[], Example],
+        apply: Callable[[Decision], object],
+    ) -> Epoch:
+        """End an epoch of a training with a pruner: remove units if that is due, and update the phase.
+
+        Args:
+            score: This rank's validation score.
+            device: Device for messages between ranks.
+            method: The pruner's options.
+            pruner: The pruner.
+            samples: Returns typical inputs, for the option `absorb`.
+            apply: Applies a decision to the model, the optimizer and all methods.
+        """
+        self.epochs += 1
+        decision = Decision()
+        if pruner.phase == "pruning" and self.epochs % method.every_epochs == 0:
+            decision, _ = decide_cut(pruner, samples() if method.absorb else None)
+        message, score = broadcast_value([decision.as_dict(), float(score)], device)
+        decision = Decision.from_dict(message)
+        if decision.plan:
+            apply(decision)
+        pruner.after_epoch(score)
+        if self.epochs == method.until_epoch:
+            pruner.fine_tune()
+        return Epoch(bool(decision.plan), pruner.best, pruner.phase)

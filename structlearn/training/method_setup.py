@@ -1,0 +1,80 @@
+"""Application of methods to a model: each function calls one hook of :class:`~structlearn.methods.method.Method`."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+import torch
+
+from structlearn.alrao import Alrao
+from structlearn.regularizers import Regularizers
+from structlearn.seeding import seed_for
+from structlearn.training.alrao_sync import EvidenceAllReduce
+from structlearn.training.compatibility import attribute_errors_to
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from torch import nn
+
+    from structlearn.methods.method import Method, Setting
+    from structlearn.process_group import Collectives
+    from structlearn.sparse import Sparsifier
+    from structlearn.step_hook import Acting
+
+
+def convert_model(model: nn.Module, methods: Sequence[Method], setting: Setting, seed: int | None) -> nn.Module:
+    """Return the model with the layers that all methods need; it may be modified in place."""
+    for method in methods:
+        with attribute_errors_to(method), _fork_method_rng(method, model, seed):
+            model = method.convert(model, setting)
+    return model
+
+
+@contextmanager
+def _fork_method_rng(method: Method, model: nn.Module, seed: int | None) -> Iterator[None]:
+    """Seed torch's generator with the method's own stream within the block, if there is a seed."""
+    if seed is None:
+        yield
+        return
+    with torch.random.fork_rng({each.device for each in model.parameters() if each.is_cuda}):
+        torch.manual_seed(seed_for(seed, method.stream))
+        yield
+
+
+def attach_regularizers(model: nn.Module, methods: Sequence[Method], setting: Setting) -> Regularizers:
+    """Attach the methods' regularizers to the model, and return them."""
+    attached = []
+    for method in methods:
+        with attribute_errors_to(method, model):
+            if regularizer := method.attach(model, setting):
+                attached.append(regularizer)
+    return Regularizers(attached)
+
+
+def create_step_hooks(
+    model: nn.Module,
+    methods: Sequence[Method],
+    setting: Setting,
+    sparsifier: Sparsifier | None,
+    collectives: Collectives,
+) -> tuple[list[Acting], list[Acting]]:
+    """Create the methods' step hooks.
+
+    Returns:
+        The hooks of the methods, and all hooks in the order of their calls. The sparsifier masks the gradients after
+        penalties have added theirs, and before they are clipped.
+    """
+    of_methods: list[Acting] = []
+    early: list[Acting] = [EvidenceAllReduce(model)] if isinstance(model, Alrao) else []
+    late: list[Acting] = []
+    for method in methods:
+        with attribute_errors_to(method, model):
+            if (hook := method.act(model, setting)) is not None:
+                of_methods.append(hook)
+                (late if method.last else early).append(hook)
+    if sparsifier is not None:
+        sparsifier.begin(early + late, collectives)
+        early.append(sparsifier)
+    return of_methods, early + late

@@ -1,0 +1,51 @@
+"""Construction of a prepared model's optimizer: Alrao's, the user's choice, or SGD by default."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch.optim import SGD, Optimizer
+
+from structlearn import method_defaults as defaults
+from structlearn.methods.alrao import AllRates
+from structlearn.seeding import seed_for
+from structlearn.training.compatibility import is_scaled
+from structlearn.weight_decay import make_param_groups, no_decay_parameters
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from torch import nn
+
+    from structlearn.methods.method import Method
+    from structlearn.weight_decay import Decay
+
+
+def create_optimizer(
+    model: nn.Module,
+    methods: Sequence[Method],
+    factory: Callable[..., Optimizer] | None,
+    options: Mapping[str, Any],
+    *,
+    decay: Decay,
+    seed: int | None,
+) -> Optimizer:
+    """Return an optimizer without hooks; :meth:`structlearn.Training.optimizer` describes the arguments."""
+    if isinstance(factory, Optimizer):
+        raise TypeError(  # its parameters may not be the prepared model's
+            f"run.optimizer makes the optimizer itself; give the class and its options: "
+            f"run.optimizer(torch.optim.{type(factory).__name__}, lr=...)"
+        )
+    alrao = next((each for each in methods if isinstance(each, AllRates)), None)
+    if alrao is not None:
+        if factory is not None or options or decay != "all":
+            raise ValueError(f"{alrao.name} has an optimizer of its own; call optimizer() without arguments")
+        return alrao.optimizer(model, int(torch.randint(2**62, ())) if seed is None else seed_for(seed, "rates"))
+    if factory is None:
+        scaled = any(map(is_scaled, methods))
+        lr = defaults.SCALED_SGD_LR if scaled else defaults.SGD_LR
+        momentum = defaults.SCALED_SGD_MOMENTUM if scaled else defaults.SGD_MOMENTUM
+        factory, options = SGD, {"lr": lr, "momentum": momentum, **options}
+    trainable = [each for each in model.parameters() if each.requires_grad]
+    return factory(make_param_groups(trainable, no_decay_parameters(model, decay)), **options)

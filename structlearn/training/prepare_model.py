@@ -1,0 +1,87 @@
+"""`prepare`: the entry point that applies methods to a model, for any training loop."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from structlearn.checks import check_choice
+from structlearn.methods.method import Method, Setting, Task
+from structlearn.sparse.weight_scores import checked_samples
+from structlearn.structure.cut_copies import deep_copy
+from structlearn.training.compatibility import (
+    check_methods,
+    check_options,
+)
+from structlearn.training.task_losses import TASK_LOSSES, Criterion, InferredTaskLoss
+from structlearn.training.training import Training
+
+if TYPE_CHECKING:
+    from torch import nn
+
+    from structlearn.sparse.weight_scores import Batches
+    from structlearn.torch_utils.example_inputs import Example
+
+
+def prepare(
+    model: nn.Module,
+    *methods: Method,
+    example: Example | None = None,
+    batches: Batches = (),
+    task: Task | None = None,
+    criterion: Criterion | None = None,
+    samples: int | None = None,
+    trained: bool | None = None,
+    seed: int | None = None,
+    inplace: bool = False,
+    resuming: bool = False,
+) -> Training:
+    """Prepare a model for training with any methods of :mod:`structlearn.methods`.
+
+    In any training loop::
+
+        run = structlearn.prepare(net, m.alrao(), m.shade(strength=1e-4), example=images[:2])
+        optimizer = run.optimizer()
+        for x, y in batches:
+            run.loss(run.model(x), y).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        model = run.export_model()
+
+    The order of the methods does not matter.
+
+    Args:
+        model: The model, on any device. It is not modified, except with `inplace`.
+        *methods: The methods, each with its options.
+        example: An input batch, or a tuple or dict of the model's arguments. Methods that change or trace the layers
+            need one.
+        batches: Pairs of inputs and targets, on which `snip` and `obd` score weights and `swa` recomputes BatchNorm
+            statistics. The first inputs are the default for `example`.
+        task: The task, which determines the loss: cross-entropy, or the mean squared error. In a "sequence", each
+            position has a class, on the last axis. By default the shapes decide between classification and sequence;
+            if they are ambiguous, or the targets are not classes, the loss raises an error.
+        criterion: A custom loss, called with the model's outputs and the targets.
+        samples: Number of training samples, for strengths that are defined relative to a prior.
+        trained: Whether the model is pretrained, so that methods preserve its function; by default this is detected
+            from its weights.
+        seed: Seed for the methods' random numbers; by default they come from torch's global generator.
+        inplace: Modify the given model instead of a copy.
+        resuming: Do not prune weights now, because :meth:`Training.load_state_dict` will load the masks.
+
+    Raises:
+        ValueError: a method is incompatible with the model, or with another method.
+    """
+    if task is not None:
+        check_choice("task", task, TASK_LOSSES)
+    batches, example = checked_samples(batches, example)
+    inputs = tuple(example) if isinstance(example, list) else example
+    setting = Setting(
+        task or "classification", samples, inputs, trained, batches=None if batches in ((), []) else batches
+    )
+    check_methods(methods, criterion=criterion is not None)
+    check_options(methods, model, setting)
+    loss = InferredTaskLoss() if task is None and criterion is None else criterion
+    run = Training(model if inplace else deep_copy(model, model), methods, setting, criterion=loss, seed=seed)
+    if run.sparsifier is not None and not resuming:
+        run.next_level(batches)
+    run.refuse_bypass()
+    return run
