@@ -328,6 +328,7 @@ MOVED_MODULES: Final = {
     "structlearn.maxmin.widen": "structlearn.maxmin.layer_widening",
     "structlearn.memory": "structlearn.buffer_pool",
     "structlearn.merge": "structlearn.batch_norm_merging",
+    "structlearn.methods.learnt": "structlearn.is_pretrained",
     "structlearn.methods.pruning": "structlearn.methods.unit_pruning",
     "structlearn.models.checks": "structlearn.models.input_shapes",
     "structlearn.models.published": "structlearn.models.torchvision_weights",
@@ -817,6 +818,11 @@ RENAMED_ATTRIBUTES: Final = {
         "matched": "match_parameter_count",
     },
     "structlearn.maxmin.reinitialization": {"ANSWER": "OUTPUT_REASON", "draw": "reinitialize_weights"},
+    "structlearn.is_pretrained": {
+        "MARGIN": "NORM_MARGIN",
+        "STEPS": "POWER_ITERATIONS",
+        "has_learnt": "looks_pretrained",
+    },
     "structlearn.methods.ema": {"Average": "MovingAverage"},
     "structlearn.methods.method": {
         "MissingError": "MissingArgumentError",
@@ -1070,8 +1076,12 @@ RENAMED_ATTRIBUTES: Final = {
         "wide": "upcast",
         "wide_type": "accumulation_dtype",
     },
+    "structlearn.step_hook": {"Acting": "StepHook"},
     "structlearn.training": {"UnfitError": "IncompatibleMethodError"},
-    "structlearn.training.alrao_sync": {"Evidence": "EvidenceAllReduce"},
+    "structlearn.training.alrao_sync": {
+        "Evidence": "EvidenceAllReduce",
+        "agree": "structlearn.process_group:broadcast_value",
+    },
     "structlearn.torch_utils.restore_state": {"undisturbed": "trial_pass"},
     "structlearn.torch_utils.train_eval_modes": {"exact": "structlearn.torch_utils.backend_precision:full_precision"},
     "structlearn.training.compatibility": {
@@ -1082,6 +1092,7 @@ RENAMED_ATTRIBUTES: Final = {
     "structlearn.training.model_copies": {"Copies": "ModelCopies"},
     "structlearn.training.optimizer_hooks": {"Steps": "OptimizerHooks"},
     "structlearn.training.task_losses": {"LOSSES": "TASK_LOSSES"},
+    "structlearn.training.training": {"prepare": "structlearn.training.prepare_model:prepare"},
     "structlearn.unit_table": {
         "COLUMNS": "COLUMN_UNIT_LAYERS",
         "NORMS": "NORM_LAYERS",

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from structlearn.structure import Cut
 
 
-class Acting:
+class StepHook:
     """A step hook, such as a penalty, a pruner, gradient clipping or a weight average.
 
     No method may synchronize with a device: ``tests/unit/structlearn/methods/test_no_device_sync.py`` checks this.

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Literal
 
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Flag, Positive, section
-from structlearn.step_hook import Acting
+from structlearn.step_hook import StepHook
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -33,7 +33,7 @@ class clip(Method):
         return Clipping(model, self.norm, shorten=self.shorten)
 
 
-class Clipping(Acting):
+class Clipping(StepHook):
     """A step hook that clips the gradients of all parameters except Alrao's heads."""
 
     def __init__(self, model: "nn.Module", norm: float, *, shorten: bool) -> None:

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Fraction, section
-from structlearn.step_hook import Acting
+from structlearn.step_hook import StepHook
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -31,7 +31,7 @@ class ema(Method):
         return MovingAverage(model, self.decay)
 
 
-class MovingAverage(Acting):
+class MovingAverage(StepHook):
     """A moving average of a model's parameters and buffers (see :mod:`structlearn.torch_utils.averaging_rules`).
 
     Unlike torch's AveragedModel, it holds no second model, and keeps working after the model is pruned.

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from structlearn.pruning import Pruner
     from structlearn.regularizers import Regularizer
     from structlearn.sparse.weight_scores import Batches
-    from structlearn.step_hook import Acting
+    from structlearn.step_hook import StepHook
     from structlearn.structure import Example, Structure
 
 Task = Literal["classification", "regression", "sequence"]
@@ -117,7 +117,7 @@ class Method:
         """Return a regularizer that acts inside the model, or on the targets and the loss."""
         return None
 
-    def act(self, model: "nn.Module", setting: Setting) -> "Acting | None":
+    def act(self, model: "nn.Module", setting: Setting) -> "StepHook | None":
         """Return a step hook, which runs around each optimizer step. The model is on its final device."""
         return None
 

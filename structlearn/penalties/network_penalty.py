@@ -19,7 +19,7 @@ from structlearn.penalties.penalized_layers import (
     per_group,
 )
 from structlearn.penalties.proximal_step import apply_proximal_step, check_proximal
-from structlearn.step_hook import Acting
+from structlearn.step_hook import StepHook
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -32,7 +32,7 @@ PENALTY_NAMES: Final = ("l2", "l1", "group_lasso", "reversed_group_lasso", "spar
 Factors = Rule | Mapping[str, float]
 
 
-class NetworkPenalty(Acting):
+class NetworkPenalty(StepHook):
     """`strength` times the sum over layers of a factor times the layer's penalty (Wolinski 2020, section 4.6).
 
     :func:`penalise` makes one. If the model is cut, the factors follow: a layer that has lost inputs has fewer

@@ -11,7 +11,7 @@ from structlearn.pruning.connection_strengths import JudgedSets
 from structlearn.pruning.phase_schedule import Phase, PhaseSchedule
 from structlearn.pruning.rescale_after_cut import rescale_cut_layers, scaled_layers
 from structlearn.scala.scaled_layers import check_optimizer_state
-from structlearn.step_hook import Acting
+from structlearn.step_hook import StepHook
 from structlearn.structure import Plan
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ class Judgement(NamedTuple):
     """The sets that keep one unit although the criterion would prune all."""
 
 
-class Pruner(Acting, ABC):
+class Pruner(StepHook, ABC):
     """A method that prunes units of a model during training.
 
     In any training loop::

@@ -17,7 +17,7 @@ from structlearn.sparse.mask_selection import MaskChoice, count_kept
 from structlearn.sparse.masks import Masks
 from structlearn.sparse.optimizer_state import keeps_zeros
 from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE, prunable_layers
-from structlearn.step_hook import Acting
+from structlearn.step_hook import StepHook
 from structlearn.torch_utils.example_inputs import arguments_to_device, example_arguments
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ class Level:
         return f"{text}: keep more weights" if names else ""
 
 
-class Sparsifier(Acting, ABC):
+class Sparsifier(StepHook, ABC):
     """Prunes individual weights of a model, and keeps them at zero across optimizer steps.
 
     One pruning round (a *level*) is :meth:`choose`, then :meth:`apply`, then the cut that this returns. Rank 0 makes
@@ -98,7 +98,10 @@ class Sparsifier(Acting, ABC):
         self.masks = Masks(prunable_layers(self.model, layers))
         self.levels: list[Level] = []
         self._zeros_are_kept = False
-        self._rescale, self._remove_units = not looks_pretrained(self.model) if rescale is None else rescale, remove_units
+        self._rescale, self._remove_units = (
+            not looks_pretrained(self.model) if rescale is None else rescale,
+            remove_units,
+        )
 
     # --- one pruning -----------------------------------------------------------------------------------
 
@@ -156,7 +159,7 @@ class Sparsifier(Acting, ABC):
 
     # --- around the steps ------------------------------------------------------------------------------
 
-    def begin(self, beside: Iterable[Acting], processes: Collectives) -> None:
+    def begin(self, beside: Iterable[StepHook], processes: Collectives) -> None:
         """Prepare for steps on the model's current device. :meth:`regularise` must be called before each step.
 
         This package's methods never move a zero weight. If the optimizer does not either, masking the gradients is

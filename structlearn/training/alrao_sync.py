@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 from torch import distributed
 
 from structlearn.process_group import is_distributed
-from structlearn.step_hook import Acting
+from structlearn.step_hook import StepHook
 
 if TYPE_CHECKING:
     from structlearn.alrao import Alrao
 
 
-class EvidenceAllReduce(Acting):
+class EvidenceAllReduce(StepHook):
     """A step hook that all-reduces :attr:`structlearn.alrao.Alrao.evidence` before each step.
 
     DistributedDataParallel only averages gradients. Without this hook each rank would weight the heads by its own

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from structlearn.methods.method import Method, Setting
     from structlearn.process_group import Collectives
     from structlearn.sparse import Sparsifier
-    from structlearn.step_hook import Acting
+    from structlearn.step_hook import StepHook
 
 
 def convert_model(model: nn.Module, methods: Sequence[Method], setting: Setting, seed: int | None) -> nn.Module:
@@ -59,16 +59,16 @@ def create_step_hooks(
     setting: Setting,
     sparsifier: Sparsifier | None,
     collectives: Collectives,
-) -> tuple[list[Acting], list[Acting]]:
+) -> tuple[list[StepHook], list[StepHook]]:
     """Create the methods' step hooks.
 
     Returns:
         The hooks of the methods, and all hooks in the order of their calls. The sparsifier masks the gradients after
         penalties have added theirs, and before they are clipped.
     """
-    of_methods: list[Acting] = []
-    early: list[Acting] = [EvidenceAllReduce(model)] if isinstance(model, Alrao) else []
-    late: list[Acting] = []
+    of_methods: list[StepHook] = []
+    early: list[StepHook] = [EvidenceAllReduce(model)] if isinstance(model, Alrao) else []
+    late: list[StepHook] = []
     for method in methods:
         with attribute_errors_to(method, model):
             if (hook := method.act(model, setting)) is not None:

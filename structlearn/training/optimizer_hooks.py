@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from structlearn.pruning import Pruner
     from structlearn.regularizers import Regularizers
-    from structlearn.step_hook import Acting
+    from structlearn.step_hook import StepHook
 
 
 class OptimizerHooks:
@@ -35,10 +35,10 @@ class OptimizerHooks:
     """
 
     def __init__(
-        self, optimizer: Optimizer, regularizers: Regularizers, pruner: Pruner | None, acting: Sequence[Acting]
+        self, optimizer: Optimizer, regularizers: Regularizers, pruner: Pruner | None, acting: Sequence[StepHook]
     ) -> None:
         self._regularizers, self._pruner = regularizers, pruner
-        self._hooks: list[Acting] = [*([] if pruner is None else [pruner]), *acting]
+        self._hooks: list[StepHook] = [*([] if pruner is None else [pruner]), *acting]
         self._saved_lrs: list[Any] = []
         self._device = next(_iter_parameters(optimizer)).device
         optimizer.register_step_pre_hook(self._pre_step)

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from structlearn.pruning import Pruner
     from structlearn.sparse import Sparsifier
     from structlearn.sparse.weight_scores import Batches
-    from structlearn.step_hook import Acting
+    from structlearn.step_hook import StepHook
     from structlearn.structure import Cut
     from structlearn.training.task_losses import Criterion
     from structlearn.weight_decay import Decay
@@ -96,7 +96,7 @@ class Training:
         self.model = model = convert_model(model, self.methods, setting, seed)
         self._has_forward = "forward" in vars(model)
         self.regularizers = attach_regularizers(model, self.methods, setting)
-        self.acting: list[Acting] = []
+        self.acting: list[StepHook] = []
         self._copies = ModelCopies(model)
         self._optimizer: Optimizer | None = None
         self._manual_updates = ManualUpdateDetector(model, "")
@@ -309,7 +309,7 @@ class Training:
             each.absorb(shifts)
             each.follow(cut)
 
-    def _cut_followers(self) -> list[Acting]:
+    def _cut_followers(self) -> list[StepHook]:
         return self.acting if self.sparsifier is None else [*self.acting, self.sparsifier]
 
     # --- results and state -----------------------------------------------------------------------------

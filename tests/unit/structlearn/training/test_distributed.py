@@ -1,4 +1,4 @@
-"""Processes that train one network in step, with torch.distributed."""
+"""Synchronous training of one model by several ranks, with torch.distributed."""
 
 import subprocess
 import sys
@@ -13,8 +13,8 @@ from torch.nn.parallel import DistributedDataParallel
 import structlearn
 from structlearn import methods as m
 
-distributed.init_process_group("gloo")
-rank = distributed.get_rank()
+rank = int(sys.argv[2])
+distributed.init_process_group("gloo", init_method=f"file://{sys.argv[1]}/store", rank=rank, world_size=2)
 torch.manual_seed(0)
 net = nn.Sequential(nn.Linear(4, 8), nn.ReLU(), nn.Linear(8, 3))
 run = structlearn.prepare(net, m.alrao(lr_max=1.0))
@@ -35,8 +35,13 @@ distributed.destroy_process_group()
 
 def test_all_processes_judge_alraos_output_layers_alike(tmp_path, environment):
     (tmp_path / "body.py").write_text(ALRAO)
-    command = ["-m", "torch.distributed.run", "--nproc-per-node", "2", str(tmp_path / "body.py"), str(tmp_path)]
-    subprocess.run([sys.executable, *command], env=environment, check=True, timeout=300)
+    command = [sys.executable, str(tmp_path / "body.py"), str(tmp_path)]
+    ranks = [subprocess.Popen([*command, str(rank)], env=environment) for rank in range(2)]
+    try:
+        assert [each.wait(timeout=300) for each in ranks] == [0, 0]
+    finally:
+        for each in ranks:
+            each.kill()
     first, second = (torch.load(tmp_path / f"{rank}.pt") for rank in range(2))
     for one, other in zip(first, second, strict=True):
         assert all(torch.equal(one[name], other[name]) for name in one)

@@ -18,7 +18,7 @@ from structlearn.is_pretrained import looks_pretrained
 from structlearn.methods.method import Method
 from structlearn.penalties import penalise
 from structlearn.regularizers import Shade
-from structlearn.step_hook import Acting
+from structlearn.step_hook import StepHook
 
 SAMPLES = torch.randn(64, 8, generator=torch.Generator().manual_seed(0))
 CLASSES = (SAMPLES[:, :3] @ torch.randn(3, 4, generator=torch.Generator().manual_seed(1))).argmax(1)
@@ -562,7 +562,7 @@ def test_a_state_of_other_methods_is_told():
 def test_a_method_of_ones_own_is_a_class_and_nothing_more():
     class Halved(Method):
         def act(self, model, setting):
-            class Halving(Acting):
+            class Halving(StepHook):
                 def regularise(self):
                     for each in model.parameters():
                         each.grad.mul_(0.5)
