@@ -6,7 +6,7 @@ from typing import Final
 
 import torch
 
-from structlearn.hpc.comm.flat_buffer import FlatBuffer, transfer_dtype
+from structlearn.hpc.comm.flat_buffer import FlatBuffer, storage_address, transfer_dtype
 
 MIN_DIRECT_BYTES_PER_RANK: Final = 2**19
 """Bytes per rank from which a tensor is sent in place. At this size, copying it in and out takes as long as the extra
@@ -37,12 +37,12 @@ class CoalescedTensors:
         self.numel = sum(tensor.numel() for tensor in like)
         self.nbytes = self.numel * dtype.itemsize
         """Bytes of all values, as they are sent."""
-        users = Counter(_storage_address(tensor) for tensor in like)
+        users = Counter(storage_address(tensor) for tensor in like)
         self._sent_in_place = [
             tensor.is_cpu
             and tensor.dtype == dtype
             and tensor.nbytes >= MIN_DIRECT_BYTES_PER_RANK * ranks
-            and users[_storage_address(tensor)] == 1
+            and users[storage_address(tensor)] == 1
             for tensor in like
         ]
         self._buffer = FlatBuffer(self._select(like, in_place=False), direct=direct, dtype=dtype)
@@ -63,10 +63,6 @@ class CoalescedTensors:
 
     def _select(self, tensors: Sequence[torch.Tensor], *, in_place: bool) -> list[torch.Tensor]:
         return [tensor for tensor, flag in zip(tensors, self._sent_in_place, strict=True) if flag == in_place]
-
-
-def _storage_address(tensor: torch.Tensor) -> int:
-    return tensor.untyped_storage().data_ptr()
 
 
 def _in_memory_order(tensor: torch.Tensor) -> torch.Tensor:

@@ -97,7 +97,7 @@ class Communicator(Protocol):
     local_size: int
     vendor: str
     device_pointers: bool
-    """Whether sums and means accept CUDA tensors; False until :mod:`structlearn.hpc.accelerator.cuda_aware_mpi` has tested it."""
+    """Whether sums and means accept CUDA tensors; False until ``cuda_aware_mpi.py`` has tested it."""
 
     def cuda_aware(self) -> bool:
         """Return whether the MPI library reports CUDA support."""

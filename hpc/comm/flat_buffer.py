@@ -27,7 +27,7 @@ class FlatBuffer:
         """The buffer that MPI reads and writes."""
         if not (device.type == "cpu" if direct is None else direct):
             self.flat = torch.empty(total, dtype=self._staging.dtype, pin_memory=device.type == "cuda")
-        parts = self._staging.split([tensor.numel() for tensor in like])
+        parts = split_like(self._staging, like)
         self._views = [part.view(tensor.shape) for part, tensor in zip(parts, like, strict=True)]
 
     def pack(self, tensors: Sequence[torch.Tensor]) -> torch.Tensor:
@@ -56,3 +56,13 @@ def copy_all(into: Sequence[torch.Tensor], source: Sequence[torch.Tensor]) -> No
     """Copy each tensor of ``source`` into the corresponding tensor of ``into``."""
     if into or source:  # torch rejects empty lists
         torch._foreach_copy_(list(into), list(source))
+
+
+def split_like(flat: torch.Tensor, like: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Split a flat tensor into flat views with the sizes of other tensors."""
+    return list(flat.split([tensor.numel() for tensor in like]))
+
+
+def storage_address(tensor: torch.Tensor) -> int:
+    """Return the address of a tensor's storage, which all its views share."""
+    return tensor.untyped_storage().data_ptr()

@@ -56,7 +56,7 @@ class _MpiReceive:
         return self._sender
 
     def cancel(self) -> None:
-        assert self._request is None, "a message is under way that nobody waits for"
+        assert self._request is None, "a matched message cannot be canceled"
 
 
 class MpiChannel:

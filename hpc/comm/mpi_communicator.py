@@ -97,7 +97,7 @@ class MpiCommunicator:
         if self._mpi.Query_thread() < self._mpi.THREAD_SERIALIZED and not self._mpi.Is_thread_main():
             raise ConfigError(
                 "exchange.name: sync needs an MPI library that lets any thread call it (MPI_THREAD_SERIALIZED) where "
-                "there are CUDA devices: torch computes gradients in threads of its own; use exchange.name: persyn"
+                "there are CUDA devices: torch computes gradients in its own threads; use exchange.name: persyn"
             )
         return self._start_reduction(values, label, self.size)
 

@@ -12,15 +12,15 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Downpour, Easgd, Gossip, NoExchange, PerSyn, Sync
 from structlearn.hpc.config.sections.optimizer import PerUnit
-from structlearn.hpc.exchange import easgd
 from structlearn.hpc.exchange.downpour import DownpourStrategy
+from structlearn.hpc.exchange.easgd import build_easgd
 from structlearn.hpc.exchange.gossip import GossipStrategy
-from structlearn.hpc.exchange.local_sgd import LocalSgdStrategy as PerSynStrategy
+from structlearn.hpc.exchange.local_sgd import LocalSgdStrategy
 from structlearn.hpc.exchange.messages.exchanged_tensors import running_averages as running_averages
 from structlearn.hpc.exchange.messages.exchanged_tensors import weights_and_buffers as weights_and_buffers
 from structlearn.hpc.exchange.messages.pause_schedule import Pause as Pause
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule as PauseSchedule
-from structlearn.hpc.exchange.no_exchange import NoExchangeStrategy as NoneStrategy
+from structlearn.hpc.exchange.no_exchange import NoExchangeStrategy
 from structlearn.hpc.exchange.strategy import Exchange as Exchange
 from structlearn.hpc.exchange.sync_ddp import SyncStrategy
 from structlearn.methods.unit_pruning import UnitPruning
@@ -34,18 +34,18 @@ def build_exchange(
     drops_heads = isinstance(config.optimizer, PerUnit) and config.optimizer.drop_heads_after is not None
     match config.exchange:
         case NoExchange(consensus_every=every):
-            return NoneStrategy(comm, model, pause_schedule, seed=seed, consensus_every=every)
+            return NoExchangeStrategy(comm, model, pause_schedule, seed=seed, consensus_every=every)
         case Sync() as sync:
             mixtures = [module for module in model.modules() if isinstance(module, Alrao)]
             return SyncStrategy(comm, model, pause_schedule, sync, lambda: [each.evidence for each in mixtures])
         case PerSyn() as persyn:
-            return PerSynStrategy(comm, model, optimizer, persyn, pause_schedule, seed=seed)
+            return LocalSgdStrategy(comm, model, optimizer, persyn, pause_schedule, seed=seed)
         case Gossip() as gossip:
             return GossipStrategy(
                 comm, model, optimizer, gossip, pause_schedule, seed=seed, deadline_s=deadline_s,
                 shrinks=isinstance(config.pruning, UnitPruning) or drops_heads or config.sparsity is not None,
             )  # fmt: skip
         case Easgd() as elastic:
-            return easgd.build_easgd(comm, model, elastic, pause_schedule, seed=seed, deadline_s=deadline_s)
+            return build_easgd(comm, model, elastic, pause_schedule, seed=seed, deadline_s=deadline_s)
         case Downpour() as downpour:
             return DownpourStrategy(comm, model, downpour, pause_schedule, seed=seed, deadline_s=deadline_s)

@@ -9,11 +9,12 @@ from functools import partial
 from torch import nn
 
 from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.config.sections.exchange import Downpour, Easgd, Gossip, count_workers
 from structlearn.hpc.exchange.messages.consensus_monitor import ConsensusMonitor
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.exchange.messages.pause_agreement import PauseAgreement, ProgressReport
 from structlearn.hpc.exchange.messages.pause_schedule import Pause, PauseSchedule
-from structlearn.hpc.exchange.messages.progress_thread import Transport
+from structlearn.hpc.exchange.messages.progress_thread import Transport, TransportOptions
 from structlearn.hpc.exchange.strategy import Exchange
 
 
@@ -26,28 +27,30 @@ class AsynchronousExchange(Exchange):
     Args:
         comm: the communicator of all ranks.
         model: this rank's model.
+        config: the section ``exchange``.
         pause_schedule: when the ranks pause.
-        workers: the number of ranks that train: all, or all but rank 0.
         seed: the run's seed.
-        consensus_every: steps between two measurements of the consensus error; None: never.
+        deadline_s: longest wait for another rank, in seconds.
     """
 
     def __init__(
         self,
         comm: Communicator,
         model: nn.Module,
+        config: Gossip | Easgd | Downpour,
         pause_schedule: PauseSchedule,
-        workers: int,
         *,
         seed: int,
-        consensus_every: int | None,
+        deadline_s: float,
     ) -> None:
         super().__init__(comm, model, pause_schedule)
-        self.num_workers = workers
-        self.is_worker = comm.rank > 0 or workers == comm.size
+        self.num_workers = count_workers(config, comm.size)
+        self.is_worker = comm.rank > 0 or self.num_workers == comm.size
         self._monitor = ConsensusMonitor.create_if_enabled(
-            model if self.is_worker else None, seed, consensus_every, workers
+            model if self.is_worker else None, seed, config.consensus_every, self.num_workers
         )
+        self._deadline_s, self._inline = deadline_s, config.progress == "inline"
+        self._channel = comm.open_channel(threaded=not self._inline) if comm.size > 1 else None
         self._transport: Transport | None = None
         self._total_steps = 0
         """Total steps of all ranks, as of the last sum of progress reports."""
@@ -57,12 +60,28 @@ class AsynchronousExchange(Exchange):
         """The local step at which this rank waits for the next sum."""
 
     @abstractmethod
-    def _open_transport(self) -> Transport:
+    def _open_transport(self, options: TransportOptions) -> Transport:
         """Create the transport. Called before the first step, after a checkpoint has been loaded. Collective."""
 
     @abstractmethod
     def _apply_received(self) -> None:
         """Apply the messages that have arrived to the model."""
+
+    @abstractmethod
+    def _communicate(self, step: int) -> None:
+        """Apply the messages that have arrived, and send one if it is due after this step."""
+
+    def after_step(self, step: int) -> None:
+        """Receive and send without waiting for any other rank."""
+        if self.comm.size == 1:
+            return
+        transport = self._transport
+        assert transport is not None, "resume() comes before the first step"
+        transport.raise_if_failed()
+        self._communicate(step)
+        self._measure_consensus(step)
+        if self._inline:
+            transport.progress()
 
     def resume(self, epoch: int, step: int) -> None:
         """Start training, or resume after a pause. Collective."""
@@ -73,7 +92,11 @@ class AsynchronousExchange(Exchange):
         self.pause_schedule.resume(epoch, self._total_steps)
         self._update_total_steps(self._total_steps, step)
         if self._transport is None:
-            self._transport = self._open_transport()
+            assert self._channel is not None
+            threaded = self.is_worker and not self._inline  # a dedicated server has nothing to do but poll
+            self._transport = self._open_transport(
+                TransportOptions(self._channel, self.comm.size, self._deadline_s, self._decide_pause, threaded)
+            )
         self._transport.agreement.report[0] = step  # reports may be summed before the next step
         if self._monitor is not None:
             self._monitor.resume(self.global_step(step))

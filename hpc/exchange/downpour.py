@@ -9,12 +9,12 @@ import torch
 from torch import nn
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.comm.flat_buffer import copy_all
+from structlearn.hpc.comm.flat_buffer import copy_all, split_like
 from structlearn.hpc.config.sections.exchange import Downpour as DownpourConfig
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform, flatten_tensors
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.messages.server_transport import Floats
-from structlearn.hpc.exchange.parameter_server import ParameterServerExchange, replace_non_finite, split_like
+from structlearn.hpc.exchange.parameter_server import ParameterServerExchange, replace_non_finite
 
 
 class DownpourStrategy(ParameterServerExchange):

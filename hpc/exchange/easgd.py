@@ -3,7 +3,7 @@
 See Blot 2018, section 2.3.3.2, and Zhang, Choromanska, LeCun 2015.
 """
 
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
@@ -43,8 +43,6 @@ class SyncEasgdStrategy(SynchronousExchange):
         seed: the run's seed.
     """
 
-    replicated: ClassVar[bool] = False
-
     def __init__(
         self, comm: Communicator, model: nn.Module, config: EasgdConfig, pause_schedule: PauseSchedule, *, seed: int
     ) -> None:
@@ -64,14 +62,10 @@ class SyncEasgdStrategy(SynchronousExchange):
         self._allocate_buffers()
         if not self._center:
             self._center = [upcast(value).clone() for value in self._values]
-            start = self._flat_buffer(self._center)  # broadcasts need host memory
-            flat = start.pack(self._center)
-            with self._count_blocked_time():
-                self.comm.broadcast_(flat, "agree on the centre")
-            start.unpack(self._center)
-            for center, value in zip(
-                self._center, self._values, strict=True
-            ):  # a float64 constant may have been sent as float32
+            with self._through_host(self._center) as flat:
+                self.comm.broadcast_(flat, "broadcast the initial center")
+            for center, value in zip(self._center, self._values, strict=True):
+                # A float64 constant may have been sent as float32.
                 if is_constant(value, center.to(flat.dtype)):
                     center.copy_(value)
 
@@ -110,12 +104,10 @@ class SyncEasgdStrategy(SynchronousExchange):
                 if value in self._untrained:
                     pull.nan_to_num_(0.0, 0.0, 0.0).add_(0.0)  # infinite entries stay, and so does -0.0
             torch._foreach_sub_(self._values, pulls)
-            self._average(buffer, pulls, "draw the centre to all ranks")
+            self._average(buffer, pulls, "average the elastic differences")
             torch._foreach_add_(self._center, pulls, alpha=self.comm.size)
         self._update_spectral_norms()
-        self.counters.sent += 1
-        self.counters.received += 1
-        self.counters.bytes_sent += buffer.nbytes
+        self.counters.count_all_reduce(buffer.nbytes)
 
     def _to_consensus(self, values: list[torch.Tensor]) -> None:
         """Replace values by the center, which every rank holds once training has started."""

@@ -4,7 +4,7 @@ The method is GoSGD (Blot 2018, algorithms 3 and 4). ``messages/gossip_transport
 """
 
 from collections.abc import Sequence
-from typing import Any, ClassVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -13,8 +13,9 @@ from torch.optim import Optimizer
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.sections.exchange import Gossip as GossipConfig
 from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.exchange import gossip_peers, push_sum
+from structlearn.hpc.exchange import push_sum
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
+from structlearn.hpc.exchange.gossip_peers import GossipDraws, build_peer_selector, matrix_checksum
 from structlearn.hpc.exchange.messages.exchanged_tensors import (
     UntrainedTensors,
     averages_by_parameter,
@@ -28,6 +29,7 @@ from structlearn.hpc.exchange.messages.flat_layout import CutTransform, FlatLayo
 from structlearn.hpc.exchange.messages.gossip_transport import GossipTransport
 from structlearn.hpc.exchange.messages.message_format import Message, MessageHeader, Payload, SliceLayout, now_ns
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
+from structlearn.hpc.exchange.messages.progress_thread import TransportOptions
 from structlearn.hpc.exchange.messages.slices import slice_views, tensor_aligned_ends
 from structlearn.hpc.exchange.study.replay import EventKind
 
@@ -59,8 +61,6 @@ class GossipStrategy(AsynchronousExchange):
         shrinks: whether the model will be pruned. Slices then end at tensor boundaries.
     """
 
-    replicated: ClassVar[bool] = False
-
     def __init__(
         self,
         comm: Communicator,
@@ -73,7 +73,7 @@ class GossipStrategy(AsynchronousExchange):
         deadline_s: float,
         shrinks: bool = False,
     ) -> None:
-        super().__init__(comm, model, pause_schedule, comm.size, seed=seed, consensus_every=config.consensus_every)
+        super().__init__(comm, model, config, pause_schedule, seed=seed, deadline_s=deadline_s)
         self._slice_ends = tensor_aligned_ends(weights_and_buffers(model), config.slices) if shrinks else config.slices
         self._quiescent = True
         self._old_structures: dict[int, tuple[list[FlatLayout], CutTransform, list[SliceLayout]]] = {}
@@ -82,14 +82,13 @@ class GossipStrategy(AsynchronousExchange):
         self._inboxes: list[Message] = []
         self._deferred: list[Message] = []
         """Messages from a newer structure version than this rank's."""
-        self._optimizer, self._config, self._deadline_s = optimizer, config, deadline_s
+        self._optimizer, self._config = optimizer, config
         double = config.payload == "float32" and message_dtype(model, []) == torch.float64
         self._payload: Payload = "float64" if double else config.payload
         self.push_sum_weights = [push_sum.INITIAL_WEIGHT] * config.slices
-        self._draws = gossip_peers.GossipDraws(seed, comm.rank)
-        self._peers = gossip_peers.build_peer_selector(config, comm.rank, comm.size) if comm.size > 1 else None
-        self._matrix_checksum = gossip_peers.matrix_checksum(config, comm.size) if comm.size > 1 else 0
-        self._channel = comm.open_channel(threaded=config.progress == "thread") if comm.size > 1 else None
+        self._draws = GossipDraws(seed, comm.rank)
+        self._peers = build_peer_selector(config, comm.rank, comm.size) if comm.size > 1 else None
+        self._matrix_checksum = matrix_checksum(config, comm.size) if comm.size > 1 else 0
         self._transport: GossipTransport | None = None
         self.events: list[tuple[EventKind, int, int, int, int]] | None = None
         """If set to a list, collects this rank's events in the format of ``replay_schedule``."""
@@ -109,13 +108,11 @@ class GossipStrategy(AsynchronousExchange):
         self._quiescent = True
         self._old_structures.clear()
 
-    def after_step(self, step: int) -> None:
+    def _communicate(self, step: int) -> None:
         """Mix the messages that have arrived; push with probability ``rho``."""
-        if self._peers is None:
-            return
         transport = self._transport
-        assert transport is not None, "resume() comes before the first step"
-        transport.raise_if_failed()
+        assert transport is not None
+        assert self._peers is not None
         if self.events is not None:
             self._log_event(EventKind.STEP, -1, 0, 0)
         if transport.arrived:
@@ -124,13 +121,10 @@ class GossipStrategy(AsynchronousExchange):
         if push_draw < self._config.rho:
             rounds = self.counters.sent // self._config.slices  # Exponential: one distance for all slices
             self._push(transport, step, self._peers.choose(peer_draw, rounds))
-        self._measure_consensus(step)
-        if self._config.progress == "inline":
-            transport.progress()
 
     def _push(self, transport: GossipTransport, step: int, to: int) -> None:
         part = self.counters.sent % self._config.slices
-        if self._config.progress == "inline" and not transport.can_send():
+        if self._inline and not transport.can_send():
             transport.progress()  # the last send may have completed during this step
         if not transport.can_send() or self.push_sum_weights[part] < push_sum.MIN_SPLIT_WEIGHT:
             self.counters.skipped += 1
@@ -213,24 +207,14 @@ class GossipStrategy(AsynchronousExchange):
     def _untrained_tensors(self) -> UntrainedTensors:
         return UntrainedTensors(self.model, running_averages(self._optimizer))
 
-    def _open_transport(self) -> GossipTransport:
+    def _open_transport(self, options: TransportOptions) -> GossipTransport:
         if self._mixed_optimizer is not None:
             init_optimizer_state(self._optimizer)
         self._bindings.restore()
         self._flat_layouts = self._slice_layouts()
         slices, untrained = self._slice_views(), self._untrained_tensors()
         outbox, *self._inboxes = [Message(slices, self._payload, untrained) for _ in range(1 + NUM_INBOXES)]
-        threaded = self._config.progress == "thread"
-        assert self._channel is not None
-        return GossipTransport(
-            self._channel,
-            outbox,
-            self._inboxes,
-            self.comm.size,
-            self._deadline_s,
-            self._decide_pause,
-            threaded=threaded,
-        )
+        return GossipTransport(options, outbox, self._inboxes)
 
     def _slice_layouts(self) -> list[FlatLayout]:
         """Return the layout of each slice of the current model; empty if the model is never pruned."""
@@ -272,11 +256,8 @@ class GossipStrategy(AsynchronousExchange):
         for part, weight in zip(self.slices(values), self.push_sum_weights, strict=True):
             if part:
                 torch._foreach_mul_(part, weight / total)
-        buffer = self._flat_buffer(values)
-        flat = buffer.pack(values)
-        with self._count_blocked_time():
+        with self._through_host(values) as flat:
             self.comm.all_reduce_(flat, "evaluate the weighted mean of all ranks")
-        buffer.unpack(values)
 
     def consensus_weights(self, state: dict[str, Any], rank: int, ranks: int) -> list[float]:
         """Return the rank's push-sum weights as fractions of the total."""
@@ -314,8 +295,8 @@ class GossipStrategy(AsynchronousExchange):
         super().load_state_dict(state)
         if state["matrix"] != self._matrix_checksum:
             raise ConfigError(
-                f"exchange.matrix: {self._config.matrix} holds other numbers than when this run was trained with it; "
-                f"restore them, or start in a new run_dir"
+                f"exchange.matrix: {self._config.matrix} has changed since this run was trained with it; "
+                f"restore it, or start in a new run_dir"
             )
         self.push_sum_weights = [int(units) for units in state["masses"]]
         self._slice_ends = state["ends"]

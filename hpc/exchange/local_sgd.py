@@ -1,7 +1,7 @@
 """Local SGD (``persyn``): the weights are periodically averaged over all ranks (Blot 2018, algorithm 2)."""
 
 from fractions import Fraction
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -45,8 +45,6 @@ class LocalSgdStrategy(SynchronousExchange):
         seed: the run's seed.
     """
 
-    replicated: ClassVar[bool] = False
-
     def __init__(
         self,
         comm: Communicator,
@@ -84,9 +82,7 @@ class LocalSgdStrategy(SynchronousExchange):
         self._average(self._buffer, values, "average weights")
         copy_all(same, constants)
         self._update_spectral_norms()
-        self.counters.sent += 1
-        self.counters.received += 1
-        self.counters.bytes_sent += self._buffer.nbytes
+        self.counters.count_all_reduce(self._buffer.nbytes)
 
     def _find_constants(self, values: list[Tensor]) -> list[Tensor]:
         """Return the constants among values. Skipping BatchNorms in training mode saves most models a collective."""
@@ -101,6 +97,6 @@ class LocalSgdStrategy(SynchronousExchange):
         counts = self.comm.all_gather(numel, "compare what is averaged")
         if len(set(counts)) > 1:
             raise RunError(
-                f"the ranks would average {counts} numbers: some parameters take no part on some ranks, so their "
-                f"optimisers hold different state; use exchange.momentum: keep"
+                f"the ranks would average {counts} numbers: some parameters are unused on some ranks, so their "
+                f"optimizers hold different state; use exchange.momentum: keep"
             )

@@ -1,6 +1,6 @@
 """No exchange: every rank trains by itself."""
 
-from typing import Any, ClassVar
+from typing import Any
 
 import torch
 
@@ -13,17 +13,12 @@ class NoExchangeStrategy(SynchronousExchange):
     The consensus model is rank 0's, because the mean of independently trained models is meaningless.
     """
 
-    replicated: ClassVar[bool] = False
-
     def synchronize(self, step: int) -> None:
         """Exchange nothing."""
 
     def _to_consensus(self, values: list[torch.Tensor]) -> None:
-        buffer = self._flat_buffer(values)
-        flat = buffer.pack(values)
-        with self._count_blocked_time():
-            self.comm.broadcast_(flat, "evaluate the network of rank 0")
-        buffer.unpack(values)
+        with self._through_host(values) as flat:
+            self.comm.broadcast_(flat, "broadcast rank 0's model")
 
     def _merge_spectral_vectors(self, same: set[int]) -> None:
         """Broadcast rank 0's spectral norm vectors, which match its weights."""

@@ -4,15 +4,15 @@
 """
 
 from abc import abstractmethod
-from typing import Any, ClassVar, Final, Literal
+from typing import Any, Final, Literal
 
 import numpy as np
 import torch
 from torch import nn
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.comm.flat_buffer import copy_all
-from structlearn.hpc.config.sections.exchange import Downpour, Easgd, count_workers
+from structlearn.hpc.comm.flat_buffer import copy_all, split_like
+from structlearn.hpc.config.sections.exchange import Downpour, Easgd
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
 from structlearn.hpc.exchange.messages.exchanged_tensors import (
     UntrainedTensors,
@@ -29,6 +29,7 @@ from structlearn.hpc.exchange.messages.flat_layout import (
 )
 from structlearn.hpc.exchange.messages.message_format import HostBuffer, Message, MessageHeader, now_ns
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
+from structlearn.hpc.exchange.messages.progress_thread import TransportOptions
 from structlearn.hpc.exchange.messages.server_transport import SERVER_RANK, Floats, ParameterServer, ServerTransport
 from structlearn.hpc.exchange.messages.slices import slice_views
 
@@ -48,17 +49,7 @@ class ParameterServerExchange(AsynchronousExchange):
     overshoot and can make it negative. So statistics are only ever averaged, on the server and on the workers.
 
     The consensus model, which is evaluated and is the run's result, is w_0. A single rank trains without any exchange.
-
-    Args:
-        comm: the communicator of all ranks.
-        model: this rank's model.
-        config: the section ``exchange``.
-        pause_schedule: when the ranks pause.
-        seed: the run's seed.
-        deadline_s: longest wait for another rank, in seconds.
     """
-
-    replicated: ClassVar[bool] = False
 
     def __init__(
         self,
@@ -70,26 +61,18 @@ class ParameterServerExchange(AsynchronousExchange):
         seed: int,
         deadline_s: float,
     ) -> None:
-        super().__init__(
-            comm,
-            model,
-            pause_schedule,
-            count_workers(config, comm.size),
-            seed=seed,
-            consensus_every=config.consensus_every,
-        )
+        super().__init__(comm, model, config, pause_schedule, seed=seed, deadline_s=deadline_s)
         self.counters.mass = float(comm.rank == SERVER_RANK)
-        self._tau, self._progress, self._deadline_s = config.tau, config.progress, deadline_s
+        self._tau = config.tau
         self._step = 0
         self._transport: ServerTransport | None = None
-        self._channel = comm.open_channel(threaded=config.progress == "thread") if comm.size > 1 else None
         self._read_layout()
         self._dtype = message_dtype(model, self._weights + self._statistics)
         self._payload: Literal["float32", "float64"] = "float64" if self._dtype == torch.float64 else "float32"
         self._center: torch.Tensor | None = None
         """w_0, flat, in host memory; only on rank 0."""
         self.events: list[tuple[str, int]] | None = None
-        """If set to a list, collects ("ask", step) for each request and ("take", step) for each reply."""
+        """If set to a list, collects ("request", step) for each request and ("reply", step) for each reply."""
 
     def _read_layout(self) -> None:
         """Read the layout of the current model."""
@@ -101,7 +84,7 @@ class ParameterServerExchange(AsynchronousExchange):
         self._layout = FlatLayout(tensors_by_key(self.model))
         self._weights_layout = FlatLayout({(name, VALUE_SLOT): weight for name, weight in weights.items()})
 
-    # --- defined by subclasses -- -----------------------------------------------------------------------
+    # --- defined by subclasses -------------------------------------------------------------------------
 
     @abstractmethod
     def _update_center(self, center: Floats, message: Floats) -> None:
@@ -124,20 +107,12 @@ class ParameterServerExchange(AsynchronousExchange):
 
     # --- one step --------------------------------------------------------------------------------------
 
-    def after_step(self, step: int) -> None:
+    def _communicate(self, step: int) -> None:
         """Apply the server's reply if it has arrived, and send a request if one is due."""
-        if self.comm.size == 1:
-            return
-        transport = self._transport
-        assert transport is not None, "resume() comes before the first step"
-        transport.raise_if_failed()
         self._step = step
         self._apply_received()
         if step % self._tau == 0:
-            self._send_request(transport, step)
-        self._measure_consensus(step)
-        if self._progress == "inline":
-            transport.progress()
+            self._send_request(step)
 
     def serve(self) -> None:
         """Serve the workers briefly. A dedicated server rank does nothing else."""
@@ -145,7 +120,9 @@ class ParameterServerExchange(AsynchronousExchange):
         self._transport.serve()
         self._measure_consensus(0)
 
-    def _send_request(self, transport: ServerTransport, step: int) -> None:
+    def _send_request(self, step: int) -> None:
+        transport = self._transport
+        assert transport is not None
         assert transport.buffer is not None
         if not transport.can_send():
             self.counters.skipped += 1
@@ -156,7 +133,7 @@ class ParameterServerExchange(AsynchronousExchange):
         )
         transport.send_request()
         self.counters.sent += 1
-        self._log_event("ask", step)
+        self._log_event("request", step)
 
     def _apply_received(self) -> None:
         transport = self._transport
@@ -171,7 +148,7 @@ class ParameterServerExchange(AsynchronousExchange):
         self._update_spectral_norms()
         transport.release()
         self.counters.received += 1
-        self._log_event("take", self._step)
+        self._log_event("reply", self._step)
 
     def _log_event(self, kind: str, step: int) -> None:
         if self.events is not None:
@@ -203,7 +180,7 @@ class ParameterServerExchange(AsynchronousExchange):
         """Reinitialize the center from the new weights when the transport is reopened."""
         self._center = None
 
-    def _open_transport(self) -> ServerTransport:
+    def _open_transport(self, options: TransportOptions) -> ServerTransport:
         self._bindings.restore()
         views = self._weights + self._statistics
         buffer = Message([views], self._payload) if self.is_worker else None
@@ -215,28 +192,15 @@ class ParameterServerExchange(AsynchronousExchange):
             server = ParameterServer(self._center.numpy(), self._update_center, self.structure_version)
             remote = self.comm.size - 1
             slots = [HostBuffer(self._center.nbytes) for _ in range(min(NUM_REQUEST_SLOTS, remote))]
-        assert self._channel is not None
-        return ServerTransport(
-            self._channel,
-            self.comm.size,
-            self._deadline_s,
-            self._decide_pause,
-            threaded=self._progress == "thread" and self.is_worker,  # a dedicated server polls inline
-            buffer=buffer,
-            server=server,
-            slots=slots,
-        )
+        return ServerTransport(options, buffer=buffer, server=server, slots=slots)
 
     # --- the consensus model ---------------------------------------------------------------------------
 
     def _to_consensus(self, values: list[torch.Tensor]) -> None:
         """Replace values by the center."""
         self.copy_center_into(self.state_dict(), values)
-        buffer = self._flat_buffer(values)
-        flat = buffer.pack(values)
-        with self._count_blocked_time():
-            self.comm.broadcast_(flat, "evaluate the master's network", SERVER_RANK)
-        buffer.unpack(values)
+        with self._through_host(values) as flat:
+            self.comm.broadcast_(flat, "broadcast the center", SERVER_RANK)
 
     def _merge_averages(self, values: list[torch.Tensor]) -> None:
         """Average over the workers: the center has no weight average."""
@@ -265,8 +229,3 @@ class ParameterServerExchange(AsynchronousExchange):
 def replace_non_finite(statistics: Floats, measured: Floats) -> None:
     """Copy a worker's statistics wherever the center's are not finite: in masks, and in minima that start at inf."""
     np.copyto(statistics, measured, where=~np.isfinite(statistics))
-
-
-def split_like(flat: torch.Tensor, like: list[torch.Tensor]) -> list[torch.Tensor]:
-    """Split a flat tensor into views with the sizes of other tensors."""
-    return list(flat.split([view.numel() for view in like]))

@@ -21,7 +21,7 @@ def split_weight(weight: int) -> tuple[int, int]:
         ValueError: the weight is less than :data:`MIN_SPLIT_WEIGHT`.
     """
     if weight < MIN_SPLIT_WEIGHT:
-        raise ValueError(f"a mass of {weight} cannot be halved; it must be at least {MIN_SPLIT_WEIGHT}")
+        raise ValueError(f"a push-sum weight of {weight} cannot be halved; it must be at least {MIN_SPLIT_WEIGHT}")
     given = weight // 2
     return weight - given, given
 
@@ -41,7 +41,7 @@ def renormalize_weights(weights: Sequence[int], target: int) -> list[int]:
     """
     total = sum(weights)
     if total <= 0:
-        raise ValueError(f"masses of {total} together have no proportions")
+        raise ValueError(f"push-sum weights that add up to {total} cannot be renormalized")
     scaled = [weight * target // total for weight in weights]
     by_remainder = sorted(range(len(weights)), key=lambda index: -(weights[index] * target % total))
     for index in by_remainder[: target - sum(scaled)]:

@@ -44,6 +44,12 @@ class ExchangeCounters:
     mass: float = 1.0
     seconds_blocked: float = 0.0
 
+    def count_all_reduce(self, nbytes: int) -> None:
+        """Count an all-reduce as one message sent and one received."""
+        self.sent += 1
+        self.received += 1
+        self.bytes_sent += nbytes
+
 
 class Exchange(ABC):
     """A strategy by which ranks exchange gradients or weights.
@@ -58,7 +64,7 @@ class Exchange(ABC):
         pause_schedule: when the ranks pause.
     """
 
-    replicated: ClassVar[bool]
+    replicated: ClassVar[bool] = False
     """Whether all ranks hold the same parameters and optimizer state after every step, which a checkpoint then stores
     only once.
     """
@@ -199,7 +205,7 @@ class Exchange(ABC):
         """Average values over the ranks that train, in place."""
         if not self.is_worker:
             torch._foreach_zero_(values)
-        self._average(self._coalesce(values), values, "average what ranks hold beside their networks")
+        self._average(self._coalesce(values), values, "merge the ranks' weight averages")
         if self.num_workers < self.comm.size:
             torch._foreach_mul_(values, self.comm.size / self.num_workers)
 
@@ -248,7 +254,7 @@ class Exchange(ABC):
         """
 
     def local_step_count(self, total: int) -> int:
-        """Return this rank's share of ``total`` steps, summed over all workers.
+        """Return this rank's share of the ``total`` steps that all workers have made.
 
         Synchronous ranks have equal step counts, so the remainder is dropped.
         """
@@ -267,7 +273,7 @@ class Exchange(ABC):
             rank: the survivor's index in ``states``.
             ranks: the world size before the failure.
         """
-        raise AssertionError("structlearn.hpc.config.checks.all_checks lets nothing lose ranks that cannot")
+        raise AssertionError("the configuration checks allow rank loss only with strategies that support it")
 
     def close(self) -> None:
         """Shut down, once the run has ended on every rank. Collective."""
@@ -280,9 +286,14 @@ class Exchange(ABC):
         direct = self.comm.supports_device(values[0].device)
         return CoalescedTensors(values, self.comm.size, direct=direct, dtype=message_dtype(self.model, values))
 
-    def _flat_buffer(self, values: list[torch.Tensor]) -> FlatBuffer:
-        """Return a host buffer for broadcasting or summing values."""
-        return FlatBuffer(values, dtype=message_dtype(self.model, values))
+    @contextmanager
+    def _through_host(self, values: list[torch.Tensor]) -> Iterator[torch.Tensor]:
+        """Yield values as one flat host tensor for a blocking collective, and copy the result back."""
+        buffer = FlatBuffer(values, dtype=message_dtype(self.model, values))
+        flat = buffer.pack(values)
+        with self._count_blocked_time():
+            yield flat
+        buffer.unpack(values)
 
     def _update_spectral_norms(self) -> None:
         """Run spectral norm's power iteration on weights that were just mixed."""

@@ -94,13 +94,11 @@ class SyncStrategy(Exchange):
         self._buckets.observer, self.single_round = None, rounds == 1
         for values in self._extra_sums():
             total = values.cpu()
-            self.comm.all_reduce_(total, "add up what is measured beside gradients")
+            self.comm.all_reduce_(total, "sum the likelihoods of Alrao's heads")
             if total is not values:
                 values.copy_(total)
         self.counters.seconds_blocked += time.perf_counter() - start
-        self.counters.sent += 1
-        self.counters.received += 1
-        self.counters.bytes_sent += rounds * self._buckets.nbytes
+        self.counters.count_all_reduce(rounds * self._buckets.nbytes)
 
     def after_step(self, step: int) -> None:
         """Do nothing: the models are already identical."""

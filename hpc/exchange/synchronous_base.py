@@ -12,7 +12,7 @@ from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.strategy import Exchange
 
-_CONSENSUS_LABEL: Final = "measure how far apart the ranks are"
+_CONSENSUS_LABEL: Final = "measure the consensus error"
 
 
 class SynchronousExchange(Exchange):

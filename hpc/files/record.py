@@ -25,11 +25,16 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import torch
 
+from structlearn.hpc.files.atomic_replace import replacing_atomically
 from structlearn.hpc.files.hdf5_create import create_hdf5_file
 from structlearn.hpc.files.record_packed_copy import pack_record
-from structlearn.hpc.files.record_tables import SparsityTable
-from structlearn.hpc.locks.atomic_write import sync_folder
-from structlearn.hpc.locks.fence import confirm_ownership
+from structlearn.hpc.files.record_tables import (
+    AlraoTable,
+    ChangesTable,
+    IncrementalArray,
+    SparsityTable,
+    StructureTable,
+)
 
 SCHEMA_VERSION: Final = 1
 
@@ -92,28 +97,13 @@ ADDED_COLUMNS: Final = OPTIONAL_COLUMNS | {"valid_top5_accuracy", "test_top5_acc
 """Columns that checkpoints of earlier versions lack. A run that resumes from one has nan there."""
 
 
-class _IncrementalArray:
-    """Converts a growing list to an array, converting old entries only once. Only the last entry may change."""
-
-    def __init__(self, kind: type) -> None:
-        self._dtype = np.int64 if kind is int else np.float64
-        self._source: list[Any] | None = None
-        self._array = np.empty(0, self._dtype)
-
-    def __call__(self, values: list[Any]) -> "np.ndarray[Any, Any]":
-        known = max(0, len(self._array) - 1) if values is self._source else 0
-        new = np.array(values[known:], self._dtype)
-        self._source, self._array = values, np.concatenate([self._array[:known], new]) if known else new
-        return self._array
-
-
 class Table:
     """Rows of numbers under fixed columns."""
 
     def __init__(self, columns: Mapping[str, type]) -> None:
         self._types = dict(columns)
         self.columns: dict[str, list[Any]] = {name: [] for name in columns}
-        self._converted = {name: _IncrementalArray(kind) for name, kind in columns.items()}
+        self._converted = {name: IncrementalArray(kind) for name, kind in columns.items()}
 
     def __len__(self) -> int:
         return len(next(iter(self.columns.values())))
@@ -149,140 +139,6 @@ class Table:
         rows = len(next(iter(arrays.values())))
         for name in self.columns:
             self.columns[name] = [math.nan] * rows if name in ADDED_COLUMNS - arrays.keys() else arrays[name].tolist()
-
-
-class AlraoTable:
-    """The group /alrao: the posterior over the heads of an Alrao model, and the learning rates of its units."""
-
-    def __init__(self) -> None:
-        self.rates: dict[str, torch.Tensor] = {}
-        """The rates of each layer's units, as they were drawn."""
-        self._steps: list[tuple[int, int, int]] = []
-        self._posterior: list[list[float]] = []
-        self._step_array, self._posterior_array = _IncrementalArray(int), _IncrementalArray(float)
-
-    def __len__(self) -> int:
-        return len(self._steps)
-
-    def append(self, step: int, posterior: list[float], heads_lost: int, units_lost: int) -> None:
-        """Add a row: the probability of each head after step ``step``, and the numbers of lost heads and units."""
-        self._steps.append((step, heads_lost, units_lost))
-        self._posterior.append(posterior)
-
-    def arrays(self) -> "dict[str, np.ndarray[Any, Any]]":
-        """Return every dataset of the group by its name."""
-        step, heads, units = self._step_array(self._steps).reshape(-1, 3).T
-        found = {"posterior": self._posterior_array(self._posterior), "step": step}
-        found |= {"heads_lost": heads, "units_lost": units}
-        return found | {f"rates/{layer}": rates.double().numpy() for layer, rates in self.rates.items()}
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return rows and rates; empty if there are none."""
-        if not self._steps:
-            return {}
-        rows = torch.from_numpy(self._step_array(self._steps)), torch.from_numpy(self._posterior_array(self._posterior))
-        return {"steps": rows[0], "posterior": rows[1], "rates": dict(self.rates)}
-
-    def load(self, state: Mapping[str, Any]) -> None:
-        """Restore what :meth:`state_dict` returned."""
-        self._steps = [(step, heads, units) for step, heads, units in state["steps"].tolist()] if state else []
-        self._posterior = state["posterior"].tolist() if state else []
-        self.rates = dict(state["rates"]) if state else {}
-
-
-class StructureTable:
-    """The group /structure: the number of units in each dependency group of a pruned model, after each epoch."""
-
-    def __init__(self) -> None:
-        self.layers: tuple[str, ...] = ()
-        """Names of the dependency groups; each is named after its first layer."""
-        self._widths: list[list[int]] = []
-        self._phases: list[str] = []
-        self._digests: list[str] = []
-        self._floors: list[int] = []
-        self._width_array = _IncrementalArray(int)
-
-    def __len__(self) -> int:
-        return len(self._widths)
-
-    @property
-    def phase(self) -> str:
-        """Phase of the last epoch; empty if there is none."""
-        return self._phases[-1] if self._phases else ""
-
-    def append(self, widths: Mapping[str, int], phase: str, digest: str, floor: int) -> None:
-        """Add an epoch.
-
-        Args:
-            widths: number of units in each dependency group.
-            phase: the epoch's phase.
-            digest: checksum of all pruning steps so far.
-            floor: number of groups that would have lost all their units, but kept one.
-        """
-        self.layers = tuple(widths)
-        self._widths.append(list(widths.values()))
-        self._phases.append(phase)
-        self._digests.append(digest)
-        self._floors.append(floor)
-
-    def arrays(self) -> "dict[str, np.ndarray[Any, Any]]":
-        """Return every dataset of the group by its name."""
-        return {
-            "widths": self._width_array(self._widths),
-            "layers": np.array([layer.encode() for layer in self.layers]),
-            "phase": np.array([phase.encode() for phase in self._phases]),
-            "digest": np.array([digest.encode() for digest in self._digests]),
-            "floor": np.array(self._floors, np.int64),
-        }
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return plain lists, and the widths as a tensor; empty if there are none."""
-        if not len(self):
-            return {}
-        return {
-            "layers": list(self.layers),
-            "widths": torch.from_numpy(self._width_array(self._widths)),
-            "phase": list(self._phases),
-            "digest": list(self._digests),
-            "floor": list(self._floors),
-        }
-
-    def load(self, state: Mapping[str, Any]) -> None:
-        """Restore what :meth:`state_dict` returned."""
-        self.layers = tuple(state["layers"]) if state else ()
-        self._widths = state["widths"].tolist() if state else []
-        self._phases, self._digests, self._floors = (
-            list(state[key]) if state else [] for key in ("phase", "digest", "floor")
-        )
-
-
-class ChangesTable:
-    """The group /changes: configuration keys that were changed when the run was resumed."""
-
-    def __init__(self) -> None:
-        self._rows: list[tuple[int, int, str, str, str]] = []
-
-    def __len__(self) -> int:
-        return len(self._rows)
-
-    def append(self, epoch: int, step: int, key: str, before: str, after: str) -> None:
-        """Add a row: from epoch ``epoch`` on (from 1), after ``step`` steps, a key has another value."""
-        self._rows.append((epoch, step, key, before, after))
-
-    def arrays(self) -> "dict[str, np.ndarray[Any, Any]]":
-        """Return every dataset of the group by its name."""
-        epoch, step, *texts = zip(*self._rows, strict=True)
-        columns = {"epoch": np.array(epoch, np.int64), "step": np.array(step, np.int64)}
-        named = zip(("key", "before", "after"), texts, strict=True)
-        return columns | {name: np.array([text.encode() for text in column]) for name, column in named}
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the rows as plain lists; empty if there are none."""
-        return {"rows": [list(row) for row in self._rows]} if len(self) else {}
-
-    def load(self, state: Mapping[str, Any]) -> None:
-        """Restore what :meth:`state_dict` returned."""
-        self._rows = [(epoch, step, key, before, after) for epoch, step, key, before, after in state.get("rows", [])]
 
 
 class Record:
@@ -362,23 +218,12 @@ class RecordContents(NamedTuple):
 
     def write(self, path: Path) -> None:
         """Replace the record's file. Raises OSError where it cannot be written; the old file then stays."""
-        temporary = path.with_name(f".{path.name}.tmp")
         datasets = {f"{name}/{key}": array for name, arrays in self.groups.items() for key, array in arrays.items()}
         copy = pack_record(self.attributes, dict.fromkeys(self.groups) | datasets)
-        confirm_ownership()
-        temporary.unlink(missing_ok=True)
-        try:
-            with create_hdf5_file(temporary, packed=io.BytesIO(copy)) as file:
-                for name, value in self.attributes.items():
-                    file.attrs[name] = np.bytes_(value.encode()) if isinstance(value, str) else value
-                for name, arrays in self.groups.items():
-                    group = file.create_group(name)
-                    for column, array in arrays.items():
-                        group.create_dataset(column, data=array, fletcher32=len(array) > 0)
-            confirm_ownership()
-            temporary.replace(path)
-        except BaseException:
-            confirm_ownership()  # another run may own the folder by now
-            temporary.unlink(missing_ok=True)
-            raise
-        sync_folder(path.parent)
+        with replacing_atomically(path) as temporary, create_hdf5_file(temporary, packed=io.BytesIO(copy)) as file:
+            for name, value in self.attributes.items():
+                file.attrs[name] = np.bytes_(value.encode()) if isinstance(value, str) else value
+            for name, arrays in self.groups.items():
+                group = file.create_group(name)
+                for column, array in arrays.items():
+                    group.create_dataset(column, data=array, fletcher32=len(array) > 0)

@@ -67,7 +67,7 @@ def _acquire_lock(lease: Lease | None, run_dir: Path, comm: Communicator, timeou
             elif now - alive > PRESUMED_DEAD_S and not warned:
                 warned, then = True, f"this one takes over after {TAKEOVER_S:.0f} s of silence"
                 print_line(
-                    f"structlearn: {run_dir}: the run that holds this folder gives no sign of life; {then}", sys.stderr
+                    f"structlearn: {run_dir}: the run that holds this folder has no heartbeat; {then}", sys.stderr
                 )
         problem, token = comm.all_gather([problem, token], "lock the run folder")[0]
         if problem:

@@ -76,7 +76,8 @@ def edge_of_chaos(activation: Activation, bias: float | None = None) -> Edge:
             f"variance moves away from {found.q:.3g} by a factor of {found.slope:.3f} a layer"
         )
     if other is None:
-        advice = f"no deviation up to {_SUGGESTED_BIAS_STDS[-1]:g} has a stable one: take another activation, or the start lsuv"
+        largest = _SUGGESTED_BIAS_STDS[-1]
+        advice = f"no deviation up to {largest:g} has a stable one: take another activation, or the start lsuv"
         raise NoEdgeError(f"{problem}; {advice}", found)
     raise NoEdgeError(f"{problem}; the nearest stable one is at bias={other.bias:g}", found, other.bias)
 

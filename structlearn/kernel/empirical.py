@@ -50,12 +50,17 @@ def empirical_kernel(
         ValueError: a sample's output is random or depends on its batch; the result or J is too large.
     """
     sets = check_sample_sets(inputs, others)
-    check_count("memory", memory)
     function = PerSampleFunction(network, sets[0], select)
     if others is not None and (count := PerSampleFunction(network, sets[1], select).outputs) != function.outputs:
         raise ValueError(
             f"the network has {function.outputs} outputs for inputs, and {count} for others; make them equal"
         )
+    return compute_kernel(function, sets, full=full, memory=memory)
+
+
+def compute_kernel(function: PerSampleFunction, sets: Sequence[Tensor], *, full: bool, memory: int) -> Tensor:
+    """Return the :func:`empirical_kernel` of an already copied model, for one or two checked sets of samples."""
+    check_count("memory", memory)
     groups = [range(function.outputs)] if full else [range(each, each + 1) for each in range(function.outputs)]
     shape = (len(sets[0]), len(groups[0]), len(sets[-1]), len(groups[0]))
     check_size("the kernel", torch.Size(shape).numel(), "take fewer samples (256 are often enough), or MatrixFree")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from structlearn.checks import check_count, check_share
 from structlearn.kernel.eigenmodes import MAX_ROWS, Eigenmodes, noise_factor
-from structlearn.kernel.empirical import DEFAULT_BLOCK_BYTES, empirical_kernel
+from structlearn.kernel.empirical import DEFAULT_BLOCK_BYTES, compute_kernel
 from structlearn.kernel.input_checks import Values, as_finite_tensor, count_samples
 from structlearn.kernel.lanczos import largest_eigenvalue
 from structlearn.kernel.per_sample_function import PerSampleFunction
@@ -102,10 +102,11 @@ def network_ceiling(
     check_share("momentum", momentum, zero=True)
     indices = make_generator(seed, "probe").permutation(population)[: check_count("samples", samples)]
     chosen = as_finite_tensor("inputs", inputs[indices])
-    outputs = PerSampleFunction(network, chosen, select).outputs
+    function = PerSampleFunction(network, chosen, select)
+    outputs = function.outputs
     if len(chosen) > (most := MAX_ROWS // (outputs if full else 1)):
         advice = ", or leave out full=True" if full else ""
         raise ValueError(f"samples must be at most {most:,} for this kernel, got {samples:,}; take fewer{advice}")
-    kernel = empirical_kernel(network, chosen, full=full, select=select, memory=memory)
+    kernel = compute_kernel(function, [chosen], full=full, memory=memory)
     rate = ceiling(kernel, batch_size=batch_size, momentum=momentum, population=population)
     return Ceiling(rate, rate * outputs / 2)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 import torch
@@ -13,6 +13,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from structlearn.initialisation.data_dependent import preserve_rng_state
 from structlearn.kernel.input_checks import Values, as_finite_tensor
 from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE
+from structlearn.torch_utils.cudnn_rnn import rnn_without_cudnn
 from structlearn.torch_utils.model_copy import copy_model
 
 if TYPE_CHECKING:
@@ -71,14 +72,14 @@ class PerSampleFunction:
     @contextmanager
     def differentiable(self) -> Iterator[None]:
         """Enable gradients, disable autocast, select twice differentiable kernels, and preserve the RNG state."""
-        with ExitStack() as stack:
-            for each in (torch.inference_mode(False), torch.enable_grad(), sdpa_kernel(SDPBackend.MATH)):
-                stack.enter_context(each)
-            stack.enter_context(torch.autocast(self.device.type, enabled=False))
-            stack.enter_context(preserve_rng_state(self.network))
-            if any(isinstance(each, nn.RNNBase) for each in self.network.modules()):
-                stack.callback(setattr, torch.backends.cudnn, "enabled", torch.backends.cudnn.enabled)
-                torch.backends.cudnn.enabled = False  # its recurrent layers have no gradient in evaluation mode
+        with (
+            torch.inference_mode(False),
+            torch.enable_grad(),
+            sdpa_kernel(SDPBackend.MATH),
+            torch.autocast(self.device.type, enabled=False),
+            preserve_rng_state(self.network),
+            rnn_without_cudnn(self.network),
+        ):
             yield
 
     def __call__(self, inputs: Tensor) -> Tensor:

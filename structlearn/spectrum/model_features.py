@@ -5,7 +5,6 @@ All of it is computed on a copy in evaluation mode, so the network and torch's r
 
 from __future__ import annotations
 
-from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -18,6 +17,7 @@ from torch.nn.modules.conv import _ConvNd
 from structlearn.checks import check_choice
 from structlearn.initialisation.data_dependent import preserve_rng_state
 from structlearn.seeding import seed_for
+from structlearn.torch_utils.cudnn_rnn import rnn_without_cudnn
 from structlearn.torch_utils.model_copy import copy_model
 
 if TYPE_CHECKING:
@@ -172,7 +172,7 @@ def gradients(
         if len(inputs) != len(targets):
             raise ValueError(f"a batch has {len(inputs)} inputs and {len(targets)} targets; give one for each")
         for start in range(0, len(inputs), size):
-            with _enable_gradients(trial):
+            with torch.inference_mode(mode=False), torch.enable_grad(), rnn_without_cudnn(trial):
                 places = range(start, min(start + size, len(inputs)))
                 block = torch.stack([one(inputs[at : at + 1], targets[at : at + 1]) for at in places]).cpu()
             yield block if pruned is None else block.masked_fill_(pruned, 0)
@@ -226,15 +226,3 @@ def _capture_outputs(
         for hook in hooks:
             hook.remove()
     return found
-
-
-@contextmanager
-def _enable_gradients(network: nn.Module) -> Iterator[None]:
-    """Switch gradients on; and cuDNN off for recurrent layers, which have no backward pass there in evaluation mode."""
-    before = torch.backends.cudnn.enabled
-    torch.backends.cudnn.enabled = before and not any(isinstance(each, nn.RNNBase) for each in network.modules())
-    try:
-        with torch.inference_mode(mode=False), torch.enable_grad():
-            yield
-    finally:
-        torch.backends.cudnn.enabled = before

@@ -95,7 +95,8 @@ def check_size(p: int, samples: int, *, vectors: bool = False) -> None:
         )
     if min(p, samples) > MAX_MATRIX_SIDE:
         raise ValueError(
-            f"got {p:,} features and more than {MAX_MATRIX_SIDE:,} samples; take at most {MAX_MATRIX_SIDE:,} of one of them"
+            f"got {p:,} features and more than {MAX_MATRIX_SIDE:,} samples; "
+            f"take at most {MAX_MATRIX_SIDE:,} of one of them"
         )
 
 

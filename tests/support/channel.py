@@ -212,6 +212,9 @@ class Rank(SingleProcess):
     def all_reduce_(self, values: torch.Tensor, what: str) -> None:
         values.copy_(torch.stack(self._share(values.clone(), what)).sum(0))
 
+    def broadcast_(self, values: torch.Tensor, what: str, root: int = 0) -> None:
+        values.copy_(self._share(values.clone(), what)[root])
+
     def all_gather(self, value: Any, what: str) -> list[Any]:
         return self._share(value, what)
 
@@ -227,19 +230,19 @@ class Rank(SingleProcess):
         return Channel(network, self.rank)
 
 
-def together(world: World, body: Callable[[Rank], Any]) -> list[Any]:
-    """What a body returns on each rank of a world. The first error that is not another's echo is raised."""
-    results: list[Any] = [None] * world.size
+def run_in_threads(size: int, body: Callable[[int], Any], abort: Callable[[], None]) -> list[Any]:
+    """Return ``body(rank)`` of each rank, or raise the first real error. ``abort`` unblocks the other ranks."""
+    results: list[Any] = [None] * size
     errors: list[BaseException] = []
 
     def run(rank: int) -> None:
         try:
-            results[rank] = body(Rank(world, rank))
+            results[rank] = body(rank)
         except BaseException as error:  # noqa: BLE001 - it is raised below
             errors.append(error)
-            world.barrier.abort()
+            abort()
 
-    threads = [threading.Thread(target=run, args=(rank,)) for rank in range(world.size)]
+    threads = [threading.Thread(target=run, args=(rank,)) for rank in range(size)]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -247,3 +250,8 @@ def together(world: World, body: Callable[[Rank], Any]) -> list[Any]:
     for error in sorted(errors, key=lambda error: isinstance(error, threading.BrokenBarrierError)):
         raise error
     return results
+
+
+def together(world: World, body: Callable[[Any], Any], kind: type[Rank] = Rank) -> list[Any]:
+    """Return ``body(comm)`` of each rank of a world, with communicators of the class ``kind``."""
+    return run_in_threads(world.size, lambda rank: body(kind(world, rank)), world.barrier.abort)

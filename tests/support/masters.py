@@ -1,12 +1,13 @@
-"""Workers and a master in one process, and the same events played again with numpy alone."""
+"""Workers and a parameter server in one process, and a replay of their events with numpy alone."""
 
 import functools
-import importlib.util
+import runpy
 import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -16,11 +17,7 @@ from torch import nn
 from structlearn.hpc.exchange.messages.exchanged_tensors import float_buffers
 from structlearn.hpc.exchange.messages.pause_schedule import Pause, PauseSchedule
 
-_spec = importlib.util.spec_from_file_location("channel", Path(__file__).parent / "channel.py")
-assert _spec is not None
-assert _spec.loader is not None
-channel = importlib.util.module_from_spec(_spec)
-_spec.loader.exec_module(channel)
+channel = SimpleNamespace(**runpy.run_path(str(Path(__file__).parent / "channel.py")))
 
 DEADLINE_S = 120.0
 MANY = 10_000
@@ -77,15 +74,9 @@ def make_step(model: nn.Module, rank: int, step: int, scale: float = 1.0) -> Non
             change = change[value.numel() :]
 
 
-def speak(comm: Any) -> Any:
-    """A rank that can broadcast, too."""
-    comm.broadcast_ = lambda values, what, root=0: values.copy_(comm._share(values.clone(), what)[root])
-    return comm
-
-
 @dataclass
 class Ended:
-    """What stands on one rank at the end."""
+    """The final state of one rank."""
 
     model: nn.Module
     strategy: Any
@@ -102,7 +93,7 @@ def train(
     slow: float = 0.0,
     measure: Callable[[nn.Module, int], None] = lambda _model, _rank: None,
 ) -> Ended:
-    """A life as the engine leads it, but for the network: ranks resume, train and quiesce until the epochs are over."""
+    """Drive a strategy as the engine does, with synthetic updates: resume, train and quiesce until the last epoch."""
     comm, steps, pauses, epoch = strategy.comm, 0, 0, 0
     chance = np.random.default_rng(comm.rank)
     while epoch < epochs:
@@ -126,12 +117,12 @@ def train(
 
 
 def many(size: int, build: Any, seed: int = 0, *, workers: int | None = None, epochs: int = 2, **how: Any) -> list[Any]:
-    """Ranks with a master through messages that take their time. ``build``: (comm, model, agenda) -> strategy."""
+    """Train ranks with a server and delayed messages. ``build``: (comm, model, pause schedule) -> strategy."""
     world = channel.World(size, seed, delay_s=0.003)
 
     def body(comm: Any) -> Ended:
         model = net(100 * seed + comm.rank)
-        strategy = build(speak(comm), model, PauseSchedule(20, 7, workers or size))
+        strategy = build(comm, model, PauseSchedule(20, 7, workers or size))
         strategy.events = []
         if comm.rank == 0:
             record_requests(strategy)
@@ -143,12 +134,12 @@ def many(size: int, build: Any, seed: int = 0, *, workers: int | None = None, ep
 
 
 def record_requests(strategy: Any) -> None:
-    opened = strategy._open_transport
+    open_transport = strategy._open_transport
 
-    def with_record() -> Any:
-        star = opened()
-        star.server.events = []
-        return star
+    def with_record(options: Any) -> Any:
+        transport = open_transport(options)
+        transport.server.events = []
+        return transport
 
     strategy._open_transport = with_record
 
@@ -159,8 +150,8 @@ class Replay:
     Args:
         start: what each rank started with, (ranks, numbers).
         weights: how many of them are weights.
-        served: (worker, step) of each request, in the master's order.
-        logs: (ask or take, step) of each worker.
+        served: (worker, step) of each request, in the server's order.
+        logs: ("request" or "reply", step) of each worker.
         steps: how many steps each rank made.
     """
 
@@ -173,55 +164,55 @@ class Replay:
         steps: list[int],
         scale: float = 1.0,
     ) -> None:
-        self.w, self.centre, self.base = start.copy(), start[0].copy(), start[:, :weights].copy()
+        self.w, self.center, self.base = start.copy(), start[0].copy(), start[:, :weights].copy()
         self.size, self.scale, self.steps = weights, scale, steps
         self._made = [0] * len(start)
         self._logs = [deque(log) for log in logs]
         self._requests: dict[int, np.ndarray] = {}
-        self._answers: dict[int, np.ndarray] = {}
+        self._replies: dict[int, np.ndarray] = {}
         for worker, step in served:
-            self._go_on(worker, step)
-            self._answers[worker] = self.answer(self._requests.pop(worker))
+            self._advance(worker, step)
+            self._replies[worker] = self.handle_request(self._requests.pop(worker))
         for worker in range(len(start)):
-            self._go_on(worker, None)
+            self._advance(worker, None)
             self._make(worker, steps[worker])
         assert not self._requests
-        assert not self._answers
+        assert not self._replies
 
     def _make(self, worker: int, until: int) -> None:
         for step in range(self._made[worker] + 1, until + 1):
             self.w[worker, : self.size] += self.scale * update(worker, step, self.size)
         self._made[worker] = until
 
-    def _go_on(self, worker: int, asked: int | None) -> None:
+    def _advance(self, worker: int, asked: int | None) -> None:
         while self._logs[worker]:
             what, step = self._logs[worker].popleft()
             self._make(worker, step)
-            if what == "take":
-                self.take(worker, self._answers.pop(worker))
+            if what == "reply":
+                self.apply_reply(worker, self._replies.pop(worker))
             else:
                 self._requests[worker] = self.send_request(worker)
                 if step == asked:
                     return
-        assert asked is None, "the master answered what nobody asked"
+        assert asked is None, "the server handled a request that no worker sent"
 
     def send_request(self, worker: int) -> np.ndarray:
         raise NotImplementedError
 
-    def answer(self, request: np.ndarray) -> np.ndarray:
+    def handle_request(self, request: np.ndarray) -> np.ndarray:
         raise NotImplementedError
 
-    def take(self, worker: int, answer: np.ndarray) -> None:
+    def apply_reply(self, worker: int, reply: np.ndarray) -> None:
         raise NotImplementedError
 
 
 def one_at_a_time(size: int, build: Any, schedule: list[int], *, own: bool = False) -> list[tuple[Ended, np.ndarray]]:
-    """Ticks of a universal clock: in each one worker makes a step, asks if it is time, and takes the answer at once."""
+    """Ticks of a universal clock: in each one worker makes a step, and completes a request if one is due."""
     world, turn = channel.World(size, eager=1.0), [0]
 
     def body(comm: Any) -> Ended:
         model = net(comm.rank)
-        strategy = build(speak(comm), model, PauseSchedule(10**6, None, size - own))
+        strategy = build(comm, model, PauseSchedule(10**6, None, size - own))
         strategy.resume(0, 0)
         steps = 0
         until = time.monotonic() + DEADLINE_S
@@ -241,3 +232,52 @@ def one_at_a_time(size: int, build: Any, schedule: list[int], *, own: bool = Fal
         return Ended(model, strategy, steps, 0)
 
     return channel.together(world, body)
+
+
+def apply_schedule(reference: Any, schedule: list[int], ranks: list[int], state: np.ndarray, count: int) -> None:
+    """Advance the ``state`` of a matrix strategy as :func:`one_at_a_time` does. Its first ``count`` columns train."""
+    drawn, made, ticks = iter(schedule), [0] * len(ranks), reference.ticks()
+    reference._draw = SimpleNamespace(integers=lambda *_, **__: np.array([next(drawn)]))
+    for awake in schedule:
+        tick = next(ticks)
+        made[awake] += 1
+        assert tick.awake == 1 + awake
+        state[1 + awake, :count] += update(ranks[awake], made[awake], count)
+        tick.mix_(state)
+
+
+def replay_run(kind: type[Replay], ended: list[Ended], seed: int, tau: int) -> Replay:
+    """Check the message counters of a run of :func:`many`, and replay its events."""
+    served, logs = ended[0].strategy._transport.server.events, [each.strategy.events for each in ended]
+    counters = [each.strategy.counters for each in ended]
+    assert len(served) == sum(each.sent for each in counters) == sum(each.received for each in counters) > 0
+    for each, counted in zip(ended, counters, strict=True):
+        assert counted.sent + counted.skipped == each.steps // tau
+    start = np.stack([numbers(net(100 * seed + rank)) for rank in range(len(ended))])
+    return kind(start, len(weights(ended[0].model)), served, logs, [each.steps for each in ended])
+
+
+def train_and_resume(size: int, build: Any) -> list[tuple[Any, Any]]:
+    """Check that the consensus model is rank 0's saved center, also after a resume. Return (strategy, resumed)."""
+
+    def body(comm: Any) -> tuple[Any, ...]:
+        model = net(comm.rank)
+        strategy = build(comm, model, PauseSchedule(8, None, size))
+        train(strategy, model, epochs=1)
+        local = numbers(model)
+        with strategy.consensus():
+            consensus = numbers(model)
+        assert np.array_equal(numbers(model), local)
+        state = strategy.state_dict()
+        resumed = build(comm, model, PauseSchedule(8, None, size))
+        resumed.load_state_dict(state)
+        resumed.resume(1, 8)
+        with resumed.consensus():
+            assert np.array_equal(numbers(model), consensus)
+        resumed.close()
+        return state["centre"], consensus, (strategy, resumed)
+
+    centers, models, pairs = zip(*channel.together(channel.World(size), body), strict=True)
+    assert all(np.array_equal(centers[0].numpy(), model) for model in models)
+    assert all(center is None for center in centers[1:])
+    return list(pairs)

@@ -7,8 +7,6 @@ and costs each rank one short vector.
 
 S sums blocks of the weights with random signs (a count sketch: Charikar, Chen, Farach-Colton 2002). This reads the
 weights once, and stores one sign per block of about a thousand.
-
-Measures how far apart the ranks are while they train, for the record's /consensus.
 """
 
 from collections.abc import Sequence

@@ -1,7 +1,4 @@
-"""Which tensors ranks exchange: weights, float buffers and optimizer state, and which of them are constants.
-
-Constants among the tensors that ranks mix. The rule is that of :mod:`structlearn.torch_utils.averaging_rules`.
-"""
+"""Which tensors ranks exchange: weights, float buffers and optimizer state, and which of them are constants."""
 
 import zlib
 from collections import Counter
@@ -13,7 +10,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.comm.flat_buffer import transfer_dtype
+from structlearn.hpc.comm.flat_buffer import storage_address, transfer_dtype
 from structlearn.torch_utils.averaging_rules import averaged_buffers, is_averaged, keeping_constants, real_view
 from structlearn.torch_utils.spectral_norm import spectral_norms
 
@@ -130,10 +127,10 @@ class UntrainedTensors:
 
     def __init__(self, model: nn.Module, changing: Iterable[torch.Tensor] = ()) -> None:
         trained = [each for each in model.parameters() if each.requires_grad]
-        self._changing = {_storage_address(each) for each in (*trained, *changing)}
+        self._changing = {storage_address(each) for each in (*trained, *changing)}
 
     def __contains__(self, tensor: object) -> bool:
-        return isinstance(tensor, torch.Tensor) and _storage_address(tensor) not in self._changing
+        return isinstance(tensor, torch.Tensor) and storage_address(tensor) not in self._changing
 
     def keeping_constants(
         self, tensors: Sequence[torch.Tensor], others: Sequence[torch.Tensor]
@@ -141,10 +138,6 @@ class UntrainedTensors:
         """Return a context for mixing ``tensors`` with ``others``, which restores the constants on exit."""
         chosen = [index for index, each in enumerate(tensors) if each in self]
         return keeping_constants([tensors[index] for index in chosen], [others[index] for index in chosen])
-
-
-def _storage_address(tensor: torch.Tensor) -> int:
-    return tensor.untyped_storage().data_ptr()
 
 
 def same_on_all_ranks(tensors: Sequence[torch.Tensor], comm: Communicator) -> list[torch.Tensor]:

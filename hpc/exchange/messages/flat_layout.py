@@ -1,7 +1,4 @@
-"""The layout of a model's tensors in a flat buffer or message, and pruning of such copies of the model.
-
-Applies a cut of the network to other values: to a centre, or to a message from before the cut.
-"""
+"""The layout of a model's tensors in a flat buffer or message, and pruning of such copies of the model."""
 
 from collections.abc import Mapping, Sequence
 from typing import Final

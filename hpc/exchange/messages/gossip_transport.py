@@ -20,46 +20,34 @@ To drain before a pause, every rank stops pushing, and keeps receiving and mixin
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
 
 import numpy as np
 
-from structlearn.hpc.comm.communicator import Channel, ReceiveRequest, Request
 from structlearn.hpc.exchange.messages.message_format import Message, now_ns
-from structlearn.hpc.exchange.messages.pause_agreement import ProgressReport
-from structlearn.hpc.exchange.messages.pause_schedule import Pause
 from structlearn.hpc.exchange.messages.progress_thread import (
     DUTY_EXPECTING,
     DUTY_IDLE,
     Transport,
+    TransportOptions,
     pop_completed_receives,
 )
+
+if TYPE_CHECKING:
+    from structlearn.hpc.comm.communicator import ReceiveRequest, Request
 
 
 class GossipTransport(Transport):
     """The gossip messages of one rank.
 
     Args:
-        channel: the channel between the ranks.
+        options: the channel, deadline and progress mode.
         outbox: the message to send from; it may be replaced at any time.
         inboxes: the messages to receive into.
-        size: number of ranks.
-        deadline_s: longest wait for another rank, in seconds.
-        decide: see :class:`~structlearn.hpc.exchange.messages.pause_agreement.PauseAgreement`.
-        threaded: make progress in a thread; otherwise only calls of :meth:`progress` do.
     """
 
-    def __init__(
-        self,
-        channel: Channel,
-        outbox: Message,
-        inboxes: Sequence[Message],
-        size: int,
-        deadline_s: float,
-        decide: Callable[[ProgressReport, ProgressReport], Pause | None],
-        *,
-        threaded: bool,
-    ) -> None:
-        super().__init__(channel, size, deadline_s, decide, threaded=threaded)
+    def __init__(self, options: TransportOptions, outbox: Message, inboxes: Sequence[Message]) -> None:
+        super().__init__(options)
         self.outbox = outbox
         self.arrived: deque[Message] = deque()
         self._empty: deque[Message] = deque(inboxes)
@@ -68,7 +56,7 @@ class GossipTransport(Transport):
         self._sending: Request | None = None
         self._pending_send: tuple[int, int, Message] | None = None
         self._since_send = 0.0
-        self._sent = np.zeros(size, np.int64)
+        self._sent = np.zeros(options.world_size, np.int64)
         self._received = 0
 
     # --- the trainer's side ----------------------------------------------------------------------------
@@ -101,7 +89,7 @@ class GossipTransport(Transport):
         self._poll_until(request.done, apply_received, "count gossip messages")
         self._poll_until(lambda: self._received >= expected[0], apply_received, "receive the last gossip messages")
         apply_received()
-        self._poll_until(self.agreement.is_quiescent, apply_received, "add up what all offered")
+        self._poll_until(self.agreement.is_quiescent, apply_received, "sum the consensus sketches")
         request = self._channel.barrier()
         self._poll_until(request.done, apply_received, "end gossip")
         self._sent = np.zeros_like(self._sent)
@@ -144,5 +132,5 @@ class GossipTransport(Transport):
         if self._sending.done():
             self._sending = self._pending_send = None
             return DUTY_IDLE
-        self._check_deadline(self._since_send, f"take a gossip message (rank {self._pending_send[0]})")
+        self._check_deadline(self._since_send, f"receive a gossip message (rank {self._pending_send[0]})")
         return DUTY_EXPECTING

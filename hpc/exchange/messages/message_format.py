@@ -16,7 +16,7 @@ from typing import Any, Final, Literal
 import numpy as np
 import torch
 
-from structlearn.hpc.comm.flat_buffer import copy_all
+from structlearn.hpc.comm.flat_buffer import copy_all, split_like
 from structlearn.hpc.errors import RunError
 from structlearn.torch_utils.averaging_rules import keeping_constants
 from structlearn.torch_utils.reductions import accumulation_dtype, upcast
@@ -52,7 +52,7 @@ class MessageHeader:
     def check_structure(self, structure: int) -> None:
         """Raise RunError if the message belongs to another structure version."""
         if self.structure != structure:
-            raise RunError(f"a message is of structure {self.structure}, but this rank holds {structure}")
+            raise RunError(f"a message has structure version {self.structure}, but this rank has version {structure}")
 
 
 class HostBuffer:
@@ -185,7 +185,9 @@ class Message:
         else:
             self._numels = [sum(view.numel() for view in part) for part in slices]
             self._flat = self._staging[: max(self._numels) * self._dtype.itemsize].view(self._dtype)
-            self._views = [_split_like(self._flat, part) for part in slices]
+            self._views = [
+                split_like(self._flat[:numel], part) for numel, part in zip(self._numels, slices, strict=True)
+            ]
 
     @property
     def bytes(self) -> Bytes:
@@ -340,8 +342,3 @@ def _interleave_views(trained: torch.Tensor, untrained: torch.Tensor, layout: Sl
 def now_ns() -> int:
     """Return the time that goes into a header."""
     return time.time_ns()
-
-
-def _split_like(flat: torch.Tensor, like: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-    used = flat[: sum(view.numel() for view in like)]
-    return list(used.split([view.numel() for view in like]))

@@ -104,7 +104,7 @@ class PauseAgreement:
                 self._num_offer_sums += 1
                 self._offer_sum = (self._channel.all_reduce_(self._offered), self._offered)
         else:
-            self._check_deadline(self._since, "report how far it is")
+            self._check_deadline(self._since, "report its progress")
 
     def _sum_offers(self) -> None:
         if self._offer_sum is not None and self._offer_sum[0].done():

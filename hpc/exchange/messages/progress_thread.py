@@ -16,6 +16,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final, TypeVar
 
 import torch
@@ -65,28 +66,26 @@ def pop_completed_receives(posted: list[tuple[ReceiveRequest, _Buffer]]) -> tupl
     return found, duty_cycle
 
 
+@dataclass(frozen=True)
+class TransportOptions:
+    """The arguments that all transports share."""
+
+    channel: Channel
+    world_size: int
+    deadline_s: float
+    """Longest wait for another rank, in seconds."""
+    decide_pause: Callable[[ProgressReport, ProgressReport], Pause | None]
+    """See :class:`PauseAgreement`."""
+    threaded: bool
+    """Whether to make progress in a thread. Otherwise only calls of :meth:`Transport.progress` do."""
+
+
 class Transport(ABC):
-    """Drives one rank's messages, and the sums by which all ranks agree on pauses.
+    """Drives one rank's messages, and the sums by which all ranks agree on pauses."""
 
-    Args:
-        channel: the channel between the ranks.
-        size: number of ranks.
-        deadline_s: longest wait for another rank, in seconds.
-        decide: see :class:`~structlearn.hpc.exchange.messages.pause_agreement.PauseAgreement`.
-        threaded: make progress in a thread; otherwise only calls of :meth:`progress` do.
-    """
-
-    def __init__(
-        self,
-        channel: Channel,
-        size: int,
-        deadline_s: float,
-        decide: Callable[[ProgressReport, ProgressReport], Pause | None],
-        *,
-        threaded: bool,
-    ) -> None:
-        self._channel, self._deadline_s, self._threaded = channel, deadline_s, threaded
-        self.agreement = PauseAgreement(channel, size, decide, self._check_deadline)
+    def __init__(self, options: TransportOptions) -> None:
+        self._channel, self._deadline_s, self._threaded = options.channel, options.deadline_s, options.threaded
+        self.agreement = PauseAgreement(options.channel, options.world_size, options.decide_pause, self._check_deadline)
         self._thread: threading.Thread | None = None
         self._wakeup = threading.Lock()  # an Event would run several times as much Python
         self._wakeup.acquire()
@@ -105,7 +104,7 @@ class Transport(ABC):
         """Wait for progress reports until ``done`` returns true, applying messages as they arrive."""
         self._waiting = True
         self._wake_thread()
-        self._poll_until(done, apply_received, "report how far it is")
+        self._poll_until(done, apply_received, "report its progress")
         self._waiting = False
 
     def start(self) -> None:

@@ -14,29 +14,31 @@ requests, and the other ranks only replies. No rank's memory grows with the numb
 
 To drain before a pause, each worker applies its last reply and enters a non-blocking barrier, while the server keeps
 serving. Nothing is in flight once the barrier completes.
-
-Transport between workers and the parameter server.
 """
 
 import time
 from collections.abc import Callable, Sequence
 from enum import Enum
-from typing import Any
+from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
-from structlearn.hpc.comm.communicator import Channel, ReceiveRequest, Request
 from structlearn.hpc.exchange.messages.message_format import HostBuffer, Message, MessageHeader, now_ns
-from structlearn.hpc.exchange.messages.pause_agreement import ProgressReport
-from structlearn.hpc.exchange.messages.pause_schedule import Pause
 from structlearn.hpc.exchange.messages.progress_thread import (
     DUTY_EXPECTING,
     DUTY_IDLE,
     DUTY_TRANSFERRING,
     POLL_S,
     Transport,
+    TransportOptions,
     pop_completed_receives,
 )
+
+if TYPE_CHECKING:
+    from structlearn.hpc.comm.communicator import ReceiveRequest, Request
+
+SERVER_RANK: Final = 0
+_SERVER: Final = f"rank {SERVER_RANK}, the parameter server"
 
 Floats = np.ndarray[Any, np.dtype[np.floating[Any]]]
 
@@ -77,27 +79,19 @@ class ParameterServer:
         return header.sender
 
 
-SERVER_RANK = 0
-"""The rank of the parameter server."""
-
-
 class _RequestState(Enum):
     FREE = "free"
     PACKED = "packed"
     SENDING = "sending"
-    REQUESTED = "asked"
-    REPLIED = "answered"
+    REQUESTED = "requested"
+    REPLIED = "replied"
 
 
 class ServerTransport(Transport):
     """The messages of one rank, which is a worker, the parameter server, or both.
 
     Args:
-        channel: the channel between the ranks.
-        size: number of ranks.
-        deadline_s: longest wait for another rank, in seconds.
-        decide: see :class:`~structlearn.hpc.exchange.messages.pause_agreement.PauseAgreement`.
-        threaded: make progress in a thread; otherwise only calls of :meth:`progress` do.
+        options: the channel, deadline and progress mode.
         buffer: the message for this rank's requests and replies; None if it is not a worker.
         server: the parameter server; None on all other ranks.
         slots: the buffers that the server receives requests into.
@@ -105,17 +99,13 @@ class ServerTransport(Transport):
 
     def __init__(
         self,
-        channel: Channel,
-        size: int,
-        deadline_s: float,
-        decide: Callable[[ProgressReport, ProgressReport], Pause | None],
+        options: TransportOptions,
         *,
-        threaded: bool,
         buffer: Message | None,
         server: ParameterServer | None = None,
         slots: Sequence[HostBuffer] = (),
     ) -> None:
-        super().__init__(channel, size, deadline_s, decide, threaded=threaded)
+        super().__init__(options)
         self.buffer, self.server = buffer, server
         self.bytes_sent = 0
         """Bytes sent through MPI."""
@@ -150,13 +140,12 @@ class ServerTransport(Transport):
     def drain(self, apply_received: Callable[[], None]) -> None:
         """Apply the last reply, and serve until every worker has its own. Collective; no rank may send new requests."""
         self._stop_thread()
-        self._poll_until(self.can_send, apply_received, f"answer the last request (rank {SERVER_RANK}, the master)")
-        self._poll_until(self.agreement.is_quiescent, apply_received, "add up what all offered")
+        self._poll_until(self.can_send, apply_received, f"reply to the last request ({_SERVER})")
+        self._poll_until(self.agreement.is_quiescent, apply_received, "sum the consensus sketches")
         request = self._channel.barrier()
-        self._poll_until(request.done, apply_received, "take the master's last answer")
-        self._poll_until(
-            lambda: not self._replies, apply_received, "take the master's last answer"
-        )  # delivered, but not yet tested
+        self._poll_until(request.done, apply_received, "receive the server's last reply")
+        # The replies have been delivered, but their sends may not have been tested yet.
+        self._poll_until(lambda: not self._replies, apply_received, "receive the server's last reply")
 
     def close(self) -> None:
         """Cancel the unmatched receives. Called after :meth:`drain`."""
@@ -192,7 +181,7 @@ class ServerTransport(Transport):
             self._replies.append((self._channel.send(slot.bytes, to), slot, to, time.monotonic()))
             self.bytes_sent += len(slot.bytes)
         for _, _, to, since in self._replies:
-            self._check_deadline(since, f"take the master's answer (rank {to})")
+            self._check_deadline(since, f"receive the server's reply (rank {to})")
         return max(duty_cycle, DUTY_EXPECTING) if self._replies else duty_cycle
 
     def _progress_worker(self, buffer: Message) -> float:
@@ -213,5 +202,5 @@ class ServerTransport(Transport):
             self._reply, self._state = None, _RequestState.REPLIED
         if self._request is None and self._reply is None:
             return DUTY_IDLE
-        self._check_deadline(self._since, f"answer a request (rank {SERVER_RANK}, the master)")
+        self._check_deadline(self._since, f"reply to a request ({_SERVER})")
         return DUTY_TRANSFERRING if self._reply is not None and self._reply.sender() is not None else DUTY_EXPECTING

@@ -41,6 +41,7 @@ from typing import Any, Final
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.errors import RunError
+from structlearn.hpc.files.atomic_replace import replacing_atomically
 from structlearn.hpc.files.checkpoints import shard_markers, tensorfile
 from structlearn.hpc.files.checkpoints.snapshot import Snapshot, take_snapshot
 from structlearn.hpc.files.checkpoints.tensorfile import FORMAT, VERSION, DamagedFileError
@@ -282,19 +283,8 @@ class CheckpointManager:
         return files
 
     def _write_file(self, path: Path, state: Snapshot) -> dict[str, Any]:
-        temporary = path.with_name(f".{path.name}.tmp")
-        confirm_ownership()
-        temporary.unlink(missing_ok=True)
-        try:
-            entry = tensorfile.write_state(temporary, state)
-            confirm_ownership()
-            temporary.replace(path)
-        except BaseException:
-            confirm_ownership()  # another run may own the folder by now
-            temporary.unlink(missing_ok=True)
-            raise
-        sync_folder(path.parent)
-        return entry
+        with replacing_atomically(path) as temporary:
+            return tensorfile.write_state(temporary, state)
 
     def _commit(self, folder: Path, step: int, files: dict[str, Any]) -> None:
         if missing := sorted(name for name in files if not (folder / name).exists()):
@@ -383,7 +373,7 @@ class CheckpointManager:
         good = f"the last good one is {last[-1].parent.name}" if last else "none was written before"
         return (
             f"the checkpoint of step {step} could not be written ({'; '.join(problems)}); {good}. "
-            f"Make room and run the same command again to go on from there."
+            f"Make room and run the same command again to resume from there."
         )
 
 

@@ -1,6 +1,6 @@
 """Downpour against its definition: in matrices, and under messages that take their time."""
 
-import importlib.util
+import runpy
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -15,13 +15,8 @@ from structlearn.hpc.exchange.messages.exchanged_tensors import float_buffers
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.study import mixing_matrices
 
-FILE = Path(__file__).parents[3] / "support" / "masters.py"
-_spec = importlib.util.spec_from_file_location("masters", FILE)
-assert _spec is not None
-assert _spec.loader is not None
-masters = importlib.util.module_from_spec(_spec)
-_spec.loader.exec_module(masters)
-channel = masters.open_channel
+masters = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[3] / "support" / "masters.py")))
+channel = masters.channel
 
 
 def build(**keys):
@@ -95,16 +90,16 @@ class Played(masters.Replay):
         self.base[worker] = self.w[worker, : self.size]
         return request
 
-    def answer(self, request):
-        self.centre[: self.size] += self.share * request[: self.size]
-        self.centre[self.size :] += (request - self.centre)[self.size :] / self.workers
-        return self.centre.copy()
+    def handle_request(self, request):
+        self.center[: self.size] += self.share * request[: self.size]
+        self.center[self.size :] += (request - self.center)[self.size :] / self.workers
+        return self.center.copy()
 
-    def take(self, worker, answer):
+    def apply_reply(self, worker, reply):
         since = self.w[worker, : self.size] - self.base[worker]
-        self.w[worker] = answer
+        self.w[worker] = reply
         self.w[worker, : self.size] += since
-        self.base[worker] = answer[: self.size]
+        self.base[worker] = reply[: self.size]
 
 
 @pytest.mark.parametrize(("progress", "updates"), [("thread", "sum"), ("inline", "sum"), ("thread", "mean")])
@@ -113,18 +108,11 @@ def test_late_answers_do_what_the_definition_says(size, master, progress, update
     workers = size - (master == "own")
     built = build(tau=2, master=master, progress=progress, updates=updates)
     ended = masters.many(size, built, seed=size, workers=workers)
-    start = np.stack([masters.numbers(masters.net(100 * size + rank)) for rank in range(size)])
-    count = len(masters.weights(ended[0].model))
-    served, logs = ended[0].strategy._transport.server.events, [each.strategy.events for each in ended]
     Played.workers, Played.share = workers, 1 if updates == "sum" else 1 / workers
-    played = Played(start, count, served, logs, [each.steps for each in ended])
-    np.testing.assert_allclose(ended[0].strategy._center.numpy(), played.centre, rtol=1e-10, atol=1e-12)
+    played = masters.replay_run(Played, ended, seed=size, tau=2)
+    np.testing.assert_allclose(ended[0].strategy._center.numpy(), played.center, rtol=1e-10, atol=1e-12)
     for rank, each in enumerate(ended):
         np.testing.assert_allclose(masters.numbers(each.model), played.w[rank], rtol=1e-10, atol=1e-11)
-    counters = [each.strategy.counters for each in ended]
-    assert len(served) == sum(each.sent for each in counters) == sum(each.received for each in counters) > 0
-    for each, counted in zip(ended, counters, strict=True):
-        assert counted.sent + counted.skipped == each.steps // 2
 
 
 @pytest.mark.parametrize("master", ["beside", "own"])
@@ -144,7 +132,7 @@ def test_no_update_is_lost_and_none_is_counted_twice(master):
 def test_float32_conserves_to_a_millionth():
     def body(comm):
         model = masters.net(comm.rank, torch.float32)
-        strategy = build(tau=1)(masters.speak(comm), model, PauseSchedule(100, 13, 3))
+        strategy = build(tau=1)(comm, model, PauseSchedule(100, 13, 3))
         return masters.train(strategy, model, epochs=1, scale=0.1)
 
     ended = channel.together(channel.World(3, delay_s=0.001), body)
@@ -173,26 +161,5 @@ def test_statistics_are_means_of_statistics_whatever_the_number_of_workers():
 
 
 def test_what_the_ranks_stand_for_is_the_centre_and_the_state_holds_all_of_it():
-    def body(comm):
-        comm = masters.speak(comm)
-        model = masters.net(comm.rank)
-        strategy = build(tau=3)(comm, model, PauseSchedule(8, None, 2))
-        masters.train(strategy, model, epochs=1)
-        own = masters.numbers(model)
-        with strategy.consensus():
-            inside = masters.numbers(model)
-        assert np.array_equal(masters.numbers(model), own)
-        state = strategy.state_dict()
-        resumed = build(tau=3)(comm, model, PauseSchedule(8, None, 2))
-        resumed.load_state_dict(state)
-        resumed.resume(1, 8)
+    for strategy, resumed in masters.train_and_resume(2, build(tau=3)):
         assert torch.equal(resumed._base_weights, strategy._base_weights)
-        with resumed.consensus():
-            assert np.array_equal(masters.numbers(model), inside)
-        resumed.close()
-        return state["centre"], inside
-
-    (centre, first), (nothing, second) = channel.together(channel.World(2), body)
-    assert np.array_equal(centre.numpy(), first)
-    assert np.array_equal(first, second)
-    assert nothing is None

@@ -1,6 +1,6 @@
 """Elastic averaging against its definition: by hand, in matrices, and under messages that take their time."""
 
-import importlib.util
+import runpy
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,13 +19,8 @@ from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.parameter_server import NUM_REQUEST_SLOTS
 from structlearn.hpc.exchange.study import mixing_matrices
 
-FILE = Path(__file__).parents[3] / "support" / "masters.py"
-_spec = importlib.util.spec_from_file_location("masters", FILE)
-assert _spec is not None
-assert _spec.loader is not None
-masters = importlib.util.module_from_spec(_spec)
-_spec.loader.exec_module(masters)
-channel = masters.open_channel
+masters = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[3] / "support" / "masters.py")))
+channel = masters.channel
 
 
 def build(**keys):
@@ -65,7 +60,7 @@ def in_step(size, steps, scale=1.0, **keys):
 
     def body(comm):
         model = masters.net(comm.rank)
-        strategy = build(mode="sync", **keys)(masters.speak(comm), model, PauseSchedule(10**6, None, size))
+        strategy = build(mode="sync", **keys)(comm, model, PauseSchedule(10**6, None, size))
         strategy.resume(0, 0)
         for step in range(1, steps + 1):
             masters.make_step(model, comm.rank, step, scale)
@@ -118,7 +113,6 @@ def test_sync_conserves_the_sum_without_gradients():
 
 def test_sync_stands_for_its_centre_and_goes_on_from_its_state():
     def body(comm):
-        comm = masters.speak(comm)
         model = masters.net(comm.rank)
         strategy = build(mode="sync", tau=2)(comm, model, PauseSchedule(10**6, None, 2))
         strategy.resume(0, 0)
@@ -156,14 +150,14 @@ class Played(masters.Replay):
     def send_request(self, worker):
         return self.w[worker].copy()
 
-    def answer(self, request):
-        answer = np.concatenate([self.alpha * (request - self.centre)[: self.size], self.centre[self.size :]])
-        self.centre += self.alpha * (request - self.centre)
-        return answer
+    def handle_request(self, request):
+        reply = np.concatenate([self.alpha * (request - self.center)[: self.size], self.center[self.size :]])
+        self.center += self.alpha * (request - self.center)
+        return reply
 
-    def take(self, worker, answer):
-        self.w[worker, : self.size] -= answer[: self.size]
-        self.w[worker, self.size :] += self.alpha * (answer[self.size :] - self.w[worker, self.size :])
+    def apply_reply(self, worker, reply):
+        self.w[worker, : self.size] -= reply[: self.size]
+        self.w[worker, self.size :] += self.alpha * (reply[self.size :] - self.w[worker, self.size :])
 
 
 @pytest.mark.parametrize("own", [False, True])
@@ -195,19 +189,12 @@ def test_one_at_a_time_it_is_the_product_of_the_matrices(workers, tau, alpha, ow
 def test_late_answers_do_what_the_definition_says(size, master, progress):
     workers = size - (master == "own")
     ended = masters.many(size, build(tau=2, master=master, progress=progress), seed=size, workers=workers)
-    start = np.stack([masters.numbers(masters.net(100 * size + rank)) for rank in range(size)])
-    count = len(masters.weights(ended[0].model))
-    served, logs = ended[0].strategy._transport.server.events, [each.strategy.events for each in ended]
     Played.alpha = 0.9 / workers
-    played = Played(start, count, served, logs, [each.steps for each in ended])
-    np.testing.assert_allclose(ended[0].strategy._center.numpy(), played.centre, rtol=1e-11)
+    played = masters.replay_run(Played, ended, seed=size, tau=2)
+    np.testing.assert_allclose(ended[0].strategy._center.numpy(), played.center, rtol=1e-11)
     for rank, each in enumerate(ended):
         np.testing.assert_allclose(masters.numbers(each.model), played.w[rank], rtol=1e-10, atol=1e-12)
-    counters = [each.strategy.counters for each in ended]
-    assert len(served) == sum(each.sent for each in counters) == sum(each.received for each in counters) > 0
-    for each, counted in zip(ended, counters, strict=True):
-        assert counted.sent + counted.skipped == each.steps // 2
-    assert [each.mass for each in counters] == [1.0] + [0.0] * (size - 1)
+    assert [each.strategy.counters.mass for each in ended] == [1.0] + [0.0] * (size - 1)
     assert sum(each.steps for each in ended) >= 2 * 20 * workers
     assert (ended[0].steps == 0) == (master == "own")
 
@@ -238,7 +225,7 @@ def test_an_exchange_that_is_due_while_another_is_under_way_is_skipped_and_count
 
     def body(comm):
         model = masters.net(comm.rank)
-        strategy = build(tau=2, progress="inline")(masters.speak(comm), model, PauseSchedule(10**6, None, 2))
+        strategy = build(tau=2, progress="inline")(comm, model, PauseSchedule(10**6, None, 2))
         strategy.events = asked if comm.rank == 1 else []
         strategy.resume(0, 0)
         if comm.rank == 1:
@@ -246,24 +233,24 @@ def test_an_exchange_that_is_due_while_another_is_under_way_is_skipped_and_count
                 strategy.after_step(step)
             assert (strategy.counters.sent, strategy.counters.skipped) == (1, 3)
             world.held = set()
-            while not strategy._transport.free():
+            while not strategy._transport.can_send():
                 strategy._transport.progress()
-                strategy._mix()
+                strategy._apply_received()
             free.append(True)
         while not free:
             strategy._transport.progress()
         return strategy.counters
 
     counters = channel.together(world, body)
-    assert asked == [("ask", 2), ("take", 8)]
+    assert asked == [("request", 2), ("reply", 8)]
     assert (counters[1].sent, counters[1].received) == (1, 1)
 
 
 def test_the_master_holds_few_messages_however_many_workers_ask():
     ended = masters.many(9, build(tau=1, progress="inline"), slow=0.0005, epochs=1)
-    star = ended[0].strategy._transport
-    assert len(star._empty) + len(star._answers) + len(star._posted) == NUM_REQUEST_SLOTS
-    assert {worker for worker, _ in star.server.events} == set(range(9))
+    transport = ended[0].strategy._transport
+    assert len(transport._empty) + len(transport._replies) + len(transport._posted) == NUM_REQUEST_SLOTS
+    assert {worker for worker, _ in transport.server.events} == set(range(9))
 
 
 def test_a_master_that_does_not_answer_is_named():
@@ -272,45 +259,22 @@ def test_a_master_that_does_not_answer_is_named():
 
     def body(comm):
         strategy = easgd.build_easgd(
-            masters.speak(comm), masters.net(0), Easgd(tau=1), PauseSchedule(10**6, None, 2), seed=0, deadline_s=0.2
+            comm, masters.net(0), Easgd(tau=1), PauseSchedule(10**6, None, 2), seed=0, deadline_s=0.2
         )
         strategy.resume(0, 0)
         strategy.after_step(1)
-        with pytest.raises(RankTimeoutError, match=r"report how far|rank 0, the master") as found:
+        with pytest.raises(RankTimeoutError, match=r"report its progress|rank 0, the parameter server") as found:
             strategy.quiesce() if comm.rank else strategy._transport._poll_until(
-                lambda: False, lambda: None, "report how far"
+                lambda: False, lambda: None, "report its progress"
             )
         return str(found.value)
 
-    assert "rank 0, the master" in channel.together(world, body)[1]
+    assert "rank 0, the parameter server" in channel.together(world, body)[1]
 
 
 def test_what_the_ranks_stand_for_is_the_centre_and_the_state_holds_it():
-    def body(comm):
-        comm = masters.speak(comm)
-        model = masters.net(comm.rank)
-        strategy = build(tau=2)(comm, model, PauseSchedule(8, None, 3))
-        masters.train(strategy, model, epochs=1)
-        own = masters.numbers(model)
-        with strategy.consensus():
-            inside = masters.numbers(model)
-        assert np.array_equal(masters.numbers(model), own)
-        state = strategy.state_dict()
-        resumed = build(tau=2)(comm, model, PauseSchedule(8, None, 3))
-        resumed.load_state_dict(state)
-        resumed.resume(1, 8)
-        with resumed.consensus():
-            assert np.array_equal(masters.numbers(model), inside)
-        resumed.close()
-        blocked = resumed.counters.seconds_blocked
-        assert resumed.counters == replace(strategy.counters, seconds_blocked=blocked)
-        return state["centre"], inside
-
-    (centre, first), *others = channel.together(channel.World(3), body)
-    assert np.array_equal(centre.numpy(), first)
-    for saved, inside in others:
-        assert saved is None
-        assert np.array_equal(inside, first)
+    for strategy, resumed in masters.train_and_resume(3, build(tau=2)):
+        assert resumed.counters == replace(strategy.counters, seconds_blocked=resumed.counters.seconds_blocked)
 
 
 # --- what cannot be ------------------------------------------------------------------------------------------

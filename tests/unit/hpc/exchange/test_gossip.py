@@ -1,7 +1,7 @@
 """Gossip among ranks that are threads of this process: what is conserved, whatever their speeds, and how it fails."""
 
-import importlib.util
 import json
+import runpy
 import threading
 import time
 from collections import defaultdict
@@ -27,11 +27,7 @@ from structlearn.hpc.exchange.messages.pause_schedule import Pause, PauseSchedul
 from structlearn.hpc.exchange.messages.slices import slice_views
 from structlearn.hpc.exchange.study.replay import EventKind
 
-_spec = importlib.util.spec_from_file_location("channel", Path(__file__).parents[3] / "support" / "channel.py")
-assert _spec is not None
-assert _spec.loader is not None
-channel = importlib.util.module_from_spec(_spec)
-_spec.loader.exec_module(channel)
+channel = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[3] / "support" / "channel.py")))
 World, together = channel.World, channel.together
 
 PROGRESS = ("inline", "thread")
@@ -79,7 +75,7 @@ class Run:
         self.optimizer.step()
         self.taken += 1
         self.exchange.after_step(self.taken)
-        return self.exchange.pause(self.taken, requested=requested)
+        return self.exchange.check_pause(self.taken, requested=requested)
 
     def until_pause(self, pace=lambda: 0.0, asked_at=None):
         self.exchange.resume(self.epoch, self.taken)
@@ -121,12 +117,12 @@ class Run:
 
     def check(self):
         """Nothing is lost and nothing is made. Collective."""
-        masses = self.comm.gather(self.exchange.push_sum_weights, "masses")
+        masses = self.comm.all_gather(self.exchange.push_sum_weights, "masses")
         assert [sum(units) for units in zip(*masses, strict=True)] == [push_sum.INITIAL_WEIGHT * self.comm.size] * len(
             masses[0]
         )
         counters = self.exchange.counters
-        everyone = self.comm.gather((counters.sent, counters.received, counters.mass), "counters")
+        everyone = self.comm.all_gather((counters.sent, counters.received, counters.mass), "counters")
         assert sum(sent for sent, _, _ in everyone) == sum(received for _, received, _ in everyone)
         assert sum(share for _, _, share in everyone) == pytest.approx(1.0, abs=1e-12)
         shares = [units / (push_sum.INITIAL_WEIGHT * self.comm.size) for units in self.exchange.push_sum_weights]
@@ -256,7 +252,7 @@ def one_message(momentum, **keys):
         before = [value.clone() for value in weights_and_buffers(run.model)], [value.clone() for value in held]
         run.taken = 1
         run.exchange.after_step(1)
-        while run.exchange.pause(run.taken, requested=False) is None:
+        while run.exchange.check_pause(run.taken, requested=False) is None:
             run.taken += 1
         run.exchange.quiesce()
         run.exchange.close()
@@ -306,7 +302,7 @@ def test_a_run_goes_on_with_the_matrix_that_it_began_with(matrices):
         state = run.exchange.state_dict()
         run.restart()
         other = Run(comm, peers="matrix", matrix=matrices[1])
-        with pytest.raises(ConfigError, match=r"exchange\.matrix: .* other numbers than when this run was trained"):
+        with pytest.raises(ConfigError, match=r"exchange\.matrix: .* has changed since this run was trained"):
             other.exchange.load_state_dict(state)
 
     together(World(3), body)
@@ -438,7 +434,7 @@ def test_ranks_do_not_run_past_a_pause(slow):
         run = Run(comm, steps=steps, rho=0.2)
         run.until_pause(lambda: slow * comm.rank)
         run.exchange.close()
-        return run.taken, run.exchange.made(run.taken)
+        return run.taken, run.exchange.global_step(run.taken)
 
     taken, made = zip(*together(World(size), body), strict=True)
     assert steps * size <= sum(taken) <= steps * size + 2 * size
@@ -453,14 +449,14 @@ def test_a_pause_that_is_noted_after_its_news_is_not_waited_past():
     def body(comm):
         run = Run(comm, steps=1000, rho=0.0001)
         run.exchange.resume(0, 0)
-        traffic = run.exchange._transport
+        transport = run.exchange._transport
 
         def wait(done, mix):
-            traffic.agreement.pause = Pause.EPOCH
+            transport.agreement.pause = Pause.EPOCH
             assert done()
 
-        traffic.wait, run.exchange._wait_at_step = wait, 0
-        return run.exchange.pause(1, requested=False)
+        transport.wait_for_report, run.exchange._wait_at_step = wait, 0
+        return run.exchange.check_pause(1, requested=False)
 
     assert together(World(2), body) == [Pause.EPOCH] * 2
 
@@ -500,7 +496,7 @@ def test_consensus_is_the_weighted_mean_and_each_rank_gets_its_own_back(slices):
             inside = torch.cat([value.reshape(-1) for value in weights_and_buffers(run.model)])
         assert all(map(torch.equal, bits(run.model), before))
         torch.testing.assert_close(inside.double(), whole, rtol=1e-6, atol=1e-6)
-        masses = comm.gather(run.exchange.push_sum_weights, "masses")
+        masses = comm.all_gather(run.exchange.push_sum_weights, "masses")
         run.exchange.close()
         return inside, masses
 
@@ -547,7 +543,7 @@ def test_alone_it_changes_nothing_and_pauses_as_planned():
         assert all(map(torch.equal, bits(run.model), before))
     assert run.exchange.push_sum_weights == [push_sum.INITIAL_WEIGHT]
     assert (run.exchange.counters.sent, run.exchange.counters.mass) == (0, 1.0)
-    assert run.exchange.made(5) == 5
+    assert run.exchange.global_step(5) == 5
     run.exchange.resume(2, 8)
     assert run.step(requested=True) is Pause.STOP
     run.exchange.close()
@@ -561,10 +557,10 @@ def test_a_rank_that_does_not_answer_is_an_error_that_says_what_was_waited_for(p
     def body(comm):
         run = Run(comm, rho=NEVER, progress=progress, deadline_s=0.3)
         if comm.rank == 1:
-            comm.gather(0, "count steps")  # as resume() does; then it says nothing any more
+            comm.all_gather(0, "count steps")  # as resume() does; then it says nothing any more
             return
         run.exchange.resume(0, 0)
-        with pytest.raises(RankTimeoutError, match=r"another rank to report how far it is .*compute.deadline_s: 0.3"):
+        with pytest.raises(RankTimeoutError, match=r"another rank to report its progress .*compute.deadline_s: 0.3"):
             run.on(0.001)
 
     together(World(2), body)
@@ -575,10 +571,10 @@ def test_a_rank_that_waits_at_a_pause_for_one_that_does_not_answer_says_so(progr
     def body(comm):
         run = Run(comm, steps=2, rho=NEVER, progress=progress, deadline_s=0.3)
         if comm.rank == 1:
-            comm.gather(0, "count steps")  # as resume() does; then it says nothing any more
+            comm.all_gather(0, "count steps")  # as resume() does; then it says nothing any more
             return
         run.exchange.resume(0, 0)
-        with pytest.raises(RankTimeoutError, match="another rank to report how far it is"):
+        with pytest.raises(RankTimeoutError, match="another rank to report its progress"):
             run.on(0.0)
 
     together(World(2), body)
@@ -595,7 +591,7 @@ def test_a_message_that_nobody_takes_is_an_error_that_names_the_receiver(progres
         run.exchange.resume(0, 0)
         if comm.rank == 0:
             try:
-                with pytest.raises(RankTimeoutError, match=r"another rank to take a gossip message \(rank 1\)"):
+                with pytest.raises(RankTimeoutError, match=r"another rank to receive a gossip message \(rank 1\)"):
                     run.on(0.001)
             finally:
                 over.append(True)

@@ -152,8 +152,11 @@ def test_a_configuration_names_its_peers(tmp_path):
         for kind in ("uniform", "ring", "exponential", "matrix")
     }
     assert {kind: type(choice) for kind, choice in built.items()} == {
-        "uniform": gossip_peers.UniformPeers, "ring": gossip_peers.RingPeers, "exponential": gossip_peers.ExponentialPeers, "matrix": gossip_peers.MatrixPeers,
-    }  # fmt: skip
+        "uniform": gossip_peers.UniformPeers,
+        "ring": gossip_peers.RingPeers,
+        "exponential": gossip_peers.ExponentialPeers,
+        "matrix": gossip_peers.MatrixPeers,
+    }
     assert [built["matrix"].choose(chance, 0) for chance in (0.0, 0.49, 0.51, LAST)] == [0, 0, 1, 1]  # its own row
 
 

@@ -28,7 +28,7 @@ def test_the_remainder_of_an_odd_number_stays(units):
 
 @pytest.mark.parametrize("units", [1, 0, -4])
 def test_too_little_cannot_be_halved(units):
-    with pytest.raises(ValueError, match=f"a mass of {units} cannot be halved; it must be at least 2"):
+    with pytest.raises(ValueError, match=f"a push-sum weight of {units} cannot be halved; it must be at least 2"):
         push_sum.split_weight(units)
 
 

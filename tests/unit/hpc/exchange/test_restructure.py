@@ -1,9 +1,10 @@
 """Every strategy follows a cut: what the ranks stand for after it is the cut of what they stood for before."""
 
 import copy
-import importlib.util
+import runpy
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -31,15 +32,10 @@ SUPPORT = Path(__file__).parents[3] / "support"
 
 
 def support(name):
-    spec = importlib.util.spec_from_file_location(name, SUPPORT / f"{name}.py")
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
+    return SimpleNamespace(**runpy.run_path(str(SUPPORT / f"{name}.py")))
 
 
-channel, masters, least = support("channel"), support("masters"), support("least")
+channel, least = support("channel"), support("least")
 World, together, Least = channel.World, channel.together, least.Least
 EXAMPLE = torch.zeros(2, 6, dtype=torch.float64)
 
@@ -47,7 +43,7 @@ EXAMPLE = torch.zeros(2, 6, dtype=torch.float64)
 class Mending(Least):
     """A method that has more to do than to cut: it doubles the last layer's weights, and halves their averages."""
 
-    def _mend(self, cut):
+    def _after_cut(self, cut):
         cut.factors["4.weight"] = torch.full((1, 1), 2.0, dtype=torch.float64)
         with torch.no_grad():
             self.structure.model[4].weight.mul_(2.0)
@@ -70,7 +66,7 @@ class Rank:
     """One rank with its network, which is cut at each pause."""
 
     def __init__(self, comm, model, pruner, config, steps=12, lr=0.01):
-        self.comm, self.model, self.taken, self.epoch = masters.speak(comm), model, 0, 0
+        self.comm, self.model, self.taken, self.epoch = comm, model, 0, 0
         self.optimizer = torch.optim.SGD(model.parameters(), lr=lr, momentum=0.9)
         config = Config(exchange=config, pruning=methods.norm(), compute=Compute(deadline_s=channel.PATIENCE_S))
         agenda = PauseSchedule(steps, None, count_workers(config.exchange, comm.size))
@@ -151,13 +147,13 @@ def test_what_the_ranks_stand_for_is_cut(name, kind):
             for parameter in rank.model.parameters():
                 assert all(value.shape == parameter.shape for value in averages_of(rank.optimizer, parameter))
             if hasattr(rank.exchange, "push_sum_weights"):
-                everyone = comm.gather(rank.exchange.push_sum_weights, "masses")
+                everyone = comm.all_gather(rank.exchange.push_sum_weights, "masses")
                 assert {sum(units) for units in zip(*everyone, strict=True)} == {size * push_sum.INITIAL_WEIGHT}
         assert models[comm.rank][0].weight.shape == (5, 6)
         assert models[comm.rank][3].weight.shape == (2, 5)
         rank.until_pause()  # and goes on
         rank.exchange.close()
-        digests = comm.gather(rank.cutting._pruner.structure.plan.digest, "digests")
+        digests = comm.all_gather(rank.cutting._pruner.structure.plan.digest, "digests")
         assert len(set(digests)) == 1
         return rank.exchange.counters, rank.exchange.consensus_errors
 
@@ -175,7 +171,7 @@ class Mixed(Rank):
     """A rank whose network has several output layers, which are dropped but one."""
 
     def __init__(self, comm, run, optimizer, config):
-        self.comm, self.model, self.taken, self.epoch = masters.speak(comm), run.model, 0, 0
+        self.comm, self.model, self.taken, self.epoch = comm, run.model, 0, 0
         self.optimizer, self.average = optimizer, find_weight_average(run)
         config = Config(
             exchange=config, optimizer=Alrao(drop_heads_after=1), compute=Compute(deadline_s=channel.PATIENCE_S)
@@ -261,13 +257,16 @@ class Pushing(Rank):
     def follow(self, plan):
         self.cutting.apply_decision(Decision(plan), self.exchange, self.optimizer)
 
-    def take_withheld(self):
-        """Stop, as all ranks do, and come to rest."""
+    def finish(self, slices):
+        """Stop on all ranks, quiesce, and check that no push-sum weight was lost."""
         while self.exchange.check_pause(self.taken, requested=True) is None:
             if self.inline:
                 self.exchange._transport.progress()
             time.sleep(0.001)
         self.exchange.quiesce()
+        everyone = self.comm.all_gather(self.exchange.push_sum_weights, "push-sum weights")
+        assert [sum(units) for units in zip(*everyone, strict=True)] == [2 * push_sum.INITIAL_WEIGHT] * slices
+        self.exchange.close()
 
     def wait(self, until):
         """Look at the post until something is so."""
@@ -325,7 +324,7 @@ def test_a_message_of_before_a_cut_is_carried_over_it_and_its_mass_is_added(keys
             rank.step()
             sent.append(snapshot(rank))
             assert rank.exchange.counters.sent == 1
-            rank.wait(rank.exchange._transport.free)
+            rank.wait(rank.exchange._transport.can_send)
         comm.barrier("a message is under way")
         for cut in range(cuts):
             if comm.rank == 0:
@@ -345,10 +344,7 @@ def test_a_message_of_before_a_cut_is_carried_over_it_and_its_mass_is_added(keys
             )
             assert rank.exchange.push_sum_weights == [units[0] + push_sum.INITIAL_WEIGHT // 2, *units[1:]]
         comm.barrier("it has arrived")
-        rank.take_withheld()
-        everyone = comm.gather(rank.exchange.push_sum_weights, "masses")
-        assert [sum(units) for units in zip(*everyone, strict=True)] == [2 * push_sum.INITIAL_WEIGHT] * keys["slices"]
-        rank.exchange.close()
+        rank.finish(keys["slices"])
 
     together(world, body)
     assert world.left() == (0, 0)
@@ -389,10 +385,7 @@ def test_a_message_of_after_a_cut_waits_for_the_receivers_own(keys):
             )
             assert rank.exchange.push_sum_weights[0] == push_sum.INITIAL_WEIGHT + push_sum.INITIAL_WEIGHT // 2
         comm.barrier("it has arrived")
-        rank.take_withheld()
-        everyone = comm.gather(rank.exchange.push_sum_weights, "masses")
-        assert [sum(units) for units in zip(*everyone, strict=True)] == [2 * push_sum.INITIAL_WEIGHT] * keys["slices"]
-        rank.exchange.close()
+        rank.finish(keys["slices"])
 
     together(world, body)
 

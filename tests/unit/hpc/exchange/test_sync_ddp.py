@@ -1,7 +1,10 @@
 """Gradients averaged in buckets, among ranks that are threads of this process."""
 
+import runpy
 import threading
 from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,7 +20,8 @@ from structlearn.hpc.exchange.messages.gradient_buckets import GradientReducer, 
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.sync_ddp import SyncStrategy
 
-PATIENCE_S = 120.0
+channel = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[3] / "support" / "channel.py")))
+PATIENCE_S = channel.PATIENCE_S
 
 
 class Under:
@@ -92,26 +96,15 @@ class Rank(SingleProcess):
 
 
 def together(size: int, body: Callable[[Rank], Any], *, direct: bool = True) -> list[Any]:
-    """What a body returns on each of so many ranks."""
-    world, results, errors = World(size), [None] * size, []
+    """Return what a body returns on each of ``size`` ranks."""
+    world = World(size)
 
-    def run(rank: int) -> None:
-        try:
-            results[rank] = body(Rank(world, rank, direct))
-        except BaseException as error:  # noqa: BLE001 - it is raised below
-            errors.append(error)
-            with world.changed:
-                world.failed = True
-                world.changed.notify_all()
+    def abort() -> None:
+        with world.changed:
+            world.failed = True
+            world.changed.notify_all()
 
-    threads = [threading.Thread(target=run, args=(rank,)) for rank in range(size)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    if errors:
-        raise errors[0]
-    return results
+    return channel.run_in_threads(size, lambda rank: body(Rank(world, rank, direct)), abort)
 
 
 class Net(nn.Module):

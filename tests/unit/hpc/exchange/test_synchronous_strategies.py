@@ -1,9 +1,12 @@
 """Exchange strategies among ranks that are threads of this process."""
 
 import copy
+import runpy
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import asdict
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -19,24 +22,22 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Easgd, NoExchange, PerSyn, Sync
 from structlearn.hpc.exchange.downpour import DownpourStrategy
-from structlearn.hpc.exchange.local_sgd import LocalSgdStrategy as PerSynStrategy
+from structlearn.hpc.exchange.local_sgd import LocalSgdStrategy
 from structlearn.hpc.exchange.messages.consensus_monitor import CountSketch
 from structlearn.hpc.exchange.messages.exchanged_tensors import running_averages, weights_and_buffers
 from structlearn.hpc.exchange.messages.pause_schedule import Pause, PauseSchedule
-from structlearn.hpc.exchange.no_exchange import NoExchangeStrategy as NoneStrategy
+from structlearn.hpc.exchange.no_exchange import NoExchangeStrategy
 from structlearn.hpc.exchange.strategy import STOP_VOTE_EVERY, ExchangeCounters
 from structlearn.hpc.exchange.sync_ddp import SyncStrategy
 
-PATIENCE_S = 120.0
+channel = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[3] / "support" / "channel.py")))
 
 
-class World:
-    """Where the ranks of a test meet."""
+class World(channel.World):
+    """A world with non-blocking maxima."""
 
     def __init__(self, size: int) -> None:
-        self.size = size
-        self.slots: list[Any] = [None] * size
-        self.barrier = threading.Barrier(size, timeout=PATIENCE_S)
+        super().__init__(size)
         self.questions: list[dict[int, int]] = []
         self.asked = threading.Condition()
 
@@ -48,27 +49,24 @@ class Question:
     def wait(self) -> int:
         answers = self.world.questions[self.number]
         with self.world.asked:
-            assert self.world.asked.wait_for(lambda: len(answers) == self.world.size, PATIENCE_S), "nobody answers"
+            assert self.world.asked.wait_for(lambda: len(answers) == self.world.size, channel.PATIENCE_S), (
+                "nobody answers"
+            )
         return max(answers.values())
 
 
-class Rank(SingleProcess):
+class Rank(channel.Rank):
     """One rank among several; every collective takes part in the same order on all of them."""
 
     def __init__(self, world: World, rank: int) -> None:
-        self.world, self.rank, self.size = world, rank, world.size
+        super().__init__(world, rank)
         self.asked = 0
         self.whats: list[str] = []
         self.direct, self.handed = True, set[int]()
 
     def _share(self, value: Any, what: str) -> list[Any]:
         self.whats.append(what)
-        self.world.slots[self.rank] = (value, what)
-        self.world.barrier.wait()
-        found = list(self.world.slots)
-        self.world.barrier.wait()
-        assert len({name for _, name in found}) == 1, found
-        return [each for each, _ in found]
+        return super()._share(value, what)
 
     def supports_device(self, device: torch.device) -> bool:
         """The CPU stands for any device."""
@@ -77,10 +75,7 @@ class Rank(SingleProcess):
     def all_reduce_(self, values: torch.Tensor, what: str) -> None:
         assert values.is_contiguous()
         self.handed.add(values.data_ptr())
-        values.copy_(torch.stack(self._share(values.clone(), what)).sum(0))
-
-    def broadcast_(self, values: torch.Tensor, what: str, root: int = 0) -> None:
-        values.copy_(self._share(values.clone(), what)[root])
+        super().all_reduce_(values, what)
 
     def start_max(self, value: int, what: str) -> Question:
         with self.world.asked:
@@ -91,34 +86,10 @@ class Rank(SingleProcess):
         self.asked += 1
         return Question(self.world, self.asked - 1)
 
-    def all_gather(self, value: Any, what: str) -> list[Any]:
-        return self._share(value, what)
-
-    def barrier(self, what: str) -> None:
-        self._share(None, what)
-
 
 def together(size: int, body: Callable[[Rank], Any]) -> list[Any]:
-    """What a body returns on each of so many ranks."""
-    world, results, errors = World(size), [None] * size, []
-
-    def run(rank: int) -> None:
-        try:
-            results[rank] = body(Rank(world, rank))
-        except BaseException as error:  # noqa: BLE001 - it is raised below
-            errors.append(error)
-            world.barrier.abort()
-
-    threads = [threading.Thread(target=run, args=(rank,)) for rank in range(size)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    for error in errors:
-        if not isinstance(error, threading.BrokenBarrierError):
-            raise error
-    assert not errors
-    return results
+    """Return what a body returns on each of ``size`` ranks."""
+    return channel.together(World(size), body, Rank)
 
 
 class Net(nn.Module):
@@ -192,7 +163,7 @@ def build(name: str, comm: Communicator, model: nn.Module, **keys: Any) -> excha
 
 def test_a_configuration_names_its_strategy():
     kinds = {name: type(build(name, SingleProcess(), net(0))) for name in STRATEGIES}
-    assert kinds == {"none": NoneStrategy, "sync": SyncStrategy, "persyn": PerSynStrategy}
+    assert kinds == {"none": NoExchangeStrategy, "sync": SyncStrategy, "persyn": LocalSgdStrategy}
 
 
 def test_only_sync_keeps_one_network_at_all_times():
@@ -557,7 +528,7 @@ def test_persyn_treats_running_averages_as_it_is_told(name, momentum):
 
     def body(comm: Rank) -> None:
         model, optimizer = pairs[comm.rank]
-        PerSynStrategy(
+        LocalSgdStrategy(
             comm, model, optimizer, PerSyn(tau=1, momentum=momentum), PauseSchedule(9, None, 2), seed=0
         ).after_step(1)
 
@@ -764,7 +735,7 @@ def test_a_few_weights_of_another_dtype_lose_nothing_in_means_of_gradients_and_o
         sync = SyncStrategy(comm, model, PauseSchedule(1, None, 1))
         model[1].backward(value)
         sync.after_backward()
-        PerSynStrategy(
+        LocalSgdStrategy(
             comm, model, torch.optim.SGD(model), PerSyn(tau=1), PauseSchedule(1, None, 1), seed=0
         ).synchronize(1)
         return [model[1].grad.item(), model[1].item()]

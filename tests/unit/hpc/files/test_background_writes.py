@@ -115,20 +115,20 @@ def test_receipts_complete_a_checkpoint_or_else_the_next_meeting_does(seen, tmp_
         monkeypatch.setattr(shard_markers, "write_marker", lambda *_: None)
 
     def body(checkpoints, rank):
-        checkpoints.begin(1, 0, {}, rank)
-        return checkpoints.leave(LIMIT_S) if seen else checkpoints.finish()
+        checkpoints.async_save(1, 0, {}, rank)
+        return checkpoints.close(LIMIT_S) if seen else checkpoints.wait_for_save()
 
     on_three(tmp_path, body)
     names = sorted(path.name for path in tmp_path.glob("*/*"))
     assert names == [MANIFEST_FILE, "rank-0000.h5", "rank-0001.h5", "rank-0002.h5", "shared.h5"]
-    assert on_three(tmp_path, lambda checkpoints, _: checkpoints.load().own) == [0, 1, 2]
+    assert on_three(tmp_path, lambda checkpoints, _: checkpoints.load().rank_state) == [0, 1, 2]
 
 
 def test_a_checkpoint_without_the_files_of_a_lost_rank_stays_incomplete(tmp_path):
     def body(checkpoints, rank):
         checkpoints.save(1, 0, {}, rank)
         if rank != 2:
-            checkpoints.begin(2, 0, {}, rank)
+            checkpoints.async_save(2, 0, {}, rank)
 
     on_three(tmp_path, body)
     assert len(list(tmp_path.rglob(MANIFEST_FILE))) == 1
@@ -143,9 +143,9 @@ def test_the_full_disk_of_one_rank_is_the_error_of_all(victim, tmp_path, monkeyp
     )
 
     def body(checkpoints, rank):
-        checkpoints.begin(1, 0, {}, rank)
+        checkpoints.async_save(1, 0, {}, rank)
         with pytest.raises(RunError, match=rf"step 1 could not be written \(rank {victim}: no space left"):
-            checkpoints.begin(2, 0, {}, rank)
+            checkpoints.async_save(2, 0, {}, rank)
 
     on_three(tmp_path, body)
     assert not list(tmp_path.iterdir())
@@ -165,7 +165,7 @@ def engine(tmp_path):
 
 
 def after_epoch(engine, epoch, act):
-    engine.reporter.show_epoch = lambda *_: act() if engine.state.place.epoch == epoch else None
+    engine.reporter.show_epoch = lambda *_: act() if engine.state.progress.epoch == epoch else None
 
 
 def recorded(run_dir):
@@ -176,18 +176,18 @@ def recorded(run_dir):
 @pytest.mark.parametrize(("owner", "said"), [(tensorfile, r"checkpoint of step \d+"), (RecordContents, r"record\.h5")])
 def test_a_writers_error_ends_the_run_at_the_next_step(owner, said, engine, monkeypatch):
     monkeypatch.setattr(owner, "write", full)
-    parts = engine.parts
-    after_epoch(engine, 1, lambda: wait([parts.checkpoints._under_way.written, parts.record_file._writing], LIMIT_S))
+    parts = engine.components
+    after_epoch(engine, 1, lambda: wait([parts.checkpoints._pending.written, parts.record_file._writing], LIMIT_S))
     with pytest.raises(RunError, match=f"{said} could not be written .*o space left"):
         engine.run(SilentDisplay())
-    assert engine.state.place.step == engine.state.steps + 1
+    assert engine.state.progress.step == engine.state.steps + 1
 
 
 def test_a_run_that_fails_leaves_its_last_checkpoint_and_all_rows(engine, tmp_path, monkeypatch):
     monkeypatch.setattr(record_writer, "MIN_WRITE_INTERVAL_S", math.inf)
 
     def fail():
-        engine.parts.record_file._wait()
+        engine.components.record_file._wait()
         assert recorded(tmp_path) == [1]
         raise ConnectionError
 
@@ -205,17 +205,17 @@ def test_a_rank_that_fails_gives_the_others_time_to_write_unless_one_is_missing(
 
     waits = []
     monkeypatch.setattr(engine, "_train_until_pause", fail)
-    monkeypatch.setattr(engine.parts.checkpoints, "leave", waits.append)
+    monkeypatch.setattr(engine.components.checkpoints, "close", waits.append)
     with pytest.raises(error):
         engine.run(SilentDisplay())
-    assert waits == [engine.parts.config.compute.deadline_s / 2 if error is ValueError else 1.0]
+    assert waits == [engine.components.config.compute.deadline_s / 2 if error is ValueError else 1.0]
 
 
 def test_a_run_trains_while_the_disk_is_busy_and_a_stop_waits_for_it(engine, tmp_path, disk):
     def step():
-        if engine.state.taken == engine.state.steps + 5:
+        if engine.state.local_steps == engine.state.steps + 5:
             assert not any(complete_checkpoints(tmp_path))
-            engine.parts.stop.requested = True
+            engine.components.stop.requested = True
             disk.set()
 
     engine.reporter.show_step = step

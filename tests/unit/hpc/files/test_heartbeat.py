@@ -58,15 +58,15 @@ def clock(monkeypatch):
 
 def test_a_beat_is_due_at_once_and_then_every_few_seconds(run_dir, clock):
     heart = beating(run_dir)
-    assert heart.due()
+    assert heart.is_due()
     heart.beat("running", "training")
-    assert not heart.due()
+    assert not heart.is_due()
     clock.now += HEARTBEAT_EVERY_S - 0.01
-    assert not heart.due()
+    assert not heart.is_due()
     clock.now += 0.01
-    assert heart.due()
+    assert heart.is_due()
     heart.beat("running", "training")
-    assert not heart.due()
+    assert not heart.is_due()
 
 
 def test_the_status_says_what_the_run_is_doing_and_where(run_dir, clock):
@@ -98,7 +98,7 @@ def test_the_start_stays_while_the_heartbeat_moves(run_dir, clock):
 def test_only_an_end_is_waited_for_until_it_is_on_the_disk(run_dir, monkeypatch, state, durable):
     waited = []
     monkeypatch.setattr(os, "fsync", waited.append)
-    beating(run_dir).status(state)
+    beating(run_dir).write_status(state)
     assert bool(waited) == durable
     assert status(run_dir)["state"] == state
 

@@ -18,9 +18,9 @@ ROOT = Path(__file__).parents[4]
 HOLD = """
 import sys, time
 from pathlib import Path
-from structlearn.hpc.comm.single_process import SingleProcess as Alone
-from structlearn.hpc.files.run_lock import lock_run_dir as alone_in
-with alone_in(Path(sys.argv[1]), Alone()):
+from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.files.run_lock import lock_run_dir
+with lock_run_dir(Path(sys.argv[1]), SingleProcess()):
     print("held", flush=True)
     time.sleep(60)
 """

@@ -337,7 +337,7 @@ def test_any_damage_to_the_header_is_found(place, change):
     message = arrived()
     message.bytes[place] ^= change
     with pytest.raises(RunError, match="damaged header; the network between the ranks is faulty"):
-        message.open()
+        message.read_header()
 
 
 @pytest.mark.parametrize("payload", PAYLOADS)
@@ -348,7 +348,7 @@ def test_any_damage_to_a_small_payload_is_found(payload, place, change):
     size = message.size(0)
     message.bytes[HEADER + place % (size - HEADER)] ^= change
     with pytest.raises(RunError, match="damaged payload; the network between the ranks is faulty"):
-        message.open()
+        message.read_header()
 
 
 @given(st.floats(0, 0.98))
@@ -359,7 +359,7 @@ def test_a_large_payload_that_was_overwritten_in_one_place_is_found(where):
     first = int(where * len(payload))
     payload[first : first + len(payload) // 50] ^= 0x55
     with pytest.raises(RunError, match="damaged payload"):
-        message.open()
+        message.read_header()
 
 
 def test_a_message_that_another_overwrote_is_found():
@@ -368,14 +368,14 @@ def test_a_message_that_another_overwrote_is_found():
     half = message.bytes.size // 2
     message.bytes[half:] = other.bytes[half:]
     with pytest.raises(RunError, match="damaged payload"):
-        message.open()
+        message.read_header()
 
 
 def test_what_was_never_a_message_is_found():
     message = arrived()
     message.bytes[:] = 0
     with pytest.raises(RunError, match="damaged header"):
-        message.open()
+        message.read_header()
 
 
 def test_a_message_says_which_structure_it_is_of_and_is_refused_where_that_is_another():
@@ -383,7 +383,7 @@ def test_a_message_says_which_structure_it_is_of_and_is_refused_where_that_is_an
     deliver(outbox, inbox, MessageHeader(1, 1, 0, 0, structure=1))
     letter = inbox.read_header()
     letter.check_structure(1)
-    with pytest.raises(RunError, match="of structure 1, but this rank holds 2"):
+    with pytest.raises(RunError, match="structure version 1, but this rank has version 2"):
         letter.check_structure(2)
 
 

@@ -12,16 +12,16 @@ PLAN = {
 }
 
 
-def passed(agenda, epoch, total, end, jump=1):
+def passed(schedule, epoch, total, end, jump=1):
     """Where the ranks pause on the way to a total, and why; the total jumps so far at a time."""
     found = []
-    agenda.resume(epoch, total)
+    schedule.resume(epoch, total)
     while total < end:
         total += jump
-        if (why := agenda.due(total, stop=False)) is not None:
+        if (why := schedule.due_pause(total, stop=False)) is not None:
             found.append((total, why))
             epoch += why is Pause.EPOCH
-            agenda.resume(epoch, total)
+            schedule.resume(epoch, total)
     return found
 
 
@@ -36,17 +36,17 @@ def test_without_checkpoints_only_epochs_end():
 
 
 def test_an_epoch_ends_before_anything_else():
-    agenda = PauseSchedule(4, 4, 1)
-    agenda.resume(0, 0)
-    assert agenda.due_pause(4, stop=True) is Pause.EPOCH
-    assert agenda.due_pause(3, stop=True) is Pause.STOP
-    assert agenda.due_pause(3, stop=False) is None
+    schedule = PauseSchedule(4, 4, 1)
+    schedule.resume(0, 0)
+    assert schedule.due_pause(4, stop=True) is Pause.EPOCH
+    assert schedule.due_pause(3, stop=True) is Pause.STOP
+    assert schedule.due_pause(3, stop=False) is None
 
 
 def test_a_stop_comes_before_a_checkpoint():
-    agenda = PauseSchedule(10, 4, 1)
-    agenda.resume(0, 0)
-    assert agenda.due_pause(4, stop=True) is Pause.STOP
+    schedule = PauseSchedule(10, 4, 1)
+    schedule.resume(0, 0)
+    assert schedule.due_pause(4, stop=True) is Pause.STOP
 
 
 @given(**PLAN, jump=st.integers(1, 30))
@@ -66,15 +66,15 @@ def test_no_epoch_is_left_out_however_far_the_ranks_overshoot(steps, every, size
 @given(**PLAN, total=st.integers(0, 2000), epoch=st.integers(0, 5))
 @settings(deadline=None)
 def test_what_is_left_and_what_is_due_agree(steps, every, size, total, epoch):
-    agenda = PauseSchedule(steps, every, size)
-    agenda.resume(epoch, total)
-    assert agenda.steps_left(total) >= 1
+    schedule = PauseSchedule(steps, every, size)
+    schedule.resume(epoch, total)
+    assert schedule.steps_left(total) >= 1
     place = total
-    while agenda.due_pause(place, stop=False) is None:
-        assert agenda.steps_left(place) >= 1
+    while schedule.due_pause(place, stop=False) is None:
+        assert schedule.steps_left(place) >= 1
         place += 1
-    assert agenda.steps_left(place) == 0
-    assert place - total == agenda.steps_left(total)
+    assert schedule.steps_left(place) == 0
+    assert place - total == schedule.steps_left(total)
 
 
 @given(**PLAN, total=st.integers(0, 500))

@@ -411,12 +411,12 @@ FILL = """
 import sys
 from pathlib import Path
 import torch
-from structlearn.hpc.files.checkpoints.manager import CheckpointManager as Checkpoints
-from structlearn.hpc.comm.single_process import SingleProcess as Alone
+from structlearn.hpc.files.checkpoints.manager import CheckpointManager
+from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.errors import RunError
 
 folder, numbers = Path(sys.argv[1]), int(sys.argv[2])
-checkpoints = Checkpoints(folder, Alone(), "abc", 2, print)
+checkpoints = CheckpointManager(folder, SingleProcess(), "abc", 2, print)
 checkpoints.save(1, 0, {"step": 1}, {})
 LIMIT
 many = {f"k{place}": torch.zeros(3) for place in range(50)}
@@ -432,12 +432,12 @@ print("left", sorted(str(path.relative_to(folder)) for path in folder.rglob("*")
 """
 
 
-def fill(folder: Path, numbers: int, limit: str = "") -> str:
+def fill(environment: dict[str, str], folder: Path, numbers: int, limit: str = "") -> str:
     """Save to a disk that is full, in a process of its own: HDF5 may crash its process as it ends."""
     code = textwrap.dedent(FILL).replace("LIMIT", limit)
     done = subprocess.run(
         [sys.executable, "-c", code, str(folder), str(numbers)],
-        env=os.environ | {"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"},
+        env=environment,
         capture_output=True, text=True, timeout=600, check=False,
     )  # fmt: skip
     assert done.stderr == ""
@@ -456,9 +456,10 @@ def assert_refused_and_unharmed(said: str, reason: str) -> None:
 
 
 @pytest.mark.parametrize(("limit", "numbers"), [(10_000, 10), (200_000, 50_000)])
-def test_a_file_that_may_not_grow_is_refused_and_the_older_one_stays(folder, limit, numbers):
+def test_a_file_that_may_not_grow_is_refused_and_the_older_one_stays(environment, folder, limit, numbers):
     """The limit falls on HDF5's own structures (few numbers) or on a tensor (many)."""
     said = fill(
+        environment,
         folder,
         numbers,
         "import resource, signal\n"
@@ -490,8 +491,8 @@ def tiny_disk(tmp_path) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("numbers", [10, 100_000])
-def test_a_full_disk_is_refused_and_the_older_one_stays(tiny_disk, numbers):
+def test_a_full_disk_is_refused_and_the_older_one_stays(environment, tiny_disk, numbers):
     if numbers == 10:
         (tiny_disk / "others").write_bytes(bytes(50_000))
-    said = fill(tiny_disk / "checkpoints", numbers)
+    said = fill(environment, tiny_disk / "checkpoints", numbers)
     assert_refused_and_unharmed(said, "no space left on the disk")
