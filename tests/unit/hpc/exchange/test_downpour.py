@@ -62,16 +62,8 @@ def test_one_at_a_time_it_is_the_product_of_the_matrices(workers, tau, own):
     ranks = [worker + own for worker in range(workers)]
     start = [masters.weights(masters.net(rank)) for rank in ranks]
     state = np.stack([masters.weights(masters.net(0)), *start, *start])
-    strategy = mixing_matrices.Downpour(workers, tau, tau, np.random.default_rng(5))
-    drawn, made, ticks = iter(schedule), [0] * workers, strategy.ticks()
-    strategy._draw = SimpleNamespace(integers=lambda *_, **__: np.array([next(drawn)]))
-    for awake in schedule:
-        tick = next(ticks)
-        made[awake] += 1
-        assert tick.awake == 1 + awake
-        state[1 + awake] += masters.update(ranks[awake], made[awake], state.shape[1])
-        tick.mix_(state)
-    count = state.shape[1]
+    count, reference = state.shape[1], mixing_matrices.Downpour(workers, tau, tau, np.random.default_rng(5))
+    masters.apply_schedule(reference, schedule, ranks, state, count)
     np.testing.assert_allclose(ended[0].strategy._center.numpy()[:count], state[0], rtol=1e-11)
     for worker, rank in enumerate(ranks):
         np.testing.assert_allclose(masters.weights(ended[rank].model), state[1 + worker], rtol=1e-11)

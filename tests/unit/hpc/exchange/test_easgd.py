@@ -169,16 +169,8 @@ def test_one_at_a_time_it_is_the_product_of_the_matrices(workers, tau, alpha, ow
     ended = masters.one_at_a_time(workers + own, build(**keys), schedule, own=own)
     ranks = [worker + own for worker in range(workers)]
     state = np.stack([masters.numbers(masters.net(rank)) for rank in (0, *ranks)])
-    strategy = mixing_matrices.AsynchronousEasgd(workers, tau, alpha or 0.9 / workers, np.random.default_rng(3))
-    strategy._draw = SimpleNamespace(integers=lambda *_, **__: np.array([next(drawn)]))
-    drawn, made, ticks = iter(schedule), [0] * workers, strategy.ticks()
-    count = len(masters.weights(ended[0].model))
-    for awake in schedule:
-        tick = next(ticks)
-        made[awake] += 1
-        assert tick.awake == 1 + awake
-        state[1 + awake, :count] += masters.update(ranks[awake], made[awake], count)
-        tick.mix_(state)
+    reference = mixing_matrices.AsynchronousEasgd(workers, tau, alpha or 0.9 / workers, np.random.default_rng(3))
+    masters.apply_schedule(reference, schedule, ranks, state, len(masters.weights(ended[0].model)))
     np.testing.assert_allclose(ended[0].strategy._center.numpy(), state[0], rtol=1e-12)
     for worker, rank in enumerate(ranks):
         np.testing.assert_allclose(masters.numbers(ended[rank].model), state[1 + worker], rtol=1e-12)

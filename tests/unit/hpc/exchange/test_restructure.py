@@ -337,7 +337,7 @@ def test_a_message_of_before_a_cut_is_carried_over_it_and_its_mass_is_added(keys
         if comm.rank == 1:
             before, units = rank.tensors(), list(rank.exchange.push_sum_weights)
             rank.wait(lambda: rank.exchange.counters.received)
-            part = keys_by_slice(list(before), rank.exchange._ends)[0] if keys["slices"] > 1 else list(before)
+            part = keys_by_slice(list(before), rank.exchange._slice_ends)[0] if keys["slices"] > 1 else list(before)
             came = {key: value for key, value in carried(sent[0], plans, keys["momentum"]).items() if key in part}
             assert_mixed(
                 rank, before, came, push_sum.mixing_fraction(units[0], push_sum.INITIAL_WEIGHT // 2), keys["payload"]
@@ -374,7 +374,7 @@ def test_a_message_of_after_a_cut_waits_for_the_receivers_own(keys):
             rank.follow(plan)
             before = rank.tensors()
             rank.wait(lambda: rank.exchange.counters.received)
-            part = keys_by_slice(list(before), rank.exchange._ends)[0] if keys["slices"] > 1 else list(before)
+            part = keys_by_slice(list(before), rank.exchange._slice_ends)[0] if keys["slices"] > 1 else list(before)
             came = {key: value for key, value in carried(sent[0], [], keys["momentum"]).items() if key in part}
             assert_mixed(
                 rank,

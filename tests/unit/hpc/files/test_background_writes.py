@@ -175,12 +175,12 @@ def recorded(run_dir):
 
 @pytest.mark.parametrize(("owner", "said"), [(tensorfile, r"checkpoint of step \d+"), (RecordContents, r"record\.h5")])
 def test_a_writers_error_ends_the_run_at_the_next_step(owner, said, engine, monkeypatch):
-    monkeypatch.setattr(owner, "write", full)
+    monkeypatch.setattr(owner, "write_state" if owner is tensorfile else "write", full)
     parts = engine.components
     after_epoch(engine, 1, lambda: wait([parts.checkpoints._pending.written, parts.record_file._writing], LIMIT_S))
     with pytest.raises(RunError, match=f"{said} could not be written .*o space left"):
         engine.run(SilentDisplay())
-    assert engine.state.progress.step == engine.state.steps + 1
+    assert engine.state.progress.step == engine.state.steps_per_epoch + 1
 
 
 def test_a_run_that_fails_leaves_its_last_checkpoint_and_all_rows(engine, tmp_path, monkeypatch):
@@ -213,14 +213,16 @@ def test_a_rank_that_fails_gives_the_others_time_to_write_unless_one_is_missing(
 
 def test_a_run_trains_while_the_disk_is_busy_and_a_stop_waits_for_it(engine, tmp_path, disk):
     def step():
-        if engine.state.local_steps == engine.state.steps + 5:
+        if engine.state.local_steps == engine.state.steps_per_epoch + 5:
             assert not any(complete_checkpoints(tmp_path))
             engine.components.stop.requested = True
             disk.set()
 
     engine.reporter.show_step = step
     assert engine.run(SilentDisplay()) == "stopped"
-    assert [int(path.name.split("-")[1]) - engine.state.steps for path in sorted(complete_checkpoints(tmp_path))] == [
+    assert [
+        int(path.name.split("-")[1]) - engine.state.steps_per_epoch for path in sorted(complete_checkpoints(tmp_path))
+    ] == [
         0,
         6,
     ]

@@ -20,8 +20,6 @@ from structlearn.hpc.files.checkpoints import manager, tensorfile
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.run_folder import MANIFEST_FILE
 
-ROOT = Path(__file__).parents[5]
-
 
 def at(folder: Path, *, run_id: str = "abc", keep: int = 2, tell: Callable[[str], None] = print) -> CheckpointManager:
     return CheckpointManager(folder, SingleProcess(), run_id, keep, tell)
