@@ -6,7 +6,7 @@ import argparse
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from structlearn.analysis.tables import write_table
+from structlearn.analysis.table_writers import write_table
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -123,7 +123,8 @@ _COLUMN_FORMATS = {
     "key": ColumnFormat("key"),
     "value": ColumnFormat("value"),
 }
-_REPORT_COLUMN_FORMATS = {  # only in tables with names: in a table of the user's own, these words may mean something else
+# Used only in tables with `SettingLabels`: in a user's own table, these column names may mean something else.
+_REPORT_COLUMN_FORMATS = {
     "seeds": ColumnFormat("seeds", format_count),
     "inference_ms": ColumnFormat("one sample (ms)", "{:.3g}".format),
     "inference_batch_ms": ColumnFormat("batch (ms)", "{:.3g}".format),

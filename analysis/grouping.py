@@ -123,6 +123,11 @@ def has_failed(runs: pd.DataFrame) -> pd.Series[bool]:
     return (runs["state"] == "failed") | (runs["failed"] != "")
 
 
+def has_diverged(runs: pd.DataFrame) -> pd.Series[bool]:
+    """Return a mask of the runs that ended because their loss was no longer finite."""
+    return runs["failed"] == "diverged"
+
+
 def is_excluded(runs: pd.DataFrame) -> pd.Series[bool]:
     """Return a mask of the runs that are excluded from averages because they failed to learn."""
     return (runs["failed"] != "") & ~runs["averaged"]

@@ -17,7 +17,6 @@ import numpy as np
 import pandas as pd
 
 from structlearn.analysis.records.config_columns import config_columns
-from structlearn.analysis.records.config_columns import flatten_config as flatten_config  # noqa: PLC0414 - offered here, too
 from structlearn.analysis.records.discovery import expand_path, find_runs, is_collection, iter_prefetched
 from structlearn.analysis.records.record_schema import (
     OPTIONAL_COLUMNS,

@@ -19,7 +19,7 @@ from structlearn.analysis.load import load
 from structlearn.analysis.records.discovery import expand_path
 from structlearn.analysis.records.record_schema import RecordError
 from structlearn.analysis.style import save
-from structlearn.analysis.table_writers import csv_text
+from structlearn.analysis.table_writers import csv_text, write_table
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -136,7 +136,7 @@ def _write_tables(study: ReportData, out: Path) -> None:
     """Write each table in its three formats, and the epochs of all runs as csv for the user's own figures."""
     records, runs = study.records, study.records.runs
     bold, note = best_rows_and_note(runs, study.tasks)
-    tables.write_table(tables.group_table(runs), out, "settings", names=study.names, bold=bold, note=note)
+    write_table(tables.group_table(runs), out, "settings", names=study.names, bold=bold, note=note)
     frames = {
         "runs": tables.run_table(runs),
         "exchange": tables.exchange_table(records.exchange, runs),
@@ -146,7 +146,7 @@ def _write_tables(study: ReportData, out: Path) -> None:
         "config_differing": tables.differing_table(runs),
     }
     for name, frame in frames.items():
-        tables.write_table(frame, out, name, names=study.names)
+        write_table(frame, out, name, names=study.names)
     text = csv_text(records.epochs)
     (out / "epochs.csv").write_text(text, encoding="utf-8", newline="\n")
     if len(records.structure):
@@ -170,14 +170,14 @@ def _write_section(section: Section, names: SettingLabels, out: Path, name: str)
         shown["pixels"] = round(_PIXELS_PER_INCH * figure.get_figwidth())
     if section.numbers is not None and section.shown is not None:
         note = f"{section.title}. {section.caption}"
-        tables.write_table(section.numbers, out, name, shown=section.shown, names=names, note=note)
+        write_table(section.numbers, out, name, shown=section.shown, names=names, note=note)
         shown["table"] = make_page_table(section.shown, name, names=names)
     return shown
 
 
 def _render_page(**content: Any) -> str:
     """Render the page's template."""
-    template = Path(__file__).with_name("report.html").read_text(encoding="utf-8")
+    template = (Path(__file__).parent / "html_report" / "template.html").read_text(encoding="utf-8")
     # Names and configs are untrusted input: always escape them.
     environment = jinja2.Environment(
         autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True

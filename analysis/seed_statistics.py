@@ -1,9 +1,48 @@
-"""Student's t for intervals. SciPy has it, but is large, and analysis needs nothing else of it."""
+"""Statistics over seeds: the mean and standard deviation behind every table and figure, and Student's t.
+
+SciPy has Student's t too, but it is a large dependency that analysis needs for nothing else.
+"""
 
 from __future__ import annotations
 
 import math
 from functools import cache
+
+import numpy as np
+import pandas as pd
+
+from structlearn.analysis.grouping import positions_by_value
+
+
+def mean_and_std(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return the mean and the sample standard deviation (divisor n - 1) along the last axis, which holds the seeds.
+
+    The mean is NaN without any value, and the standard deviation with fewer than two. NaN and infinity propagate.
+    Equal values have a standard deviation of exactly 0.
+    """
+    count, undefined = values.shape[-1], np.full(values.shape[:-1], np.nan)
+    with np.errstate(invalid="ignore", over="ignore"):  # a loss may be infinite
+        mean = values.mean(axis=-1) if count else undefined
+        # Shifting by the first value removes the rounding error of the mean, which would show as a spread of 1e-17.
+        std = (values - values[..., :1]).std(axis=-1, ddof=1) if count > 1 else undefined
+    return mean[()], std[()]
+
+
+def summarize_by_setting(values: pd.Series[float], settings: pd.Series[str]) -> pd.DataFrame:
+    """Return the `count`, `mean` and `std` of each setting's values, ignoring NaN.
+
+    Args:
+        values: One value per run.
+        settings: The name of each run's setting. The result is indexed by these, in order of first occurrence.
+    """
+    numbers, positions = values.to_numpy(dtype="float64"), positions_by_value(settings)
+    samples = [numbers[rows][~np.isnan(numbers[rows])] for rows in positions.values()]
+    table = pd.DataFrame(
+        [(len(sample), *mean_and_std(sample)) for sample in samples],
+        index=pd.Index(list(positions), name=settings.name, dtype=settings.dtype),
+        columns=["count", "mean", "std"],
+    )
+    return table.astype({"count": "int64", "mean": "float64", "std": "float64"})
 
 
 @cache

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import re
-import unicodedata
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import pandas as pd
 
-from structlearn.analysis import formatting
 from structlearn.analysis.grouping import (
     SEED_COLUMN,
     column_title,
@@ -26,13 +23,7 @@ from structlearn.analysis.grouping import (
     varied_columns,
 )
 from structlearn.analysis.records.record_schema import PHASES
-from structlearn.analysis.table_writers import csv_text
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-    from pathlib import Path
-
-    from structlearn.analysis.setting_labels import SettingLabels
+from structlearn.analysis.seed_statistics import mean_and_std
 
 _SCORE_COLUMNS = ("test_accuracy", "test_loss", "valid_accuracy", "valid_loss")
 _TOP5_COLUMNS = ("test_top5_accuracy", "valid_top5_accuracy")
@@ -80,10 +71,8 @@ def group_table(runs: pd.DataFrame) -> pd.DataFrame:
             "left_out": _describe_left_out(ended[out], len(members)),
         }
         row["seeds"] = len(set(seeds[counted]))
-        with np.errstate(invalid="ignore", over="ignore"):  # a loss may be infinite
-            for name, column in numbers.items():
-                row[name] = column[counted].mean() if len(counted) else np.nan
-                row[f"{name}_std"] = column[counted].std(ddof=1) if len(counted) > 1 else np.nan
+        for name, column in numbers.items():
+            row[name], row[f"{name}_std"] = mean_and_std(column[counted])
         rows.append(row)
     # pandas would make a missing key of a null among numbers.
     return pd.DataFrame(rows).assign(**{name: _series_keeping_none([row[name] for row in rows]) for name in names})
@@ -178,103 +167,3 @@ def differing_table(runs: pd.DataFrame) -> pd.DataFrame:
         values = dict.fromkeys(value_text(value) for value in sorted_unique(runs[name]))
         rows.append((column_title(name), ", ".join(f"{value} ({texts[value]})" for value in values)))
     return pd.DataFrame(rows, columns=["key", "value"])
-
-
-def write_table(
-    frame: pd.DataFrame,
-    out_dir: Path,
-    name: str,
-    *,
-    shown: pd.DataFrame | None = None,
-    names: SettingLabels | None = None,
-    bold: Collection[int] = (),
-    note: str = "",
-) -> list[Path]:
-    """Write a frame as `name.csv`, `name.md` and `name.tex`. The same frame gives the same bytes.
-
-    The CSV file holds the numbers with ten significant digits; the other two are formatted for display.
-
-    Args:
-        frame: The table.
-        out_dir: The folder; created if necessary.
-        name: The stem of the file names.
-        shown: A different frame to use for Markdown and TeX.
-        names: Display labels for keys and values.
-        bold: The positions of the rows to set in bold.
-        note: A line below the table; in TeX a comment, for use as the caption.
-    """
-    shown = frame if shown is None else shown
-    columns = [formatting.column_format(str(column), names) for column in shown.columns]
-    numeric = {column.heading: column.write is not None for column in columns}
-    cells = formatting.format_frame(shown, names)
-    texts = {
-        "csv": csv_text(frame),
-        "md": _to_markdown(cells, numeric, bold, note, markup=names is None),
-        "tex": _to_tex(cells, numeric, bold, note, _TEX_ESCAPES if names is None else _TEX_ESCAPES | _TEX_SYMBOLS),
-    }
-    out_dir.mkdir(parents=True, exist_ok=True)
-    paths = []
-    for ending, text in texts.items():
-        paths.append(out_dir / f"{name}.{ending}")
-        paths[-1].write_text(text, encoding="utf-8", newline="\n")
-    return paths
-
-
-def _to_markdown(
-    shown: pd.DataFrame, numeric: dict[str, bool], bold: Collection[int], note: str, *, markup: bool
-) -> str:
-    """Return a table as markdown. With `markup`, emphasis, code, links and formulas in its cells keep their meaning."""
-
-    def line(cells: list[str]) -> str:
-        return "| " + " | ".join(cells) + " |"
-
-    def escape(text: str) -> str:
-        text = " ".join(text.replace("\\", "\\\\").replace("|", "\\|").replace("<", "&lt;").split())
-        return text if markup else re.sub(r"[*`$~]|\b_|_\b|\](?=\()", r"\\\g<0>", text)
-
-    heads = [str(name) for name in shown.columns]
-    rule = ["---:" if numeric[head] else ":---" for head in heads]
-    rows = [[escape(str(value)) for value in row] for row in shown.to_numpy()]
-    for index in bold:
-        rows[index] = [f"**{cell}**" for cell in rows[index]]
-    lines = [line(cells) for cells in [[escape(head) for head in heads], rule, *rows]]
-    return "\n".join([*lines, "", escape(note)] if note else lines) + "\n"
-
-
-_TEX_ESCAPES = {
-    "\\": r"\textbackslash{}",
-    **{sign: f"\\{sign}" for sign in "&%$#_{}"},
-    "~": r"\textasciitilde{}",
-    "^": r"\textasciicircum{}",
-    "<": r"\textless{}",
-    ">": r"\textgreater{}",
-    "–": "--",
-    "−": "$-$",
-    "±": r"$\pm$",
-    "∞": r"$\infty$",
-}
-_GREEK_NAMES = {
-    sign: unicodedata.name(sign).split()[-1].replace("LAMDA", "LAMBDA") for sign in "αβγδεζηθικλμνξπρστυφχψωΓΔΘΛΞΠΣΦΨΩ"
-}
-_TEX_SYMBOLS = {"|": r"\textbar{}", "≤": r"$\leq$", "≥": r"$\geq$"} | {
-    sign: f"$\\{name.lower() if sign.islower() else name.title()}$" for sign, name in _GREEK_NAMES.items()
-}
-
-
-def _to_tex(
-    shown: pd.DataFrame, numeric: dict[str, bool], bold: Collection[int], note: str, signs: dict[str, str]
-) -> str:
-    """Return a table as TeX, with the rules of the package booktabs."""
-
-    def escape(text: str) -> str:
-        return "".join(signs.get(sign, sign) for sign in " ".join(text.split()))
-
-    def line(cells: list[str], strong: bool = False) -> str:
-        text = " & ".join(rf"\textbf{{{escape(cell)}}}" if strong else escape(cell) for cell in cells)
-        return "{}" * text.startswith(("[", "*")) + text + r" \\"  # the end of the row before would take these
-
-    heads = [str(name) for name in shown.columns]
-    align = "".join("r" if numeric[head] else "l" for head in heads)
-    rows = [line([str(value) for value in row], index in bold) for index, row in enumerate(shown.to_numpy())]
-    parts = [rf"\begin{{tabular}}{{{align}}}", r"\toprule", line(heads), r"\midrule", *rows]
-    return "\n".join([*parts, r"\bottomrule", r"\end{tabular}", *([f"% {escape(note)}"] if note else [])]) + "\n"

@@ -1,7 +1,7 @@
 """Breakpoint search for segmented regression: where a score jumps or bends as a key grows.
 
 Rejected: scikit-learn's random forest, which shrinks a cliff's share in a small search: with 20 settings from 92 % to
-53 %, where this gives 90 %. It errs less where keys interact (``benchmarks/key_shares.py --forest``).
+53 %, where this gives 90 %. It errs less where keys interact (``benchmarks/sweeps/key_shares.py --forest``).
 """
 
 from __future__ import annotations

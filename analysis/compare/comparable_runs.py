@@ -62,7 +62,7 @@ def split_by_task(runs: pd.DataFrame, names: SettingLabels) -> list[ComparableRu
         return [ComparableRuns("all runs", runs)]
     kind = data["config.data.name"].astype(str)
     classes = runs[list(tables.HIGHER_IS_BETTER)].notna().any(axis=1).groupby(kind).transform("any")
-    scored = runs[["valid_loss", "test_loss"]].notna().any(axis=1) & (runs["failed"] != "diverged")
+    scored = runs[["valid_loss", "test_loss"]].notna().any(axis=1) & ~grouping.has_diverged(runs)
     has_common = runs.filter(["valid_task_loss", "test_task_loss"]).notna().any(axis=1)
     comparable = classes | (has_common | ~scored).groupby(kind).transform("all")
     for name in data.columns:

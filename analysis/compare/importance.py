@@ -6,7 +6,8 @@ in the rank of a number, so that its scale does not matter, with a breakpoint wh
 A key's share is the adjusted R² that it adds to the other keys that improve the fit.
 
 The jackknife's margin decides the verdict, but is not given as an interval: with cliffs and interactions it covers the
-truth far less often than its nominal 95 %. ``benchmarks/key_shares.py`` measures the errors of shares and verdicts.
+truth far less often than its nominal 95 %. ``benchmarks/sweeps/key_shares.py`` measures the errors of
+shares and verdicts.
 """
 
 from __future__ import annotations

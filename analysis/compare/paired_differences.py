@@ -12,7 +12,7 @@ from structlearn.analysis import formatting
 from structlearn.analysis.grouping import is_averaged, is_excluded
 from structlearn.analysis.plots.drawing import grow_figure, metric_name
 from structlearn.analysis.plots.panel_layout import draw_intervals, make_figure
-from structlearn.analysis.seed_statistics import t_critical_value
+from structlearn.analysis.seed_statistics import summarize_by_setting, t_critical_value
 from structlearn.analysis.style import PAGE_WIDTH, figure_style
 from structlearn.analysis.tables import HIGHER_IS_BETTER
 
@@ -39,13 +39,13 @@ def paired_differences(runs: pd.DataFrame, baseline: str, measure: str) -> pd.Da
     scores = counted.groupby(["group", "seed"], sort=False, as_index=False)[[measure]].mean()
     is_baseline = scores["group"] == baseline
     deltas = scores[measure] - scores["seed"].map(scores[is_baseline].set_index("seed")[measure])
-    table = deltas[~is_baseline].groupby(scores["group"], sort=False).agg(["count", "mean", "sem"])
+    table = summarize_by_setting(deltas[~is_baseline], scores["group"][~is_baseline])
     failures, learned = (
         part.groupby("group")["seed"].agg(set).to_dict() for part in (runs[is_excluded(runs)], counted)
     )
     rows = []
-    for group, pairs, mean, error in table[table["count"] > 0].itertuples():
-        half = t_critical_value(pairs - 1) * error if pairs > 1 else math.nan
+    for group, pairs, mean, std in table[table["count"] > 0].itertuples():
+        half = t_critical_value(pairs - 1) * std / math.sqrt(pairs) if pairs > 1 else math.nan
         side = "better" if (mean > 0) == (measure in HIGHER_IS_BETTER) else "worse"
         leader, other = (group, baseline) if side == "better" else (baseline, group)
         if failures.get(leader, set()) & learned[other]:  # it leads only at the seeds that it has survived

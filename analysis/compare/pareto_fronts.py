@@ -13,6 +13,7 @@ from structlearn.analysis.plots.drawing import METRIC_TITLES, draw_legend, metri
 from structlearn.analysis.plots.mean_curves import MAX_DISTINCT_STYLES, LegendStyles
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
 from structlearn.analysis.plots.pareto import draw_points, draw_staircase, format_cost_axis, front
+from structlearn.analysis.seed_statistics import summarize_by_setting
 from structlearn.analysis.style import GREY, PAGE_WIDTH, LineStyle, figure_style, line_style
 
 if TYPE_CHECKING:
@@ -27,10 +28,10 @@ def front_table(task: ComparableRuns, cost: str) -> pd.DataFrame:
     """Return one row for each setting: the means of a cost and the scores, and whether it is on the `front`."""
     runs, measures = task.runs, list(dict.fromkeys([cost, task.chosen_by, task.tested]))
     counted = runs[is_averaged(runs) & np.isfinite(runs[cost]) & np.isfinite(runs[task.chosen_by])]
-    settings = counted.groupby("group", sort=False)
-    table: pd.DataFrame = settings["seed"].nunique(dropna=False).to_frame("seeds")
+    table: pd.DataFrame = counted.groupby("group", sort=False)["seed"].nunique(dropna=False).to_frame("seeds")
     for name in measures:
-        table[name], table[f"{name}_std"] = settings[name].mean(), settings[name].std()
+        summary = summarize_by_setting(counted[name], counted["group"])
+        table[name], table[f"{name}_std"] = summary["mean"], summary["std"]
     return table.assign(front=front(table[cost], table[task.chosen_by], high=task.high)).reset_index()
 
 

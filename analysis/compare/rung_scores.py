@@ -8,7 +8,8 @@ import numpy as np
 import pandas as pd
 
 from structlearn.analysis.formatting import format_frame
-from structlearn.analysis.grouping import rung_epochs
+from structlearn.analysis.grouping import has_diverged, rung_epochs
+from structlearn.analysis.seed_statistics import summarize_by_setting
 from structlearn.analysis.tables import HIGHER_IS_BETTER
 
 if TYPE_CHECKING:
@@ -25,7 +26,7 @@ def scores_at_epoch(runs: pd.DataFrame, epochs: pd.DataFrame, measure: str, epoc
     last = epochs[epochs["epoch"] <= epoch].groupby("run")[measure].last()
     scores = runs["run"].map(last).astype("float64")
     scores = scores.where(runs["epochs"] >= epoch, runs[measure].where(runs["state"] == "done"))
-    return scores.mask((runs["failed"] == "diverged") & (runs["epochs"] <= epoch))
+    return scores.mask(has_diverged(runs) & (runs["epochs"] <= epoch))
 
 
 def rung_table(task: ComparableRuns, epochs: pd.DataFrame) -> pd.DataFrame:
@@ -38,7 +39,8 @@ def rung_table(task: ComparableRuns, epochs: pd.DataFrame) -> pd.DataFrame:
     parts = []
     for epoch in sorted({*rung_epochs(runs), int(runs["epochs"].max())}, reverse=True):
         scores = scores_at_epoch(runs, epochs, measure, epoch)
-        part = scores[np.isfinite(scores)].groupby(runs["group"], sort=False).agg(["count", "mean", "std"])
+        reached = np.isfinite(scores)
+        part = summarize_by_setting(scores[reached], runs["group"][reached])
         parts.append(
             part.sort_values("mean", ascending=measure not in HIGHER_IS_BETTER, kind="stable").assign(epoch=epoch)
         )

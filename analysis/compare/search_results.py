@@ -11,7 +11,14 @@ import pandas as pd
 
 from structlearn.analysis.compare.importance import is_continuous, key_importance, varying_factors
 from structlearn.analysis.compare.rung_scores import scores_at_epoch
-from structlearn.analysis.grouping import is_number, rung_epochs, sorted_unique, value_text, varied_columns
+from structlearn.analysis.grouping import (
+    has_diverged,
+    is_number,
+    rung_epochs,
+    sorted_unique,
+    value_text,
+    varied_columns,
+)
 from structlearn.analysis.plots.drawing import CHARS_PER_INCH, METRIC_TITLES, escape_math, grow_figure, wrap_label
 from structlearn.analysis.plots.panel_layout import add_panel_grid, draw_intervals, make_figure
 from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
@@ -53,7 +60,7 @@ class SearchResults:
 def collect_search_results(task: ComparableRuns, epochs: pd.DataFrame, names: SettingLabels) -> SearchResults:
     """Return the settings of a task that have a result. Runs that failed to learn count: they show the limits."""
     runs, first = task.runs, min(rung_epochs(task.runs), default=None)
-    diverged = runs["failed"] == "diverged"
+    diverged = has_diverged(runs)
     if first is None:
         scores = runs[task.chosen_by].where((runs["state"] == "done") & ~diverged)
     else:

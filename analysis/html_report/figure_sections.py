@@ -17,9 +17,10 @@ from structlearn.analysis.html_report.report_options import FIGURE_NAMES, Option
 from structlearn.analysis.html_report.run_selection import match_conditions
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.plots.layer_widths import MAX_PANELS, layer_widths
-from structlearn.analysis.plots.learning_curves import folds, learning_curves, measured, time_profile
+from structlearn.analysis.plots.learning_curves import learning_curves, measured
 from structlearn.analysis.plots.smoothness_bands import MAX_BANDS, smoothness_figure
 from structlearn.analysis.plots.sparsity_levels import MAX_LINES, level_figure, level_table
+from structlearn.analysis.plots.time_profile import folds, time_profile
 from structlearn.analysis.style import PAGE_WIDTH
 
 if TYPE_CHECKING:
@@ -110,8 +111,9 @@ def _rung_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]
     if grouping.rung_epochs(task.runs) and len(table := rung_table(task, study.records.epochs)):
         caption = (
             f"{metric_name(task.chosen_by).capitalize()}{' (%)' * task.high} after the same number of epochs;"
-            f" {formatting.describe_spread(table['runs'])}. Halving has paused {grouping.is_paused_at_rung(task.runs).sum()} of"
-            f" {len(task.runs)} runs. They are in no final result, difference or front."
+            f" {formatting.describe_spread(table['runs'])}. Halving has paused"
+            f" {grouping.is_paused_at_rung(task.runs).sum()} of {len(task.runs)} runs."
+            " They are in no final result, difference or front."
         )
         yield Section(
             f"{task.name}: at the rungs of halving", caption, None, table, format_rung_table(table, task.chosen_by)
@@ -271,7 +273,6 @@ def _sparsity_sections(study: ReportData, task: ComparableRuns) -> Iterator[Sect
     caption = (
         f"{metric_name(tested).capitalize()} at the epoch of the lowest validation loss, in each level of a sparse run;"
         f" the mean over {formatting.describe_seeds(table['seeds'])}. Runs that failed to learn count."
-        " Shares are estimates without an interval; with a few dozen settings they can be off by 20 points or more."
     )
     heading = title + (f"; the first {MAX_LINES} of {lines} settings" if lines > MAX_LINES else "")
     draw = (

@@ -239,7 +239,8 @@ def _describe_best_setting(task: ComparableRuns) -> str:
     values = {name: cells[formatting.column_format(name).heading] + " %" * task.high for name in (tested, chosen_by)}
     if len(task.settings) == 1:
         return f" {metric_name(tested).capitalize()}: {values[tested]}."
-    text = f" Best {metric_name(chosen_by)}: {values[chosen_by]} ({best.index[0]}; {formatting.describe_seeds(best['seeds'])})"
+    seeds = formatting.describe_seeds(best["seeds"])
+    text = f" Best {metric_name(chosen_by)}: {values[chosen_by]} ({best.index[0]}; {seeds})"
     if tested != chosen_by:
         text += f", with a {metric_name(tested)} of {values[tested]}"
     elif chosen_by.startswith("test"):

@@ -74,7 +74,8 @@ def parse_labels(runs: pd.DataFrame, labels: Sequence[str]) -> SettingLabels:
         key, colon, value = what.partition(":")
         if not sign or len(text) > _MAX_LABEL_CHARS or not text.isprintable() or (colon and not text):
             raise OptionError(
-                f"--label: got {label[:100]!r}; write KEY=TEXT or KEY:VALUE=TEXT, with up to {_MAX_LABEL_CHARS} letters of text"
+                f"--label: got {label[:100]!r}; write KEY=TEXT or KEY:VALUE=TEXT, "
+                f"with up to {_MAX_LABEL_CHARS} letters of text"
             )
         name = _resolve_column(runs[grouping.setting_columns(runs)], key, "--label")
         if colon:

@@ -65,7 +65,7 @@ def learning_curves(
         epochs: `Records.epochs`.
         runs: `Records.runs`.
         names: Display labels for keys and values; by default those of the config.
-        panels: The metrics to show, in order, out of `available_metrics`; by default all.
+        panels: The metrics to show, in order, out of `measured`; by default all.
         ranked: Settings from best to worst. With many settings, the best of each legend entry is highlighted.
         title: The text above the panels.
         width: Figure width in inches.

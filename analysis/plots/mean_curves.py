@@ -20,6 +20,7 @@ from structlearn.analysis.grouping import (
     sorted_unique,
     value_text,
 )
+from structlearn.analysis.seed_statistics import mean_and_std
 from structlearn.analysis.style import GREY, LineStyle, line_style
 
 if TYPE_CHECKING:
@@ -109,8 +110,7 @@ def _mean_curve(epoch: np.ndarray, values: np.ndarray, runs: Sequence[np.ndarray
     epochs, counts = np.unique(epoch[rows], return_counts=True)
     common = counts == len(runs)
     table = values[rows[np.repeat(common, counts)]].reshape(-1, len(runs))
-    with np.errstate(over="ignore"):
-        mean, deviation = table.mean(axis=1), table.std(axis=1, ddof=1)
+    mean, deviation = mean_and_std(table)
     return Curve(epochs[common], mean, mean - deviation, mean + deviation, len(runs), failed=False)
 
 

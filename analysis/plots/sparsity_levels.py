@@ -95,7 +95,8 @@ def level_figure(table: pd.DataFrame, measure: str, title: str = "", width: floa
                 middle, low, high = (scale * rows[f"{name}{end}"] for end in ("", "_low", "_high"))
                 axes.errorbar(
                     100 * rows["kept"], middle, [(middle - low).clip(lower=0), (high - middle).clip(lower=0)],
-                    color=curve_style.colour, linestyle=curve_style.dash, marker=curve_style.marker, markersize=3, elinewidth=0.6,
+                    color=curve_style.colour, linestyle=curve_style.dash, marker=curve_style.marker,
+                    markersize=3, elinewidth=0.6,
                 )  # fmt: skip
             axes.set_ylabel(label)
             format_kept_axis(axes)

@@ -3,7 +3,8 @@
 A record or a collected file is HDF5, optionally followed by a packed copy that is faster to read (docs/record.md has
 its layout). The copy is used only if the checksum of the whole file matches; an edited or damaged file is read as HDF5.
 
-The two forms in which a record is stored, behind one interface: the same checks are made of both.
+`hpc/files` writes the packed copy and has its own reader for it, because neither package may import the other.
+tests/contract/test_packed_copy.py holds the two to the same behavior.
 """
 
 from __future__ import annotations

@@ -64,6 +64,7 @@ def test_tables_are_written_and_printed_and_figures_written(tmp_path, capsys):
 
 
 def test_a_script_that_runs_loads_no_matplotlib():
-    program = "import sys, structlearn.analysis.experiment, structlearn.analysis.resumable_csv; print('matplotlib' in sys.modules)"
+    modules = "structlearn.analysis.experiment, structlearn.analysis.resumable_csv"
+    program = f"import sys, {modules}; print('matplotlib' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=300, check=True)
     assert done.stdout == "False\n"

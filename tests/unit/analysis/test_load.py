@@ -12,7 +12,7 @@ import pandas as pd
 import pytest
 
 from structlearn.analysis import RecordError, load
-from structlearn.analysis.load import flatten_config
+from structlearn.analysis.records.config_columns import flatten_config
 from structlearn.analysis.records.discovery import find_runs, iter_prefetched, natural_sort_key
 from structlearn.analysis.records.record_schema import OPTIONAL_GROUPS, REQUIRED_GROUPS
 

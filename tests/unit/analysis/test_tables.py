@@ -12,6 +12,7 @@ import pytest
 from structlearn.analysis import formatting, load, tables
 from structlearn.analysis.grouping import differing_columns, distinguishing_columns, group_runs
 from structlearn.analysis.html_report.provenance import build_provenance
+from structlearn.analysis.table_writers import write_table
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -148,7 +149,7 @@ def test_tables_are_the_same_bytes_twice(sweep: Path, tmp_path: Path) -> None:
             ("runs", tables.run_table(records.runs)),
             ("settings", tables.group_table(records.runs)),
         ):
-            paths = tables.write_table(frame, tmp_path / place, name)
+            paths = write_table(frame, tmp_path / place, name)
             assert [path.suffix for path in paths] == [".csv", ".md", ".tex"]
     for path in (tmp_path / "one").iterdir():
         assert path.read_bytes() == (tmp_path / "two" / path.name).read_bytes()
@@ -156,13 +157,13 @@ def test_tables_are_the_same_bytes_twice(sweep: Path, tmp_path: Path) -> None:
 
 def test_the_csv_reads_back_as_numbers(sweep: Path, tmp_path: Path) -> None:
     frame = tables.run_table(load(sweep).runs)
-    csv = pd.read_csv(tables.write_table(frame, tmp_path, "runs")[0])
+    csv = pd.read_csv(write_table(frame, tmp_path, "runs")[0])
     np.testing.assert_allclose(csv["test_accuracy"], frame["test_accuracy"], rtol=1e-9)
 
 
 def test_markdown_and_tex_are_escaped(tmp_path: Path) -> None:
     frame = pd.DataFrame({"key": ["a|b_c", "<i>$x$"], "value": ["50 % & more", "~^\\{}"]})
-    _, md, tex = (path.read_text(encoding="utf-8") for path in tables.write_table(frame, tmp_path, "odd"))
+    _, md, tex = (path.read_text(encoding="utf-8") for path in write_table(frame, tmp_path, "odd"))
     assert "a\\|b_c" in md
     assert "&lt;i>" in md
     assert r"a|b\_c & 50 \% \& more \\" in tex

@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from structlearn.analysis import load, tables
+from structlearn.analysis import load
 from structlearn.analysis.__main__ import main
 from structlearn.analysis.html_report.figure_sections import ReportData, build_sections
 from structlearn.analysis.html_report.page_content import template_context
@@ -24,6 +24,7 @@ from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
 from structlearn.analysis.report import report
 from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.analysis.style import render_figure
+from structlearn.analysis.table_writers import write_table
 from structlearn.jobs.cli import analysis_commands, app
 
 ADAM, SLOW, FAST = "Adam, 0.001, widths 30-5", "SGD, 0.01, widths 10-5", "SGD, 0.1, widths 20-5"
@@ -234,7 +235,7 @@ def test_a_searched_option_or_a_copy_is_no_other_data_set_and_the_loss_breaks_ti
 
 
 def test_labels_stay_text_in_tex_and_markdown(tmp_path) -> None:
-    _, md, tex = tables.write_table(pd.DataFrame({"key": ["λ|Δ *a* _b_c $"]}), tmp_path, "a", names=SettingLabels())
+    _, md, tex = write_table(pd.DataFrame({"key": ["λ|Δ *a* _b_c $"]}), tmp_path, "a", names=SettingLabels())
     assert r"$\lambda$\textbar{}$\Delta$" in tex.read_text(encoding="utf-8")
     assert r"\*a\* \_b_c \$" in md.read_text(encoding="utf-8")
 
@@ -303,4 +304,4 @@ def test_a_grid_has_no_holes(count, lengths) -> None:
 
 
 def test_a_row_of_tex_may_begin_with_a_bracket(tmp_path) -> None:
-    assert "\n{}[1, 2]" in tables.write_table(pd.DataFrame({"key": ["[1, 2]"]}), tmp_path, "a")[2].read_text()
+    assert "\n{}[1, 2]" in write_table(pd.DataFrame({"key": ["[1, 2]"]}), tmp_path, "a")[2].read_text()
