@@ -4,12 +4,13 @@ After Wolinski 2020, sections 3.5.4 and 3.5.5.
 
     python experiments/prune.py experiments/scalp_widths/small.yaml [--seeds N] [--methods NAME ...]
 
-One row a run goes to the experiment's ``results/runs.csv`` as soon as the run is done; a run that is there is not made
-again. Runs go seed by seed: what is broken off leaves whole seeds behind. All in this process, on one thread.
+Each finished run appends a row to the experiment's ``results/runs.csv``; runs that already have a row are skipped.
+Runs are ordered by seed, so an interruption leaves complete seeds. Everything runs in this process, on one thread.
 
-A run has the two phases of :class:`structlearn.pruning.Pruner`, but for what saves time: pruning also ends after
-``pruning_epochs``, and fine-tuning has a fixed number of epochs at each learning rate. What is tested is the network of
-fine-tuning with the best validation accuracy.
+A run has the two phases of :class:`structlearn.pruning.Pruner`, with two shortcuts: pruning also ends after
+``pruning_epochs``, and fine-tuning has a fixed number of epochs at each learning rate. The tested model is the one from
+fine-tuning with the best validation accuracy. A run of ``structlearn train`` has no such shortcuts, so these
+experiments do not use ``sweep.py``.
 """
 
 import argparse
@@ -90,26 +91,18 @@ def build(method: dict[str, Any], run: Run, dataset: DataSet) -> nn.Module:
     return scala.adopt(network, scaling=method["scaling"]) if method.get("scaling") else network
 
 
-class Training:
-    """One network while it is pruned and fine-tuned."""
+class PruneAndFineTune:
+    """The training of one model in two phases. `experiments/penalty_factors` uses it too."""
 
-    def __init__(self, plan: dict[str, Any], run: Run, dataset: DataSet, feed: InMemoryLoader) -> None:
-        method = plan["methods"][run.method]
-        self.network, self.feed, self.rate = build(method, run, dataset), feed, float(run.rate)
-        self.structure = Structure(self.network, feed.example_inputs()[:2])
-        self.pruner = PRUNERS[method["pruner"]](
-            self.structure, strength=float(run.strength), patience=plan["patience"], **method.get("options", {})
-        )  # type: ignore[call-arg]
-        self.optimizer = OPTIMIZERS[method.get("optimizer", "sgd")](self.network.parameters(), lr=self.rate, fused=True)
-        self.epochs, self.widths, self.accuracies = 0, [self.left], [math.nan]
-
-    @property
-    def left(self) -> tuple[int, ...]:
-        """Units of the two hidden layers."""
-        return tuple(self.structure.widths.values())
+    def __init__(
+        self, network: nn.Module, pruner: Pruner, optimizer: torch.optim.Optimizer, feed: InMemoryLoader
+    ) -> None:
+        self.network, self.pruner, self.optimizer, self.feed = network, pruner, optimizer, feed
+        self.rate = optimizer.defaults["lr"]
+        self.epochs, self.widths, self.accuracies = 0, [tuple(pruner.structure.widths.values())], [math.nan]
 
     def epoch(self, *, pruning: bool, factor: float = 1.0) -> bool:
-        """Train for an epoch, cut if pruning, look at the validation set. Are all losses finite?"""
+        """Train for one epoch, prune if in that phase, and validate. Return whether all losses were finite."""
         for group in self.optimizer.param_groups:
             group["lr"] = self.rate * factor
         self.network.train()
@@ -129,13 +122,13 @@ class Training:
         if pruning:
             self.pruner.cut(self.pruner.plan(), self.optimizer)
         self.epochs += 1
-        self.widths.append(self.left)
+        self.widths.append(tuple(self.pruner.structure.widths.values()))
         self.accuracies.append(self.accuracy("valid"))
         return True
 
     @torch.no_grad()
     def accuracy(self, part: Any) -> float:
-        """On the validation or the test set."""
+        """Return the accuracy on the validation or the test split."""
         self.network.eval()
         right, count = 0, 0
         for x, y in self.feed.evaluation_batches(part):
@@ -144,7 +137,7 @@ class Training:
         return right / count
 
     def prune(self, epochs: int) -> bool:
-        """The first phase, of so many epochs at most. Are all losses finite?"""
+        """Run the pruning phase for at most `epochs` epochs. Return whether all losses were finite."""
         while self.pruner.phase == "pruning" and self.epochs < epochs:
             if not self.epoch(pruning=True):
                 return False
@@ -152,7 +145,7 @@ class Training:
         return True
 
     def fine_tune(self, stages: list[list[float]]) -> bool:
-        """The second phase; leaves its best network behind. Are all losses finite?"""
+        """Run the fine-tuning phase and restore its best model. Return whether all losses were finite."""
         best, state = -1.0, {}
         for factor, epochs in stages:
             for _ in range(int(epochs)):
@@ -163,28 +156,46 @@ class Training:
         self.network.load_state_dict(state)
         return True
 
+    def run_phases(self, plan: dict[str, Any]) -> dict[str, Any]:
+        """Prune, fine-tune and test; return the results as columns."""
+        finite = self.prune(plan["pruning_epochs"])
+        pruned, epochs, ended = self.accuracies[-1], self.epochs, self.pruner.phase != "pruning"
+        finite = finite and self.fine_tune(plan["fine_tuning"])
+        return {
+            "state": "done" if finite else "not finite",
+            "pruning_epochs": epochs,
+            "pruning_ended_by": "patience" if ended else "epochs",
+            "pruned_valid_accuracy": f"{pruned:.6g}",
+            "valid_accuracy": f"{max(self.accuracies[epochs + 1 :]) if finite else math.nan:.6g}",
+            "test_accuracy": f"{self.accuracy('test') if finite else math.nan:.6g}",
+        }
+
 
 def train(plan: dict[str, Any], run: Run, dataset: DataSet, feed: InMemoryLoader) -> dict[str, Any]:
-    """One run."""
-    start = time.perf_counter()
-    training = Training(plan, run, dataset, feed)
-    finite = training.prune(plan["pruning_epochs"])
-    pruned, epochs, ended = training.accuracies[-1], training.epochs, training.pruner.phase != "pruning"
-    finite = finite and training.fine_tune(plan["fine_tuning"])
-    first, second = training.left
-    return {
-        "state": "done" if finite else "not finite",
-        "pruning_epochs": epochs,
-        "pruning_ended_by": "patience" if ended else "epochs",
+    """Train one run, and return its results as columns."""
+    start, method = time.perf_counter(), plan["methods"][run.method]
+    network = build(method, run, dataset)
+    structure = Structure(network, feed.example_inputs()[:2])
+    pruner = PRUNERS[method["pruner"]](
+        structure, strength=float(run.strength), patience=plan["patience"], **method.get("options", {})
+    )  # type: ignore[call-arg]
+    optimizer = OPTIMIZERS[method.get("optimizer", "sgd")](network.parameters(), lr=float(run.rate), fused=True)
+    training = PruneAndFineTune(network, pruner, optimizer, feed)
+    results = training.run_phases(plan)
+    first, second = structure.widths.values()
+    return results | {
         "first": first,
         "second": second,
-        "pruned_valid_accuracy": f"{pruned:.6g}",
-        "valid_accuracy": f"{max(training.accuracies[epochs + 1 :]) if finite else math.nan:.6g}",
-        "test_accuracy": f"{training.accuracy('test') if finite else math.nan:.6g}",
         "seconds": f"{time.perf_counter() - start:.1f}",
-        "widths": " ".join("/".join(map(str, each)) for each in training.widths[: epochs + 1]),
+        "widths": " ".join("/".join(map(str, each)) for each in training.widths[: results["pruning_epochs"] + 1]),
         "valid_accuracies": " ".join(f"{each:.4g}" for each in training.accuracies[1:]),
     }
+
+
+def use_one_thread() -> None:
+    """Use one thread, and flush denormals: weights that hardly move produce them, and they are ten times slower."""
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
 
 
 def main() -> None:
@@ -194,8 +205,7 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, help="fewer than the file says")
     parser.add_argument("--methods", nargs="+", help="these only")
     arguments = parser.parse_args()
-    torch.set_num_threads(1)
-    torch.set_flush_denormal(True)  # weights that hardly move make numbers that take ten times as long
+    use_one_thread()
     plan = yaml_io.load_yaml(arguments.file)
     results = arguments.results or arguments.file.parent / "results"
     rows = ResumableCsv(results / "runs.csv", COLUMNS, key=Run._fields)

@@ -1,72 +1,133 @@
-"""Submit an experiment's sweeps to this machine, wait for them, and keep their records as csv.
+"""Run an experiment's sweeps on this machine, and keep their results in the experiment's ``results`` folder.
 
     python experiments/sweep.py experiments/NAME/FILE.yaml ...
 
-Each file gives ``results/FILE.csv`` beside it, with a row for each run. What is done is not made again. If this script
-is interrupted, its runs stop at a checkpoint, and go on the next time. Runs of several ranks also give
-``results/FILE-exchange.csv``, with the messages of each rank; sparse ones ``FILE-levels.csv`` and ``FILE-layers.csv``.
+Each file gives ``results/FILE.csv``, with one row per run. Runs on several ranks also give ``FILE-exchange.csv``, with
+the messages of each rank; sparse runs give ``FILE-levels.csv`` and ``FILE-layers.csv``. Finished runs are skipped. If
+this script is interrupted, its runs stop at a checkpoint and resume the next time.
+
+With ``--records``, each run's whole record is kept instead, as ``results/FILE-INDEX-METHODS-xRANKS-seedN/record.h5``.
+The runs then train one at a time with all cores, so that their times are comparable, and records that exist are kept.
+
+Experiments that choose their sweeps in code import `run_sweep` from here.
 """
 
 import argparse
+import shutil
 import signal
 import subprocess
 import sys
 import time
+from collections import Counter
 from pathlib import Path
 
 from structlearn.analysis import load
 from structlearn.analysis.experiment import save_measurements
 from structlearn.analysis.plots.sparsity_levels import levels
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.loading import flatten_keys
+from structlearn.hpc.run_folder import read_status
 from structlearn.jobs.clusters.backends import query_run_states
+from structlearn.jobs.sweep.expansion import Sweep, SweepRun, iter_combinations, load_sweep
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
-
-def command(*words: str | Path) -> None:
-    """Run a command of structlearn."""
-    subprocess.run([sys.executable, "-m", "structlearn.jobs", *words], check=True)
+STRUCTLEARN = (sys.executable, "-m", "structlearn.jobs")
+"""The ``structlearn`` command of this Python."""
 
 
-def make(file: Path, folder: Path, hours: float, *overrides: str) -> None:
-    """Submit a sweep, and return when none of its runs waits or trains."""
-    command("submit", file, "--cluster", "local", "--run_dir", folder, *overrides)
-    until = time.monotonic() + 3600 * hours
+def run_command(*arguments: str | Path) -> None:
+    """Run a ``structlearn`` command."""
+    subprocess.run([*STRUCTLEARN, *arguments], check=True)
+
+
+def run_sweep(file: Path, folder: Path, *overrides: str, hours: float = 24.0) -> None:
+    """Submit a sweep to this machine, and wait until no run is pending or running. SIGINT and SIGTERM cancel it."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    run_command("submit", file, "--cluster", "local", "--run_dir", folder, *overrides)
+    deadline = time.monotonic() + 3600 * hours
     try:
         while any(state.kind in {"pending", "running"} for state in query_run_states(SweepFolder(folder))):
-            if time.monotonic() > until:
-                sys.exit(f"{folder}: not done after {hours:g} hours; start this again to go on")
+            if time.monotonic() > deadline:
+                sys.exit(f"{folder}: not done after {hours:g} hours; start this again to resume")
             time.sleep(2)
     except BaseException:
-        command("cancel", folder)
+        run_command("cancel", folder)
         raise
-    command("status", folder)
+    run_command("status", folder)
+
+
+def named_runs(file: Path, folder: Path) -> dict[str, SweepRun]:
+    """Return the runs of a sweep in `folder`, by the readable names under which their records are kept."""
+    runs = load_sweep(file, ["--run_dir", str(folder)]).runs
+    combinations = iter_combinations(Sweep(**yaml_io.load_yaml(file).get("sweep", {})))
+    named, count_by_seed = {}, Counter[int]()
+    for run, values in zip(runs, combinations, strict=True):
+        methods = "-".join(str(value) for key, value in flatten_keys(values).items() if key.endswith(".name"))
+        seed = run.config.seed
+        named[f"{file.stem}-{count_by_seed[seed]}-{methods}-x{run.resources.ranks}-seed{seed}"] = run
+        count_by_seed[seed] += 1
+    return named
+
+
+def keep_records(file: Path, folder: Path, results: Path) -> None:
+    """Train a sweep unless all its records are in `results`, and copy the missing records of finished runs there."""
+    missing = {
+        name: folder / run.id
+        for name, run in named_runs(file, folder).items()
+        if not (results / name / "record.h5").exists()
+    }
+    if not missing:
+        return
+    try:
+        run_command("submit", file, "--cluster", "debug", "--run_dir", folder)
+    finally:
+        for name, run_dir in missing.items():
+            if read_status(run_dir).get("state") == "done":
+                (results / name).mkdir(parents=True, exist_ok=True)
+                shutil.copy(run_dir / "record.h5", results / name)
+                if not (link := folder.parent / name).exists():  # lets another file name this run's weights
+                    link.unlink(missing_ok=True)
+                    link.symlink_to(run_dir.relative_to(folder.parent))
+    if unfinished := [name for name in missing if not (results / name / "record.h5").exists()]:
+        sys.exit(f"{folder}: not done: {', '.join(unfinished)}; see structlearn status {folder}")
+
+
+def keep_tables(name: str, folder: Path, results: Path, *, with_epochs: bool) -> None:
+    """Write the records of a sweep as CSV files."""
+    records = load(folder)
+    runs = records.runs
+    # Values that all runs share are in the sweep's file, and paths are specific to one machine.
+    shared = [key for key in runs if str(key).startswith("config.") and runs[key].map(repr).nunique() == 1]
+    frames = {name: runs.drop(columns=[*shared, "config.run_dir", "error"], errors="ignore")}
+    if (runs["world_size"] > 1).any():
+        frames[f"{name}-exchange"] = records.exchange
+    if len(records.sparsity):
+        frames |= {f"{name}-levels": levels(records), f"{name}-layers": records.sparsity}
+    if with_epochs:
+        frames[f"{name}-epochs"] = records.epochs
+    save_measurements(frames, results)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("files", type=Path, nargs="+")
     parser.add_argument("--work", type=Path, default=Path("runs"), help="where the sweeps' folders go")
+    parser.add_argument("--records", action="store_true", help="keep each run's record.h5 instead of CSV files")
     parser.add_argument("--time", action="store_true", help="measure the inference time of each run")
     parser.add_argument("--epochs", action="store_true", help="also keep FILE-epochs.csv, with a row for each epoch")
-    parser.add_argument("--hours", type=float, default=24.0, help="longest wait for a sweep")
-    given = parser.parse_args()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    for file in given.files:
-        folder = given.work / file.resolve().parent.name / file.stem
-        make(file, folder, given.hours)
-        if given.time:
-            command("evaluate", folder)
-        records = load(folder)
-        runs = records.runs
-        # What all runs share stands in the file, and paths are those of one machine.
-        shared = [key for key in runs if str(key).startswith("config.") and runs[key].map(repr).nunique() == 1]
-        frames = {file.stem: runs.drop(columns=[*shared, "config.run_dir", "error"], errors="ignore")}
-        if (runs["world_size"] > 1).any():
-            frames[f"{file.stem}-exchange"] = records.exchange
-        if len(records.sparsity):
-            frames |= {f"{file.stem}-levels": levels(records), f"{file.stem}-layers": records.sparsity}
-        save_measurements(
-            frames | ({f"{file.stem}-epochs": records.epochs} if given.epochs else {}), file.parent / "results"
-        )
+    parser.add_argument("--hours", type=float, default=24.0, help="longest wait for a sweep, without --records")
+    arguments = parser.parse_args()
+    if arguments.records and (arguments.time or arguments.epochs):
+        parser.error("--time and --epochs add to the CSV files, which --records does not write")
+    for file in arguments.files:
+        folder, results = arguments.work / file.resolve().parent.name / file.stem, file.parent / "results"
+        if arguments.records:
+            keep_records(file, folder, results)
+            continue
+        run_sweep(file, folder, hours=arguments.hours)
+        if arguments.time:
+            run_command("evaluate", folder)
+        keep_tables(file.stem, folder, results, with_epochs=arguments.epochs)
 
 
 if __name__ == "__main__":

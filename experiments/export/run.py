@@ -17,13 +17,9 @@ import torch
 
 from structlearn.analysis.resumable_csv import ResumableCsv
 from structlearn.hpc import data
-from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config import yaml_io
-from structlearn.hpc.config.frozen_config import load_frozen_config
-from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.data import InMemoryLoader
-from structlearn.hpc.files.checkpoints.manager import CheckpointManager
-from structlearn.hpc.run_folder import CHECKPOINTS_DIR
+from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.trained import export_model
 
 HERE = Path(__file__).parent
@@ -54,11 +50,8 @@ def trained(case: dict[str, Any], folder: Path) -> None:
 
 def answers(run: Path) -> tuple[torch.Tensor, torch.Tensor, float]:
     """Return images, the trained model's outputs for them, and its test accuracy in percent."""
-    config = load_frozen_config(run)
-    assert config is not None
-    found = CheckpointManager(run / CHECKPOINTS_DIR, SingleProcess(), compute_run_id(config), 1, print).read_shared()
-    assert found is not None
-    model = export_model.built(config, found[0]).eval()
+    finished = load_finished_run(run, plain=False)
+    config, model = finished.config, finished.model.eval()
     dataset = data.load_dataset(config.data, config.seed)
     feed = InMemoryLoader(dataset, config.data, torch.device("cpu"), seed=0, rank=0, world_size=1)
     first, right, count = None, 0, 0

@@ -40,7 +40,7 @@ from structlearn.hpc.run_folder import read_status
 HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE.parent))
 
-import left  # noqa: E402
+import leftover_processes  # noqa: E402
 
 ROOT = HERE.parent.parent
 RESULTS = HERE / "results" / "trials.csv"
@@ -156,7 +156,7 @@ def trial(run_dir: Path, ranks: int, fault: dict[str, Any], expected: int | None
     note = Path(fault["note"])
     note.unlink(missing_ok=True)
     process = start(run_dir, ranks, fault)
-    end = left.wait(process, run_dir, HANG_S, "FAULT_RUN")
+    end = leftover_processes.wait_for_command(process, run_dir, HANG_S, "FAULT_RUN")
     out, errors = ((run_dir.parent / name).read_text() for name in ("out", "err"))
     errors = DATA_SUMMARY.sub("", errors)
     made = json.loads(note.read_text()) if note.exists() else None

@@ -183,7 +183,7 @@ class Life:
             why = None
             while why is None:
                 self.step()
-                why = self.exchange.pause(self.taken, requested=self.requested())
+                why = self.exchange.check_pause(self.taken, requested=self.requested())
             self.seen[why.value] += 1
             drained = time.monotonic()
             self.exchange.quiesce()

@@ -6,7 +6,7 @@ A seed draws the settings, the samples and the initial weights. Finished runs ar
 """
 
 import runpy
-import signal
+import sys
 from pathlib import Path
 
 import pandas as pd
@@ -15,9 +15,12 @@ from structlearn.analysis import load
 from structlearn.analysis.experiment import make_run_parser, save_measurements
 from structlearn.jobs.sweep.attempts import read_attempts
 
+sys.path.append(str(Path(__file__).parents[1]))
+
+from sweep import run_sweep
+
 HERE = Path(__file__).parent
 SEARCHES = {"halving": (), "random": ("--sweep.halving", "null")}
-make = runpy.run_path(str(HERE.parent / "sweep.py"))["make"]
 differences = runpy.run_path(str(HERE.parents[1] / "tests" / "support" / "identical.py"))["differences"]
 
 
@@ -45,13 +48,12 @@ def main() -> None:
     options = make_run_parser(__doc__, HERE)
     options.add_argument("--work", type=Path, default=Path("runs/halving"), help="where the sweeps' folders go")
     options.add_argument("--seeds", nargs="+", default=["0", "1", "2"])
-    given = options.parse_args()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    arguments = options.parse_args()
     all_runs, all_best = [], []
-    for seed in given.seeds:
-        folders = {search: given.work / f"{given.file.stem}-{search}-{seed}" for search in SEARCHES}
+    for seed in arguments.seeds:
+        folders = {search: arguments.work / f"{arguments.file.stem}-{search}-{seed}" for search in SEARCHES}
         for search, folder in folders.items():
-            make(given.file, folder, 240, "--seed", seed, "--sweep.seed", seed, *SEARCHES[search])
+            run_sweep(arguments.file, folder, "--seed", seed, "--sweep.seed", seed, *SEARCHES[search], hours=240)
         for search, folder in folders.items():
             runs, best = measured(folder)
             ended = runs.run[(runs.epochs == runs.epochs.max()) & (search == "halving")]
@@ -60,7 +62,7 @@ def main() -> None:
             )
             all_runs.append(runs.assign(seed=seed, search=search))
             all_best.append(best.assign(seed=seed, search=search))
-    save_measurements({"runs": pd.concat(all_runs), "best": pd.concat(all_best)}, given.results)
+    save_measurements({"runs": pd.concat(all_runs), "best": pd.concat(all_best)}, arguments.results)
 
 
 if __name__ == "__main__":

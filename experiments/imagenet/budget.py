@@ -38,7 +38,7 @@ def a_core_reads(images: Path, config: ImageFolders, size: int) -> float:
     found = []
     for epoch in range(4):
         start = time.process_time()
-        for _ in feed._read_ahead(dataset.train, feed._order(epoch, 0), epoch):  # noqa: SLF001 - what a GPU would get
+        for _ in feed._read_ahead(dataset.train, feed._sample_order(epoch, 0), epoch):  # noqa: SLF001 - what a GPU would get
             pass
         found.append(COUNTED / (time.process_time() - start))
     return sorted(found[1:])[1]

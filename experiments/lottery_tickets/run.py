@@ -3,7 +3,7 @@
 python experiments/lottery_tickets/run.py [FILE.yaml] [--work DIR] [--results DIR]
 """
 
-import runpy
+import sys
 from pathlib import Path
 
 import pandas as pd
@@ -13,9 +13,12 @@ from structlearn.analysis import load
 from structlearn.analysis.experiment import make_run_parser, save_measurements
 from structlearn.analysis.plots.sparsity_levels import levels
 
+sys.path.append(str(Path(__file__).parents[1]))
+
+from sweep import run_sweep
+
 HERE = Path(__file__).parent
 EVERY = 3
-make = runpy.run_path(str(HERE.parent / "sweep.py"))["make"]
 
 
 def rows(folder: Path) -> pd.DataFrame:
@@ -29,26 +32,27 @@ def rows(folder: Path) -> pd.DataFrame:
 
 
 def main() -> None:
-    asked = make_run_parser(__doc__, HERE)
-    asked.add_argument("--work", type=Path, default=Path("runs/lottery_tickets"), help="where the sweeps' folders go")
-    given = asked.parse_args()
-    make(given.file, given.work / "tickets", 24.0)
-    tickets = rows(given.work / "tickets")
+    options = make_run_parser(__doc__, HERE)
+    options.add_argument("--work", type=Path, default=Path("runs/lottery_tickets"), help="where the sweeps' folders go")
+    arguments = options.parse_args()
+    run_sweep(arguments.file, arguments.work / "tickets")
+    tickets = rows(arguments.work / "tickets")
     chosen = tickets[(tickets.level > 0) & (tickets.level % EVERY == 0)]
     files = [
-        given.work / "tickets" / row.run / "masks" / f"level-{row.level:02d}.safetensors" for row in chosen.itertuples()
+        arguments.work / "tickets" / row.run / "masks" / f"level-{row.level:02d}.safetensors"
+        for row in chosen.itertuples()
     ]
     sweep = {
         "zip": {"seed": chosen.seed.tolist(), "sparsity.file": [str(file) for file in files]},
         "grid": {"sparsity.control": ["reinitialise", "shuffle"]},
     }
-    controls = given.work / "controls.yaml"
+    controls = arguments.work / "controls.yaml"
     controls.write_text(
-        yaml.safe_dump(yaml.safe_load(given.file.read_text()) | {"sparsity": {"name": "mask"}, "sweep": sweep})
+        yaml.safe_dump(yaml.safe_load(arguments.file.read_text()) | {"sparsity": {"name": "mask"}, "sweep": sweep})
     )
-    make(controls, given.work / "controls", 24.0)
-    both = pd.concat([tickets.assign(control="none"), rows(given.work / "controls")])
-    save_measurements({"levels": both.drop(columns="run").sort_values(["control", "seed", "level"])}, given.results)
+    run_sweep(controls, arguments.work / "controls")
+    both = pd.concat([tickets.assign(control="none"), rows(arguments.work / "controls")])
+    save_measurements({"levels": both.drop(columns="run").sort_values(["control", "seed", "level"])}, arguments.results)
 
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@ for them in the search, which has four learning rates for each batch.
 """
 
 import math
-import runpy
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +18,11 @@ from structlearn.analysis import load
 from structlearn.analysis.compare.noise_scale import noise_scale
 from structlearn.analysis.experiment import make_run_parser, save_measurements
 
+sys.path.append(str(Path(__file__).parents[1]))
+
+from sweep import run_sweep
+
 HERE = Path(__file__).parent
-make = runpy.run_path(str(HERE.parent / "sweep.py"))["make"]
 
 SAMPLES, OF_A_RANK = 60_000, 8
 BATCHES = [OF_A_RANK * 2**power for power in range(9)]
@@ -44,7 +47,7 @@ def train(base: dict[str, Any], settings: list[dict[str, Any]], folder: Path, *o
     file = folder.with_suffix(".yaml")
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text(yaml.safe_dump(base | {"sweep": base["sweep"] | {"zip": pd.DataFrame(settings).to_dict("list")}}))
-    make(file, folder, 24.0, *overrides)
+    run_sweep(file, folder, *overrides)
     records, rows = load(folder), []
     for run in records.runs.to_dict("records"):
         batch = run["config.data.batch_size"] * run["world_size"]
@@ -60,18 +63,18 @@ def train(base: dict[str, Any], settings: list[dict[str, Any]], folder: Path, *o
 
 
 def main() -> None:
-    asked = make_run_parser(__doc__, HERE)
-    asked.add_argument("--work", type=Path, default=Path("runs/noise_scale"), help="where the sweeps' folders go")
-    given = asked.parse_args()
-    base = yaml.safe_load(given.file.read_text())
+    options = make_run_parser(__doc__, HERE)
+    options.add_argument("--work", type=Path, default=Path("runs/noise_scale"), help="where the sweeps' folders go")
+    arguments = options.parse_args()
+    base = yaml.safe_load(arguments.file.read_text())
     grid = [
         setting(momentum, batch, float(f"{2.0**power * most / (1 + half / batch):.2g}"))
         for momentum, (most, half) in GUESSES.items()
         for batch in BATCHES
         for power in range(-2, 2)
     ]
-    search = train(base, grid, given.work / "search", "--record.noise_every", "null")
-    save_measurements({"search": search.drop(columns=["noise_scale", "low", "high"])}, given.results)
+    search = train(base, grid, arguments.work / "search", "--record.noise_every", "null")
+    save_measurements({"search": search.drop(columns=["noise_scale", "low", "high"])}, arguments.results)
     last = search[search["target"] == TARGETS[-1]].fillna({"steps": math.inf})
     means = last.groupby(["momentum", "batch", "lr"])["steps"].mean()
     best = [
@@ -81,7 +84,7 @@ def main() -> None:
         for factor in (0.25, 1.0)
     ]
     more = ("--resources.ranks", "2", "--record.noise_every", "5")
-    save_measurements({"predicted": train(base, best, given.work / "predicting", *more)}, given.results)
+    save_measurements({"predicted": train(base, best, arguments.work / "predicting", *more)}, arguments.results)
 
 
 if __name__ == "__main__":

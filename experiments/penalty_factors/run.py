@@ -14,8 +14,7 @@ A run has the two phases of Wolinski 2020, section 4.8.1, with two shortcuts: pr
 fine-tuning with the best validation accuracy.
 """
 
-import copy
-import math
+import sys
 import time
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor, as_completed
@@ -26,7 +25,6 @@ from typing import Any, NamedTuple
 
 import torch
 from pydantic import TypeAdapter
-from torch.nn.functional import cross_entropy
 
 from structlearn import models
 from structlearn.analysis.experiment import make_run_parser
@@ -38,6 +36,10 @@ from structlearn.hpc.data import DataSet, InMemoryLoader
 from structlearn.pruning import Norm
 from structlearn.seeding import seed_for
 from structlearn.structure import Structure
+
+sys.path.append(str(Path(__file__).parents[1]))
+
+from prune import PruneAndFineTune, use_one_thread
 
 HERE = Path(__file__).parent
 
@@ -88,20 +90,19 @@ def best_runs(plan: dict[str, Any], rows: Iterable[dict[str, str]]) -> Iterator[
                 yield Run(seed, penalty, factors, exponent, rate)
 
 
-class Training:
-    """One network while it is pruned and fine-tuned."""
+class Training(PruneAndFineTune):
+    """The training of one CVNN under a run's penalty."""
 
     def __init__(self, plan: dict[str, Any], run: Run, dataset: DataSet, feed: InMemoryLoader) -> None:
         torch.manual_seed(seed_for(int(run.seed), "init"))
         network = models.build("cvnn", dataset.input_shape, dataset.outputs, width=plan["width"])
-        self.network = network.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
-        self.feed, self.rate = feed, float(run.rate)
+        network = network.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
         bare = run.factors == "none"
         samples = len(dataset.train) if run.factors == "bayesian" else 1
         self.strength = 0.0 if bare else 10 ** float(run.exponent) / samples
         penalty: Any = "l2" if bare else run.penalty
-        self.pruner = Norm(
-            Structure(self.network, torch.zeros(2, *dataset.input_shape)),
+        pruner = Norm(
+            Structure(network, torch.zeros(2, *dataset.input_shape)),
             penalty=penalty,
             factors="bayesian" if run.factors == "bayesian" else "usual",
             strength=self.strength,
@@ -109,62 +110,8 @@ class Training:
             proximal=penalty != "l2",
             patience=plan["patience"],
         )
-        self.optimizer = torch.optim.SGD(self.network.parameters(), lr=self.rate, momentum=plan["momentum"], fused=True)
-        self.epochs, self.accuracies = 0, [math.nan]
-
-    def epoch(self, *, pruning: bool, factor: float = 1.0) -> bool:
-        """Train for one epoch, prune if in that phase, and validate. Return whether all losses were finite."""
-        for group in self.optimizer.param_groups:
-            group["lr"] = self.rate * factor
-        self.network.train()
-        total = torch.zeros(())
-        for x, y in self.feed.epoch_batches(self.epochs):
-            loss = cross_entropy(self.network(x), y)
-            self.optimizer.zero_grad()
-            loss.backward()
-            if pruning:
-                self.pruner.regularise()
-            self.optimizer.step()
-            if pruning:
-                self.pruner.after_step(self.optimizer)
-            total += loss.detach()
-        if not math.isfinite(total.item()):
-            return False
-        if pruning:
-            self.pruner.cut(self.pruner.plan(), self.optimizer)
-        self.epochs += 1
-        self.accuracies.append(self.accuracy("valid"))
-        return True
-
-    @torch.no_grad()
-    def accuracy(self, part: Any) -> float:
-        """On the validation or the test set."""
-        self.network.eval()
-        right, count = 0, 0
-        for x, y in self.feed.evaluation_batches(part):
-            right += int((self.network(x).argmax(1) == y).sum())
-            count += len(y)
-        return right / count
-
-    def prune(self, epochs: int) -> bool:
-        """Run the pruning phase for at most `epochs` epochs. Return whether all losses were finite."""
-        while self.pruner.phase == "pruning" and self.epochs < epochs:
-            if not self.epoch(pruning=True):
-                return False
-            self.pruner.after_epoch(self.accuracies[-1])
-        return True
-
-    def fine_tune(self, stages: list[list[float]]) -> bool:
-        """Run the fine-tuning phase and restore its best model. Return whether all losses were finite."""
-        best, state = -1.0, {}
-        for factor, epochs in stages:
-            for _ in range(int(epochs)):
-                if not self.epoch(pruning=False, factor=factor):
-                    return False
-                if self.accuracies[-1] > best:
-                    best, state = self.accuracies[-1], copy.deepcopy(self.network.state_dict())
-        self.network.load_state_dict(state)
-        return True
+        optimizer = torch.optim.SGD(network.parameters(), lr=float(run.rate), momentum=plan["momentum"], fused=True)
+        super().__init__(network, pruner, optimizer, feed)
 
 
 @cache
@@ -182,27 +129,13 @@ def train(plan: dict[str, Any], run: Run) -> dict[str, Any]:
     dataset, feed = samples(yaml_io.dump_yaml(plan["data"]), int(run.seed))
     start = time.perf_counter()
     training = Training(plan, run, dataset, feed)
-    finite = training.prune(plan["pruning_epochs"])
-    pruned, epochs, ended = training.accuracies[-1], training.epochs, training.pruner.phase != "pruning"
-    finite = finite and training.fine_tune(plan["fine_tuning"])
-    return run._asdict() | {
+    results = run._asdict() | training.run_phases(plan)
+    return results | {
         "strength": f"{training.strength:.6g}",
-        "state": "done" if finite else "not finite",
-        "pruning_epochs": epochs,
-        "pruning_ended_by": "patience" if ended else "epochs",
         "parameters": sum(parameter.numel() for parameter in training.network.parameters()),
         "widths": "/".join(map(str, training.pruner.structure.widths.values())),
-        "pruned_valid_accuracy": f"{pruned:.6g}",
-        "valid_accuracy": f"{max(training.accuracies[epochs + 1 :]) if finite else math.nan:.6g}",
-        "test_accuracy": f"{training.accuracy('test') if finite else math.nan:.6g}",
         "seconds": f"{time.perf_counter() - start:.1f}",
     }
-
-
-def prepare() -> None:
-    """One thread; numbers that hardly are any count as 0, for they take ten times as long."""
-    torch.set_num_threads(1)
-    torch.set_flush_denormal(True)
 
 
 def main() -> None:
@@ -212,7 +145,7 @@ def main() -> None:
     plan = yaml_io.load_yaml(arguments.file)
     rows = ResumableCsv(arguments.results / "runs.csv", COLUMNS, key=Run._fields)
     context = get_context("spawn")  # torch's threads do not survive a fork
-    with ProcessPoolExecutor(arguments.workers, mp_context=context, initializer=prepare) as pool:
+    with ProcessPoolExecutor(arguments.workers, mp_context=context, initializer=use_one_thread) as pool:
 
         def make(every: Iterable[Run]) -> None:
             for done in as_completed([pool.submit(train, plan, run) for run in every if not rows.has(*run)]):

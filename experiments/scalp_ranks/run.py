@@ -2,43 +2,34 @@
 
     python experiments/scalp_ranks/run.py [FILE.yaml] [--work DIR]
 
-For every run of the file, as ``experiments/run.py`` reads it: the record; ``ranks.csv``, what every rank held after
-every epoch (``rank.py``); ``checkpoint.csv``, what its file in the last checkpoint holds. What is there is not run
-again.
+For every run of the file, this keeps the record, under the name that ``experiments/sweep.py --records`` would give it;
+``ranks.csv``, what each rank held after every epoch (``rank.py``); and ``checkpoint.csv``, what each rank's file in the
+last checkpoint holds. Finished runs are skipped.
 """
 
 import argparse
 import json
 import os
-import runpy
 import shutil
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pandas as pd
 
 from structlearn.analysis.experiment import save_measurements
-from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.loading import config_to_yaml
 from structlearn.hpc.files.checkpoints import tensorfile
 from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command, rank_environment
 from structlearn.structure import Plan
 
+sys.path.append(str(Path(__file__).parents[1]))
+
+from sweep import named_runs
+
 HERE = Path(__file__).parent
-TOOLS = runpy.run_path(str(HERE.parent / "run.py"))
-
-
-def config_of(base: dict[str, Any], overrides: dict[str, Any], run_dir: Path) -> dict[str, Any]:
-    """The configuration of one run."""
-    values: dict[str, Any] = json.loads(json.dumps(base)) | {"run_dir": str(run_dir)}
-    for key, value in overrides.items():
-        *sections, last = key.split(".")
-        place = values
-        for section in sections:
-            place = place.setdefault(section, {})
-        place[last] = value
-    return values
 
 
 def in_checkpoint(run_dir: Path, ranks: int) -> list[dict[str, Any]]:
@@ -69,17 +60,15 @@ def main() -> None:
     parser.add_argument("file", type=Path, nargs="?", default=HERE / "small.yaml")
     parser.add_argument("--work", type=Path, default=Path("runs"), help="where the run folders go")
     arguments = parser.parse_args()
-    values = yaml_io.load_yaml(arguments.file)
-    base = {key: value for key, value in values.items() if key not in {"sweep", "resources"}}
     work = (arguments.work / HERE.name).resolve()
-    for name, ranks, overrides in TOOLS["expand"](values, arguments.file.stem):
-        results, run_dir = HERE / "results" / name, work / name
+    for name, run in named_runs(arguments.file, work).items():
+        results, run_dir, ranks = HERE / "results" / name, work / name, run.resources.ranks
         if (results / "checkpoint.csv").exists():
             continue
-        shutil.rmtree(run_dir, ignore_errors=True)  # a run that goes on would not know what its ranks held before
+        shutil.rmtree(run_dir, ignore_errors=True)  # a resumed run would not know what its ranks held before
         work.mkdir(parents=True, exist_ok=True)
         config = work / f"{name}.yaml"
-        config.write_text(yaml_io.dump_yaml(config_of(base, overrides, run_dir)), encoding="utf-8")
+        config.write_text(config_to_yaml(replace(run.config, run_dir=str(run_dir))), encoding="utf-8")
         program = [sys.executable, str(HERE / "rank.py"), str(config), str(work / f"{name}.csv")]
         line = mpiexec_command(find_mpiexec(), ranks, program) if ranks > 1 else program
         paths = os.pathsep.join([str(HERE.parent.parent), *filter(None, [os.environ.get("PYTHONPATH")])])

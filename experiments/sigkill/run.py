@@ -29,7 +29,7 @@ import psutil
 HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE.parent))
 
-import left  # noqa: E402
+import leftover_processes  # noqa: E402
 
 ROOT = HERE.parent.parent
 HANG_S = 120.0
@@ -64,7 +64,7 @@ def start(file: Path, run_dir: Path, exchange: str) -> "subprocess.Popen[bytes]"
 
 def choose(run_dir: Path, victim: str) -> list[psutil.Process]:
     """The processes of a victim."""
-    everyone = left.named(run_dir, "SIGKILL_RUN")
+    everyone = leftover_processes.find_processes(run_dir, "SIGKILL_RUN")
     lines = {process: " ".join(process.cmdline()) for process in everyone}
     ranks = sorted(
         (
@@ -100,7 +100,7 @@ def kill(file: Path, run_dir: Path, exchange: str, moment: float, victim: str) -
                 hit += 1
         except psutil.NoSuchProcess:
             pass  # it ended by itself meanwhile; the others were hit
-    end = left.wait(process, run_dir, HANG_S, "SIGKILL_RUN")
+    end = leftover_processes.wait_for_command(process, run_dir, HANG_S, "SIGKILL_RUN")
     return {
         "victim": victim, "moment_s": round(moment, 3), "hit": hit, "finished": finished, "hang": end.hang,
         "orphans": end.orphans, "exit_code": process.returncode,

@@ -28,7 +28,7 @@ from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command, ran
 HERE = Path(__file__).parent
 sys.path.insert(0, str(HERE.parent))
 
-import left  # noqa: E402
+import leftover_processes  # noqa: E402
 
 ROOT = HERE.parent.parent
 COLUMNS = (
@@ -50,7 +50,7 @@ def measure(run_dir: Path, victim: int, step: int, delay_s: float) -> dict[str, 
     process = subprocess.Popen(
         mpiexec_command(find_mpiexec(), RANKS, program, tolerant=True), env=env, stdout=log, stderr=log
     )
-    end = left.wait(process, run_dir, HANG_S)
+    end = leftover_processes.wait_for_command(process, run_dir, HANG_S)
     return {"exit_code": process.returncode, "hang": end.hang, "orphans": end.orphans, **told(run_dir)}
 
 

@@ -30,16 +30,16 @@ from typing import Any, Final
 KINDS: Final = {"SIGKILL": signal.SIGKILL, "SIGSTOP": signal.SIGSTOP, "SIGTERM": signal.SIGTERM, "exception": None}
 ENTERED_BY: Final = {
     "training": (("structlearn.hpc.task.objective", "Objective.__call__"), ("torch", "Tensor.backward")),
-    "mixing": (("structlearn.hpc.exchange.gossip", "Gossip.after_step"),),
+    "mixing": (("structlearn.hpc.exchange.gossip", "GossipStrategy.after_step"),),
     "checkpoint": (
-        ("structlearn.hpc.files.checkpoints.manager", "Checkpoints.begin"),
-        ("structlearn.hpc.files.checkpoints.manager", "Checkpoints.save"),
+        ("structlearn.hpc.files.checkpoints.manager", "CheckpointManager.async_save"),
+        ("structlearn.hpc.files.checkpoints.manager", "CheckpointManager.save"),
     ),
     "writing": (
-        ("structlearn.hpc.files.checkpoints.manager", "Checkpoints._write_all"),
-        ("structlearn.hpc.files.checkpoints.manager", "Checkpoints._commit"),
+        ("structlearn.hpc.files.checkpoints.manager", "CheckpointManager._write_shard"),
+        ("structlearn.hpc.files.checkpoints.manager", "CheckpointManager._commit"),
     ),
-    "drain": (("structlearn.hpc.exchange.gossip", "Gossip.quiesce"),),
+    "drain": (("structlearn.hpc.exchange.gossip", "GossipStrategy.quiesce"),),
 }
 BACKGROUND: Final = "writing"
 """The phase that runs in the checkpoint writer's thread; all others run in the main thread."""

@@ -77,7 +77,7 @@ def test_the_best_mean_on_validation_chooses_and_of_equal_ones_the_least(parts):
     ]
     reported = {**rows[2], "strength": "0.1", "seed": "0", "valid_accuracy": "1"}
     elsewhere = {**rows[2], "samples": "250", "valid_accuracy": "1"}
-    best = run.indexed_batches([reported, elsewhere, *rows], plan, 100)
+    best = run.chosen([reported, elsewhere, *rows], plan, 100)
     assert best == {"none": "0", "shade": "0.01", "reve": "0.01"}
 
 
@@ -106,7 +106,7 @@ def test_inputs_go_from_minus_one_to_one(parts, monkeypatch):
     own(monkeypatch, run)
     settings = yaml_io.dump_yaml({"name": "fashion-mnist", "validation": 0.25, "batch_size": 20, "normalize": "none"})
     _, feed = run.images(settings, 60, 0, "cpu", clutter=False)
-    inputs = next(iter(feed.evaluation("test")))[0]
+    inputs = next(iter(feed.evaluation_batches("test")))[0]
     assert (inputs.min().item(), inputs.max().item()) == (-1.0, 1.0)
 
 
@@ -204,7 +204,7 @@ def test_what_is_kept_is_what_the_plan_says(parts, folder):
     planned = set()
     for samples, _ in plan["sizes"]:
         planned |= set(run.choices(plan, samples))
-        for method, strength in run.indexed_batches(kept, plan, samples).items():
+        for method, strength in run.chosen(kept, plan, samples).items():
             planned |= {run.Run(str(samples), method, strength, str(seed)) for seed in range(plan["seeds"])}
     assert {run.Run(*(row[name] for name in run.Run._fields)) for row in kept} == planned
     steps = dict(plan["sizes"])

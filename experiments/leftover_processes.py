@@ -1,4 +1,4 @@
-"""Processes and files that a run leaves behind on this machine; experiments that kill runs look after each."""
+"""Find and kill the processes that a run leaves behind, for experiments that kill runs."""
 
 import os
 import time
@@ -10,23 +10,23 @@ import psutil
 if TYPE_CHECKING:
     import subprocess
 
-LOOK_S = 0.002
+POLL_S = 0.002
 ORPHAN_S = 5.0
-"""Seconds for which a process may live on when the command has returned."""
+"""Seconds for which a process may outlive the command."""
 
 
-class End(NamedTuple):
+class CommandEnd(NamedTuple):
     """How a command ended."""
 
     hang: bool
     at: float
     """When it returned or was killed, by `time.monotonic`."""
     orphans: int
-    """Processes that were left when their time was over; they are killed."""
+    """Number of processes that were still alive after ORPHAN_S; they are killed."""
 
 
-def named(run_dir: Path, variable: str = "") -> list[psutil.Process]:
-    """Every living process that names the run folder, in its command line or in that variable of its environment."""
+def find_processes(run_dir: Path, variable: str = "") -> list[psutil.Process]:
+    """Return all live processes that name the run folder in their command line, or in that environment variable."""
     found = []
     for process in psutil.process_iter():
         try:
@@ -43,27 +43,29 @@ def named(run_dir: Path, variable: str = "") -> list[psutil.Process]:
     return found
 
 
-def wait(command: "subprocess.Popen[bytes]", run_dir: Path, hang_s: float, variable: str = "") -> End:
-    """Wait for a command, and then for all that names its run folder.
+def wait_for_command(
+    command: "subprocess.Popen[bytes]", run_dir: Path, hang_s: float, variable: str = ""
+) -> CommandEnd:
+    """Wait for a command, and then for all processes that name its run folder.
 
     Args:
-        command: what was started.
-        run_dir: the run's folder.
-        hang_s: a command that has not returned by then hangs, and is killed with all that is its own.
-        variable: of the environment, see `named`.
+        command: The process that was started.
+        run_dir: The run's folder.
+        hang_s: Seconds after which the command counts as hung, and is killed with all its processes.
+        variable: An environment variable; see `find_processes`.
     """
     until = time.monotonic() + hang_s
     while command.poll() is None and time.monotonic() < until:
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
     at, hang = time.monotonic(), command.poll() is None
     if hang:
-        _kill(named(run_dir, variable))
+        _kill(find_processes(run_dir, variable))
         command.wait()
     until = time.monotonic() + ORPHAN_S
-    while (left := named(run_dir, variable)) and time.monotonic() < until:
-        time.sleep(10 * LOOK_S)
+    while (left := find_processes(run_dir, variable)) and time.monotonic() < until:
+        time.sleep(10 * POLL_S)
     _kill(left)
-    return End(hang, at, len(left))
+    return CommandEnd(hang, at, len(left))
 
 
 def _kill(processes: list[psutil.Process]) -> None:

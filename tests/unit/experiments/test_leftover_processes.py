@@ -1,4 +1,4 @@
-"""What a run leaves behind is seen by the folder that it names, and ended."""
+"""Processes that a run leaves behind are found by the folder that they name, and killed."""
 
 import importlib.util
 import subprocess
@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 psutil = pytest.importorskip("psutil")
-FILE = Path(__file__).parents[3] / "experiments" / "left.py"
+FILE = Path(__file__).parents[3] / "experiments" / "leftover_processes.py"
 SLEEP = "import time; time.sleep(60)"
 
 
 @pytest.fixture
 def left(monkeypatch):
-    spec = importlib.util.spec_from_file_location("left", FILE)
+    spec = importlib.util.spec_from_file_location("leftover_processes", FILE)
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     monkeypatch.setattr(module, "ORPHAN_S", 0.3)
@@ -27,13 +27,13 @@ def start(*words, **environment):
 
 def test_a_command_that_ends_leaves_nothing(left, tmp_path):
     command = start("-c", "raise SystemExit(3)", str(tmp_path))
-    end = left.wait(command, tmp_path, 60.0)
+    end = left.wait_for_command(command, tmp_path, 60.0)
     assert (end.hang, end.orphans, command.returncode) == (False, 0, 3)
 
 
 def test_a_command_that_hangs_is_killed(left, tmp_path):
     command = start("-c", SLEEP, f"--run_dir={tmp_path}")
-    end = left.wait(command, tmp_path, 0.2)
+    end = left.wait_for_command(command, tmp_path, 0.2)
     assert (end.hang, end.orphans) == (True, 0)
     assert command.returncode == -9
 
@@ -44,8 +44,8 @@ def test_what_outlives_a_command_is_counted_and_killed(left, tmp_path, by):
     orphan = start("-c", SLEEP, *words, **({"RUN": str(tmp_path)} if by == "environment" else {}))
     other = start("-c", SLEEP, f"{tmp_path}0", RUN=f"{tmp_path}0")
     try:
-        assert [process.pid for process in left.unflatten(tmp_path, "RUN")] == [orphan.pid]
-        end = left.wait(start("-c", ""), tmp_path, 60.0, "RUN")
+        assert [process.pid for process in left.find_processes(tmp_path, "RUN")] == [orphan.pid]
+        end = left.wait_for_command(start("-c", ""), tmp_path, 60.0, "RUN")
         assert (end.hang, end.orphans) == (False, 1)
         assert orphan.wait(10) == -9
         assert other.poll() is None
