@@ -23,7 +23,7 @@ from unittest import mock
 import cv2
 import numpy as np
 import torch
-from measure import is_rank, on_ranks, publish
+from measure import is_rank, publish_table, run_on_ranks
 from torch import nn
 from torch.utils.flop_counter import FlopCounterMode
 
@@ -455,7 +455,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         rows = [*of_methods(device), *of_optimisers(device), *of_runs(folder), *of_moves(folder)]
-        rows += [tuple(row) for row in on_ranks(2, [__file__, "--folder", name, *sys.argv[1:]], limit_s=300)]
+        rows += [tuple(row) for row in run_on_ranks(2, [__file__, "--folder", name, *sys.argv[1:]], limit_s=300)]
         rows += [*of_losses(folder), *of_images(folder, device), *of_speed(device)]
     failed = [what for what, found in rows if "FAILED" in found or "DIFFERS" in found]
     rows.append(("in all", f"{len(rows) - len(failed)} fine; look at: {', '.join(failed) or 'nothing'}"))
@@ -463,7 +463,7 @@ def main() -> None:
     if given.stand_in:
         print("\n".join(lines))
     else:
-        publish("gpu", "The package on a GPU", lines)
+        publish_table("gpu", "The package on a GPU", lines)
 
 
 if __name__ == "__main__":

@@ -25,21 +25,21 @@ loopback: Callable[[], int] = _WAYS["loopback"]
 _CORES = "BENCHMARK_CORES"
 
 
-def parser(doc: str | None, rounds: int) -> argparse.ArgumentParser:
+def make_parser(doc: str | None, rounds: int) -> argparse.ArgumentParser:
     """Return a benchmark's parser: ``--rounds``, and ``--help`` with the script's docstring."""
     made = argparse.ArgumentParser(description=doc, formatter_class=argparse.RawDescriptionHelpFormatter)
     made.add_argument("--rounds", type=int, default=rounds)
     return made
 
 
-def one_core() -> None:
+def pin_to_one_core() -> None:
     """Pin this process to one core, with one thread."""
     os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
     torch.set_num_threads(1)
     keep_freed_memory()  # as a rank does; for all sides
 
 
-def on_ranks(ranks: int, program: Sequence[str], *, limit_s: float, transport: str = "shared memory") -> Any:
+def run_on_ranks(ranks: int, program: Sequence[str], *, limit_s: float, transport: str = "shared memory") -> Any:
     """Run a script on MPI ranks with this Python's MPI library, and return the JSON that rank 0 prints last."""
     cores = {"OMP_NUM_THREADS": "1", _CORES: json.dumps(sorted(os.sched_getaffinity(0)))}
     line = mpiexec_command(find_mpiexec(), ranks, [sys.executable, *program])
@@ -49,11 +49,11 @@ def on_ranks(ranks: int, program: Sequence[str], *, limit_s: float, transport: s
 
 
 def is_rank() -> bool:
-    """Return whether this process was started by `on_ranks`."""
+    """Return whether this process was started by `run_on_ranks`."""
     return _CORES in os.environ
 
 
-def pin(rank: int | None) -> None:
+def pin_rank(rank: int | None) -> None:
     """Give this process the core of a rank, or all cores, whatever core the launcher gave it."""
     cores = json.loads(os.environ[_CORES])
     os.sched_setaffinity(0, {cores[rank % len(cores)]} if rank is not None else cores)
@@ -61,7 +61,7 @@ def pin(rank: int | None) -> None:
     keep_freed_memory()  # as a rank does; for all sides
 
 
-def stolen() -> float:
+def steal_seconds() -> float:
     """Return the CPU steal time of this process's core so far: seconds for which the hypervisor took it away."""
     (core,) = os.sched_getaffinity(0)
     line = next(line for line in Path("/proc/stat").read_text().splitlines() if line.startswith(f"cpu{core} "))
@@ -78,18 +78,18 @@ def interleave(sides: Mapping[str, Callable[[], float]], rounds: int) -> dict[st
     return found
 
 
-def spread(values: Sequence[float]) -> str:
+def format_median(values: Sequence[float]) -> str:
     """Format the median with its quartiles."""
     low, middle, high = statistics.quantiles(values, n=4)
     return f"{middle:.4g} [{low:.4g}, {high:.4g}]"
 
 
-def ratio(ours: Sequence[float], theirs: Sequence[float]) -> str:
+def format_ratio(ours: Sequence[float], theirs: Sequence[float]) -> str:
     """Format the median of the per-round ratios with quartiles; noise that is common to a round cancels."""
-    return spread([a / b for a, b in zip(ours, theirs, strict=True)])
+    return format_median([a / b for a, b in zip(ours, theirs, strict=True)])
 
 
-def publish(name: str, title: str, lines: Sequence[str]) -> None:
+def publish_table(name: str, title: str, lines: Sequence[str]) -> None:
     """Print a table and write it to ``results/NAME-DATE.md`` with the machine it was measured on."""
     gpu = torch.cuda.get_device_name() if torch.cuda.is_available() else "no GPU"
     machine = (

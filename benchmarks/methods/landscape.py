@@ -1,6 +1,6 @@
 """What a slice of ResNet-18 costs over its forward passes alone.
 
-    python benchmarks/landscape.py [--rounds 4] [--points 25] [--samples 1000] [--width 1] [--size 32] [--whole]
+    python -m benchmarks.methods.landscape [--rounds 4] [--points 25] [--samples 1000] [--width 1] [--size 32] [--whole]
 
 One core, one thread. The whole slice takes hours there, so it is put together of two measurements:
 
@@ -21,9 +21,9 @@ from tempfile import TemporaryDirectory
 
 import numpy as np
 import torch
-from measure import interleave, one_core, parser, publish, ratio, spread
 
 import structlearn
+from benchmarks.measure import format_median, format_ratio, interleave, make_parser, pin_to_one_core, publish_table
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.hpc.trained.landscape import work_sharing
@@ -90,12 +90,12 @@ def points_of(run: str, points: int, samples: int, times: int) -> tuple[dict[str
 
 
 def main() -> None:
-    asked = parser(__doc__, 4)
+    asked = make_parser(__doc__, 4)
     for name, default in (("points", 25), ("samples", 1000), ("width", 1.0), ("size", 32)):
         asked.add_argument(f"--{name}", type=type(default), default=default)
     asked.add_argument("--whole", action="store_true")
     given = asked.parse_args()
-    one_core()
+    pin_to_one_core()
     with TemporaryDirectory() as folder:
         run = trained(Path(folder), given.samples, given.width, given.size)
         found, outside = points_of(run, given.points, given.samples, given.rounds)
@@ -103,9 +103,9 @@ def main() -> None:
         start = command(run, 2, 2) + forward * min(1, BATCH / given.samples)
         each = statistics.median(a / b for a, b in zip(found["point"], found["forward"], strict=True))
         rows = {
-            "forward passes of a point, s": spread(found["forward"]),
-            "a point over its forward passes": ratio(found["point"], found["forward"]),
-            "a point outside the network, s": spread(outside),
+            "forward passes of a point, s": format_median(found["forward"]),
+            "a point over its forward passes": format_ratio(found["point"], found["forward"]),
+            "a point outside the network, s": format_median(outside),
             "the start, s": f"{start:.3g}",
             f"{count} points and the start over the forward passes, computed": f"{each + start / count / forward:.3f}",
         }
@@ -115,7 +115,7 @@ def main() -> None:
             )
     title = f"A slice of ResNet-18, width {given.width:g}, on {given.samples:,} images of {given.size} x {given.size}"
     lines = [f"| {name} | {value} |" for name, value in rows.items()]
-    publish("landscape", title, ["| | median [quartiles] |", "|---|---|", *lines])
+    publish_table("landscape", title, ["| | median [quartiles] |", "|---|---|", *lines])
 
 
 if __name__ == "__main__":

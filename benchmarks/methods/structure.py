@@ -1,6 +1,6 @@
 """Pruned models: as fast as models built at that size, and pruned faster than by Torch-Pruning.
 
-    python benchmarks/structure.py [--rounds 9] [--cut NETWORK]
+    python -m benchmarks.methods.structure [--rounds 9] [--cut NETWORK]
 
 One core, one thread. Two questions:
 
@@ -21,10 +21,10 @@ from typing import Any
 
 import torch
 import torch_pruning
-from measure import interleave, one_core, parser, publish, ratio, spread
 from torch import nn
 from torch.nn.functional import cross_entropy
 
+from benchmarks.measure import format_median, format_ratio, interleave, make_parser, pin_to_one_core, publish_table
 from structlearn import models
 from structlearn.structure import Plan, Structure
 
@@ -113,8 +113,9 @@ def step_row(name: str, rounds: int, times: int) -> str:
     found = interleave(sides, rounds)
     return (
         f"| {name}, batch {len(x)} | {before:,} | {after:,} | {1e3 * seconds:.4g} | "
-        f"{spread([1e3 * each for each in found['cut']])} | {spread([1e3 * each for each in found['fresh']])} | "
-        f"{ratio(found['cut'], found['fresh'])} |"
+        f"{format_median([1e3 * each for each in found['cut']])} | "
+        f"{format_median([1e3 * each for each in found['fresh']])} | "
+        f"{format_ratio(found['cut'], found['fresh'])} |"
     )
 
 
@@ -217,23 +218,23 @@ class Cutting:
             seconds = interleave({"ours": one, "theirs": other}, rounds)
             ours, theirs = ([1e3 * each for each in seconds[side]] for side in ("ours", "theirs"))
             found.append(
-                f"| {name}: {question} | {self.left['ours']:,} | {self.left['theirs']:,} | {spread(ours)} | "
-                f"{spread(theirs)} | {ratio(theirs, ours)} |"
+                f"| {name}: {question} | {self.left['ours']:,} | {self.left['theirs']:,} | {format_median(ours)} | "
+                f"{format_median(theirs)} | {format_ratio(theirs, ours)} |"
             )
         self.in_training()
         milliseconds = [1e3 * self.in_training() for _ in range(rounds)]
         what = "plan and cut, with gradients and momentum"
-        found.append(f"| {name}: {what} | {self.left['ours']:,} | – | {spread(milliseconds)} | – | – |")
+        found.append(f"| {name}: {what} | {self.left['ours']:,} | – | {format_median(milliseconds)} | – | – |")
         print(*found, sep="\n", flush=True)
         return found
 
 
 def main() -> None:
-    asked = parser(__doc__, 9)
+    asked = make_parser(__doc__, 9)
     asked.add_argument("--cut", choices=CUT, help="only the cutting of this network")
     given = asked.parse_args()
     rounds = given.rounds
-    one_core()
+    pin_to_one_core()
     if given.cut:
         print(*HEADER, sep="\n")
         Cutting(given.cut).rows(given.cut, rounds)
@@ -250,7 +251,7 @@ def main() -> None:
     lines += ["", *HEADER]
     for name in CUT:
         lines += Cutting(name).rows(name, rounds)
-    publish("structure", "Cut networks, and cutting them", lines)
+    publish_table("structure", "Cut networks, and cutting them", lines)
 
 
 if __name__ == "__main__":

@@ -12,8 +12,8 @@ import sys
 import time
 
 import torch
-from measure import parser, publish, ratio
 
+from benchmarks.measure import format_ratio, make_parser, publish_table
 from structlearn import models
 from structlearn.hpc.process_setup import keep_freed_memory
 
@@ -48,7 +48,7 @@ def steps() -> dict[str, float]:
 
 def main() -> None:
     """Measure, and print the table."""
-    options = parser(__doc__, rounds=5)
+    options = make_parser(__doc__, rounds=5)
     options.add_argument("--threads", default="2")
     options.add_argument("--here", action="store_true", help="only this process as it is; print JSON")
     given = options.parse_args()
@@ -60,14 +60,14 @@ def main() -> None:
     for number in range(given.rounds):
         for setting in reversed(SETTINGS) if number % 2 else SETTINGS:
             env = os.environ | SETTINGS[setting] | {"OMP_NUM_THREADS": given.threads}
-            said = subprocess.check_output([sys.executable, __file__, "--here"], env=env, timeout=600)
+            said = subprocess.check_output([sys.executable, "-m", __spec__.name, "--here"], env=env, timeout=600)
             for column, value in json.loads(said).items():
                 found[setting][column].append(value)
     lines = [f"| | {' | '.join(columns)} |", "|---" * (1 + len(columns)) + "|"]
     for setting in list(SETTINGS)[1:]:
-        ratios = (ratio(found[setting][column], found["none"][column]) for column in columns)
+        ratios = (format_ratio(found[setting][column], found["none"][column]) for column in columns)
         lines.append(f"| {setting} | {' | '.join(ratios)} |")
-    publish("allocator", f"Settings of allocator and threads; steps with {given.threads} thread(s)", lines)
+    publish_table("allocator", f"Settings of allocator and threads; steps with {given.threads} thread(s)", lines)
 
 
 if __name__ == "__main__":

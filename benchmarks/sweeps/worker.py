@@ -12,8 +12,8 @@ import time
 from pathlib import Path
 
 import h5py
-from measure import publish
 
+from benchmarks.measure import publish_table
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.run_folder import RECORD_FILE, read_status
 from structlearn.jobs.clusters.local_slots import usable_cores
@@ -54,7 +54,7 @@ def main() -> None:
         "|---|---|---|---|",
         f"| {given.runs} | {training / given.runs:.2f} | {whole:.0f} | {whole * len(usable_cores()) / training:.3f} |",
     ]
-    publish("worker", "A sweep of short runs on one machine", lines)
+    publish_table("worker", "A sweep of short runs on one machine", lines)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """What the measurement of the gradient's noise adds to the steps of a sync run, on one rank and on two.
 
-    python benchmarks/noise.py [--rounds 15]
+    python -m benchmarks.methods.noise [--rounds 15]
 
 Half a percent is less than two timings differ by here. So one side measures in every step and the other never, and the
 cost at the default interval is their difference over that interval. The steps between two measurements make three more
@@ -18,8 +18,17 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from measure import interleave, is_rank, on_ranks, one_core, parser, pin, publish, ratio, spread
-
+from benchmarks.measure import (
+    format_median,
+    format_ratio,
+    interleave,
+    is_rank,
+    make_parser,
+    pin_rank,
+    pin_to_one_core,
+    publish_table,
+    run_on_ranks,
+)
 from structlearn.hpc.callbacks.gradient_noise import MULTI_RANK_INTERVAL, SINGLE_RANK_INTERVAL
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
@@ -71,7 +80,7 @@ def idle(engine: Engine) -> float:
 def measured(rounds: int) -> dict[str, dict[str, list[float]]]:
     """Return the seconds of a step of each network and side, on the ranks that there are."""
     comm, found = connect_ranks(300.0), {}
-    pin(comm.rank) if is_rank() else one_core()
+    pin_rank(comm.rank) if is_rank() else pin_to_one_core()
     for name, (model, steps) in NETWORKS.items():
         with tempfile.TemporaryDirectory() as folder:
             make = partial(engine_of, model, steps, comm=comm)
@@ -87,7 +96,7 @@ def measured(rounds: int) -> dict[str, dict[str, list[float]]]:
 
 
 def main() -> None:
-    rounds = parser(__doc__, 15).parse_args().rounds
+    rounds = make_parser(__doc__, 15).parse_args().rounds
     if is_rank():
         if found := measured(rounds):
             print(json.dumps(found))
@@ -96,17 +105,17 @@ def main() -> None:
         "| ranks | network | plain step, ms | a measured step over it | at the default interval |",
         "|---|---|---|---|---|",
     ]
-    two = on_ranks(2, sys.argv, limit_s=1800)
+    two = run_on_ranks(2, sys.argv, limit_s=1800)
     for ranks, every, found in ((1, SINGLE_RANK_INTERVAL, measured(rounds)), (2, MULTI_RANK_INTERVAL, two)):
         for name, sides in found.items():
             always, never, (calls,) = sides.values()
             cost = [1 + ((ours - plain) / every + calls) / plain for ours, plain in zip(always, never, strict=True)]
             low, middle, high = statistics.quantiles(cost, n=4)
-            plain = spread([1e3 * seconds for seconds in never])
+            plain = format_median([1e3 * seconds for seconds in never])
             lines.append(
-                f"| {ranks} | {name} | {plain} | {ratio(always, never)} | {middle:.4f} [{low:.4f}, {high:.4f}] |"
+                f"| {ranks} | {name} | {plain} | {format_ratio(always, never)} | {middle:.4f} [{low:.4f}, {high:.4f}] |"
             )
-    publish("noise", f"The gradient's noise in a sync run, batches of {BATCH} a rank: median [quartiles]", lines)
+    publish_table("noise", f"The gradient's noise in a sync run, batches of {BATCH} a rank: median [quartiles]", lines)
 
 
 if __name__ == "__main__":

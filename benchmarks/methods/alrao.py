@@ -1,6 +1,6 @@
 """What Alrao adds to a training step: beside torch's SGD, and beside Alrao as it was published.
 
-    python benchmarks/alrao.py [--rounds 15] [--drop | --step]
+    python -m benchmarks.methods.alrao [--rounds 15] [--drop | --step]
 
 One core, one thread. Three questions, and with ``--drop`` a fourth alone:
 
@@ -29,11 +29,11 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-from measure import interleave, one_core, parser, publish, ratio, spread
 from torch import nn
 from torch.nn.functional import cross_entropy, log_softmax, nll_loss
 from torch.profiler import ProfilerActivity, profile
 
+from benchmarks.measure import format_median, format_ratio, interleave, make_parser, pin_to_one_core, publish_table
 from structlearn import alrao, models
 from structlearn.alrao import Switch
 from structlearn.unit_table import build_unit_table
@@ -224,19 +224,19 @@ def row(question: str, sides: dict[str, Callable[[], Any]], rounds: int, times: 
         call()
     found = interleave({name: timed(call, times) for name, call in sides.items()}, rounds)
     (other, theirs), (_, ours) = found.items()
-    over = ratio(theirs, ours) if other == "as published" else ratio(ours, theirs)
+    over = format_ratio(theirs, ours) if other == "as published" else format_ratio(ours, theirs)
     counts = {name: f"{looks(call):g}" for name, call in sides.items()}
-    ms = {name: spread([1e3 * each for each in values]) for name, values in found.items()}
+    ms = {name: format_median([1e3 * each for each in values]) for name, values in found.items()}
     return f"| {question} | {other} | {ms[other]} | {ms['alrao']} | {over} | {counts[other]}, {counts['alrao']} |"
 
 
 def main() -> None:
-    asked = parser(__doc__, 15)
+    asked = make_parser(__doc__, 15)
     asked.add_argument("--drop", action="store_true", help="only what it saves to drop heads")
     asked.add_argument("--step", action="store_true", help="only the whole step of sFC with batches of 32")
     given = asked.parse_args()
     rounds = given.rounds
-    one_core()
+    pin_to_one_core()
     lines = [
         f"{HEADS} heads, batches of {BATCH} unless it says another, {rounds} rounds. Medians [quartiles], in ms.",
         "The ratio is alrao's time over the other's; of the published form, its time over alrao's.",
@@ -246,7 +246,7 @@ def main() -> None:
     ]
     if given.drop:
         lines.append(row("whole step, 5,000 classes, one head left", dropped(), rounds, 5))
-        publish("alrao-drop", "Alrao's step after heads were dropped", lines)
+        publish_table("alrao-drop", "Alrao's step after heads were dropped", lines)
         return
     for label, options in STEPS.items():
         lines.append(row(f"whole step, sFC, batch 32, {label}", steps("sFC", 32, *options), rounds, 20))
@@ -264,7 +264,7 @@ def main() -> None:
     for name in ("sFC", "GoogLeNet"):
         lines.append(row(f"optimiser and heads, {name}", parts(name), rounds, 5))
         print(lines[-1], flush=True)
-    publish("alrao", "Alrao beside torch's SGD, and beside its published form", lines)
+    publish_table("alrao", "Alrao beside torch's SGD, and beside its published form", lines)
 
 
 if __name__ == "__main__":

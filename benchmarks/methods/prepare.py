@@ -1,6 +1,6 @@
 """Step time through ``structlearn.prepare`` against the same methods called by hand, in the right order.
 
-    python benchmarks/prepare.py [--rounds 15]
+    python -m benchmarks.methods.prepare [--rounds 15]
 
 Both sides train the same network on the same random images with SGD, group-Lasso pruning, SHADE and a penalty, or with
 no method at all: what remains is the cost of the interface. A network so small that a step is all overhead shows it in
@@ -11,11 +11,11 @@ import time
 from collections.abc import Callable
 
 import torch
-from measure import interleave, parser, publish, ratio, spread
 from torch import nn
 from torch.nn.functional import cross_entropy
 
 import structlearn
+from benchmarks.measure import format_median, format_ratio, interleave, make_parser, publish_table
 from structlearn import methods as m
 from structlearn import models
 from structlearn.penalties import penalise
@@ -99,7 +99,7 @@ def added() -> float:
 
 
 def main() -> None:
-    rounds = parser(__doc__, 15).parse_args().rounds
+    rounds = make_parser(__doc__, 15).parse_args().rounds
     torch.set_num_threads(1)
     lines = [
         "| network | batch | methods | prepare, ms a step | by hand, ms a step | ratio |",
@@ -112,9 +112,12 @@ def main() -> None:
             found = interleave(both, rounds)
             ours, theirs = ([1e3 * seconds for seconds in found[side]] for side in ("prepare", "by hand"))
             shown = "norm, shade, l1" if with_methods else "none"
-            lines.append(f"| {name} | {batch} | {shown} | {spread(ours)} | {spread(theirs)} | {ratio(ours, theirs)} |")
+            lines.append(
+                f"| {name} | {batch} | {shown} | {format_median(ours)} | {format_median(theirs)} | "
+                f"{format_ratio(ours, theirs)} |"
+            )
     lines += ["", f"What the interface adds to a step of any network: {added():.0f} us"]
-    publish("prepare", "A step through structlearn.prepare against the same by hand: median [quartiles]", lines)
+    publish_table("prepare", "A step through structlearn.prepare against the same by hand: median [quartiles]", lines)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """How long a person waits for ``structlearn submit`` and ``status``, on a SLURM of this machine.
 
-    python benchmarks/sweeps.py [--rounds 5]
+    python -m benchmarks.sweeps.submit [--rounds 5]
 
 Whole commands, from the shell to the prompt. Beside ``submit`` stands a script by hand that gives submitit as many
 calls and nothing else: no check of a run's configuration, no folder, no record of what was submitted. Beside
@@ -18,13 +18,12 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from measure import interleave, parser, publish, ratio, spread
-
+from benchmarks.measure import format_median, format_ratio, interleave, make_parser, publish_table
 from structlearn.hpc.config import yaml_io
 from structlearn.jobs.sweep.attempts import Attempt, append_attempt
 from structlearn.jobs.sweep.sweep_folder import METADATA_DIR, RUNS_FILE, Submission, SweepFolder
 
-SLURM = runpy.run_path(str(Path(__file__).parent.parent / "tests" / "slurm" / "cluster.py"))
+SLURM = runpy.run_path(str(Path(__file__).parents[2] / "tests" / "slurm" / "cluster.py"))
 BY_HAND = """
 import sys, submitit
 calls, folder = int(sys.argv[1]), sys.argv[2]
@@ -92,7 +91,7 @@ def large(folder: Path, runs: int) -> None:
 
 
 def main() -> None:
-    rounds = parser(__doc__, 5).parse_args().rounds
+    rounds = make_parser(__doc__, 5).parse_args().rounds
     lines = ["| what | structlearn, s | beside it, s | ratio |", "|---|---|---|---|"]
     with tempfile.TemporaryDirectory() as name, SLURM["Cluster"](max_array_size=1001) as slurm:
         folder, env = Path(name), slurm.env()
@@ -112,8 +111,8 @@ def main() -> None:
         for what, (ours, theirs) in pairs.items():
             found = interleave({"ours": ours, "theirs": theirs}, rounds)
             both = found["ours"], found["theirs"]
-            lines.append(f"| {what} | {spread(both[0])} | {spread(both[1])} | {ratio(*both)} |")
-    publish("sweeps", f"Submitting and looking: median [quartiles] of {rounds} rounds", lines)
+            lines.append(f"| {what} | {format_median(both[0])} | {format_median(both[1])} | {format_ratio(*both)} |")
+    publish_table("sweeps", f"Submitting and looking: median [quartiles] of {rounds} rounds", lines)
 
 
 if __name__ == "__main__":

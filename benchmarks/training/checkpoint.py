@@ -1,6 +1,6 @@
 """Writing and reading a checkpoint of VGG19 with momentum, against torch.save and torch.load.
 
-    python benchmarks/checkpoint.py [--rounds 15] [--folder DIR]
+    python -m benchmarks.training.checkpoint [--rounds 15] [--folder DIR]
 
 Both sides checksum every byte and wait until it is on the disk. Ours: crc32 of each tensor, verified on reading,
 fsync, rename, fsync of the folder, manifest. Torch's: torch.save (its zip format has a crc32 of each record, made on
@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from measure import interleave, parser, publish, ratio, spread
 
+from benchmarks.measure import format_median, format_ratio, interleave, make_parser, publish_table
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.files.checkpoints.state_tree import flatten_state
@@ -73,7 +73,7 @@ def sides(folder: Path, everything: dict[str, Any]) -> tuple[dict[str, Callable[
 
 
 def main() -> None:
-    options = parser(__doc__, 15)
+    options = make_parser(__doc__, 15)
     options.add_argument("--folder", type=Path, help="on the disk to measure; default: a temporary folder")
     arguments = options.parse_args()
     torch.set_num_threads(1)
@@ -92,8 +92,8 @@ def main() -> None:
             interleave(both, 2)  # warm up
             found = interleave(both, arguments.rounds)
             ours, theirs = ([megabytes / seconds for seconds in found[side]] for side in ("ours", "torch"))
-            lines.append(f"| {name} | {spread(ours)} | {spread(theirs)} | {ratio(ours, theirs)} |")
-    publish("checkpoint", "Checkpoint of VGG19 with momentum: median [quartiles]", lines)
+            lines.append(f"| {name} | {format_median(ours)} | {format_median(theirs)} | {format_ratio(ours, theirs)} |")
+    publish_table("checkpoint", "Checkpoint of VGG19 with momentum: median [quartiles]", lines)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """What SHADE on all layers, and REVE, add to a training step.
 
-    python benchmarks/regularizers.py [--rounds 11] [--shade]
+    python -m benchmarks.methods.regularizers [--rounds 11] [--shade]
 
 One core, one thread. The whole step (forward, loss, backward, torch.optim.SGD) with the regulariser over that without,
 of the same network on the same batch: the mean of ten steps, so that REVE with a refresh of 10 has its share of the
@@ -20,10 +20,10 @@ from functools import partial
 from typing import Any
 
 import torch
-from measure import interleave, one_core, parser, publish, ratio, spread
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
+from benchmarks.measure import format_median, format_ratio, interleave, make_parser, pin_to_one_core, publish_table
 from structlearn import models
 from structlearn.regularizers import Regularizer, Reve, Shade
 
@@ -104,15 +104,15 @@ def shade(rounds: int) -> None:
     plain, ours = interleave({name: partial(counted, name) for name in made}, rounds).values()
     counts = ", ".join(f"{statistics.median(each):.0f}" for each in faults.values())
     print("| network | plain, ms | SHADE | page faults a step: plain, SHADE |\n|---|---|---|---|")
-    print(f"| {NARROW} | {spread([1e3 * each for each in plain])} | {ratio(ours, plain)} | {counts} |")
+    print(f"| {NARROW} | {format_median([1e3 * each for each in plain])} | {format_ratio(ours, plain)} | {counts} |")
 
 
 def main() -> None:
-    asked = parser(__doc__, 11)
+    asked = make_parser(__doc__, 11)
     asked.add_argument("--shade", action="store_true", help="only SHADE on the narrowed wide ResNet")
     given = asked.parse_args()
     rounds = given.rounds
-    one_core()
+    pin_to_one_core()
     if given.shade:
         shade(3 * rounds)
         return
@@ -128,10 +128,10 @@ def main() -> None:
         cases += [(name, case, "cuda") for name, case in ON_GPU.items()]
     for title, case, device in cases:
         plain, *others = interleave(sides(case, device), rounds).values()
-        ratios = " | ".join(ratio(other, plain) for other in others)
-        lines.append(f"| {title} | {spread([1e3 * each for each in plain])} | {ratios} |")
+        ratios = " | ".join(format_ratio(other, plain) for other in others)
+        lines.append(f"| {title} | {format_median([1e3 * each for each in plain])} | {ratios} |")
         print(lines[-1], flush=True)
-    publish("regularizers", "SHADE and REVE beside the plain step", lines)
+    publish_table("regularizers", "SHADE and REVE beside the plain step", lines)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """The time for which a job holds a sweep's lock to decide under halving, by the number of runs.
 
-python benchmarks/halving.py
+python -m benchmarks.sweeps.halving
 """
 
 import random

@@ -1,6 +1,6 @@
 """What a scaling before each layer adds to a training step.
 
-    python benchmarks/scala.py [--rounds 15]
+    python -m benchmarks.methods.scala [--rounds 15]
 
 One core, one thread. The whole step (forward, loss, backward, torch.optim.SGD) of a scaled network over that of the
 same network with plain layers. A scaled layer multiplies the smaller one of its input and its weight; beside it stands
@@ -12,10 +12,10 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-from measure import interleave, one_core, parser, publish, ratio, spread
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
+from benchmarks.measure import format_median, format_ratio, interleave, make_parser, pin_to_one_core, publish_table
 from structlearn import models
 from structlearn.scala import Scaled, adopt
 
@@ -73,8 +73,8 @@ def sides(case: str) -> dict[str, Callable[[], float]]:
 
 
 def main() -> None:
-    rounds = parser(__doc__, 15).parse_args().rounds
-    one_core()
+    rounds = make_parser(__doc__, 15).parse_args().rounds
+    pin_to_one_core()
     lines = [
         f"{rounds} rounds. Medians [quartiles]; a step's time in ms, and over the plain network's.",
         "",
@@ -83,10 +83,10 @@ def main() -> None:
     ]
     for case in CASES:
         plain, *others = interleave(sides(case), rounds).values()
-        ratios = " | ".join(ratio(other, plain) for other in others)
-        lines.append(f"| {case} | {spread([1e3 * each for each in plain])} | {ratios} |")
+        ratios = " | ".join(format_ratio(other, plain) for other in others)
+        lines.append(f"| {case} | {format_median([1e3 * each for each in plain])} | {ratios} |")
         print(lines[-1], flush=True)
-    publish("scala", "A scaling before each layer, beside plain layers", lines)
+    publish_table("scala", "A scaling before each layer, beside plain layers", lines)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Images a second from a folder and from a packed file, beside a bare loop and torch's DataLoader.
 
-    python benchmarks/feeding.py FOLDER [--images 2000] [--rounds 7]
+    python -m benchmarks.training.feeding FOLDER [--images 2000] [--rounds 7]
 
 FOLDER is a data set of images, such as Imagenette. All sides crop at random to 224 x 224 and mirror, from files in the
 page cache. They read the images as they are, and again enlarged to 500 x 375, the size of most of ImageNet's.
@@ -29,10 +29,10 @@ import cv2
 import numpy as np
 import simplejpeg
 import torch
-from measure import interleave, parser, publish, ratio, spread
 from PIL import Image
 from torch.utils.data import DataLoader, Dataset
 
+from benchmarks.measure import format_median, format_ratio, interleave, make_parser, publish_table
 from structlearn.hpc.config.sections.data_images import CustomImages
 from structlearn.hpc.data import build_loader, load_dataset
 from structlearn.hpc.images.image_folder import open_folder
@@ -142,12 +142,12 @@ def read(ours: Ours) -> float:
     """Images a second that a device gets, which normalises them itself."""
     ours.epoch += 1
     feed: Any = ours.feed
-    to = feed._to  # noqa: SLF001 - what is measured
-    feed._to = replace(to, device=torch.device("meta"))  # noqa: SLF001 - a device without values
+    to = feed._format  # noqa: SLF001 - what is measured
+    feed._format = replace(to, device=torch.device("meta"))  # noqa: SLF001 - a device without values
     start, count = time.perf_counter(), 0
-    for batch in feed._read_ahead(feed._parts["train"], feed._order(ours.epoch, 0), ours.epoch):  # noqa: SLF001
+    for batch in feed._read_ahead(feed._parts["train"], feed._sample_order(ours.epoch, 0), ours.epoch):  # noqa: SLF001
         count += len(batch.inputs)
-    feed._to = to  # noqa: SLF001
+    feed._format = to  # noqa: SLF001
     return count / (time.perf_counter() - start)
 
 
@@ -182,9 +182,9 @@ def compared(root: Path, cores: int, rounds: int) -> tuple[str, Ours]:
     file.batches()
     found |= interleave({"ours": file.batches, "DataLoader": theirs[best]}, rounds)
     size = "500 x 375" if "large" in root.name else "as they are"
-    columns = [spread(found[name]) for name in ("bare", "read, folder", "read", "ours", "DataLoader")]
+    columns = [format_median(found[name]) for name in ("bare", "read, folder", "read", "ours", "DataLoader")]
     pairs = (("read", "read, folder"), ("read", "bare"), ("ours", "DataLoader"))
-    ratios = [ratio(found[one], found[other]) for one, other in pairs]
+    ratios = [format_ratio(found[one], found[other]) for one, other in pairs]
     return f"| {size} | {cores} | {' | '.join(columns)} | {' | '.join(ratios)} | {best} |", file
 
 
@@ -194,7 +194,7 @@ def memory() -> int:
 
 
 def main() -> None:
-    made = parser(__doc__, 7)
+    made = make_parser(__doc__, 7)
     made.add_argument("folder", type=Path)
     made.add_argument("--images", type=int, default=2000)
     given = made.parse_args()
@@ -217,7 +217,7 @@ def main() -> None:
             file.batches()
             held.append(memory())
     lines += ["", f"Memory after each of ten epochs, MiB: {', '.join(map(str, held))}"]
-    publish("feeding", "Images a second, and their ratios: median [quartiles]", lines)
+    publish_table("feeding", "Images a second, and their ratios: median [quartiles]", lines)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Errors of the report's "which key matters" on simulated random searches, whose true shares are known.
 
-    python benchmarks/key_shares.py [--searches 100] [--forest]
+    python -m benchmarks.sweeps.key_shares [--searches 100] [--forest]
 
 Each search draws the keys a, b and c uniformly from [0, 1]; c has no effect. A setting's score is the mean of three
 seeds with Gaussian noise, and NaN if one of them diverges. The true share of a key is the first-order Sobol index of

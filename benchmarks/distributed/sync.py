@@ -1,7 +1,7 @@
 """Step time of sync on two ranks, a core each, against torch's DDP over gloo, and one blocking sum of all gradients.
 
-    mpiexec -n 2 python benchmarks/sync.py [--rounds 12]        (started by hand, it starts its ranks)
-    python benchmarks/sync.py --sweep                           (sync alone, by the size of its buckets)
+    mpiexec -n 2 python -m benchmarks.distributed.sync [--rounds 12]        (started by hand, it starts its ranks)
+    python -m benchmarks.distributed.sync --sweep                           (sync alone, by the size of its buckets)
 
 All sides live in the same two processes and train copies of one network on the same samples with the same update, in
 turn. A round of a side is some steps; its measure is the median of theirs, for a step that another process interrupted
@@ -22,10 +22,10 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from measure import interleave, parser, publish, ratio, spread
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from benchmarks.measure import format_median, format_ratio, interleave, make_parser, publish_table
 from structlearn import models
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
@@ -103,7 +103,7 @@ def side(
 
 
 def main() -> None:
-    asked = parser(__doc__, 12)
+    asked = make_parser(__doc__, 12)
     asked.add_argument("--sweep", action="store_true", help="sizes of buckets")
     asked.add_argument("--only", help="one of the networks; nothing is written to results/")
     arguments = asked.parse_args()
@@ -127,15 +127,15 @@ def main() -> None:
         interleave(sides, 1)  # warm up
         found = interleave(sides, rounds)
         for name in names:
-            ratios = " | ".join(ratio(found[name], found[other]) for other in against)
-            lines.append(f"| {network}, batch {batch} | {name} | {spread(found[name])} | {ratios} |")
+            ratios = " | ".join(format_ratio(found[name], found[other]) for other in against)
+            lines.append(f"| {network}, batch {batch} | {name} | {format_median(found[name])} | {ratios} |")
             if comm.rank == 0:
                 print(lines[-1], flush=True)
     if comm.rank == 0 and arguments.only is None:
         lines += ["", f"Load at the end {os.getloadavg()[0]:.1f}."]
         title = "sync by the size of its buckets" if arguments.sweep else "sync"
         name = "sync-buckets" if arguments.sweep else "sync"
-        publish(name, f"{title} on two ranks, a core each: median [quartiles]", lines)
+        publish_table(name, f"{title} on two ranks, a core each: median [quartiles]", lines)
     comm.barrier("end")
     dist.destroy_process_group()
 

@@ -1,6 +1,7 @@
 """What each exchange costs: step time of two ranks, each pinned to a core, over training alone.
 
-    python benchmarks/exchange.py [--rounds 10] [--millions 1 10 20] [--steps N] [--complete] [--only SIDE ...]
+    python -m benchmarks.distributed.exchange [--rounds 10] [--millions 1 10 20] [--steps N] [--complete]
+        [--only SIDE ...]
 
 A multilayer perceptron of 1, 10 or 20 million parameters, batch 64, SGD with momentum. In each round every strategy
 makes its steps, one strategy after the other, in an order that alternates; a ratio is to ``alone`` in the same round,
@@ -34,10 +35,19 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from measure import is_rank, on_ranks, parser, pin, publish, ratio, spread, stolen
 from torch import nn
-from trainer import WIDTHS, Trainer
 
+from benchmarks.distributed.trainer import WIDTHS, Trainer
+from benchmarks.measure import (
+    format_median,
+    format_ratio,
+    is_rank,
+    make_parser,
+    pin_rank,
+    publish_table,
+    run_on_ranks,
+    steal_seconds,
+)
 from structlearn.hpc import exchange
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
@@ -85,7 +95,7 @@ class Side(Trainer):
             self.update()
         self.begin()
         own = time.thread_time()
-        inside, cpu, lost, start = 0.0, time.process_time(), stolen(), time.perf_counter()
+        inside, cpu, lost, start = 0.0, time.process_time(), steal_seconds(), time.perf_counter()
         for place in range(self.steps):
             self.backward()
             inside -= time.perf_counter()
@@ -97,7 +107,7 @@ class Side(Trainer):
             inside += time.perf_counter()
         seconds, cpu = time.perf_counter() - start, time.process_time() - cpu
         own = time.thread_time() - own
-        seconds -= stolen() - lost
+        seconds -= steal_seconds() - lost
         self.end()
         return Cost(seconds / self.steps, cpu / self.steps, inside / seconds, max(0.0, cpu - own) / seconds)
 
@@ -268,7 +278,7 @@ def body(arguments: argparse.Namespace) -> None:
     """What each of the two ranks does, for one network; rank 0 prints all costs."""
     (millions,) = arguments.millions
     comm = connect_ranks(120.0)
-    pin(comm.rank)
+    pin_rank(comm.rank)
     port = comm.all_gather(20000 + int.from_bytes(os.urandom(2)) % 20000, "agree on a port")[0]
     torch.distributed.init_process_group("gloo", f"tcp://127.0.0.1:{port}", rank=comm.rank, world_size=comm.size)
     compared = sides(millions, comm, arguments.steps, complete=arguments.complete, only=arguments.only)
@@ -303,28 +313,28 @@ def report(arguments: argparse.Namespace) -> None:
     ]
     for millions in arguments.millions:
         steps = arguments.steps or STEPS[millions]
-        program = [__file__, f"--millions={millions}", f"--rounds={arguments.rounds}", f"--steps={steps}"]
+        program = ["-m", __spec__.name, f"--millions={millions}", f"--rounds={arguments.rounds}", f"--steps={steps}"]
         program += ["--complete"] if arguments.complete else []
         program += ["--only", *arguments.only] if arguments.only else []
-        told = on_ranks(2, program, limit_s=300 + arguments.rounds * (1000 + 10 * steps) * 0.1 * millions)
+        told = run_on_ranks(2, program, limit_s=300 + arguments.rounds * (1000 + 10 * steps) * 0.1 * millions)
         vendor, ranks = told["vendor"], told["found"]
         both = {name: np.mean([rank[name] for rank in ranks], 0).T for name in ranks[0]}  # of each: one number a round
         for name, (times, cpu, shares, beside) in both.items():
-            ratios = f"{ratio(times, both['alone'][0])} | {ratio(cpu, both['alone'][1])}"
+            ratios = f"{format_ratio(times, both['alone'][0])} | {format_ratio(cpu, both['alone'][1])}"
             net = shares - both["alone"][2] * both["alone"][0] / times
-            inside = "" if np.isnan(net).any() else spread(100 * net)
-            peer = ratio(times, both[PEERS[name]][0]) if PEERS.get(name) in both else ""
+            inside = "" if np.isnan(net).any() else format_median(100 * net)
+            peer = format_ratio(times, both[PEERS[name]][0]) if PEERS.get(name) in both else ""
             lines.append(
-                f"| {millions} M | {name} | {told['steps'][name]} | {spread(1e3 * times)} | {ratios} | {inside} "
-                f"| {spread(100 * beside)} | {peer} |"
+                f"| {millions} M | {name} | {told['steps'][name]} | {format_median(1e3 * times)} | {ratios} | {inside} "
+                f"| {format_median(100 * beside)} | {peer} |"
             )
             print(lines[-1], flush=True)
     about = f"{vendor}; {arguments.rounds} rounds; load at the start {load:.1f}, at the end {os.getloadavg()[0]:.1f}."
-    publish("exchange", "Two ranks, a core each: median [quartiles]", [about, "", *lines])
+    publish_table("exchange", "Two ranks, a core each: median [quartiles]", [about, "", *lines])
 
 
 def main() -> None:
-    options = parser(__doc__, 10)
+    options = make_parser(__doc__, 10)
     options.add_argument("--steps", type=int, help="of a side in a round, at least")
     options.add_argument("--millions", type=int, nargs="+", default=[1, 10, 20], choices=WIDTHS)
     options.add_argument("--complete", action="store_true", help="all sides at rho 0.01 for every network")

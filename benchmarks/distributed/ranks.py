@@ -1,6 +1,6 @@
 """How the cost of a step of each exchange grows with the number of ranks, in counted messages.
 
-    python benchmarks/ranks.py [--ranks 2 4 8 20] [--steps 100] [--simulated 8 64 512 4096] [--rounds 5]
+    python -m benchmarks.distributed.ranks [--ranks 2 4 8 20] [--steps 100] [--simulated 8 64 512 4096] [--rounds 5]
 
 First table: real ranks of MPI train a small network (9,610 parameters). Of each rank, the messages that it sends, their
 bytes and the collective operations that it starts are counted; shown is the mean over ranks, and that of the busiest. A
@@ -21,9 +21,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import torch
-from measure import interleave, is_rank, on_ranks, parser, pin, publish
 from torch import nn
 
+from benchmarks.measure import interleave, is_rank, make_parser, pin_rank, publish_table, run_on_ranks
 from structlearn.hpc import exchange
 from structlearn.hpc.comm.allreduce import PairwiseMean
 from structlearn.hpc.comm.allreduce_bruck import BruckMean, should_use_bruck
@@ -97,7 +97,7 @@ def body(arguments: argparse.Namespace) -> None:
     """Run every exchange on a prefix of the ranks, while the others wait; rank 0 prints the rows."""
     from mpi4py import MPI
 
-    pin(None)
+    pin_rank(None)
     world = MpiCommunicator(MPI, MPI.COMM_WORLD, 300.0)
     rows: dict[str, list[str]] = {name: [] for name in EXCHANGES}
     for size in arguments.ranks:
@@ -143,21 +143,21 @@ def report(arguments: argparse.Namespace) -> None:
     """Start the ranks, and print both tables."""
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # what is "received" is whatever the memory held
-    program = [__file__, f"--steps={arguments.steps}", "--ranks", *map(str, arguments.ranks)]
+    program = ["-m", __spec__.name, f"--steps={arguments.steps}", "--ranks", *map(str, arguments.ranks)]
     lines = [
         "| exchange | ranks | messages a step: mean (most) | kB a step | collectives a step |",
         "|---|---|---|---|---|",
-        *on_ranks(max(arguments.ranks), program, limit_s=300 + sum(arguments.ranks) * (10 + arguments.steps / 10)),
+        *run_on_ranks(max(arguments.ranks), program, limit_s=300 + sum(arguments.ranks) * (10 + arguments.steps / 10)),
         "",
         "| numbers | ranks | messages | bytes over the values' | ms | direct: messages | bytes over the values' | ms |",
         "|---|---|---|---|---|---|---|---|",
         *(simulated(numbers, ranks, arguments.rounds) for numbers in NUMBERS for ranks in arguments.simulated),
     ]
-    publish("ranks", "The cost of a rank, by the number of ranks", lines)
+    publish_table("ranks", "The cost of a rank, by the number of ranks", lines)
 
 
 def main() -> None:
-    options = parser(__doc__, 5)
+    options = make_parser(__doc__, 5)
     options.add_argument("--ranks", type=int, nargs="+", default=[2, 4, 8, 20])
     options.add_argument("--steps", type=int, default=100)
     options.add_argument("--simulated", type=int, nargs="+", default=[8, 64, 512, 4096], help="numbers of ranks")

@@ -1,6 +1,6 @@
 """How long a gossip message takes while every rank computes in long stretches, and what memory a slow rank costs.
 
-    python benchmarks/progress.py [--rounds 3] [--stretches 22] [--memory 40] [--ranks 2]
+    python -m benchmarks.distributed.progress [--rounds 3] [--stretches 22] [--memory 40] [--ranks 2]
 
 Runs on both transports of the MPI library of this Python: what it takes on one machine, and TCP.
 
@@ -31,9 +31,18 @@ from typing import Any
 import numpy as np
 import psutil
 import torch
-from measure import TRANSPORTS, is_rank, loopback, on_ranks, parser, pin, publish, spread
-from trainer import Trainer
 
+from benchmarks.distributed.trainer import Trainer
+from benchmarks.measure import (
+    TRANSPORTS,
+    format_median,
+    is_rank,
+    loopback,
+    make_parser,
+    pin_rank,
+    publish_table,
+    run_on_ranks,
+)
 from structlearn.hpc import exchange
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
@@ -129,7 +138,7 @@ def growth(memory: list[tuple[float, int]]) -> dict[str, float]:
 def body(arguments: argparse.Namespace) -> None:
     """What each rank does; rank 0 prints what all of them found."""
     comm = connect_ranks(120.0)
-    pin(comm.rank)
+    pin_rank(comm.rank)
     work, found = Work(), {}
     modes = {mode: Rank(comm, mode, work) for mode in MODES}
     bytes_before = loopback()
@@ -175,7 +184,7 @@ def delivery(transport: str, found: dict[str, Any]) -> list[str]:
         calm = f"{np.quantile(apart, 0.99, method='higher'):.1f} ({len(apart)})" if len(apart) else ""
         rows.append(
             f"| {transport} | {mode} | {len(came)} of {sent} | {half} | {most} | {calm} | {came.max():.1f} | "
-            f"{middle}, {late} | {skipped} | {spread(work) if mode == 'thread' else ''} |"
+            f"{middle}, {late} | {skipped} | {format_median(work) if mode == 'thread' else ''} |"
         )
     return rows
 
@@ -184,10 +193,10 @@ def report(arguments: argparse.Namespace) -> None:
     """Starts the ranks; the table of what they found."""
     torch.set_num_threads(1)
     load = os.getloadavg()[0]
-    program = [__file__, "--rounds", str(arguments.rounds), "--stretches", str(arguments.stretches)]
+    program = ["-m", __spec__.name, "--rounds", str(arguments.rounds), "--stretches", str(arguments.stretches)]
     program += ["--memory", str(arguments.memory)]
     limit = 300 + 4 * arguments.rounds * arguments.stretches * STRETCH_S + 4 * arguments.memory
-    found = {name: on_ranks(arguments.ranks, program, limit_s=limit, transport=name) for name in TRANSPORTS}
+    found = {name: run_on_ranks(arguments.ranks, program, limit_s=limit, transport=name) for name in TRANSPORTS}
     assert found["TCP"]["over loopback"] > 0.9, "the messages do not go over TCP"
     vendor, message = found["TCP"]["vendor"], found["TCP"]["message"] / 1e6
     over = ", ".join(f"{name} {run['over loopback']:.2f}" for name, run in found.items())
@@ -218,11 +227,11 @@ def report(arguments: argparse.Namespace) -> None:
                 f"{rank['growth']:+.2f} | {rank['growth'] / message:+.3f} | {rank['span']:.2f} |"
             )
     library = "openmpi" if "Open MPI" in vendor else "mpich"
-    publish(f"progress-{library}", "Progress of gossip messages while all ranks compute", lines)
+    publish_table(f"progress-{library}", "Progress of gossip messages while all ranks compute", lines)
 
 
 def main() -> None:
-    options = parser(__doc__, 3)
+    options = make_parser(__doc__, 3)
     options.add_argument(
         "--stretches", type=int, default=22, help="of a turn with the thread; inline has a third of them"
     )

@@ -1,6 +1,6 @@
 """Time to load 10,000 runs and to report 500, from their folders and from a collected file.
 
-    python benchmarks/loading.py [--runs 10000] [--reported 500] [--epochs 20] [--folder DIR]
+    python -m benchmarks.sweeps.loading [--runs 10000] [--reported 500] [--epochs 20] [--folder DIR]
 
 Seconds by the clock of a whole process, with its imports; nothing is kept between two loads but the system's cache of
 files. "From disk" empties that cache of the files' contents first. "HDF5 alone" ignores the packed copies, and reads
@@ -23,15 +23,15 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from measure import interleave, parser, publish
 
+from benchmarks.measure import interleave, make_parser, publish_table
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import config_to_yaml, validate_config
 from structlearn.hpc.files.record import COLUMNS, Record
 from structlearn.jobs.sweep.sweep_folder import RUNS_FILE, SweepFolder
 
 LOAD = "import sys; from structlearn.analysis import load; load(sys.argv[1], strict=True)"
-HDF5_ALONE = "from structlearn.analysis.records import storage as packed; packed.PACKED_MAGIC = b'another'; "
+HDF5_ALONE = "from structlearn.analysis.records import storage; storage.PACKED_MAGIC = b'another'; "
 
 
 def drawn(rng: np.random.Generator, epochs: int) -> dict[str, Any]:
@@ -119,7 +119,7 @@ def from_disk(source: Path) -> float:
 
 
 def main() -> None:
-    options = parser(__doc__, 3)
+    options = make_parser(__doc__, 3)
     options.add_argument("--runs", type=int, default=10_000, help="runs to load; 0: none")
     options.add_argument("--reported", type=int, default=500, help="runs to report and to read by HDF5 alone; 0: none")
     options.add_argument("--epochs", type=int, default=20)
@@ -142,7 +142,7 @@ def main() -> None:
                 cells = [f"{statistics.median(each):.1f} [{min(each):.1f}, {max(each):.1f}]" for each in found.values()]
                 lines.append(f"| {what} | {runs:,} | {' | '.join(cells)} |")
                 print(lines[-1], file=sys.stderr, flush=True)
-    publish("loading", f"Runs of {given.epochs} epochs: median [least, most] of {given.rounds} round(s)", lines)
+    publish_table("loading", f"Runs of {given.epochs} epochs: median [least, most] of {given.rounds} round(s)", lines)
 
 
 if __name__ == "__main__":

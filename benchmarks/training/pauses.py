@@ -1,6 +1,6 @@
 """What a run spends beside its steps: on its files, on evaluations, and after a thousand epochs.
 
-    python benchmarks/pauses.py [--rounds 5] [--only files evaluation growth] [--ranks 2]
+    python -m benchmarks.training.pauses [--rounds 5] [--only files evaluation growth] [--ranks 2]
 
 files: the wall clock of a whole run, from its first step until its last file is on the disk, with a checkpoint after
 each epoch, against the same run that writes no checkpoint, no record and no heartbeat. So all that a writer takes
@@ -23,8 +23,17 @@ from typing import Any
 from unittest.mock import patch
 
 import torch
-from measure import interleave, is_rank, on_ranks, parser, pin, publish, ratio, spread
 
+from benchmarks.measure import (
+    format_median,
+    format_ratio,
+    interleave,
+    is_rank,
+    make_parser,
+    pin_rank,
+    publish_table,
+    run_on_ranks,
+)
 from structlearn.hpc import data
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
@@ -101,11 +110,11 @@ def files(rounds: int, comm: Communicator) -> Iterator[str]:
         waits.clear()
         found = interleave({side: partial(run, values, side) for side in ("ours", "none", "torch")}, rounds)
         ours, theirs = (
-            spread([100 * (1 - none / some) for none, some in zip(found["none"], found[side], strict=True)])
+            format_median([100 * (1 - none / some) for none, some in zip(found["none"], found[side], strict=True)])
             for side in ("ours", "torch")
         )
         wait, share = 1e3 * statistics.median(waits), 1e5 * statistics.mean(waits) / statistics.mean(found["ours"])
-        yield f"| {name} | {spread(found['none'])} | {ours} | {theirs} | {wait:.2f} | {share:.1f} |"
+        yield f"| {name} | {format_median(found['none'])} | {ours} | {theirs} | {wait:.2f} | {share:.1f} |"
 
 
 @torch.no_grad()
@@ -130,7 +139,7 @@ def evaluation(rounds: int) -> Iterator[str]:
                     "alone": partial(timed, partial(forward, engine.components.model.eval(), ready)),
                 }
                 found = interleave(sides, rounds * (3 if sides["ours"]() < 200 else 1))
-            yield f"| {name} | {keys or 'default'} | {spread(found['ours'])} | {ratio(*found.values())} |"
+            yield f"| {name} | {keys or 'default'} | {format_median(found['ours'])} | {format_ratio(*found.values())} |"
 
 
 def growth(rounds: int) -> Iterator[str]:
@@ -155,30 +164,30 @@ def growth(rounds: int) -> Iterator[str]:
                 "checkpoint": partial(save, engine, wait=True),
                 "record": partial(timed, partial(engine.components.record_file.write, record, "running", "")),
             }
-            yield f"| {epochs:,} | {' | '.join(map(spread, interleave(sides, 3 * rounds).values()))} |"
+            yield f"| {epochs:,} | {' | '.join(map(format_median, interleave(sides, 3 * rounds).values()))} |"
 
 
 def main() -> None:
-    options, names = parser(__doc__, 5), ("files", "evaluation", "growth")
+    options, names = make_parser(__doc__, 5), ("files", "evaluation", "growth")
     options.add_argument("--only", nargs="+", choices=names, default=names)
     options.add_argument("--ranks", type=int, default=1, help="of the table on files")
     arguments = options.parse_args()
     rounds, ranks = arguments.rounds, arguments.ranks
     if is_rank():
         comm = connect_ranks(600.0)
-        pin(comm.rank)
+        pin_rank(comm.rank)
         lines = list(files(rounds, comm))
         if comm.rank == 0:
             print(json.dumps(lines))
         return
-    several = partial(on_ranks, ranks, [__file__, "--rounds", str(rounds)], limit_s=120.0 * rounds)
+    several = partial(run_on_ranks, ranks, ["-m", __spec__.name, "--rounds", str(rounds)], limit_s=120.0 * rounds)
     tables = {
         "files": several if ranks > 1 else partial(files, rounds, SingleProcess()),
         "evaluation": partial(evaluation, rounds),
         "growth": partial(growth, rounds),
     }
     lines = [line for name in arguments.only for line in (*tables[name](), "")]
-    publish("pauses", "Beside the steps of a run: median [quartiles]", lines)
+    publish_table("pauses", "Beside the steps of a run: median [quartiles]", lines)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """How time and memory of ``status``, ``collect`` and ``report`` grow with ten times the runs, or the epochs.
 
-    python benchmarks/growth.py [--runs 1000] [--epochs 1000] [--only status] [--folder DIR]
+    python -m benchmarks.sweeps.growth [--runs 1000] [--epochs 1000] [--only status] [--folder DIR]
 
 Whole commands, each in a process of its own: CPU seconds, and the peak of resident memory. Each is measured at a
 hundredth of the size, at a tenth, and at the size. Growth is the cost of one more run (or epoch) between the last two
@@ -25,8 +25,8 @@ from pathlib import Path
 
 import h5py
 import numpy as np
-from measure import parser, publish
 
+from benchmarks.measure import make_parser, publish_table
 from structlearn.jobs.sweep.attempts import ATTEMPTS_FILE, Attempt
 from structlearn.jobs.sweep.sweep_folder import RUNS_FILE, Submission, SweepFolder
 
@@ -110,7 +110,7 @@ def row(command: str, what: str, sweeps: list[Path], rounds: int) -> str:
 
 
 def main() -> None:
-    options = parser(__doc__, 1)
+    options = make_parser(__doc__, 1)
     options.add_argument("--runs", type=int, default=1000, help="a multiple of 1,000; 0: runs are not varied")
     options.add_argument("--epochs", type=int, default=1000, help="a multiple of 1,000; 0: epochs are not varied")
     options.add_argument("--only", nargs="+", choices=COMMANDS, default=COMMANDS)
@@ -130,7 +130,7 @@ def main() -> None:
             for command in given.only:
                 lines.append(row(command, "{:,} runs of {:,} epochs".format(*sizes[-1]), sweeps, given.rounds))
                 print(lines[-1], file=sys.stderr, flush=True)
-    publish("growth", f"A hundredth of the size, a tenth, and the size: median of {given.rounds} round(s)", lines)
+    publish_table("growth", f"A hundredth of the size, a tenth, and the size: median of {given.rounds} round(s)", lines)
 
 
 if __name__ == "__main__":

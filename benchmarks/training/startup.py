@@ -16,7 +16,8 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import h5py
-from measure import interleave, parser, publish, ratio, spread
+
+from benchmarks.measure import format_median, format_ratio, interleave, make_parser, publish_table
 
 COMMON = """
 import importlib.util, os, numpy, torch
@@ -74,7 +75,7 @@ def timed(words: list[str], folder: Path, wholes: list[float]) -> float:
 
 def main() -> None:
     """Measure, and print the table."""
-    rounds = parser(__doc__, rounds=7).parse_args().rounds
+    rounds = make_parser(__doc__, rounds=7).parse_args().rounds
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         (folder / "ddp.py").write_text(COMMON + DDP + LOOP)
@@ -93,10 +94,11 @@ def main() -> None:
         first = interleave({side: partial(timed, words, folder, whole[side]) for side, words in sides.items()}, rounds)
     lines = ["| | first step, s | over import torch | whole command, s |", "|---|---|---|---|"]
     lines += [
-        f"| {side} | {spread(first[side])} | {ratio(first[side], first['import torch'])} | {spread(whole[side])} |"
+        f"| {side} | {format_median(first[side])} | {format_ratio(first[side], first['import torch'])} | "
+        f"{format_median(whole[side])} |"
         for side in sides
     ]
-    publish("startup", "From the command to the first step", lines)
+    publish_table("startup", "From the command to the first step", lines)
 
 
 if __name__ == "__main__":

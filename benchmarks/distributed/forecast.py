@@ -1,6 +1,6 @@
 """The steps that ``structlearn forecast`` expects, beside those of real ranks.
 
-    python benchmarks/forecast.py [--rounds 5] [--millions 10] [--only costs training waiting]
+    python -m benchmarks.distributed.forecast [--rounds 5] [--millions 10] [--only costs training waiting]
 
 costs: what the model takes as constants. A rank makes a mean with 255 others, all of which are itself.
 training: two ranks train, over shared memory and over TCP. The model gets the latency and bandwidth that the doctor's
@@ -19,15 +19,25 @@ from typing import Any
 
 import numpy as np
 import torch
-from measure import TRANSPORTS, interleave, is_rank, on_ranks, parser, pin, publish, spread
 from torch import nn
-from trainer import WIDTHS, Trainer
 
+from benchmarks.distributed.trainer import WIDTHS, Trainer
+from benchmarks.measure import (
+    TRANSPORTS,
+    format_median,
+    interleave,
+    is_rank,
+    make_parser,
+    pin_rank,
+    publish_table,
+    run_on_ranks,
+)
 from structlearn.hpc import exchange
 from structlearn.hpc.comm.allreduce import PairwiseMean
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
 from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.exchange.gossip import GossipStrategy
 from structlearn.jobs.doctor.network_benchmark import measure_link
 from structlearn.jobs.forecast import throughput_model
 from structlearn.jobs.forecast.recommendation import EXCHANGES
@@ -66,7 +76,7 @@ def steps(comm: Communicator, trainer: Trainer, strategy: exchange.Exchange | No
             strategy.after_step(trainer.step)
             strategy.check_pause(trainer.step, requested=False)
         times.append(time.perf_counter() - began)
-    if isinstance(strategy, exchange.GossipStrategy):
+    if isinstance(strategy, GossipStrategy):
         while strategy.check_pause(trainer.step, requested=True) is None:
             time.sleep(1e-3)
         strategy.quiesce()
@@ -98,7 +108,7 @@ def compare(comm: Communicator, make: Callable[[], Trainer], link: throughput_mo
     for name, step in EXCHANGES.items():
         expected, real = step(work, link, comm.size) / work.step_s, found[name] / found["alone"]
         rows.append(
-            f"{about} | {1e3 * work.step_s:.1f}, {work.spread:.2f} | {name} | {expected:.3f} | {spread(real)} | "
+            f"{about} | {1e3 * work.step_s:.1f}, {work.spread:.2f} | {name} | {expected:.3f} | {format_median(real)} | "
             f"{expected / np.median(real):.2f}"
         )
     return rows
@@ -119,9 +129,10 @@ def costs(mpi: Any) -> str:
 
     peer, (one, other) = (mean(256) - mean(2)) / 254, torch.ones(2, 10**7)
     return (
-        f"A mean takes {1e6 * (mean(2) - peer):.0f} us (model: {1e6 * throughput_model.MEAN_S:.0f}), and {1e6 * peer:.0f} us for "
-        f"each other rank ({1e6 * throughput_model.PEER_S:.0f}); memory is mixed at "
-        f"{one.nbytes / seconds(lambda: one.lerp_(other, 0.5)) / 1e9:.1f} GB/s ({throughput_model.MEMORY_BANDWIDTH / 1e9:.0f})."
+        f"A mean takes {1e6 * (mean(2) - peer):.0f} us (model: {1e6 * throughput_model.MEAN_S:.0f}), "
+        f"and {1e6 * peer:.0f} us for each other rank ({1e6 * throughput_model.PEER_S:.0f}); memory is mixed at "
+        f"{one.nbytes / seconds(lambda: one.lerp_(other, 0.5)) / 1e9:.1f} GB/s "
+        f"({throughput_model.MEMORY_BANDWIDTH / 1e9:.0f})."
     )
 
 
@@ -130,7 +141,7 @@ def body(part: str, rounds: int, millions: int) -> None:
     comm = connect_ranks(120.0)
     from mpi4py import MPI
 
-    pin(comm.rank)
+    pin_rank(comm.rank)
     if part == "costs":
         lines = [costs(MPI)]
     elif part == "waiting":  # messages are too few and too short to count
@@ -144,7 +155,7 @@ def body(part: str, rounds: int, millions: int) -> None:
 
 
 def main() -> None:
-    options = parser(__doc__, 5)
+    options = make_parser(__doc__, 5)
     options.add_argument("--only", nargs="+", choices=PARTS, default=PARTS)
     options.add_argument("--millions", type=int, choices=WIDTHS, default=1, help="parameters of the network")
     given = options.parse_args()
@@ -153,15 +164,19 @@ def main() -> None:
         return
 
     def run(part: str, ranks: int, transport: str = "shared memory") -> list[str]:
-        line = [__file__, f"--rounds={given.rounds}", f"--only={part}", f"--millions={given.millions}"]
-        return on_ranks(ranks, line, limit_s=300 + 60 * given.rounds, transport=transport) if part in given.only else []
+        line = ["-m", __spec__.name, f"--rounds={given.rounds}", f"--only={part}", f"--millions={given.millions}"]
+        return (
+            run_on_ranks(ranks, line, limit_s=300 + 60 * given.rounds, transport=transport)
+            if part in given.only
+            else []
+        )
 
     lines = ["| ranks | link | parameters | step alone: ms, spread | exchange | expected | measured | ratio |"]
     lines.append("|---" * 8 + "|")
     lines += [f"| 2, {way} | {row} |" for way in TRANSPORTS for row in run("training", 2, way)]
     lines += [f"| {ranks}, asleep | {row} |" for ranks in (2, 8) for row in run("waiting", ranks)]
     title = f"A step over a step alone: median [quartiles] of {given.rounds} rounds"
-    publish("forecast", title, [*lines, "", *run("costs", 1)])
+    publish_table("forecast", title, [*lines, "", *run("costs", 1)])
 
 
 if __name__ == "__main__":

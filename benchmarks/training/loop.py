@@ -1,6 +1,6 @@
 """Step time of the engine (exchange none, one rank) against a bare loop written by hand.
 
-    python benchmarks/loop.py [--rounds 15]
+    python -m benchmarks.training.loop [--rounds 15]
 
 The bare loop is the least that trains the same network on the same samples with the same update: shuffled indices,
 forward, backward, fused SGD with momentum, the loss added up on the device. The engine adds phase timing, schedule,
@@ -16,9 +16,9 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 import torch
-from measure import interleave, parser, publish, ratio, spread
 from torch.nn.functional import cross_entropy
 
+from benchmarks.measure import format_median, format_ratio, interleave, make_parser, publish_table
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
@@ -86,7 +86,7 @@ def sides(model: dict[str, object], batch: int, folder: Path) -> Iterator[dict[s
 
 
 def main() -> None:
-    rounds = parser(__doc__, 15).parse_args().rounds
+    rounds = make_parser(__doc__, 15).parse_args().rounds
     torch.set_num_threads(1)
     lines = ["| network | batch | engine, ms a step | by hand, ms a step | ratio |", "|---|---|---|---|---|"]
     models = {"sFC": {"name": "mlp", "widths": [1000, 1000, 10]}, "LeNet": {"name": "lenet"}}
@@ -96,8 +96,10 @@ def main() -> None:
                 interleave(both, 2)  # warm up
                 found = interleave(both, rounds)
             ours, theirs = ([1e3 * seconds for seconds in found[side]] for side in ("engine", "by hand"))
-            lines.append(f"| {name} | {batch} | {spread(ours)} | {spread(theirs)} | {ratio(ours, theirs)} |")
-    publish("loop", "Engine (none, one rank) against a loop by hand: median [quartiles]", lines)
+            lines.append(
+                f"| {name} | {batch} | {format_median(ours)} | {format_median(theirs)} | {format_ratio(ours, theirs)} |"
+            )
+    publish_table("loop", "Engine (none, one rank) against a loop by hand: median [quartiles]", lines)
 
 
 if __name__ == "__main__":

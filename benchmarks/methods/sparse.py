@@ -1,6 +1,6 @@
 """What masks cost, what the removal of dead units gains, and what SNIP's scores cost.
 
-    python benchmarks/sparse.py [--rounds 15] [--only masks removal scores]
+    python -m benchmarks.methods.sparse [--rounds 15] [--only masks removal scores]
 
 One core, one thread; the whole step through ``structlearn.prepare``, with fused SGD and momentum as in a run.
 
@@ -16,11 +16,11 @@ from functools import partial
 from typing import Any
 
 import torch
-from measure import interleave, one_core, parser, publish, ratio, spread
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 import structlearn
+from benchmarks.measure import format_median, format_ratio, interleave, make_parser, pin_to_one_core, publish_table
 from structlearn import methods, models
 from structlearn.process_group import Collectives
 from structlearn.sparse import weight_scores
@@ -76,7 +76,7 @@ def masks(rounds: int) -> Iterator[str]:
         masked = structlearn.prepare(net, methods.random(remove_units=False), batches=[batch])
         sides = {"masked": stepping(masked, batch, times), "plain": stepping(structlearn.prepare(net), batch, times)}
         found = interleave(sides, rounds if times == 1 else 3 * rounds)
-        yield f"| {name} | {spread(found['plain'])} | {ratio(*found.values())} |"
+        yield f"| {name} | {format_median(found['plain'])} | {format_ratio(*found.values())} |"
 
 
 def removal(rounds: int) -> Iterator[str]:
@@ -93,7 +93,7 @@ def removal(rounds: int) -> Iterator[str]:
                 layer.module.reset_parameters()
             sides = {"cut": stepping(run, batch, times), "dense": stepping(structlearn.prepare(dense), batch, times)}
             found = interleave(sides | {"plain": plain}, rounds // 2 if times == 1 else 2 * rounds)
-            over = " | ".join(ratio(found["cut"], found[other]) for other in ("plain", "dense"))
+            over = " | ".join(format_ratio(found["cut"], found[other]) for other in ("plain", "dense"))
             yield f"| {name} | {100 * (1 - share):g} % | {size_of(dense):,} of {size_of(net):,} | {over} |"
 
 
@@ -110,17 +110,17 @@ def scoring(rounds: int) -> Iterator[str]:
         "all": partial(timed, partial(structlearn.prepare, net, methods.snip(share=0.99), batches=[batch])),
     }
     found = interleave(sides, max(3, rounds // 3))
-    over = " | ".join(ratio(found[side], found["step"]) for side in ("scores", "all"))
-    yield f"| ResNet-50, 16 images of 224 x 224 | {spread(found['step'])} | {over} |"
+    over = " | ".join(format_ratio(found[side], found["step"]) for side in ("scores", "all"))
+    yield f"| ResNet-50, 16 images of 224 x 224 | {format_median(found['step'])} | {over} |"
 
 
 def main() -> None:
-    tables, options = {"masks": masks, "removal": removal, "scores": scoring}, parser(__doc__, 15)
+    tables, options = {"masks": masks, "removal": removal, "scores": scoring}, make_parser(__doc__, 15)
     options.add_argument("--only", nargs="+", choices=tables, default=list(tables))
     given = options.parse_args()
-    one_core()
+    pin_to_one_core()
     lines = [line for name in given.only for line in (*tables[name](given.rounds), "")]
-    publish("sparse", "Sparse networks: median [quartiles]", lines)
+    publish_table("sparse", "Sparse networks: median [quartiles]", lines)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Requests that an array of runs sends to SLURM's controller, counted by sdiag on a SLURM of this machine.
 
-    python benchmarks/slurm_requests.py [--runs 1000] [--at-once 32] [CLONE ...]
+    python -m benchmarks.sweeps.slurm_requests [--runs 1000] [--at-once 32] [CLONE ...]
 
 Each CLONE is a folder with a version of structlearn; without one, this clone is measured. Each gets a new cluster of
 tests/slurm (needs root, and its Debian packages). ``structlearn submit``, the batch script, submitit, the job's code
@@ -29,7 +29,7 @@ from structlearn.hpc.config import yaml_io
 from structlearn.jobs.sweep.attempts import read_attempts
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 SLURM = runpy.run_path(str(ROOT / "tests" / "slurm" / "cluster.py"))
 WARM = ROOT / "tests" / "support" / "warm"
 SRUN = r"""#!/bin/bash

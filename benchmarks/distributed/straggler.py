@@ -1,6 +1,6 @@
 """Samples a second of four ranks of which one is slowed four times, against what each does alone.
 
-    python benchmarks/straggler.py [--rounds 5] [--device_ms 20] [--slower 4]
+    python -m benchmarks.distributed.straggler [--rounds 5] [--device_ms 20] [--slower 4]
 
 A step is 20 ms asleep, and then forward, backward and update of a perceptron of 1 million parameters with 16 samples:
 some milliseconds on the CPU. The last rank sleeps so long that its whole step takes four times as long. The sleep
@@ -32,9 +32,9 @@ from itertools import pairwise
 from typing import Any
 
 import torch
-from measure import is_rank, on_ranks, parser, pin, publish, ratio, spread
-from trainer import Trainer
 
+from benchmarks.distributed.trainer import Trainer
+from benchmarks.measure import format_median, format_ratio, is_rank, make_parser, pin_rank, publish_table, run_on_ranks
 from structlearn.hpc import exchange
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
@@ -146,7 +146,7 @@ def whole(clocks: list[Clock]) -> float:
 def body(arguments: argparse.Namespace) -> None:
     """What each rank does; rank 0 prints what all of them found."""
     comm = connect_ranks(120.0)
-    pin(None)
+    pin_rank(None)
     device_s = arguments.device_ms / 1e3
     worker = Worker(comm.rank, device_s)
     for _ in range(2):  # the first time warms up
@@ -175,9 +175,9 @@ def report(arguments: argparse.Namespace) -> None:
     """Starts the ranks; the table of what they found."""
     torch.set_num_threads(1)
     before = os.getloadavg()[0]
-    program = [__file__, "--rounds", str(arguments.rounds)]
+    program = ["-m", __spec__.name, "--rounds", str(arguments.rounds)]
     program += ["--device_ms", str(arguments.device_ms), "--slower", str(arguments.slower)]
-    told = on_ranks(RANKS, program, limit_s=120 + arguments.rounds * 150)
+    told = run_on_ranks(RANKS, program, limit_s=120 + arguments.rounds * 150)
     found = told["found"]
     inside = {name: [within(name, clocks) for clocks in rounds] for name, rounds in found.items()}
     cores, device, slower = len(os.sched_getaffinity(0)), arguments.device_ms, arguments.slower
@@ -194,19 +194,22 @@ def report(arguments: argparse.Namespace) -> None:
         ends, over, moved = "", "", ""
         if name in STRATEGIES:
             values = [whole(clocks) for clocks in measured]
-            ends, over = spread(values), ratio(values, inside["alone"])
+            ends, over = format_median(values), format_ratio(values, inside["alone"])
         if "gossip" in name:
             counts = [sum(clock[key] for clocks in measured for clock in clocks) for key in ("sent", "skipped")]
             moved = f"{counts[0]}, {counts[1]}"
-        against = [ratio(inside[name], inside[side]) for side in ("alone", "together")]
-        lines.append(f"| {name} | {spread(inside[name])} | {' | '.join(against)} | {ends} | {over} | {moved} |")
+        against = [format_ratio(inside[name], inside[side]) for side in ("alone", "together")]
+        lines.append(f"| {name} | {format_median(inside[name])} | {' | '.join(against)} | {ends} | {over} | {moved} |")
     single = [[rate(clock) for clock in clocks] for clocks in found["alone"]]
-    lines += ["", "Each alone, samples/s: " + "; ".join(spread(rank) for rank in zip(*single, strict=True)) + "."]
-    publish("straggler", f"{RANKS} ranks, one {arguments.slower:g} times slower: median [quartiles]", lines)
+    lines += [
+        "",
+        "Each alone, samples/s: " + "; ".join(format_median(rank) for rank in zip(*single, strict=True)) + ".",
+    ]
+    publish_table("straggler", f"{RANKS} ranks, one {arguments.slower:g} times slower: median [quartiles]", lines)
 
 
 def main() -> None:
-    options = parser(__doc__, 5)
+    options = make_parser(__doc__, 5)
     options.add_argument("--device_ms", type=float, default=20.0)
     options.add_argument("--slower", type=float, default=4.0)
     arguments = options.parse_args()

@@ -1,6 +1,6 @@
 """Time and peak memory to load a csv file as a data set, against ``pandas.read_csv`` alone.
 
-    python benchmarks/tables.py [--rounds 3]
+    python -m benchmarks.training.tables [--rounds 3]
 
 Our side is all that a rank does before it trains: it reads the file, finds what the columns hold, splits the rows, and
 takes medians, means and deviations. Each measurement is a forked process that has its libraries loaded. Time is that of
@@ -20,8 +20,8 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
-from measure import interleave, one_core, parser, publish, ratio, spread
 
+from benchmarks.measure import format_median, format_ratio, interleave, make_parser, pin_to_one_core, publish_table
 from structlearn.hpc import data
 from structlearn.hpc.config.sections.data import Tabular
 
@@ -80,8 +80,8 @@ def side(read: Callable[[Path], object], path: Path, peaks: list[float]) -> floa
 
 
 def main() -> None:
-    rounds = parser(__doc__, 3).parse_args().rounds
-    one_core()
+    rounds = make_parser(__doc__, 3).parse_args().rounds
+    pin_to_one_core()
     lines = ["| table | ours, s | pandas, s | ratio | ours, MiB | pandas, MiB | ratio |", "|---" * 7 + "|"]
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "table.csv"
@@ -93,10 +93,11 @@ def main() -> None:
             found = interleave({name: partial(side, read, path, peaks[name]) for name, read in readers.items()}, rounds)
             here, there = map(statistics.median, peaks.values())
             lines.append(
-                f"| {rows:,} x {columns:,}, {kind} | {spread(found['ours'])} | {spread(found['pandas'])} | "
-                f"{ratio(found['ours'], found['pandas'])} | {here:.0f} | {there:.0f} | {here / there:.2f} |"
+                f"| {rows:,} x {columns:,}, {kind} | {format_median(found['ours'])} | "
+                f"{format_median(found['pandas'])} | "
+                f"{format_ratio(found['ours'], found['pandas'])} | {here:.0f} | {there:.0f} | {here / there:.2f} |"
             )
-    publish("tables", "A csv file as a data set against pandas alone: median [quartiles]", lines)
+    publish_table("tables", "A csv file as a data set against pandas alone: median [quartiles]", lines)
 
 
 if __name__ == "__main__":
