@@ -6,7 +6,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from structlearn.analysis.tables import write_table
+from structlearn.analysis.table_writers import write_table
 from structlearn.hpc.trained.predictions import write_predictions
 
 FORMULAS = ["=1+1", "+a", "-b", "@SUM(A1)", "-1+2", "-1_0", "-infinity", " =1", "\tx"]
