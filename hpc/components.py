@@ -39,9 +39,9 @@ class Components:
     optimizer: Optimizer
     exchange: Exchange
     objective: Objective
-    watch: Callback
+    callbacks: Callback
     pruning: Restructuring
-    feed: BatchLoader
+    loader: BatchLoader
     fingerprint: str
     """Checksum of the samples. A resumed run rejects different samples."""
     data: dict[str, Any]

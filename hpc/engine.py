@@ -60,17 +60,16 @@ class Engine:
             ``done`` or ``stopped``. In both cases a checkpoint of the current state is on disk.
         """
         self.reporter.start(display)
-        patience_s = (
-            self.components.config.compute.deadline_s / 2
-        )  # report this rank's error before the others time out
+        # Half the deadline, so that this rank reports its error before the others time out.
+        timeout_s = self.components.config.compute.deadline_s / 2
         try:
             return self._run_epochs()
         except Exception as error:
             if isinstance(error, RankTimeoutError) or self.components.comm.is_rank_failure(error):
-                patience_s = 1.0  # the files of that rank may never come
+                timeout_s = 1.0  # the files of that rank may never come
             raise
         finally:  # also after an error, or the loss of a rank: nothing is written once the loop is left
-            self.components.checkpoints.close(patience_s)
+            self.components.checkpoints.close(timeout_s)
             self.components.record_file.flush_quietly()
 
     def _run_epochs(self) -> str:
@@ -128,26 +127,26 @@ class Engine:
             return self._serve_until_pause()
         self._set_learning_rates()
         timer.enter("data")
-        first = (
-            state.first_epoch(components) * state.steps_per_epoch
-        )  # an asynchronous rank may not have taken that many
-        batches = components.feed.training_batches(
-            state.local_steps % (components.config.epochs * state.steps_per_epoch) if first else state.local_steps
+        # A ticket level repeats the first level's batches. An asynchronous rank may not have reached `level_start`.
+        level_start = state.first_epoch(components) * state.steps_per_epoch
+        level_steps = components.config.epochs * state.steps_per_epoch
+        batches = components.loader.training_batches(
+            state.local_steps % level_steps if level_start else state.local_steps
         )
         while True:
-            if state.schedule.changes_within_epoch(progress.step - first):
+            if state.schedule.changes_within_epoch(progress.step - level_start):
                 self._set_learning_rates()
             loss = self._forward_backward(batches)
             timer.enter("exchange")
             exchange.after_backward()
             timer.enter("optimizer")
-            components.watch.after_backward(state.local_steps + 1)
+            components.callbacks.after_backward(state.local_steps + 1)
             optimizer.step()  # the methods act right before and after it: see structlearn.training
             optimizer.zero_grad(set_to_none=True)
             state.losses.add(loss)
             timer.enter("exchange")
             state.local_steps += 1
-            components.watch.after_step(state.local_steps)
+            components.callbacks.after_step(state.local_steps)
             exchange.after_step(state.local_steps)
             pause = exchange.check_pause(state.local_steps, requested=components.wants_to_stop)
             timer.enter("")
@@ -160,13 +159,9 @@ class Engine:
     def _forward_backward(self, batches: Iterator[Batch]) -> torch.Tensor:
         """Run the forward and backward passes of one step, over all accumulated batches, and return its loss."""
         components, timer, count = self.components, self._timer, self.components.config.accumulate
-        step = GradientAccumulator(
-            components.objective,
-            components.model,
-            count,
-            components.comm if components.exchange.replicated else SingleProcess(),
-        )
-        if self.state.local_steps % components.feed.steps_per_epoch == 0:
+        comm = components.comm if components.exchange.replicated else SingleProcess()
+        step = GradientAccumulator(components.objective, components.model, count, comm)
+        if self.state.local_steps % components.loader.steps_per_epoch == 0:
             self.state.recurrent_state.reset()
         forward = self.state.recurrent_state.wrap(self._forward)
         for number in range(1, count + 1):
@@ -175,7 +170,7 @@ class Engine:
             timer.enter("forward")
             if number == 1:
                 trial = self.state.recurrent_state.wrap(self._forward, keep=False)
-                components.watch.before_step(self.state.local_steps + 1, trial, inputs, targets)
+                components.callbacks.before_step(self.state.local_steps + 1, trial, inputs, targets)
             scaled_loss = step.add(forward, inputs, targets)
             timer.enter("backward")
             components.exchange.before_backward(last=number == count)
@@ -198,7 +193,7 @@ class Engine:
         components, state, config = self.components, self.state, self.components.config
         progress = state.progress
         if config.compute.fault_tolerance == "shrink":
-            components.watch.record(state.record)  # so that it is restored with the rest
+            components.callbacks.record(state.record)  # so that it is restored with the rest
             state.rollback = (*state.checkpoint_state(components), list(components.exchange.consensus_errors))
         self.reporter.write_heartbeat("evaluating")
         self._timer.enter("evaluate")
@@ -208,10 +203,10 @@ class Engine:
         if components.pruning.cut(progress.epoch + 1, components.exchange, components.optimizer):
             self._forward = self._compile_model()
             state.recurrent_state.reset()  # it has pruned cells; an asynchronous rank may be in mid-text
-        inputs = batch_norm_inputs(config, components.feed, components.exchange)
+        inputs = batch_norm_inputs(config, components.loader, components.exchange)
         with (
             use_evaluation_weights(components.training, components.exchange, inputs),
-            components.watch.consensus(components.comm),
+            components.callbacks.consensus(components.comm),
         ):
             epochs_in_level = progress.epoch + 1 - state.first_epoch(components)
             last = epochs_in_level >= config.epochs or not math.isfinite(train_loss)
@@ -220,7 +215,7 @@ class Engine:
             else:
                 valid = test = UNKNOWN_SCORE
             progress.epoch += 1
-            components.watch.after_epoch(
+            components.callbacks.after_epoch(
                 progress.epoch, state.local_steps if components.exchange.is_worker else progress.step
             )
             best = components.pruning.after_epoch(valid, state.best)
@@ -231,6 +226,25 @@ class Engine:
             self._evaluate_each_rank()
         set_train_mode(components.model, self._keep_eval)
         self._timer.enter("")
+        self._record_epoch(train_loss, valid, test, lr)
+        components.pruning.record(state.record)
+        if decision := components.callbacks.decision():
+            components.pruning.apply_decision(decision, components.exchange, components.optimizer)
+            self._forward = self._compile_model()
+        self.reporter.record_exchange()
+        self.reporter.record_measured()
+        state.record["profile"].append(**self._timer.take())
+        if progress.ended_by or progress.epoch % config.checkpoint.every_epochs == 0:
+            self._save_checkpoint(wait=bool(progress.ended_by))
+            state.record["profile"].columns["checkpoint"][-1] += self._timer.take()["checkpoint"]
+        if not progress.ended_by:
+            components.record_file.write_if_due(state.record)
+        self.reporter.show_epoch(train_loss, valid, test)
+        state.completed_epochs = progress.epoch
+
+    def _record_epoch(self, train_loss: float, valid: Score, test: Score, lr: float) -> None:
+        """Add the epoch's row to /epochs."""
+        components, state, progress = self.components, self.state, self.state.progress
         progress.seconds = self.reporter.seconds()
         state.record["epochs"].append(
             epoch=progress.epoch,
@@ -248,25 +262,11 @@ class Engine:
             valid_task_loss=valid.task_loss,
             test_task_loss=test.task_loss,
         )
-        components.pruning.record(state.record)
-        if decision := components.watch.decision():
-            components.pruning.apply_decision(decision, components.exchange, components.optimizer)
-            self._forward = self._compile_model()
-        self.reporter.record_exchange()
-        self.reporter.record_measured()
-        state.record["profile"].append(**self._timer.take())
-        if progress.ended_by or progress.epoch % config.checkpoint.every_epochs == 0:
-            self._save_checkpoint(wait=bool(progress.ended_by))
-            state.record["profile"].columns["checkpoint"][-1] += self._timer.take()["checkpoint"]
-        if not progress.ended_by:
-            components.record_file.write_if_due(state.record)
-        self.reporter.show_epoch(train_loss, valid, test)
-        state.completed_epochs = progress.epoch
 
     def _evaluate(self, part: Any, *, alone: bool = False) -> Score:
         components = self.components
         whole = alone or components.objective.is_joint
-        batches = components.feed.evaluation_batches(
+        batches = components.loader.evaluation_batches(
             part, whole=whole, batch_size=components.config.evaluation.batch_size
         )
         return evaluate_model(
@@ -276,12 +276,8 @@ class Engine:
     def _evaluate_each_rank(self) -> None:
         """Evaluate each rank's own final model, in addition to the consensus model."""
         components = self.components
-        with use_evaluation_weights(
-            components.training,
-            components.exchange,
-            batch_norm_inputs(components.config, components.feed, components.exchange),
-            local=True,
-        ):
+        inputs = batch_norm_inputs(components.config, components.loader, components.exchange)
+        with use_evaluation_weights(components.training, components.exchange, inputs, local=True):
             scores = [self._evaluate(part, alone=True) for part in ("valid", "test") if components.exchange.is_worker]
         numbers = [number for score in scores for number in score[:2]] or [math.nan] * 4  # a server has no model
         everyone = components.comm.all_gather(numbers, "evaluate each rank")
@@ -340,7 +336,8 @@ class Engine:
         digest = state_checksum(parameters.values()) if self.components.comm.size > 1 else 0
         digests = self.components.comm.all_gather(digest, "compare the networks of all ranks")
         if len(set(digests)) > 1:
+            step, strategy = self.state.progress.step, self.components.config.exchange.name
             raise RunError(
-                f"after step {self.state.progress.step} the ranks hold different networks (checksums {digests}), though "
-                f"{self.components.config.exchange.name} keeps them equal; a device or the network between them is faulty"
+                f"after step {step} the ranks hold different networks (checksums {digests}), though "
+                f"{strategy} keeps them equal; a device or the network between them is faulty"
             )

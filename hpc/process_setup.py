@@ -5,14 +5,11 @@ benchmarks/startup.py and benchmarks/allocator.py measure what each part gains.
 
 import ctypes
 import gc
-import inspect
 import os
 import platform
 import sys
-from collections.abc import Callable
-from functools import wraps
 from importlib import import_module
-from typing import Any, Final
+from typing import Final
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 MAX_KEPT_BLOCK_BYTES: Final = 32 << 20
@@ -25,10 +22,14 @@ _ALLOCATOR_VARIABLES: Final = (
 )
 
 
-def set_up_process(*modules: str) -> None:
+def set_up_process(*modules: str, optimizer: bool = False) -> None:
     """Import torch, all that a run needs, and further modules.
 
     A process that has imported torch already is somebody's program, and is left as it is.
+
+    Args:
+        *modules: names of further modules.
+        optimizer: also import what the first optimizer would. That may start a GPU's driver.
     """
     if "torch" in sys.modules:
         return
@@ -36,10 +37,11 @@ def set_up_process(*modules: str) -> None:
     try:
         for name in ("structlearn.hpc.run", *modules):
             import_module(name)
+        if optimizer:
+            _preload_optimizer()
         gc.freeze()
     finally:
         gc.enable()
-    _step_without_compiler()
     keep_freed_memory()
 
 
@@ -57,33 +59,8 @@ def keep_freed_memory() -> None:
             libc.mallopt(_M_TRIM_THRESHOLD, 2**31 - 1)
 
 
-def _step_without_compiler() -> None:
-    """Take from torch's optimisers the wrappers that hide them from its compiler: a run compiles its network at most.
-
-    These wrappers import the compiler, which takes as long as torch itself (2.6 to 2.13). A version with other wrappers
-    keeps them, and only starts later.
-    """
+def _preload_optimizer() -> None:
+    """Import what torch's first optimizer imports lazily: its compiler, which takes about as long as torch itself."""
     import torch
 
-    base = torch.optim.Optimizer
-    for name, method in list(vars(base).items()):
-        if _wrapped_by(method, "_disable_dynamo"):
-            setattr(base, name, method.__wrapped__)
-    for kind in base.__subclasses__():
-        if _wrapped_by(step := vars(kind).get("step"), "_use_grad_for_differentiable"):
-            kind.step = _with_grad_as_asked(step.__wrapped__)  # type: ignore[method-assign, union-attr]
-
-
-def _wrapped_by(method: object, decorator: str) -> bool:
-    return inspect.isfunction(method) and method.__code__.co_qualname.startswith(f"{decorator}.")
-
-
-def _with_grad_as_asked(step: Callable[..., Any]) -> Callable[..., Any]:
-    import torch
-
-    @wraps(step)
-    def wrapper(self: torch.optim.Optimizer, *arguments: Any, **keywords: Any) -> Any:
-        with torch.set_grad_enabled(self.defaults["differentiable"]):
-            return step(self, *arguments, **keywords)
-
-    return wrapper
+    torch.optim.SGD([torch.empty(0, requires_grad=True)])

@@ -1,20 +1,16 @@
-"""One rank, from its start to its exit code. It imports torch only after the ranks are connected.
+"""One training rank, from its start to its exit code. It imports torch only after the ranks are connected.
 
 python -m structlearn.hpc.rank RUN_DIR     joins the ranks of a launcher and trains the run frozen in a folder
-
-If something is missing or broken on one rank (torch, a driver, the data), that rank can then end all others with its
-message. Before they are connected, the others would wait for it while MPI starts.
 """
 
 import argparse
 import contextlib
-import os
 import sys
 import time
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
 from structlearn.hpc.comm.mpi_communicator import MpiCommunicator
 from structlearn.hpc.comm.single_process import SingleProcess
@@ -25,15 +21,12 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.files.done_marker import fingerprint_inputs, write_done_marker
 from structlearn.hpc.files.run_lock import lock_run_dir
-from structlearn.hpc.machine.launcher import RANKS_VARIABLE
 from structlearn.hpc.process_setup import set_up_process
+from structlearn.hpc.rank_frame import rank_process, run_connected
 from structlearn.hpc.recovery.abort import abort_all_ranks, exit_on_device_failure
 from structlearn.hpc.recovery.stack_sampler import sampling_stack
 from structlearn.hpc.run_folder import read_status
-from structlearn.hpc.stop_signals import StopRequest, end_with_parent
-
-if TYPE_CHECKING:
-    from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.stop_signals import StopRequest
 
 
 def run_rank(config: Config, stop: StopRequest, *, progress: str = "auto", as_json: bool = False) -> int:
@@ -48,25 +41,26 @@ def run_rank(config: Config, stop: StopRequest, *, progress: str = "auto", as_js
     Returns:
         The exit code: 0 done or paused, 75 stopped and resumable. Errors end all ranks with 1 (or 2, or 75) at once.
     """
-    comm: Communicator = SingleProcess()
-    holding, began = False, time.time()
-    try:
-        comm = connect_ranks(config.compute.deadline_s, kind=_communicator_class(config))
-        run_dir = Path(config.run_dir)
+    run_dir, holding, began = Path(config.run_dir), False, time.time()
+
+    def train(comm: Communicator) -> int:
+        nonlocal holding
         with lock_run_dir(run_dir, comm), sampling_stack(run_dir, comm, config.compute.deadline_s):
             holding = True
-            set_up_process()
+            set_up_process(optimizer=True)
             from structlearn.hpc.run import EXIT_DONE, train_run
 
             inputs = fingerprint_inputs(config) if comm.rank == 0 else ""
             code = train_run(config, comm, stop, progress=progress, as_json=as_json)
             if code == EXIT_DONE and inputs and not paused_epoch(read_status(run_dir)):
                 write_done_marker(run_dir, inputs)
-        comm.set_exit_deadline()
         return code
-    except BaseException as error:  # noqa: BLE001 - any error that ends one rank must end all ranks
+
+    def abort(error: BaseException, comm: Communicator) -> int:
         exit_on_device_failure(error, config, comm)
         return abort_all_ranks(error, config, comm, holding=holding, began=began)
+
+    return run_connected(train, abort, config.compute.deadline_s, _communicator_class(config))
 
 
 def abort_before_joining(error: Exception) -> int:
@@ -87,9 +81,7 @@ def main() -> int:
     parser.add_argument("--progress", default="auto")
     parser.add_argument("--json", action="store_true")
     arguments = parser.parse_args()
-    if RANKS_VARIABLE in os.environ:  # these ranks must not outlive the command that started them
-        end_with_parent()
-    with StopRequest(last=True) as stop:
+    with rank_process() as stop:
         try:
             config = _read_run_config(arguments.run_dir)
         except Exception as error:  # noqa: BLE001 - whatever it is, the other ranks must not wait for this one
@@ -98,7 +90,7 @@ def main() -> int:
 
 
 def _communicator_class(config: Config) -> type[MpiCommunicator]:
-    """Return the communicator's class: :class:`UlfmCommunicator` if the run is to survive lost ranks, else :class:`MpiCommunicator`."""
+    """Return the communicator's class: the fault-tolerant one if the run is to survive lost ranks."""
     return UlfmCommunicator if config.compute.fault_tolerance == "shrink" else MpiCommunicator
 
 

@@ -14,8 +14,9 @@ from torch.optim import Optimizer
 
 from structlearn.alrao import Alrao
 from structlearn.hpc import data, exchange
-from structlearn.hpc.accelerator import cuda_aware_mpi, device_setup
-from structlearn.hpc.callbacks import alrao_posterior
+from structlearn.hpc.accelerator import device_setup
+from structlearn.hpc.accelerator.cuda_aware_mpi import configure_device_pointers
+from structlearn.hpc.callbacks.alrao_posterior import build_alrao_callback
 from structlearn.hpc.callbacks.callback import CallbackList
 from structlearn.hpc.callbacks.gradient_noise import GradientNoiseCallback
 from structlearn.hpc.callbacks.loss_smoothness import SmoothnessCallback
@@ -47,12 +48,14 @@ from structlearn.hpc.files.heartbeat import Heartbeat, remove_heartbeats_from
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.files.record_writer import RecordWriter
 from structlearn.hpc.files.software_versions import software_versions
-from structlearn.hpc.methods import build_optimizer, build_training, structured_pruning
+from structlearn.hpc.methods.build_optimizer import build_optimizer
+from structlearn.hpc.methods.build_training import as_config_errors, build_training, configured_methods
 from structlearn.hpc.methods.code_change_probe import probe_model
 from structlearn.hpc.methods.model_check import check_model, example_output
 from structlearn.hpc.methods.module_modes import describe_modes
 from structlearn.hpc.methods.pretrained import data_inheritance, load_weights
 from structlearn.hpc.methods.sparsity_levels import SparsityLevels
+from structlearn.hpc.methods.structured_pruning import build_pruning
 from structlearn.hpc.methods.weight_init import init_weights
 from structlearn.hpc.recovery.fault_tolerance import FaultTolerantRun
 from structlearn.hpc.recovery.resume import reason_not_resumable, restore_checkpoint
@@ -134,7 +137,7 @@ def _start_engine(
             position = engine.state.progress
             since = "the run ends here" if position.ended_by else f"from epoch {position.epoch + 1} on"
             display.message(f"{since}: {describe_changes(changed)}")
-        steps = config.epochs * components.feed.steps_per_epoch
+        steps = config.epochs * components.loader.steps_per_epoch
         warnings = (*weak_choice_warnings(config, comm.size, steps), *components.pruning.start_messages(config.epochs))
         for text in () if engine.state.progress.ended_by else warnings:
             display.message(text)
@@ -147,8 +150,9 @@ def _open_display(engine: Engine, progress: str, as_json: bool) -> ProgressDispl
     if components.comm.rank > 0:
         return SilentDisplay()
     epochs = components.config.total_epochs
+    steps = epochs * components.loader.steps_per_epoch
     return open_display(
-        progress, epochs=epochs, steps=epochs * components.feed.steps_per_epoch, first_step=engine.state.progress.step,
+        progress, epochs=epochs, steps=steps, first_step=engine.state.progress.step,
         samples_per_step=components.samples_per_step, out=message_stream(as_json),
     )  # fmt: skip
 
@@ -163,8 +167,8 @@ def build_components(config: Config, comm: Communicator, stop: StopFlag, notify:
         notify: called with messages for the user; it is enough to show those of rank 0.
     """
     device_setup.configure_torch(config.compute, comm)
-    here = device_setup.select_device(config.compute, comm)
-    cuda_aware_mpi.configure_device_pointers(config, comm, here)
+    device = device_setup.select_device(config.compute, comm)
+    configure_device_pointers(config, comm, device)
     dataset, pretrained = _load_data_and_weights(config, comm, notify)
     fingerprint = dataset.fingerprint()
     dataset = data.limit_evaluation_samples(dataset, config.data, config.evaluation.samples, config.seed)
@@ -172,77 +176,75 @@ def build_components(config: Config, comm: Communicator, stop: StopFlag, notify:
         notify(note)
     _check_data_equal(fingerprint, comm)
     channels_last = config.compute.channels_last
-    training = count_workers(config.exchange, comm.size)
-    worker_rank = comm.rank - (comm.size - training)  # below 0: a dedicated parameter server, which is rank 0
-    feed = data.build_loader(
+    workers = count_workers(config.exchange, comm.size)
+    worker_rank = comm.rank - (comm.size - workers)  # below 0: a dedicated parameter server, which is rank 0
+    loader = data.build_loader(
         dataset,
         config.data,
-        here,
+        device,
         seed=config.seed,
         rank=worker_rank if worker_rank >= 0 else None,
-        world_size=training,
+        world_size=workers,
         channels_last=channels_last,
-        sharing=device_setup.ranks_per_device(here, comm),
+        sharing=device_setup.ranks_per_device(device, comm),
         cores=device_setup.cores_per_rank(comm),
         keep=not config.uses_custom_code,
     ).with_accumulation(config.accumulate)
     example = torch.zeros(2, *dataset.input_shape, dtype=getattr(torch, dataset.input_type))
-    methods = build_training.configured_methods(config)
+    methods = configured_methods(config)
     probes: list[torch.Tensor | None] = []
     outputs: list[torch.Tensor | None] = []
 
-    def begin(network: nn.Module) -> None:
+    def init_model(network: nn.Module) -> None:
         check_model(config, network, example, dataset.task, dataset.outputs)
         for line in describe_modes(network):
             notify(line)
         probes.append(probe_model(config.model, network, example) if comm.rank == 0 else None)
         outputs.append(None if config.loss is None else example_output(network, example))
         load(network)
-        init_weights(config, network, dataset, feed, comm)
+        init_weights(config, network, dataset, loader, comm)
 
-    with build_training.as_config_errors(methods):
+    with as_config_errors(methods):
         load = load_weights.make_weight_loader(config, comm, pretrained, dataset, notify)
         deviation = None if dataset.scaler is None else dataset.scaler.std
         num_targets = max(1, round(dataset.target_count * labelled_fraction(dataset.train)))
-        prepared = build_training.build_training(
-            config, methods, dataset, example, dataset.task, num_targets, begin, deviation
-        )
-        model = prepared.model.to(here)
-        device_setup.check_deterministic(config.compute, model, here)
+        training = build_training(config, methods, dataset, example, dataset.task, num_targets, init_model, deviation)
+        model = training.model.to(device)
+        device_setup.check_deterministic(config.compute, model, device)
         if channels_last:
             model = model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
         torch.manual_seed(seed_for(config.seed, "forward", comm.rank))  # dropout differs from rank to rank
-        stepper = prepared.begin(
-            build_optimizer.build_optimizer(config.optimizer, model, config.seed, comm.rank), feed.example_inputs
+        optimizer = training.begin(
+            build_optimizer(config.optimizer, model, config.seed, comm.rank), loader.example_inputs
         )
     mixture = model if isinstance(model, Alrao) else None
     objective = Objective(
         dataset.task,
-        here,
+        device,
         getattr(torch, config.compute.precision),
         dataset.outputs,
         mixture,
-        prepared.regularizers,
-        None if deviation is None else deviation.to(here),
-        build_custom_loss(config.loss, here, dataset.task),
+        training.regularizers,
+        None if deviation is None else deviation.to(device),
+        build_custom_loss(config.loss, device, dataset.task),
     )
-    objective = adapt_objective(objective, config, dataset, feed, outputs[0], comm)
+    objective = adapt_objective(objective, config, dataset, loader, outputs[0], comm)
     for note in loss_notes(objective, config, dataset, comm.size):
         notify(note)
     about = dataset.metadata()
     about["constant"] = constant_scores(objective, config, dataset, about["constant"])
-    pruning = structured_pruning.build_pruning(prepared, feed.example_inputs)
+    pruning = build_pruning(training, loader.example_inputs)
     if config.sparsity is not None:
-        samples = FixedBatches(feed, saliency_batch_indices(dataset, config.data.batch_size, config.seed))
-        pruning = SparsityLevels(config, prepared, samples, objective.loss)
+        samples = FixedBatches(loader, saliency_batch_indices(dataset, config.data.batch_size, config.seed))
+        pruning = SparsityLevels(config, training, samples, objective.loss)
     components = Components(
         config=config,
-        device=here,
-        training=prepared,
+        device=device,
+        training=training,
         model=model,
-        optimizer=stepper,
+        optimizer=optimizer,
         objective=objective,
-        watch=alrao_posterior.build_alrao_callback(config.optimizer, model, stepper),
+        callbacks=build_alrao_callback(config.optimizer, model, optimizer),
         pruning=pruning,
         fingerprint=fingerprint,
         data=about,
@@ -250,14 +252,14 @@ def build_components(config: Config, comm: Communicator, stop: StopFlag, notify:
         sources=comm.all_gather(custom_source_checksums([config]), "hear which code rank 0 has")[0],
         stop=stop,
         rung=requested_rung(),
-        **_build_rank_components(config, comm, feed, model, stepper, about, notify),
+        **_build_rank_components(config, comm, loader, model, optimizer, about, notify),
     )
     return _add_recording_callbacks(components, notify)
 
 
 def _add_recording_callbacks(components: Components, notify: Callable[[str], None]) -> Components:
     """Return the components with the callbacks that the section ``record`` asks for, after that of the methods."""
-    callbacks, wanted = [components.watch], components.config.record
+    callbacks, wanted = [components.callbacks], components.config.record
     if wanted.noise_every is not None and isinstance(components.exchange, SyncStrategy):
         callbacks.append(
             GradientNoiseCallback(
@@ -270,7 +272,7 @@ def _add_recording_callbacks(components: Components, notify: Callable[[str], Non
                 every, components.model, components.objective, components.exchange, lambda: components.lr
             )
         )
-    return replace(components, watch=CallbackList(callbacks))
+    return replace(components, callbacks=CallbackList(callbacks))
 
 
 def _load_data_and_weights(
@@ -287,8 +289,8 @@ def _load_data_and_weights(
     )
     earlier_version = resumes and not (run_dir / SAMPLES_FILE).exists()  # those took a target of -100 for a class
     dataset = data.load_dataset(
-        staged, config.seed, look=comm.rank == 0, begun=has_results(run_dir), comm=comm, report=notify, inherited=inherited,
-        known=[str(IGNORE_INDEX)] if earlier_version else (),
+        staged, config.seed, look=comm.rank == 0, begun=has_results(run_dir), comm=comm, report=notify,
+        inherited=inherited, known=[str(IGNORE_INDEX)] if earlier_version else (),
     )  # fmt: skip
     if comm.rank == 0 and not resumes:
         data_inheritance.save_inheritance(run_dir, dataset, inherited)
@@ -312,29 +314,29 @@ def _rebuild_for_survivors(components: Components, comm: Communicator) -> Compon
     """Rebuild the components for the surviving ranks, with the same model and samples. Collective over them."""
     if comm.rank == 0:
         remove_heartbeats_from(Path(components.config.run_dir), comm.size)
-    feed = components.feed.for_rank(comm.rank, comm.size)
+    loader = components.loader.for_rank(comm.rank, comm.size)
     rebuilt = _build_rank_components(
-        components.config, comm, feed, components.model, components.optimizer, components.data, lambda _: None
+        components.config, comm, loader, components.model, components.optimizer, components.data, lambda _: None
     )
-    among = replace(components, **rebuilt)
-    among.exchange.structure_version = components.pruning.version
-    return among
+    survivors = replace(components, **rebuilt)
+    survivors.exchange.structure_version = components.pruning.version
+    return survivors
 
 
 def _build_rank_components(
     config: Config,
     comm: Communicator,
-    feed: BatchLoader,
+    loader: BatchLoader,
     model: nn.Module,
-    stepper: Optimizer,
+    optimizer: Optimizer,
     about: dict[str, Any],
     notify: Callable[[str], None],
 ) -> dict[str, Any]:
     """Build the components that depend on the set of ranks. Collective."""
     run_dir, identity = Path(config.run_dir), compute_run_id(config)
     rewind = config.sparsity.rewind if isinstance(config.sparsity, ticket) else 0
-    agenda = PauseSchedule(
-        feed.steps_per_epoch, config.checkpoint.every_steps, count_workers(config.exchange, comm.size), rewind
+    pause_schedule = PauseSchedule(
+        loader.steps_per_epoch, config.checkpoint.every_steps, count_workers(config.exchange, comm.size), rewind
     )
     deadline_s = config.compute.deadline_s
 
@@ -347,22 +349,23 @@ def _build_rank_components(
         }
 
     def attributes(record: Record, state: str, ended_by: str) -> dict[str, Any]:
-        own_loss = config.loss is not None
+        failed = ""
+        if state == "done":
+            custom_loss = config.loss is not None
+            failed = detect_learning_failure(about, record.selected_row(), ended_by, custom_loss=custom_loss)
         return {
             **constant(),
             "world_size": len(record["exchange"]),
             "state": state,
             "ended_by": ended_by,
-            "failed": detect_learning_failure(about, record.selected_row(), ended_by, custom_loss=own_loss)
-            if state == "done"
-            else "",
+            "failed": failed,
             "outputs": about["outputs"],
         }
 
     return {
         "comm": comm,
-        "feed": feed,
-        "exchange": exchange.build_exchange(config, comm, model, stepper, agenda),
+        "loader": loader,
+        "exchange": exchange.build_exchange(config, comm, model, optimizer, pause_schedule),
         "checkpoints": CheckpointManager(
             run_dir / CHECKPOINTS_DIR, comm, identity, config.checkpoint.keep, notify, deadline_s
         ),
@@ -411,6 +414,6 @@ def _opening_line(
             position += f", from a checkpoint of {loaded.world_size} rank(s)"
     return (
         f"{config.run_dir}: {config.model.name} ({parameters:,} parameters) on {config.data.name}, "
-        f"{comm.size} rank(s) on {components.device.type}{pointed}, {config.exchange.name}, {config.optimizer.name}{method}"
-        f"{position}"
+        f"{comm.size} rank(s) on {components.device.type}{pointed}, {config.exchange.name}, "
+        f"{config.optimizer.name}{method}{position}"
     )

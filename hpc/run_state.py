@@ -69,7 +69,7 @@ class RunState:
     @classmethod
     def new(cls, components: Components) -> "RunState":
         """Return the initial state of a run."""
-        config, steps = components.config, components.feed.steps_per_epoch
+        config, steps = components.config, components.loader.steps_per_epoch
         patience = build_early_stopping(config.early_stopping) if config.early_stopping else None
         schedule, losses = LRSchedule(config.schedule, config.epochs, steps), LossBuffer(steps, components.device)
         keeps_answer = components.comm.rank == 0 or config.compute.fault_tolerance == "shrink"

@@ -38,27 +38,27 @@ def measure_propagation(config: Config, notify: Callable[[str], None]) -> Report
     dataset = data.load_dataset(
         config.data, config.seed, look=False, inherited=inherit_data_settings(pretrained, config.data)
     )
-    feed = data.build_loader(dataset, config.data, torch.device("cpu"), seed=config.seed, rank=0, world_size=1)
+    loader = data.build_loader(dataset, config.data, torch.device("cpu"), seed=config.seed, rank=0, world_size=1)
     example = torch.zeros(2, *dataset.input_shape, dtype=getattr(torch, dataset.input_type))
     load = load_weights.make_weight_loader(config, alone, pretrained, dataset, notify)
 
     def begin(network: nn.Module) -> None:
         check_model(config, network, example, dataset.task, dataset.outputs)
         load(network)
-        init_weights(config, network, dataset, feed, alone)
+        init_weights(config, network, dataset, loader, alone)
 
     methods = build_training.configured_methods(config)
     with build_training.as_config_errors(methods):
         training = build_training.build_training(
             config, methods, dataset, example, dataset.task, dataset.target_count, begin
         )
-    inputs = calibration_inputs(dataset, feed, config.seed)
+    inputs = calibration_inputs(dataset, loader, config.seed)
     if (sparsifier := training.sparsifier) is not None:
         loss, ranks = (
             build_custom_loss(config.loss, inputs.device) or TASK_LOSSES[dataset.task],
             Collectives(inputs.device),
         )
-        samples = FixedBatches(feed, saliency_batch_indices(dataset, config.data.batch_size, config.seed))
+        samples = FixedBatches(loader, saliency_batch_indices(dataset, config.data.batch_size, config.seed))
         training.follow(sparsifier.apply(choose_masks(sparsifier, samples, loss, ranks), inputs, ranks))
     try:
         with seeded_global_rngs(seed_for(config.seed, "forward")):

@@ -53,7 +53,7 @@ class RunSwa(Method):
         return RunSwaAverage(model, 0)
 
 
-def batch_norm_inputs(config: Config, feed: BatchLoader, exchange: Exchange) -> Iterator[Tensor] | None:
+def batch_norm_inputs(config: Config, loader: BatchLoader, exchange: Exchange) -> Iterator[Tensor] | None:
     """Return this rank's inputs for recomputing the average's BatchNorm statistics; None if these are averaged.
 
     They are recomputed for ``swa``, and for ``ema`` under ``data.grow``, whose average remembers smaller images. The
@@ -67,9 +67,9 @@ def batch_norm_inputs(config: Config, feed: BatchLoader, exchange: Exchange) -> 
     def inputs() -> Iterator[Tensor]:
         if exchange.is_worker:
             batches = (
-                feed.unaugmented_batches(count)
+                loader.unaugmented_batches(count)
                 if isinstance(data, ImageFolders)
-                else islice(feed.epoch_batches(0), count)
+                else islice(loader.epoch_batches(0), count)
             )
             yield from (each for each, _ in batches)
 

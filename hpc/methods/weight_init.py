@@ -18,7 +18,7 @@ from structlearn.models.activations import activation_layer
 from structlearn.seeding import seed_for
 
 
-def init_weights(config: Config, network: nn.Module, dataset: DataSet, feed: BatchLoader, comm: Communicator) -> None:
+def init_weights(config: Config, network: nn.Module, dataset: DataSet, loader: BatchLoader, comm: Communicator) -> None:
     """Initialize a new model as configured. Collective.
 
     Every rank draws the weights, so that all ranks hit the same errors. Then all take the weights of rank 0, because
@@ -28,7 +28,7 @@ def init_weights(config: Config, network: nn.Module, dataset: DataSet, feed: Bat
         config: the run.
         network: the model on the host, with any pretrained weights loaded, before methods change it.
         dataset: the run's samples.
-        feed: their loader.
+        loader: their loader.
         comm: the ranks.
 
     Raises:
@@ -43,7 +43,7 @@ def init_weights(config: Config, network: nn.Module, dataset: DataSet, feed: Bat
     if problems := list(overwritten_init_problems(config, name, trained=loads or weights is not None)):
         raise ConfigError(problems)
     needs = STARTS[name]
-    batch = calibration_inputs(dataset, feed, config.seed) if "batch" in needs else None
+    batch = calibration_inputs(dataset, loader, config.seed) if "batch" in needs else None
     activation = (
         None if isinstance(model, CustomModel) or "activation" not in needs else activation_layer(model.activation)
     )

@@ -45,10 +45,7 @@ def abort_all_ranks(
     rank = _rank_number(comm)
     original, no_memory = error, explain_memory_error(error, config)
     error = no_memory or explain_disk_error(error, config.run_dir) or error
-    code = error.exit_code if isinstance(error, RunError) else 1
-    message = str(error) if isinstance(error, RunError) else f"{type(error).__name__}: {error}"
-    if lost := comm.is_rank_failure(error):
-        message = f"{RANK_LOST_MESSAGE} ({message.strip()})"
+    (code, message), lost = _code_and_message(error, comm), comm.is_rank_failure(error)
     if left := isinstance(error, RankTimeoutError) or lost:
         code = EXIT_STOPPED if is_resumable(run_dir) else 1
         message += _describe_other_ranks(config, comm, lost=lost, holding=holding)
@@ -58,12 +55,10 @@ def abort_all_ranks(
     prefix = f"rank {rank}: " if _has_other_ranks(comm) else ""
     try:
         if not isinstance(error, RunError):  # unexpected: the traceback is needed to find the reason
-            where = (
-                f" (traceback in {_save_traceback(error, run_dir, rank)})"
-                if holding
-                else f"\n{_format_traceback(error)}"
-            )
-            message += where
+            if holding:
+                message += f" (traceback in {_save_traceback(error, run_dir, rank)})"
+            else:
+                message += f"\n{_format_traceback(error)}"
         elif no_memory and holding:
             message += f" (details in {_save_traceback(original, run_dir, rank)})"
         if holding and not _keeps_status(error, run_dir) and not (left and _error_reported_since(run_dir, began)):
@@ -72,11 +67,25 @@ def abort_all_ranks(
         if "cannot be written" not in message:
             message += f"\n(and {run_dir} could not be written to: {trouble})"
     finally:
-        if (
-            not isinstance(error, WorldSizeMismatchError) or rank == 0
-        ):  # all ranks have this error: one message is enough
+        if not isinstance(error, WorldSizeMismatchError) or rank == 0:  # all ranks have it: one message is enough
             print_line(f"structlearn: {prefix}{message}", sys.stderr)
         comm.abort(code)
+    return code
+
+
+def abort_command(error: BaseException, comm: Communicator, folder: Path) -> int:
+    """Like :func:`abort_all_ranks`, for a command that has no run status and can always resume from its ``folder``."""
+    error = explain_memory_error(error) or explain_disk_error(error, str(folder)) or error
+    code, message = _code_and_message(error, comm)
+    if comm.is_rank_failure(error):
+        code = EXIT_STOPPED
+    elif not isinstance(error, RunError | OSError):
+        message += f"\n{_format_traceback(error)}"
+    if comm.rank:
+        time.sleep(2.0)  # an error of all ranks is reported by rank 0, which ends this one meanwhile
+    remedy = "; run the same command again to go on" if code == EXIT_STOPPED else ""
+    print_line(f"structlearn: rank {comm.rank}: {message}{remedy}", sys.stderr)
+    comm.abort(code)
     return code
 
 
@@ -93,6 +102,13 @@ def exit_on_device_failure(error: BaseException, config: Config, comm: Communica
     first = str(error).strip().partition("\n")[0]
     print_line(f"structlearn: rank {comm.original_ranks[comm.rank]} ends alone: {first}{where}", sys.stderr)
     os.kill(os.getpid(), signal.SIGKILL)
+
+
+def _code_and_message(error: BaseException, comm: Communicator) -> tuple[int, str]:
+    """Return an error's exit code and its description for the user."""
+    code = error.exit_code if isinstance(error, RunError) else 1
+    message = str(error) if isinstance(error, RunError) else f"{type(error).__name__}: {error}"
+    return code, f"{RANK_LOST_MESSAGE} ({message.strip()})" if comm.is_rank_failure(error) else message
 
 
 def _is_device_error(error: BaseException) -> bool:

@@ -117,8 +117,9 @@ def _shrink_communicator(before: UlfmCommunicator) -> UlfmCommunicator:
 
 def _describe_loss(engine: Engine, agreement: SurvivorAgreement) -> str:
     ranks = " and ".join(str(rank) for rank in agreement.lost)
-    many = len(agreement.lost) > 1
+    lost = f"ranks {ranks} are" if len(agreement.lost) > 1 else f"rank {ranks} is"
+    progress = engine.state.progress
     return (
-        f"rank{'s' if many else ''} {ranks} {'are' if many else 'is'} lost, and {100 * agreement.mass:.1f} % of the mass; "
-        f"{engine.components.comm.size} rank(s) go on at epoch {engine.state.progress.epoch}, step {engine.state.progress.step}"
+        f"{lost} lost, and {100 * agreement.mass:.1f} % of the mass; "
+        f"{engine.components.comm.size} rank(s) go on at epoch {progress.epoch}, step {progress.step}"
     )

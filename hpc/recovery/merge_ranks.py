@@ -80,8 +80,8 @@ def load_consensus(loaded: LoadedCheckpoint, model: nn.Module, optimizer: Optimi
 
     Weights and float buffers are a mean weighted by the strategy (gossip: push-sum weights), or the strategy's center
     variable. The optimizer's running averages are the plain mean over the ranks with a nonzero weight. Means are taken
-    in float64, by the rule of :mod:`structlearn.torch_utils.averaging_rules`. Every new rank reads all files, one at a time,
-    and computes the same result.
+    in float64, by the rule of :mod:`structlearn.torch_utils.averaging_rules`. Every new rank reads all files,
+    one at a time, and computes the same result.
 
     Returns:
         The total number of steps taken by the checkpoint's ranks.

@@ -41,8 +41,8 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
             else ""
         )
         raise ConfigError(
-            f"model.name: {components.config.model.name} computes something else than when this run was trained, with the "
-            f"same weights: its code has changed. Restore it, or start in a new run_dir{learnt}"
+            f"model.name: {components.config.model.name} computes something else than when this run was trained, "
+            f"with the same weights: its code has changed. Restore it, or start in a new run_dir{learnt}"
         )
     before, progress = checkpoint_config(components.config, loaded), RunProgress(**shared["place"])
     changed = config_changes(before, components.config)
@@ -75,8 +75,8 @@ def _check_samples(components: Components, loaded: LoadedCheckpoint) -> None:
     shared = loaded.shared
     if shared.get("data", {}).get("split", {}).get("inherited") and not components.data["split"]["inherited"]:
         raise ConfigError(
-            f"run_dir: {Path(components.config.run_dir, INHERITED_FILE)} is missing, which holds the split and the input scaling "
-            f"of model.weights; restore it, or start in a new run_dir"
+            f"run_dir: {Path(components.config.run_dir, INHERITED_FILE)} is missing, which holds the split and the "
+            f"input scaling of model.weights; restore it, or start in a new run_dir"
         )
     if not fingerprints_match(shared["samples"], components.fingerprint):
         raise ConfigError(
@@ -218,7 +218,7 @@ def continue_with_survivors(engine: Engine, components: Components, agreement: S
     state.rollback = None  # if another rank is lost in this epoch, later steps are kept
     assert state.progress.epoch == agreement.epoch
     epoch_steps, schedule = state.steps_per_epoch * before.exchange.num_workers, state.schedule.state_dict()
-    state.steps_per_epoch = components.feed.steps_per_epoch
+    state.steps_per_epoch = components.loader.steps_per_epoch
     state.schedule = LRSchedule(components.config.schedule, components.config.epochs, state.steps_per_epoch)
     state.schedule.load_state_dict(schedule)
     components.exchange.load_state_dict(agreement.exchange)

@@ -45,8 +45,9 @@ def build_final_table(summary: dict[str, Any]) -> "Table":
     from rich.table import Table
 
     run_dir = Path(summary["run_dir"])
+    reason, failed = _END_REASONS.get(summary["ended_by"], ""), _FAILED.get(summary.get("failed", ""), "")
     rows = {
-        "state": f"{summary['state']}{_END_REASONS.get(summary['ended_by'], '')}{_FAILED.get(summary.get('failed', ''), '')}",
+        "state": f"{summary['state']}{reason}{failed}",
         "epochs": f"{summary['epochs']} ({summary['steps']:,} steps in {format_duration(summary['seconds'])})",
         "phase": _PHASES.get(summary.get("phase", "")),
         "answer": f"the network of epoch {summary['answer_epoch']}" if "answer_epoch" in summary else None,

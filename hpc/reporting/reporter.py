@@ -74,7 +74,8 @@ class Reporter:
         if line := self.components.pruning.epoch_summary():
             scores.append(line)
         if self.display is not None:
-            line = f"epoch {progress.epoch}/{self.components.config.total_epochs}  {'  '.join(scores)}  {format_duration(progress.seconds)}"
+            epoch = f"epoch {progress.epoch}/{self.components.config.total_epochs}"
+            line = "  ".join([epoch, *scores, format_duration(progress.seconds)])
             self.display.epoch(line, progress.epoch, progress.step)
             for text in (*self._early_end_messages(), *self.components.pruning.epoch_messages(progress.ended_by)):
                 self.display.message(text)
@@ -117,7 +118,7 @@ class Reporter:
 
     def record_measured(self) -> None:
         """Record what was measured since the last call. A checkpoint holds only what is in the record."""
-        self.components.watch.record(self.state.record)
+        self.components.callbacks.record(self.state.record)
         for step, error in self.components.exchange.consensus_errors:
             self.state.record["consensus"].append(step=step, error=error)
         self.components.exchange.consensus_errors.clear()

@@ -50,7 +50,8 @@ class CustomLoss:
             padded = not targets.is_floating_point() and targets.is_cpu and bool((targets == IGNORE_INDEX).any())
             advice = f"; targets of {IGNORE_INDEX} mark padding or a missing label: mask them out in the loss" * padded
             raise RunError(
-                f"loss.name: {self._name} failed with {shapes}: {type(error).__name__}: {error}{user_error_location(error)}{advice}"
+                f"loss.name: {self._name} failed with {shapes}: {type(error).__name__}: {error}"
+                f"{user_error_location(error)}{advice}"
             ) from error
         if not isinstance(loss, Tensor) or loss.dim():
             got = f"a tensor {tuple(loss.shape)}" if isinstance(loss, Tensor) else type(loss).__name__

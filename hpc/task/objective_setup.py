@@ -33,7 +33,12 @@ _LARGE_TARGET_FACTOR: Final = 100.0
 
 
 def adapt_objective(
-    objective: Objective, config: Config, dataset: DataSet, feed: BatchLoader, output: Tensor | None, comm: Communicator
+    objective: Objective,
+    config: Config,
+    dataset: DataSet,
+    loader: BatchLoader,
+    output: Tensor | None,
+    comm: Communicator,
 ) -> Objective:
     """Return the objective with what it needs to know of the targets and of a custom loss. Collective.
 
@@ -41,7 +46,7 @@ def adapt_objective(
         objective: the objective for the run's task and loss.
         config: the run.
         dataset: its samples.
-        feed: their batches.
+        loader: their batches.
         output: the model's output for one sample, without values; None: it has the usual shape for the task.
         comm: the ranks.
 
@@ -51,12 +56,13 @@ def adapt_objective(
     objective = replace(objective, padded=labelled_fraction(dataset.train) < 1)
     if objective.padded and objective.mixture is not None:
         raise ConfigError(
-            f"optimizer.name: {config.optimizer.name} cannot ignore targets of {IGNORE_INDEX} (padding, or samples without "
-            f"a label); take another optimizer, such as adam or sgd, or give only labelled samples without padding"
+            f"optimizer.name: {config.optimizer.name} cannot ignore targets of {IGNORE_INDEX} (padding, or samples "
+            f"without a label); take another optimizer, such as adam or sgd, or give only labelled samples "
+            f"without padding"
         )
     if objective.criterion is None:
         return objective
-    targets = trial_targets(_sample_targets(config, dataset, feed).to(objective.device), objective.classes)
+    targets = trial_targets(_sample_targets(config, dataset, loader).to(objective.device), objective.classes)
     if output is None:
         output = torch.empty(*targets.shape[1:], *[dataset.outputs] * (dataset.task != "regression"))
     found = detect_reduction(objective.criterion, output, targets)
@@ -82,7 +88,7 @@ def _began_as_mean(config: Config) -> bool:
     return is_resumable(run_dir) and not (run_dir / SAMPLES_FILE).exists()
 
 
-def _sample_targets(config: Config, dataset: DataSet, feed: BatchLoader) -> Tensor:
+def _sample_targets(config: Config, dataset: DataSet, loader: BatchLoader) -> Tensor:
     """Return training targets as the loss gets them, the same on every rank."""
     train = dataset.train
     if isinstance(train, TensorSamples):
@@ -91,7 +97,7 @@ def _sample_targets(config: Config, dataset: DataSet, feed: BatchLoader) -> Tens
         return torch.from_numpy(train.strata).long()
     index = np.linspace(0, len(train) - 1, min(_MAX_SAMPLES_READ, len(train))).astype(np.int64)
     batches = np.array_split(index, -(-len(index) // config.data.batch_size))
-    return torch.cat([targets for _, targets in feed.indexed_batches(batches)])
+    return torch.cat([targets for _, targets in loader.indexed_batches(batches)])
 
 
 def constant_scores(objective: Objective, config: Config, dataset: DataSet, plain: Mapping[str, Any]) -> dict[str, Any]:

@@ -67,12 +67,12 @@ class RunSpectra:
             )
         self.available, self.samples = len(source), samples or min(DEFAULT_SAMPLES, len(source))
         config = replace(config, batch_size=min(config.batch_size, self.samples), placement="host")
-        feed = data.build_loader(
+        loader = data.build_loader(
             replace(dataset, train=source, scaler=network.scaler), config, network.device, seed=0, rank=0,
             world_size=1, cores=count_cpu_cores(),
         )  # fmt: skip
         order = make_generator(seed, "spectrum", 1).permutation(len(source))[: self.samples]
-        self.batches = FixedBatches(feed, np.array_split(order, -(-self.samples // config.batch_size)))
+        self.batches = FixedBatches(loader, np.array_split(order, -(-self.samples // config.batch_size)))
         self.title = f"{network.config.model.name} on {config.name}"
         self._prefix = "model." if isinstance(network.model, Alrao) else ""
 

@@ -18,7 +18,7 @@ from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.locks.atomic_write import sync_folder
 from structlearn.hpc.methods.build_model import describe_model
-from structlearn.hpc.methods.final_model import load_finished_run
+from structlearn.hpc.methods.final_model import FinishedRun, load_finished_run
 from structlearn.hpc.trained.export_formats import EXPORT_FORMATS, ExportableModel, export_context
 from structlearn.output_equivalence import ReferenceOutputs
 from structlearn.output_rescaling import rescale_by_hook, rescale_outputs
@@ -51,7 +51,11 @@ def export_run(run_dir: Path, kind: str, out: Path) -> ExportResult:
             cannot be written.
         ConfigError: there is no run.
     """
-    network = load_exportable(run_dir)
+    return write_export(load_exportable(run_dir), kind, out)
+
+
+def write_export(network: ExportableModel, kind: str, out: Path) -> ExportResult:
+    """Write a loaded model to a file, as :func:`export_run` does."""
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(".tmp", f".{out.name}.", out.parent) as folder:
@@ -102,8 +106,12 @@ def _root_cause(error: BaseException) -> str:
 
 def load_exportable(run_dir: Path) -> ExportableModel:
     """Load the trained model from a run's newest intact checkpoint, as plain layers. Raises as :func:`export_run`."""
-    finished = load_finished_run(run_dir, plain=False)
-    trained, scaler, notes = finished.model, finished.scaler, finished.skipped_checkpoints
+    return make_exportable(load_finished_run(run_dir, plain=False), run_dir)
+
+
+def make_exportable(finished: FinishedRun, run_dir: Path) -> ExportableModel:
+    """Convert a run that was loaded with ``plain=False``. Its model is moved to the CPU, and may be modified."""
+    trained, scaler, notes = finished.model.cpu(), finished.scaler, finished.skipped_checkpoints
     if isinstance(trained, Alrao):
         if (posterior := float(trained.switch.posterior().max())) < _DOMINANT_HEAD_POSTERIOR:
             notes += (
@@ -116,8 +124,8 @@ def load_exportable(run_dir: Path) -> ExportableModel:
             reference = ReferenceOutputs(trained, finished.example)
         except Exception as error:
             raise RunError(
-                f"{run_dir}: the network fails on the CPU ({_root_cause(error)}), where an export is compared with it; let "
-                f"its forward pass take the device from its inputs"
+                f"{run_dir}: the network fails on the CPU ({_root_cause(error)}), where an export is compared with it; "
+                f"let its forward pass take the device from its inputs"
             ) from error
         model = trained
         with suppress(ValueError):  # a switch behind a layer with shared weights

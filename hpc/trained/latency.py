@@ -6,6 +6,7 @@ import platform
 import re
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -17,21 +18,22 @@ from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.console import print_line
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import read_status
-from structlearn.hpc.trained.export_model import load_exportable
+from structlearn.hpc.trained.export_formats import ExportableModel
 
 LATENCY_FILE: Final = "inference.json"
 LATENCY_BATCH_SIZE: Final = 256
 MIN_CALLS, MIN_SECONDS = 3, 0.2
-"""Least number of calls, and least time, of a measurement. The quickest call counts: other programs only add time."""
+"""Minimum calls and duration of a measurement. The fastest call counts, because other programs only add time."""
 MAX_CPU_SAMPLE_MS, MAX_CPU_SAMPLE_VALUES = 20.0, 1 << 16
 """A CPU gets no batch if one sample takes longer, or has more numbers: it may be that of a login node."""
 
 
-def record_latency(run_dir: Path, *, again: bool) -> dict[str, Any]:
+def record_latency(run_dir: Path, get_model: Callable[[], ExportableModel], *, again: bool) -> dict[str, Any]:
     """Measure the latency, store it in the run's folder, and return it. Problems are reported on standard error.
 
     Args:
         run_dir: the folder of a finished run.
+        get_model: returns its model; it is called only if a measurement is needed.
         again: replace an earlier measurement of this model.
 
     Returns:
@@ -44,7 +46,7 @@ def record_latency(run_dir: Path, *, again: bool) -> dict[str, Any]:
         if not again and {key: stored[key] for key in network} == network and stored["ms"] > 0:
             return {key: stored[key] for key in ("device", "ms", "batch", "batch_ms")}
     try:
-        exportable, config = load_exportable(run_dir), load_frozen_config(run_dir)
+        exportable, config = get_model(), load_frozen_config(run_dir)
         gpu = config is not None and config.compute.device != "cpu" and torch.cuda.is_available()
         found = measure_latency(exportable.model, exportable.example, gpu=gpu)
     except Exception as error:  # noqa: BLE001 - a user's network may raise anything, and its scores still count
@@ -74,7 +76,7 @@ def measure_latency(model: nn.Module, example: Tensor, *, gpu: bool = False) -> 
                 batch_ms = _fastest_call_ms(model, example, LATENCY_BATCH_SIZE)
     finally:
         torch.set_num_threads(threads)
-    device = torch.cuda.get_device_name() if gpu else f"{_processor_name()}, 1 thread"
+    device = torch.cuda.get_device_name() if gpu else f"{processor_name()}, 1 thread"
     return {"device": device, "ms": single_ms, "batch": LATENCY_BATCH_SIZE, "batch_ms": batch_ms}
 
 
@@ -94,7 +96,8 @@ def _fastest_call_ms(model: nn.Module, example: Tensor, samples: int) -> float:
     return float(f"{1e3 * least:.4g}")
 
 
-def _processor_name() -> str:
+def processor_name() -> str:
+    """Return the model name of this machine's CPU."""
     with suppress(OSError):
         if found := re.search(r"^model name\s*: (.+)", Path("/proc/cpuinfo").read_text(encoding="utf-8"), re.MULTILINE):
             return found[1].strip()

@@ -27,8 +27,8 @@ from structlearn.hpc.data.tables.column_encoding import canonical_label, match_l
 from structlearn.hpc.data.tables.target_classes import spell_as_trained
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.images.image_folder import format_some
-from structlearn.hpc.task import evaluation as scoring
 from structlearn.hpc.task.custom_loss import build_custom_loss
+from structlearn.hpc.task.evaluation import evaluate_model
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 
@@ -52,15 +52,19 @@ def evaluate(run_dir: Path | str, data: Mapping[str, Any] | None = None) -> dict
         RunError: the run has not ended, or its data have changed.
         ConfigError: there is no run, or the data do not fit the model.
     """
-    network = TrainedModel(expand_user_path(run_dir))
+    return {"run_dir": str(run_dir), **score_model(TrainedModel(expand_user_path(run_dir)), data)}
+
+
+def score_model(network: TrainedModel, data: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    """Return the scores of :func:`evaluate` for a model that is already loaded."""
     values = config_to_dict(network.config)
     for key, value in (data or {}).items():
         set_dotted_key(values, f"data.{key}", value)
     config = validate_config(normalize_input(values)).data
     objective = network.objective(build_custom_loss(network.config.loss, network.device, network.about["task"]))
-    found: dict[str, Any] = {"run_dir": str(run_dir)}
+    found: dict[str, Any] = {}
     for part, (count, batches) in _splits_to_score(network, config, given=bool(data)).items():
-        score = scoring.evaluate_model(network.model, batches, objective, SingleProcess(), part)
+        score = evaluate_model(network.model, batches, objective, SingleProcess(), part)
         numbers = {"samples": count, **score._asdict()}
         if objective.criterion is None:  # it is the loss itself
             del numbers["task_loss"]

@@ -30,6 +30,7 @@ class TrainedModel:
         device: where the model runs; None: on a GPU if there is one.
 
     Attributes:
+        finished: the loaded run, which shares its model with this object.
         config: the run's configuration.
         about: metadata of the training data.
         scaler: standardizes regression targets as in training. The model's outputs are standardized, too.
@@ -42,7 +43,7 @@ class TrainedModel:
     """
 
     def __init__(self, run_dir: Path, device: torch.device | None = None) -> None:
-        finished = load_finished_run(run_dir, plain=False)
+        self.finished = finished = load_finished_run(run_dir, plain=False)
         for text in finished.skipped_checkpoints:
             print_line(f"structlearn: {text}", sys.stderr)
         self.config, self.about, self.scaler = finished.config, finished.data, finished.scaler
@@ -94,5 +95,5 @@ class TrainedModel:
             about.get("input_type", "int64" if about["task"] == "sequence" else "float32"), scaler=scaler,
         )  # fmt: skip
         config = replace(config, batch_size=min(config.batch_size, len(samples)), placement="host")
-        feed = data.build_loader(dataset, config, self.device, seed=0, rank=0, world_size=1, cores=count_cpu_cores())
-        return feed.evaluation_batches("test", whole=True)
+        loader = data.build_loader(dataset, config, self.device, seed=0, rank=0, world_size=1, cores=count_cpu_cores())
+        return loader.evaluation_batches("test", whole=True)

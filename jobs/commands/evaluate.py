@@ -55,10 +55,15 @@ def evaluate_command(run_dir: Path, overrides: Sequence[str], *, as_json: bool) 
 
 
 def _evaluate_run(run_dir: Path, data: dict[str, Any]) -> dict[str, Any]:
+    from structlearn.hpc.trained.export_model import make_exportable
     from structlearn.hpc.trained.latency import record_latency
-    from structlearn.hpc.trained.score_samples import evaluate
+    from structlearn.hpc.trained.score_samples import score_model
+    from structlearn.hpc.trained.trained_model import TrainedModel
 
-    return evaluate(run_dir, data) | {"inference": record_latency(run_dir, again=not data)}
+    model = TrainedModel(run_dir)
+    scores = score_model(model, data)
+    latency = record_latency(run_dir, lambda: make_exportable(model.finished, run_dir), again=not data)
+    return {"run_dir": str(run_dir), **scores, "inference": latency}
 
 
 def _evaluate_sweep(folder: SweepFolder, data: dict[str, Any], *, as_json: bool) -> int:

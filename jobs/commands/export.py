@@ -31,13 +31,14 @@ def export_command(run_dir: Path, kind: ExportFormat | None, out: Path) -> str:
     check_run_and_packages(run_dir, f"export --format {kind}", "export", *REQUIRED_PACKAGES[kind])
     if out.is_dir():
         raise ConfigError(f"--out: {out} is a folder; give the name of a file in it, such as {out / f'network.{kind}'}")
-    from structlearn.hpc.trained.export_model import export_run
+    from structlearn.hpc.trained.export_model import load_exportable, write_export
     from structlearn.hpc.trained.latency import record_latency
 
-    done = export_run(run_dir, kind, out)
+    model = load_exportable(run_dir)
+    done = write_export(model, kind, out)
     lines = [f"structlearn: {text}" for text in done.notes]
     lines.append(f"export: {out} ({kind}, {done.parameters:,} parameters, {done.bytes:,} bytes)")
-    if timed := record_latency(run_dir, again=False):
+    if timed := record_latency(run_dir, lambda: model, again=False):
         lines.append(format_inference_time(timed))
     return "\n".join(lines)
 

@@ -39,15 +39,13 @@ def preload_torch(threads: int) -> None:
         return
     began = time.time_ns()
     os.environ["OMP_NUM_THREADS"] = str(threads)
-    # Tracing a model needs dynamo, but importing it may initialize a GPU driver.
-    compiler = () if count_cuda_devices() else ("torch._dynamo",)
     try:
         set_up_process(
             "structlearn.hpc.rank",
             "structlearn.jobs.cli",
             "structlearn.jobs.ranks.start_training",
             *_LATE_IMPORTS,
-            *compiler,
+            optimizer=not count_cuda_devices(),  # what an optimizer imports may initialize a GPU driver
         )
     except Exception as error:  # noqa: BLE001 - each run hits it too, and reports it in its own log
         print_line(f"torch cannot be loaded here ({error}): each run imports it itself", sys.stdout)

@@ -275,7 +275,7 @@ def _read_run_weights(given: str, on_code_change: Callable[[str], None]) -> Pret
 
 
 def _take_scaler(tensors: dict[str, Tensor]) -> TargetScaler | None:
-    """Remove and return the buffers by which :func:`structlearn.output_rescaling.rescale_outputs` converts outputs, if there are any."""
+    """Remove and return the buffers by which ``rescale_outputs`` converts outputs, if there are any."""
     if "answer_scale" not in tensors:
         return None
     return TargetScaler(tensors.pop("answer_shift").double(), tensors.pop("answer_scale").double())
@@ -314,7 +314,7 @@ def _without_norms(current: Iterable[str], merged: Mapping[str, Tensor]) -> dict
 
 
 def encode_merged_norms(merged: Mapping[str, MergedBatchNorm]) -> str:
-    """Return what is needed to undo :func:`structlearn.batch_norm_merging.merge_batch_norms`, as text for a file's metadata."""
+    """Return what is needed to undo :func:`merge_batch_norms`, as text for a file's metadata."""
     return json.dumps(
         {
             name: {**each._asdict(), "numbers": base64.b64encode(each.numbers.float().numpy().tobytes()).decode()}

@@ -1,13 +1,11 @@
-"""One rank of ``structlearn landscape``, from its start to its exit code. It imports torch after the ranks have met.
+"""One rank of ``structlearn landscape``, from its start to its exit code. It imports torch once connected.
 
-python -m structlearn.hpc.trained.landscape.landscape_rank JSON     joins the ranks of a launcher; see :func:`rank_command`
+python -m structlearn.hpc.trained.landscape.landscape_rank JSON     see :func:`rank_command`
 """
 
 import json
-import os
 import sys
 import time
-import traceback
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
@@ -16,18 +14,17 @@ from pathlib import Path
 from typing import Final, TextIO
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.comm.connect import connect_ranks
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.console import message_stream, print_line
-from structlearn.hpc.errors import EXIT_STOPPED, RANK_LOST_MESSAGE, RunError
+from structlearn.hpc.errors import EXIT_STOPPED, RunError
 from structlearn.hpc.locks.fence import write_fence
 from structlearn.hpc.locks.lease import Lease
-from structlearn.hpc.machine.launcher import RANKS_VARIABLE
 from structlearn.hpc.process_setup import set_up_process
-from structlearn.hpc.resource_errors import explain_memory_error
+from structlearn.hpc.rank_frame import rank_process, run_connected
+from structlearn.hpc.recovery.abort import abort_command
 from structlearn.hpc.run_folder import LOCK_FILE
-from structlearn.hpc.stop_signals import StopRequest, end_with_parent
+from structlearn.hpc.stop_signals import StopRequest
 from structlearn.hpc.trained.landscape.request import LandscapeRequest
 from structlearn.hpc.trained.landscape.result_file import LANDSCAPE_FILE, LandscapeResult
 
@@ -52,16 +49,19 @@ def run_landscape_rank(
     Returns:
         0 if the result is whole, 75 if it was stopped. An error ends all ranks at once; a rank that is alone raises it.
     """
-    comm = connect_ranks(compute.deadline_s)
-    try:
-        whole = _measure_landscape(request, folder, compute, comm, stop, None if comm.rank else message_stream(as_json))
+
+    def measure(comm: Communicator) -> int:
+        out = None if comm.rank else message_stream(as_json)
+        complete = _measure_landscape(request, folder, compute, comm, stop, out)
         comm.barrier("write the result")
-    except Exception as error:
+        return 0 if complete else EXIT_STOPPED
+
+    def abort(error: BaseException, comm: Communicator) -> int:
         if isinstance(comm, SingleProcess):
-            raise
-        return _end_all(error, comm)
-    comm.set_exit_deadline()
-    return 0 if whole else EXIT_STOPPED
+            raise error
+        return abort_command(error, comm, folder)
+
+    return run_connected(measure, abort, compute.deadline_s)
 
 
 def _measure_landscape(
@@ -74,20 +74,20 @@ def _measure_landscape(
 
     device_setup.configure_torch(compute, comm)
     evaluator = PointEvaluator(request, device_setup.select_device(compute, comm), comm)
-    result, told = evaluator.result, time.monotonic()
+    result, reported_at = evaluator.result, time.monotonic()
     inputs = comm.all_gather([result.inputs["weights"], result.inputs["data"]], "compare the runs")
     if others := [rank for rank, theirs in enumerate(inputs) if theirs != inputs[0]]:
         raise RunError(f"rank {others[0]} has read other weights or samples than rank 0; give all ranks the same files")
 
-    def tell(text: str) -> None:
+    def notify(text: str) -> None:
         print_line(f"{folder}: {text}", out)
 
-    def keep() -> None:
-        nonlocal told
+    def save() -> None:
+        nonlocal reported_at
         result.write(folder)
-        if time.monotonic() - told >= PROGRESS_INTERVAL_S:
-            told = time.monotonic()
-            tell(f"{len(result.scores):,} of {len(result.points()):,} points")
+        if time.monotonic() - reported_at >= PROGRESS_INTERVAL_S:
+            reported_at = time.monotonic()
+            notify(f"{len(result.scores):,} of {len(result.points()):,} points")
 
     with ExitStack() as stack:
         if comm.rank == 0:
@@ -105,11 +105,11 @@ def _measure_landscape(
         result.marks, result.scores = list(map(tuple, marks)), {tuple(point): score for point, score in done}
         if not result.missing():
             return True
-        tell(f"{len(result.missing()):,} points to measure, on {result.samples:,} samples and {comm.size} rank(s)")
-        if evaluator.bend and not path_training.train_path(evaluator, folder, tell, comm, stop):
+        notify(f"{len(result.missing()):,} points to measure, on {result.samples:,} samples and {comm.size} rank(s)")
+        if evaluator.bend and not path_training.train_path(evaluator, folder, notify, comm, stop):
             return False
         return work_sharing.measure_in_rounds(
-            result, partial(evaluator.score, stop=stop), keep, comm, stop, compute.deadline_s
+            result, partial(evaluator.score, stop=stop), save, comm, stop, compute.deadline_s
         )
 
 
@@ -129,31 +129,11 @@ def _lock_result_folder(folder: Path) -> Iterator[None]:
             if not lease.is_still_held():
                 raise RunError(f"{folder}: another command has taken over while this one was suspended; wait for it")
 
-        for left in (
-            *folder.glob(f".{LANDSCAPE_FILE}.*.tmp"),
-            *folder.glob(".bend.safetensors.*.tmp"),
-        ):  # of a killed command
-            left.unlink(missing_ok=True)
+        for name in (LANDSCAPE_FILE, "bend.safetensors"):
+            for leftover in folder.glob(f".{name}.*.tmp"):  # of a killed command
+                leftover.unlink(missing_ok=True)
         with write_fence(check):
             yield
-
-
-def _end_all(error: Exception, comm: Communicator) -> int:
-    """Report an error of this rank, and end all ranks."""
-    code, message = 1, "".join(traceback.format_exception(error))
-    error = explain_memory_error(error) or error
-    if isinstance(error, RunError):
-        code, message = error.exit_code, str(error)
-    elif comm.is_rank_failure(error):
-        code, message = EXIT_STOPPED, RANK_LOST_MESSAGE
-    elif isinstance(error, OSError):
-        message = str(error)
-    if comm.rank:
-        time.sleep(2.0)  # an error of all ranks is reported by rank 0, which ends this one meanwhile
-    remedy = "; run the same command again to go on" if code == EXIT_STOPPED else ""
-    print_line(f"structlearn: rank {comm.rank}: {message}{remedy}", sys.stderr)
-    comm.abort(code)
-    return code
 
 
 def rank_command(request: LandscapeRequest, folder: Path, compute: Compute, *, as_json: bool) -> list[str]:
@@ -163,10 +143,8 @@ def rank_command(request: LandscapeRequest, folder: Path, compute: Compute, *, a
 
 
 def main() -> int:
-    """The command line of a rank."""
-    if RANKS_VARIABLE in os.environ:  # these ranks must not outlive the command that started them
-        end_with_parent()
-    with StopRequest(last=True) as stop:
+    """Run a rank from the command line, and return its exit code."""
+    with rank_process() as stop:
         request, folder, compute, as_json = json.loads(sys.argv[1])
         try:
             return run_landscape_rank(

@@ -117,10 +117,10 @@ class PointEvaluator:
     def training_batches(self, step: int) -> Iterator[Batch]:
         """Return training batches from a step on, with the first run's batch size and augmentation."""
         config, device = self._first.config.data, self._first.device
-        feed = data.build_loader(
+        loader = data.build_loader(
             self._dataset, config, device, seed=self._seed, rank=0, world_size=1, cores=count_cpu_cores()
         )
-        return feed.training_batches(step)
+        return loader.training_batches(step)
 
     def _iter_until_stop(self, stop: StopRequest, batches: Iterable[Batch]) -> Iterator[Batch]:
         for batch in batches_on_device(batches, self.slice.network):
@@ -195,8 +195,8 @@ class PointEvaluator:
         fits = device.type == "cuda" and size <= torch.cuda.mem_get_info(device)[0] // 4
         if not fits and size > room:
             raise ConfigError(
-                f"--samples: {len(samples):,} samples take {format_bytes(size)}, but a rank has room for {format_bytes(room)}; "
-                f"give {room // each:,} at most"
+                f"--samples: {len(samples):,} samples take {format_bytes(size)}, but a rank has room for "
+                f"{format_bytes(room)}; give {room // each:,} at most"
             )
         keep = partial(Tensor.to, device=device if fits else "cpu", copy=True)
         return [(keep(x), keep(y)) for x, y in self._first.batches(samples, config.data, self._first.scaler)]

@@ -114,7 +114,8 @@ class LandscapeResult:
                 return found
         except (OSError, KeyError, ValueError, TypeError, RuntimeError) as error:
             raise RunError(
-                f"{folder / LANDSCAPE_FILE}: cannot be read as a landscape ({error}); remove it, or choose another --out"
+                f"{folder / LANDSCAPE_FILE}: cannot be read as a landscape ({error}); remove it, or choose another "
+                f"--out"
             ) from None
 
     def summary(self) -> dict[str, Any]:

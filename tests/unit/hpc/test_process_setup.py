@@ -10,19 +10,23 @@ from sklearn.datasets import load_digits
 
 from structlearn.hpc.data.published import digits
 
-STEPS = """
+SET_UP = """
 import sys
-from structlearn.hpc.process_setup import set_up_process as set_up
-if sys.argv[1] == "plain":
-    import torch
-set_up()
+from structlearn.hpc.process_setup import set_up_process
+set_up_process(optimizer=True)
+loaded = set(sys.modules)
+import torch
+torch.optim.SGD(torch.nn.Linear(3, 2).parameters()).zero_grad()
+print(len(set(sys.modules) - loaded))
+"""
+STEPS = """
 import torch
 from structlearn.hpc.config.sections.optimizer import Adagrad, Adam, RmsProp, Sgd
-from structlearn.hpc.methods.build_optimizer import build_optimizer as build
+from structlearn.hpc.methods.build_optimizer import build_optimizer
 for config in (Sgd(), Adam(), Adam(decoupled=True, weight_decay=0.1), Adagrad(), RmsProp()):
     torch.manual_seed(0)
     net, hooked = torch.nn.Linear(3, 2), []
-    optimizer = build(config, net)
+    optimizer = build_optimizer(config, net)
     optimizer.register_step_post_hook(lambda *_: hooked.append(torch.is_grad_enabled()))
     for _ in range(3):
         optimizer.zero_grad()
@@ -30,7 +34,7 @@ for config in (Sgd(), Adam(), Adam(decoupled=True, weight_decay=0.1), Adagrad(),
         optimizer.step()
         optimizer.load_state_dict(optimizer.state_dict())
     print(net.weight.tolist(), hooked)
-print("torch._dynamo" in sys.modules)
+print([getattr(torch.optim.Optimizer, name).__code__.co_qualname for name in ("zero_grad", "state_dict")])
 """
 TRAIN = """
 import atexit, sys
@@ -40,8 +44,8 @@ main()
 """
 MEMORY = """
 import psutil
-from structlearn.hpc.process_setup import keep_freed_memory as keep_memory
-keep_memory()
+from structlearn.hpc.process_setup import keep_freed_memory
+keep_freed_memory()
 before = psutil.Process().memory_info().rss
 blocks = [bytearray(b"x") * size for size in (20 << 20, 20 << 20, 100 << 20)]
 del blocks
@@ -54,18 +58,19 @@ def lines(env, program, *words):
 
 
 @pytest.mark.slow
-def test_optimisers_make_the_same_steps_without_the_compiler(cold):
-    plain, ours = lines(cold, STEPS, "plain"), lines(cold, STEPS, "ours")
+def test_the_optimizers_are_preloaded_and_left_as_torch_has_them(cold, capsys):
+    imported_later, *ours = lines(cold, SET_UP + STEPS)
+    assert int(imported_later) < 10  # the compiler has hundreds of modules
+    exec(STEPS, {})
     assert len(ours) == 6
-    assert ours[:-1] == plain[:-1]
-    assert (ours[-1], plain[-1]) == ("False", "True")
+    assert ours == capsys.readouterr().out.splitlines()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["sgd", "alrao"])
 def test_a_run_loads_torch_alone_and_one_that_is_done_not_even_that(optimizer, cold, tmp_path):
     words = ("train", "--epochs", "1", "--optimizer.name", optimizer, "--run_dir", str(tmp_path))
-    assert lines(cold, TRAIN, *words)[-1] == "torch"
+    assert lines(cold, TRAIN, *words)[-1] == "torch torch._dynamo"
     assert lines(cold, TRAIN, *words)[-1] == ""
 
 

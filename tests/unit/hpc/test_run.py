@@ -193,11 +193,11 @@ def test_a_restored_engine_steps_as_the_one_that_went_on(name, channels_last, tm
 def test_the_last_checkpoint_holds_the_network_that_the_run_ends_with(tmp_path):
     config = validate_config({**DIGITS, "answer": "last", "run_dir": str(tmp_path / "run")})
     assert run(config, StopRequest(), progress="none") == 0
-    parts = build_components(config, SingleProcess(), StopRequest(), print)
-    loaded = parts.checkpoints.load()
-    engine = Engine(parts)
+    components = build_components(config, SingleProcess(), StopRequest(), print)
+    loaded = components.checkpoints.load()
+    engine = Engine(components)
     restore_checkpoint(engine, loaded)
-    expected = parts.model.state_dict()
+    expected = components.model.state_dict()
     assert loaded.shared["answer"].keys() == expected.keys()
     assert all(torch.equal(loaded.shared["answer"][name], value) for name, value in expected.items())
 
@@ -253,18 +253,18 @@ def test_a_run_that_diverges_is_evaluated_at_its_end(tmp_path, capsys):
 def test_an_evaluation_takes_the_chosen_samples_in_batches_of_the_chosen_size(tmp_path):
     config = validate_config({**DIGITS, "evaluation": {"samples": 50, "batch_size": 20}, "run_dir": str(tmp_path)})
     told, sizes = [], []
-    parts = build_components(config, SingleProcess(), StopRequest(), told.append)
-    parts.model.register_forward_pre_hook(lambda _, given: sizes.append(len(given[0])))
+    components = build_components(config, SingleProcess(), StopRequest(), told.append)
+    components.model.register_forward_pre_hook(lambda _, given: sizes.append(len(given[0])))
     for part in ("valid", "test"):
-        Engine(parts)._evaluate(part)
-        assert next(parts.feed.evaluation_batches(part))[1].bincount().tolist() == [5] * 10
-        assert parts.data["constant"][part]["samples"] == 50
+        Engine(components)._evaluate(part)
+        assert next(components.loader.evaluation_batches(part))[1].bincount().tolist() == [5] * 10
+        assert components.data["constant"][part]["samples"] == 50
     assert sizes == [20, 20, 10] * 2
     assert sum(text.startswith("scores are of 50 of the ") for text in told) == 2
     whole = build_components(
         validate_config({**DIGITS, "run_dir": str(tmp_path)}), SingleProcess(), StopRequest(), print
     )
-    assert parts.fingerprint == whole.fingerprint  # by which structlearn evaluate knows the run's data
+    assert components.fingerprint == whole.fingerprint  # by which structlearn evaluate knows the run's data
 
 
 def test_a_run_goes_on_with_the_same_scored_samples_and_with_no_others(tmp_path, capsys):

@@ -210,15 +210,15 @@ def test_a_head_that_another_rank_has_lost_has_no_part_in_the_consensus_and_is_n
     switch = made.model.switch
     switch.update(torch.tensor([-1.0, -3.0, -2.0]), torch.ones(()))
     assert int(switch.posterior().argmax()) == 0
-    with made.watch.consensus(Two([False, True, True])):
+    with made.callbacks.consensus(Two([False, True, True])):
         assert switch.alive.tolist() == [False, True, True]
-        made.watch.after_epoch(1, 10)
-    assert made.watch.decision() == Decision(head=2)  # the best of those that both have
+        made.callbacks.after_epoch(1, 10)
+    assert made.callbacks.decision() == Decision(head=2)  # the best of those that both have
 
 
 def test_the_consensus_leaves_a_ranks_heads_as_they_were(tmp_path):
     made = parts(tmp_path, heads=3)
-    with made.watch.consensus(Two([True, False, True])):
+    with made.callbacks.consensus(Two([True, False, True])):
         assert made.model.switch.posterior()[1] == -math.inf
     assert made.model.switch.alive.all()
     assert made.model.switch.posterior().isfinite().all()

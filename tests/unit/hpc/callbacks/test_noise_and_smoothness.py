@@ -104,12 +104,14 @@ def test_measuring_changes_no_bit_of_the_training(name, tmp_path):
         sections["data"] = {"name": "text", "root": str(tmp_path), "length": 9, "batch_size": 5, "carry": True}
     plain = trained(tmp_path / "plain", {"noise_every": None}, **sections)
     measured = trained(tmp_path / "measured", watched, **sections)
-    torch.testing.assert_close(measured.parts.model.state_dict(), plain.parts.model.state_dict(), rtol=0, atol=0)
+    torch.testing.assert_close(
+        measured.components.model.state_dict(), plain.components.model.state_dict(), rtol=0, atol=0
+    )
     assert measured.state.record["epochs"].columns["train_loss"] == plain.state.record["epochs"].columns["train_loss"]
     for key, every in watched.items():
         table = key.removesuffix("_every")
         assert not len(plain.state.record[table])
-        assert measured.state.record[table].columns["step"] == list(range(every, plain.state.taken + 1, every))
+        assert measured.state.record[table].columns["step"] == list(range(every, plain.state.local_steps + 1, every))
         assert np.isfinite(list(measured.state.record[table].columns.values())).all()
 
 
@@ -118,7 +120,7 @@ def test_a_stopped_run_has_the_rows_of_a_whole_one(tmp_path):
     while state == "stopped":
         stop = SimpleNamespace(requested=False)
         engine = engine_of(tmp_path / "broken", WATCHED, stop, model=NORMED)
-        engine.parts.watch.after_step = lambda step, stop=stop: setattr(stop, "requested", step % 7 == 0)
+        engine.components.callbacks.after_step = lambda step, stop=stop: setattr(stop, "requested", step % 7 == 0)
         state = engine.run(SilentDisplay())
     for table in ("noise", "smoothness"):
         assert engine.state.record[table].columns == whole.state.record[table].columns
@@ -128,10 +130,11 @@ def test_a_stopped_run_has_the_rows_of_a_whole_one(tmp_path):
 def test_a_network_that_stands_still_has_the_noise_of_its_samples(accumulate, tmp_path):
     still = {"optimizer": {"name": "sgd", "lr": 1e-12}, "data": {"name": "digits", "batch_size": 8}, "epochs": 3}
     engine = trained(tmp_path / "run", {"noise_every": 1}, accumulate=accumulate, **still)
-    model, parameters = engine.parts.model, list(engine.parts.model.parameters())
+    model, parameters = engine.components.model, list(engine.components.model.parameters())
+    objective = engine.components.objective
     single = torch.stack([
-        torch.cat([each.flatten() for each in torch.autograd.grad(engine.parts.objective(model, x, y)[0], parameters)])
-        for inputs, targets in engine.parts.feed.epoch(0)
+        torch.cat([each.flatten() for each in torch.autograd.grad(objective(model, x, y)[0], parameters)])
+        for inputs, targets in engine.components.loader.epoch_batches(0)
         for x, y in zip(inputs.split(1), targets.split(1), strict=True)
     ])  # fmt: skip
     rows = engine.state.record["noise"].arrays()
@@ -154,7 +157,7 @@ def test_code_of_ones_own_is_called_a_second_time_only_if_one_asks_for_it(key, t
     monkeypatch.setattr("structlearn.hpc.callbacks.gradient_noise.SINGLE_RANK_INTERVAL", 5)
     own = {key: {"name": "own_stateful:Net" if key == "model" else "own_stateful:Loss"}}
     never, auto, asked = (trained(tmp_path / str(each), {"noise_every": each}, **own) for each in (None, "auto", 5))
-    torch.testing.assert_close(auto.parts.model.state_dict(), never.parts.model.state_dict(), rtol=0, atol=0)
+    torch.testing.assert_close(auto.components.model.state_dict(), never.components.model.state_dict(), rtol=0, atol=0)
     assert asked.state.record["noise"].columns["step"] == [5, 10, 15, 20]
 
 
@@ -165,7 +168,9 @@ def test_a_network_that_allows_no_second_pass_is_trained_all_the_same(tmp_path, 
     engine = trained(tmp_path / "run", {"noise_every": 2}, tell=told.append, model=model)
     assert sum("noise is not measured" in text for text in told) == 1
     plain = trained(tmp_path / "plain", {"noise_every": None}, model=model)
-    torch.testing.assert_close(engine.parts.model.state_dict(), plain.parts.model.state_dict(), rtol=0, atol=0)
+    torch.testing.assert_close(
+        engine.components.model.state_dict(), plain.components.model.state_dict(), rtol=0, atol=0
+    )
 
 
 @pytest.mark.parametrize(

@@ -171,10 +171,10 @@ class Feed:
 
     steps_per_epoch = 1
 
-    def batches(self, step: int) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+    def training_batches(self, step: int) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         yield torch.full((2, 6), 3.0), torch.full((2, 3), 100.0)
 
-    def evaluation(self, part: str, **_: Any) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+    def evaluation_batches(self, part: str, **_: Any) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         yield from ()
 
 
@@ -209,14 +209,14 @@ def change_of_one_step(tmp_path, clip_norm: float | None) -> float:
             return super().loss(answer, targets.double())
 
     training = Training(model, list(configured_methods(config).values()), Setting("regression"))
-    parts = Components(
+    components = Components(
         config, comm, device, training, model, training.begin(build_optimizer(config.optimizer, model)),
         NoExchangeStrategy(comm, model, PauseSchedule(1, None, 1), seed=0, consensus_every=None),
         Doubles("regression", device, torch.float32), Callback(), Restructuring(), Feed(),
         "", {}, None, {}, CheckpointManager(tmp_path, comm, "", 2, print), Heartbeat(tmp_path, 0, 1, {}), StopRequest(),
         RecordWriter(None, lambda *_: {}, 60.0),
     )  # fmt: skip
-    Engine(parts).run(SilentDisplay())
+    Engine(components).run(SilentDisplay())
     after = torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
     return float((after - before).norm())
 

@@ -111,7 +111,7 @@ def test_a_run_with_l2_does_bit_for_bit_what_a_loop_by_hand_does(tmp_path):
     assert engine.run(SilentDisplay()) == "done"
     seen, model = by_hand(all_squares, **sections)
     assert engine.state.record["steps"].columns["loss"] == seen
-    for one, other in zip(engine.parts.model.parameters(), model.parameters(), strict=True):
+    for one, other in zip(engine.components.model.parameters(), model.parameters(), strict=True):
         assert torch.equal(one, other)
 
 
@@ -120,7 +120,7 @@ def test_a_run_with_two_penalties_does_what_a_loop_by_hand_does(tmp_path):
     assert engine.run(SilentDisplay()) == "done"
     seen, model = by_hand(two_of_them, **RUNS["two of them"])
     assert engine.state.record["steps"].columns["loss"] == pytest.approx(seen, rel=1e-4)
-    for one, other in zip(engine.parts.model.parameters(), model.parameters(), strict=True):
+    for one, other in zip(engine.components.model.parameters(), model.parameters(), strict=True):
         torch.testing.assert_close(one, other, rtol=0, atol=1e-5)
     plain, _ = by_hand(lambda *_: None)
     assert max(abs(a - b) for a, b in zip(seen, plain, strict=True)) > 0.001  # the penalties did something
@@ -137,18 +137,18 @@ def test_a_stopped_and_resumed_run_ends_bit_identical(name, tmp_path):
     assert whole.run(SilentDisplay()) == "done"
     stop = Soon()
     engine = engine_of(tmp_path / "broken", stop, **RUNS[name])
-    before = engine.parts.watch.after_step
+    before = engine.components.callbacks.after_step
 
     def after_step(step):
         before(step)
         stop.requested = step >= 20
 
-    engine.parts.watch.after_step = after_step
+    engine.components.callbacks.after_step = after_step
     assert engine.run(SilentDisplay()) == "stopped"
     engine = engine_of(tmp_path / "broken", **RUNS[name])
-    assert engine.state.place.step >= 20
+    assert engine.state.progress.step >= 20
     assert engine.run(SilentDisplay()) == "done"
-    one, other = whole.parts.model.state_dict(), engine.parts.model.state_dict()
+    one, other = whole.components.model.state_dict(), engine.components.model.state_dict()
     assert one.keys() == other.keys()
     assert all(torch.equal(value, other[key]) for key, value in one.items())
     assert whole.state.record["epochs"].columns["train_loss"] == engine.state.record["epochs"].columns["train_loss"]
@@ -160,27 +160,27 @@ def test_proximal_steps_of_a_run_make_exact_zeros(tmp_path):
         sections = {"penalties": [{"name": "l1", "strength": 1e-3, "factors": "usual", "proximal": proximal}]}
         engine = engine_of(tmp_path / str(proximal), **sections)
         assert engine.run(SilentDisplay()) == "done"
-        zeros[proximal] = [int((weight == 0).sum()) for weight, _, _ in weights(engine.parts.model)]
+        zeros[proximal] = [int((weight == 0).sum()) for weight, _, _ in weights(engine.components.model)]
     assert all(zero > 0 for zero in zeros[True])
     assert zeros[False] == [0, 0]
 
 
 def test_when_pruning_cuts_the_penalties_go_on_with_what_is_left(tmp_path):
     engine = engine_of(tmp_path / "run", **RUNS["pruned"])
-    (penalty,) = engine.parts.training.acting
+    (penalty,) = engine.components.training.acting
     whole = penalty._current_penalty()
     assert engine.run(SilentDisplay()) == "done"
-    assert sum(engine.parts.pruning._pruner.structure.widths.values()) < 16
+    assert sum(engine.components.pruning._pruner.structure.widths.values()) < 16
     assert penalty._current_penalty() is not whole
-    fresh = penalise(engine.parts.model, "l1", strength=1e-4)
+    fresh = penalise(engine.components.model, "l1", strength=1e-4)
     assert penalty.value() == fresh.value()
 
 
 def test_norm_prunes_with_bayesian_factors_over_the_number_of_samples(tmp_path):
     engine = engine_of(tmp_path / "run", **RUNS["pruned with factors"])
-    pruner, samples = engine.parts.pruning._pruner, len(data.load_dataset(engine.parts.config.data, 0).train)
+    pruner, samples = engine.components.pruning._pruner, len(data.load_dataset(engine.components.config.data, 0).train)
     assert (pruner.factors, pruner.strength) == ("bayesian", 1 / samples)
-    total = sum(math.sqrt(p * (p + 1)) * weight.norm(dim=1).sum() for weight, p, _ in weights(engine.parts.model))
+    total = sum(math.sqrt(p * (p + 1)) * weight.norm(dim=1).sum() for weight, p, _ in weights(engine.components.model))
     assert pruner.penalty().item() == pytest.approx(total.item() / samples, rel=1e-5)
     assert engine.run(SilentDisplay()) == "done"
     assert sum(pruner.structure.widths.values()) < 16
@@ -188,8 +188,8 @@ def test_norm_prunes_with_bayesian_factors_over_the_number_of_samples(tmp_path):
 
 def test_without_a_strength_it_is_a_tenth_over_the_samples(tmp_path):
     engine = engine_of(tmp_path / "run", penalties=[{"name": "l1"}, {"name": "l2", "strength": 0.5}])
-    samples = len(data.load_dataset(engine.parts.config.data, 0).train)
-    assert [each.strength for each in engine.parts.training.acting] == [0.1 / samples, 0.5]
+    samples = len(data.load_dataset(engine.components.config.data, 0).train)
+    assert [each.strength for each in engine.components.training.acting] == [0.1 / samples, 0.5]
 
 
 def test_of_a_text_each_character_is_an_answer(tmp_path):

@@ -167,7 +167,7 @@ def test_a_run_does_bit_for_bit_what_a_loop_by_hand_does_and_records_the_tasks_l
             added.append(term.item())
     assert engine.state.record["steps"].columns["loss"] == seen
     assert min(added) > 0
-    state = engine.parts.model.state_dict()
+    state = engine.components.model.state_dict()
     assert all(torch.equal(value, state[name]) for name, value in model.state_dict().items())
 
 
@@ -181,22 +181,22 @@ def test_a_stopped_and_resumed_run_ends_bit_identical(name, whole, tmp_path):
     while state == "stopped":
         stop = Soon()
         engine = engine_of(tmp_path / "broken", stop, **RUNS[name])
-        assert engine.state.place.step == steps
-        before = engine.parts.watch.after_step
+        assert engine.state.progress.step == steps
+        before = engine.components.callbacks.after_step
 
         def after_step(step, before=before, stop=stop, steps=steps):
             before(step)
             stop.requested = step >= steps + 17
 
-        engine.parts.watch.after_step = after_step
-        state, steps = engine.run(SilentDisplay()), engine.state.place.step
-    one, other = unbroken.parts.model.state_dict(), engine.parts.model.state_dict()
+        engine.components.callbacks.after_step = after_step
+        state, steps = engine.run(SilentDisplay()), engine.state.progress.step
+    one, other = unbroken.components.model.state_dict(), engine.components.model.state_dict()
     assert one.keys() == other.keys()
     assert all(torch.equal(value, other[key]) for key, value in one.items())
     assert unbroken.state.record["steps"].columns == engine.state.record["steps"].columns
     if "pruning" in RUNS[name]:
-        widths = engine.parts.pruning._pruner.structure.widths.values()
-        assert sum(widths) < engine.parts.pruning._units
+        widths = engine.components.pruning._pruner.structure.widths.values()
+        assert sum(widths) < engine.components.pruning._units
 
 
 @pytest.mark.parametrize(
@@ -215,8 +215,8 @@ def test_what_is_exported_is_the_network_alone(name, whole):
 def test_what_is_exported_of_a_run_with_shade_is_what_was_evaluated(whole):
     engine, run_dir = whole("shade")
     answer = export_model.load_exportable(run_dir)
-    inputs = next(engine.parts.feed.evaluation("test"))[0]
-    torch.testing.assert_close(answer.model(inputs), engine.parts.model.eval()(inputs))
+    inputs = next(engine.components.loader.evaluation_batches("test"))[0]
+    torch.testing.assert_close(answer.model(inputs), engine.components.model.eval()(inputs))
 
 
 def test_shade_of_strength_zero_changes_nothing(tmp_path):

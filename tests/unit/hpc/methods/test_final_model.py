@@ -75,7 +75,7 @@ def measured(model, run):
     losses, hits, count = 0.0, 0, 0
     model.eval()
     with torch.no_grad():
-        for inputs, targets in run.parts.feed.evaluation("valid"):
+        for inputs, targets in run.components.loader.evaluation_batches("valid"):
             outputs = model(inputs)
             losses += float(torch.nn.functional.cross_entropy(outputs, targets, reduction="sum"))
             hits, count = hits + int((outputs.argmax(1) == targets).sum()), count + len(targets)
@@ -131,7 +131,7 @@ def test_last_is_the_last_and_training_is_the_same(tmp_path, capsys):
     for column in best.keys() - {"seconds"}:
         np.testing.assert_array_equal(best[column], last[column])
     run = engine(tmp_path / "last" / "run", answer="last")
-    expected = run.parts.model.state_dict()
+    expected = run.components.model.state_dict()
     assert all(
         torch.equal(value, expected[name]) for name, value in shared(tmp_path / "last" / "run")["answer"].items()
     )
@@ -173,7 +173,7 @@ def test_a_run_that_is_interrupted_answers_as_a_whole_one(sections, stopped, tmp
     def after_step(step):
         stop.requested = step >= stopped
 
-    first.parts.watch.after_step = after_step
+    first.components.callbacks.after_step = after_step
     assert first.run(SilentDisplay()) == "stopped"
     with pytest.raises(RunError, match="the run has not ended"):
         load_finished_run(tmp_path / "broken")
@@ -181,8 +181,8 @@ def test_a_run_that_is_interrupted_answers_as_a_whole_one(sections, stopped, tmp
     assert second.run(SilentDisplay()) == "done"
     one, other = whole.state, second.state
     assert one.record.selected_epoch == other.record.selected_epoch < 4
-    assert one.answer.keys() == other.answer.keys()
-    assert all(torch.equal(value, other.answer[name]) for name, value in one.answer.items())
+    assert one.selected_weights.keys() == other.selected_weights.keys()
+    assert all(torch.equal(value, other.selected_weights[name]) for name, value in one.selected_weights.items())
 
 
 def test_nothing_is_copied_where_nothing_improved(tmp_path):
@@ -191,19 +191,19 @@ def test_nothing_is_copied_where_nothing_improved(tmp_path):
     for _ in range(6):
         run._train_epoch()
         run._end_epoch()
-        seen.append(run.state.answer)
+        seen.append(run.state.selected_weights)
     best = run.state.record.selected_epoch
     assert all(each is seen[best - 1] for each in seen[best - 1 :])
 
 
 @pytest.mark.parametrize(("rank", "tolerance", "keeps"), [(0, "none", True), (1, "none", False), (1, "shrink", True)])
 def test_a_rank_keeps_a_copy_where_it_writes_it_or_may_have_to(rank, tolerance, keeps, tmp_path):
-    parts = engine(tmp_path / "run").parts
-    config = replace(parts.config, compute=replace(parts.config.compute, fault_tolerance=tolerance))
-    parts = replace(parts, config=config, comm=SimpleNamespace(rank=rank, size=2))
-    state = RunState.new(parts)
+    components = engine(tmp_path / "run").components
+    config = replace(components.config, compute=replace(components.config.compute, fault_tolerance=tolerance))
+    components = replace(components, config=config, comm=SimpleNamespace(rank=rank, size=2))
+    state = RunState.new(components)
     state.progress.epoch = 1
-    state.select_model(parts, best=True)
+    state.select_model(components, best=True)
     assert state.record.selected_epoch == 1
     assert (state.selected_weights is not None) == keeps
 
@@ -215,8 +215,8 @@ def test_a_run_that_an_earlier_version_began_ends_with_its_last_network(tmp_path
     for _ in range(4):
         run._train_epoch()
         run._end_epoch()
-    run.parts.checkpoints.finish()
-    run.parts.record_file.leave()
+    run.components.checkpoints.wait_for_save()
+    run.components.record_file.flush_quietly()
     assert shared(tmp_path / "run")["answer"] is None
     text = (tmp_path / "run" / "config.yaml").read_text()
     (tmp_path / "run" / "config.yaml").write_text(text.replace("answer: last\n", ""))

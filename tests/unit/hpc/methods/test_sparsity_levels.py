@@ -173,8 +173,8 @@ def test_a_ticket_rewinds_to_the_weights_of_that_step(tmp_path):
     plain.run(SilentDisplay())
     ticket = engine_of(tmp_path / "ticket", After(25), sparsity={**TICKET, "rewind": 9})
     ticket.run(SilentDisplay())
-    start = ticket.parts.training.sparsifier.state_dict()["values"]
-    assert all(torch.equal(start[name], each) for name, each in plain.parts.model.named_parameters())
+    start = ticket.components.training.sparsifier.state_dict()["values"]
+    assert all(torch.equal(start[name], each) for name, each in plain.components.model.named_parameters())
 
 
 def test_a_ticket_goes_on_with_levels_of_fewer_steps_than_it_was_rewound_to(tmp_path, capsys):

@@ -106,15 +106,15 @@ def test_units_go_and_the_record_says_which_layers_have_how_many(name, tmp_path,
     assert (widths >= 1).all()
     assert (np.diff(widths, axis=0) <= 0).all()
     engine = engine_of(tmp_path / "run", **METHODS[name])
-    structure = engine.parts.pruning._pruner.structure
+    structure = engine.components.pruning._pruner.structure
     assert list(structure.widths.items()) == list(
         zip((layer.decode() for layer in found["structure/layers"]), widths[-1], strict=True)
     )
-    whole = engine.parts.pruning._units
+    whole = engine.components.pruning._units
     assert widths[-1].sum() < whole
     assert f"{widths[-1].sum():,} of {whole:,} units are left ({summary['parameters']:,} parameters)" in said
     assert found["epochs/parameters"][-1] == summary["parameters"]
-    assert summary["parameters"] == sum(parameter.numel() for parameter in engine.parts.model.parameters())
+    assert summary["parameters"] == sum(parameter.numel() for parameter in engine.components.model.parameters())
     assert found["structure/phase"].tolist() == [b"pruning"] * 3
     assert found["structure/digest"][-1].decode() == structure.plan.digest
     assert (
@@ -122,9 +122,9 @@ def test_units_go_and_the_record_says_which_layers_have_how_many(name, tmp_path,
     )
     assert attributes["answer_epoch"] == 3
     assert "answer_epoch" not in summary
-    shared = engine.parts.checkpoints.load().shared
+    shared = engine.components.checkpoints.load().shared
     assert {key: value.shape for key, value in shared["answer"].items()} == {
-        key: value.shape for key, value in engine.parts.model.state_dict().items()
+        key: value.shape for key, value in engine.components.model.state_dict().items()
     }
 
 
@@ -141,19 +141,19 @@ def test_a_run_that_is_stopped_and_resumed_at_each_epoch_ends_bit_identical(name
     while state == "stopped":
         stop = Soon()
         engine = engine_of(tmp_path / "broken", stop, **METHODS[name])
-        assert engine.state.place.step == steps
-        before = engine.parts.watch.after_step
+        assert engine.state.progress.step == steps
+        before = engine.components.callbacks.after_step
 
         def after_step(step, before=before, stop=stop, steps=steps):
             before(step)
             stop.requested = step >= steps + 27
 
-        engine.parts.watch.after_step = after_step
-        state, steps = engine.run(SilentDisplay()), engine.state.place.step
+        engine.components.callbacks.after_step = after_step
+        state, steps = engine.run(SilentDisplay()), engine.state.progress.step
     assert len(list(engine.state.record["epochs"].columns["epoch"])) == 3
     for one, other in (
-        (whole.state.pack(whole.parts)[0], engine.state.pack(engine.parts)[0]),
-        (whole.state.pack(whole.parts)[1], engine.state.pack(engine.parts)[1]),
+        (whole.state.checkpoint_state(whole.components)[0], engine.state.checkpoint_state(engine.components)[0]),
+        (whole.state.checkpoint_state(whole.components)[1], engine.state.checkpoint_state(engine.components)[1]),
     ):
         assert_same(one, other)
 
@@ -212,19 +212,19 @@ def test_the_answer_outlives_a_stop_in_any_phase(stopped, tmp_path):
     assert whole.run(SilentDisplay()) == "done"
     stop = StopRequest()
     first = engine_of(tmp_path / "broken", stop, **STILL)
-    steps = first.parts.feed.steps_per_epoch
+    steps = first.components.loader.steps_per_epoch
 
     def after_step(step):
         stop.requested = step > stopped * steps
 
-    first.parts.watch.after_step = after_step
+    first.components.callbacks.after_step = after_step
     assert first.run(SilentDisplay()) == "stopped"
     second = engine_of(tmp_path / "broken", **STILL)
-    assert second.state.place.epoch == stopped
+    assert second.state.progress.epoch == stopped
     assert second.run(SilentDisplay()) == "done"
-    assert_same(whole.state.pack(whole.parts)[0], second.state.pack(second.parts)[0])
+    assert_same(whole.state.checkpoint_state(whole.components)[0], second.state.checkpoint_state(second.components)[0])
     assert second.state.record.selected_epoch == 3
-    assert_same(whole.state.answer, second.state.answer)
+    assert_same(whole.state.selected_weights, second.state.selected_weights)
 
 
 def test_a_run_whose_epochs_end_first_answers_with_the_best_of_its_fine_tuning_so_far(tmp_path, capsys):
@@ -279,14 +279,14 @@ def test_without_fine_tuning_a_stopped_run_ends_as_a_whole_one(tmp_path):
     while state == "stopped":
         stop = StopRequest()
         engine = engine_of(tmp_path / "broken", stop, **TO_THE_END)
-        until = engine.state.place.step + 3 * engine.parts.feed.steps_per_epoch + 5
+        until = engine.state.progress.step + 3 * engine.components.loader.steps_per_epoch + 5
 
         def after_step(step, stop=stop, until=until):
             stop.requested = step >= until
 
-        engine.parts.watch.after_step = after_step
+        engine.components.callbacks.after_step = after_step
         state = engine.run(SilentDisplay())
-    assert_same(whole.state.pack(whole.parts)[0], engine.state.pack(engine.parts)[0])
+    assert_same(whole.state.checkpoint_state(whole.components)[0], engine.state.checkpoint_state(engine.components)[0])
 
 
 SHORT = {**STILL, "pruning": {**STILL["pruning"], "patience": 3}}
@@ -373,15 +373,15 @@ def constant(layer, units):
 def test_what_a_constant_unit_said_is_absorbed_if_that_is_asked_for(absorb, tmp_path):
     pruning = {"name": "norm", "threshold": 1e-6, "strength": 0.0, "absorb": absorb}
     engine = engine_of(tmp_path / "run", pruning=pruning)
-    parts = engine.parts
-    first = next(module for module in parts.model.modules() if isinstance(module, nn.Linear))
+    components = engine.components
+    first = next(module for module in components.model.modules() if isinstance(module, nn.Linear))
     constant(first, slice(0, 8))
-    parts.model.eval()
-    inputs = parts.feed.some()
-    before = parts.model(inputs)
-    assert parts.pruning.cut(1, parts.exchange, parts.optimizer)
+    components.model.eval()
+    inputs = components.loader.example_inputs()
+    before = components.model(inputs)
+    assert components.pruning.cut(1, components.exchange, components.optimizer)
     assert first.out_features == 24
-    assert torch.allclose(parts.model(inputs), before, atol=1e-5) == absorb
+    assert torch.allclose(components.model(inputs), before, atol=1e-5) == absorb
 
 
 # --- what cannot be ----------------------------------------------------------------------------------------
@@ -416,7 +416,7 @@ def test_a_network_with_a_size_written_down_in_it_is_refused_before_it_is_traine
 def test_scalings_and_switches_follow_from_the_seed(tmp_path):
     for place, name in enumerate(("scala", "shrinknets")):
         models = [
-            engine_of(tmp_path / f"{place}{number}", pruning={"name": name}, seed=seed).parts.model.state_dict()
+            engine_of(tmp_path / f"{place}{number}", pruning={"name": name}, seed=seed).components.model.state_dict()
             for number, seed in enumerate((3, 3, 4))
         ]
         assert all(torch.equal(value, models[1][key]) for key, value in models[0].items())

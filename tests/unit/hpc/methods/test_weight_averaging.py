@@ -43,7 +43,7 @@ def numbers(model: nn.Module) -> dict[str, torch.Tensor]:
 def test_the_answer_is_the_average_of_all_steps_statistics_included(tmp_path):
     """By its formula, from the networks after each step."""
     run = engine(tmp_path / "run", model=RESNET)
-    model = run.parts.model
+    model = run.components.model
     average, made = numbers(model), 0
 
     def add(*_):
@@ -52,7 +52,7 @@ def test_the_answer_is_the_average_of_all_steps_statistics_included(tmp_path):
         decay = min(0.8, made / (made + 9))
         average = {name: decay * average[name] + (1 - decay) * value for name, value in numbers(model).items()}
 
-    run.parts.optimizer.register_step_post_hook(add)
+    run.components.optimizer.register_step_post_hook(add)
     run._train_epoch()
     own = numbers(model)
     run._end_epoch()
@@ -60,10 +60,10 @@ def test_the_answer_is_the_average_of_all_steps_statistics_included(tmp_path):
     run._train_epoch()
     run._end_epoch()
     assert made == 20
-    assert run.state.answer is not None
+    assert run.state.selected_weights is not None
     for name, value in average.items():
-        torch.testing.assert_close(run.state.answer[name], value, rtol=1e-4, atol=1e-6)
-    assert not torch.equal(run.state.answer["head.weight"], model.head.weight)
+        torch.testing.assert_close(run.state.selected_weights[name], value, rtol=1e-4, atol=1e-6)
+    assert not torch.equal(run.state.selected_weights["head.weight"], model.head.weight)
 
 
 def test_the_average_is_what_is_scored_and_exported(tmp_path, capsys):
@@ -74,7 +74,7 @@ def test_the_average_is_what_is_scored_and_exported(tmp_path, capsys):
     run = engine(tmp_path / "again", **values)
     model, hits, count = load_finished_run(tmp_path / "run").model, 0, 0
     with torch.no_grad():
-        for inputs, targets in run.parts.feed.evaluation("test"):
+        for inputs, targets in run.components.loader.evaluation_batches("test"):
             hits, count = hits + int((model(inputs).argmax(1) == targets).sum()), count + len(targets)
     assert summary["test_accuracy"] == hits / count
     plain = validate_config({**values, "ema": None, "run_dir": str(tmp_path / "plain")})
@@ -98,47 +98,47 @@ def test_it_follows_cuts_and_a_resumed_run_has_the_same_bits(tmp_path):
     for _ in range(3):
         went_on._train_epoch()
         went_on._end_epoch()
-    went_on.parts.checkpoints.finish()
-    went_on.parts.record_file.leave()
-    widths = [len(layer.weight) for layer in went_on.parts.model.modules() if isinstance(layer, nn.Linear)]
+    went_on.components.checkpoints.wait_for_save()
+    went_on.components.record_file.flush_quietly()
+    widths = [len(layer.weight) for layer in went_on.components.model.modules() if isinstance(layer, nn.Linear)]
     assert sum(widths) < 32 + 16 + 10
     resumed = engine(tmp_path / "run", epochs=6, **PRUNED)
-    loaded = resumed.parts.checkpoints.load()
+    loaded = resumed.components.checkpoints.load()
     assert loaded is not None
     restore_checkpoint(resumed, loaded)
     for run in (went_on, resumed):
         run._train_epoch()
         run._end_epoch()
-        run.parts.checkpoints.finish()  # both write into one folder
-        run.parts.record_file.leave()
-    averages = [find_weight_average(run.parts.training) for run in (went_on, resumed)]
+        run.components.checkpoints.wait_for_save()  # both write into one folder
+        run.components.record_file.flush_quietly()
+    averages = [find_weight_average(run.components.training) for run in (went_on, resumed)]
     assert averages[0].steps == averages[1].steps == 40
     for name, value in averages[0].values.items():
         assert torch.equal(value, averages[1].values[name])
-        assert value.shape == went_on.parts.model.state_dict()[name].shape
+        assert value.shape == went_on.components.model.state_dict()[name].shape
 
 
 def test_what_biases_absorb_before_a_cut_is_in_the_average_too(tmp_path):
     """The average starts as the network, and both are cut alike."""
     run = engine(tmp_path / "run", **PRUNED)
-    parts = run.parts
+    components = run.components
     run._train_epoch()
-    average = find_weight_average(parts.training)
-    for layer in (parts.model.features[1], parts.model.features[3]):
+    average = find_weight_average(components.training)
+    for layer in (components.model.features[1], components.model.features[3]):
         with torch.no_grad():
             layer.weight[:4] = 0  # what is left is their bias
             layer.bias[:4] = 0.5
     average.restart(5)
-    inputs = parts.feed.some()
+    inputs = components.loader.example_inputs()
 
     def answer():
-        parts.model.eval()
-        with use_evaluation_weights(parts.training, parts.exchange), torch.no_grad():
-            return parts.model(inputs)
+        components.model.eval()
+        with use_evaluation_weights(components.training, components.exchange), torch.no_grad():
+            return components.model(inputs)
 
-    assert parts.pruning.cut(1, parts.exchange, parts.optimizer)
-    assert any(max(map(abs, shift)) > 1e-3 for shift in parts.pruning.last.shifts.values())
-    torch.testing.assert_close(answer(), parts.model(inputs), rtol=1e-4, atol=1e-5)
+    assert components.pruning.cut(1, components.exchange, components.optimizer)
+    assert any(max(map(abs, shift)) > 1e-3 for shift in components.pruning.last_decision.shifts.values())
+    torch.testing.assert_close(answer(), components.model(inputs), rtol=1e-4, atol=1e-5)
 
 
 def test_a_run_without_it_is_what_it_was():

@@ -56,14 +56,14 @@ def test_the_run_ends_with_the_mean_of_its_last_quarter_and_its_statistics(tmp_p
     model = load_finished_run(tmp_path / "run").model
     torch.testing.assert_close(model.features[1].weight, seen[15:].mean(0))
     found = model.features[2].running_var.clone()
-    update_bn(list(run.parts.feed.epoch(0))[:4], model)
+    update_bn(list(run.components.loader.epoch_batches(0))[:4], model)
     torch.testing.assert_close(found, model.features[2].running_var)
 
 
 def test_training_and_the_epochs_before_the_mean_are_as_without_it(tmp_path):
     (run, seen), (plain, others) = trained(tmp_path / "run"), trained(tmp_path / "plain", swa=None)
     assert torch.equal(seen, others)
-    torch.testing.assert_close(run.parts.model.state_dict(), plain.parts.model.state_dict(), rtol=0, atol=0)
+    torch.testing.assert_close(run.components.model.state_dict(), plain.components.model.state_dict(), rtol=0, atol=0)
     ours, theirs = (each.state.record["epochs"].columns["test_loss"] for each in (run, plain))
     assert ours[0] == theirs[0]
     assert ours[1] != theirs[1]
@@ -89,7 +89,7 @@ def test_after_pruning_the_answer_is_the_best_mean_even_if_none_beats_an_earlier
 def test_with_more_epochs_the_mean_begins_anew_unless_it_would_have_begun(start, steps, tmp_path):
     trained(tmp_path / "run", swa={"start": start})
     run, _ = trained(tmp_path / "run", swa={"start": start}, epochs=4)
-    assert find_weight_average(run.parts.training).steps == steps
+    assert find_weight_average(run.components.training).steps == steps
 
 
 def test_the_last_level_of_a_ticket_has_a_mean_of_its_own(tmp_path):

@@ -69,11 +69,11 @@ def test_the_choices_are_those_of_the_library():
 
 
 def test_by_default_a_run_has_the_weights_of_its_builder_and_the_identity_that_it_had(tmp_path):
-    parts = begun(tmp_path, model={**TANH, "initialisation": "he", "residual_scale": "none"})
+    components = begun(tmp_path, model={**TANH, "initialisation": "he", "residual_scale": "none"})
     torch.manual_seed(seed_for(0, "init"))
     expected = models.build("mlp", (1, 8, 8), 10, activation="tanh", widths=[200, 200])
-    torch.testing.assert_close(parts.model.state_dict(), expected.state_dict(), rtol=0, atol=0)
-    assert not {"model.initialisation", "model.residual_scale"} & run_identity(parts.config).keys()
+    torch.testing.assert_close(components.model.state_dict(), expected.state_dict(), rtol=0, atol=0)
+    assert not {"model.initialisation", "model.residual_scale"} & run_identity(components.config).keys()
 
 
 @pytest.mark.parametrize("start", [each for each in STARTS if each != "he"])
@@ -89,8 +89,8 @@ def test_a_start_depends_on_the_seed_and_not_on_the_batches(start, tmp_path):
 
 @pytest.mark.parametrize("normalize", ["none", "channel"])
 def test_a_run_starts_at_the_fixed_point_of_its_own_data(normalize, tmp_path):
-    parts = begun(tmp_path, model={**TANH, "initialisation": "edge"}, data={**DATA, "normalize": normalize})
-    rows = report(parts.model, parts.feed.some()).hidden
+    components = begun(tmp_path, model={**TANH, "initialisation": "edge"}, data={**DATA, "normalize": normalize})
+    rows = report(components.model, components.loader.example_inputs()).hidden
     assert [row.q for row in rows] == pytest.approx([edge_of_chaos(torch.tanh).q] * 2, rel=0.25)
 
 

@@ -153,7 +153,9 @@ def test_one_rank_alone_stood_for_its_own_network(name):
 
 
 def shared_out(strategy: Any, steps: int, epoch: int, total: int, before: int) -> Any:
-    state = SimpleNamespace(place=RunProgress(epoch=epoch), steps=steps, carried=RecurrentState(None))
+    state = SimpleNamespace(
+        progress=RunProgress(epoch=epoch), steps_per_epoch=steps, recurrent_state=RecurrentState(None)
+    )
     redistribute_steps(state, SimpleNamespace(comm=strategy.comm, exchange=strategy), total, before)
     return state
 
@@ -173,7 +175,7 @@ def test_ranks_in_step_go_on_at_a_step_of_the_same_epoch(epoch, before, within, 
     strategy = NoneStrategy.__new__(NoneStrategy)
     strategy.comm, strategy.num_workers = SimpleNamespace(size=ranks), ranks
     state = shared_out(strategy, steps, epoch, epoch * before + within, before)
-    assert state.taken == state.place.step == epoch * steps + steps * within // before < (epoch + 1) * steps
+    assert state.local_steps == state.progress.step == epoch * steps + steps * within // before < (epoch + 1) * steps
 
 
 @given(**WORLDS, own=st.booleans())
@@ -183,7 +185,7 @@ def test_ranks_at_their_own_speed_go_on_with_the_same_part_of_the_epoch(epoch, b
         strategy = DownpourStrategy.__new__(DownpourStrategy)
         strategy.comm = SimpleNamespace(rank=rank, size=ranks)
         strategy.num_workers, strategy.is_worker = workers, rank >= own
-        taken.append(shared_out(strategy, steps, epoch, epoch * before + within, before).taken)
+        taken.append(shared_out(strategy, steps, epoch, epoch * before + within, before).local_steps)
     assert sum(taken) == workers * steps * (epoch * before + within) // before
     assert max(taken) - min(taken[own:]) <= 1
     assert not (own and taken[0])

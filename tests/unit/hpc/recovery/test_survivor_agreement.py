@@ -61,13 +61,13 @@ def test_they_go_on_where_the_slowest_ended_an_epoch_and_the_best_informed_is():
         [1, 41, state([push_sum.INITIAL_WEIGHT]), [], 2, Decision().as_dict()],
         [2, 39, state([push_sum.INITIAL_WEIGHT]), [[40, 1.5], [50, 2.0]], 3, CUT.as_dict()],
     ]
-    before = SimpleNamespace(size=4, started=(0, 1, 2, 3))
+    before = SimpleNamespace(size=4, original_ranks=(0, 1, 2, 3))
     for rank in range(3):
-        comm = SimpleNamespace(started=(1, 2, 3), rank=rank, gather=lambda *_: everyone)
+        comm = SimpleNamespace(original_ranks=(1, 2, 3), rank=rank, all_gather=lambda *_: everyone)
         exchange = gossip()
         exchange.consensus_errors, exchange.state_dict = [], dict
         shrunk = agree_among_survivors(
-            before, comm, 0, 0, exchange, SimpleNamespace(version=everyone[rank][4], last=Decision())
+            before, comm, 0, 0, exchange, SimpleNamespace(version=everyone[rank][4], last_decision=Decision())
         )
         assert shrunk.cut == (CUT if rank == 1 else Decision())
         assert (shrunk.lost, shrunk.epoch, shrunk.steps) == ((0,), 1, 4 * 41)
@@ -97,12 +97,12 @@ def test_what_one_loss_has_recorded_outlives_the_next(tmp_path):
     assert engine.run(SilentDisplay()) == "done"
     shared, own, _ = engine.state.rollback
     engine.state.rollback = shared, own, [(40, 1.5), (50, 2.0)]  # measured, and not recorded yet
-    parts, steps = engine.components, engine.state.progress.step
+    components, steps = engine.components, engine.state.progress.step
     for rank, errors in ((1, [(50, 2.0), (60, 2.5)]), (3, [])):
         again = replace(
-            parts, exchange=build_components(config, SingleProcess(), StopRequest(), lambda _: None).exchange
+            components, exchange=build_components(config, SingleProcess(), StopRequest(), lambda _: None).exchange
         )
-        shrunk = SurvivorAgreement((rank,), 2, steps, parts.exchange.state_dict(), 0.5, errors)
+        shrunk = SurvivorAgreement((rank,), 2, steps, components.exchange.state_dict(), 0.5, errors)
         continue_with_survivors(engine, again, shrunk, time.monotonic())
         if rank == 1:
             assert again.exchange.consensus_errors == [(40, 1.5), (50, 2.0), (60, 2.5)]
@@ -123,6 +123,7 @@ def test_a_loss_anywhere_in_the_end_of_an_epoch_sends_all_back_into_it(method, e
     freeze_config(config)
     engine = Engine(build_components(config, SingleProcess(), StopRequest(), lambda _: None))
     owner = engine if method == "_save" else engine.reporter
+    method = "_save_checkpoint" if method == "_save" else method
     before = getattr(owner, method)
 
     def lost(*arguments, **keys):
@@ -135,7 +136,7 @@ def test_a_loss_anywhere_in_the_end_of_an_epoch_sends_all_back_into_it(method, e
         engine.run(SilentDisplay())
     monkeypatch.undo()
     assert (engine.state.completed_epochs, engine.state.progress.epoch) == (epoch - 1, epoch)
-    parts = replace(
+    components = replace(
         engine.components, exchange=build_components(config, SingleProcess(), StopRequest(), lambda _: None).exchange
     )
     shrunk = SurvivorAgreement(
@@ -146,11 +147,11 @@ def test_a_loss_anywhere_in_the_end_of_an_epoch_sends_all_back_into_it(method, e
         0.5,
         [],
     )
-    continue_with_survivors(engine, parts, shrunk, time.monotonic())
+    continue_with_survivors(engine, components, shrunk, time.monotonic())
     assert engine.run(SilentDisplay()) == "done"
     for table in ("epochs", "profile"):
         assert len(next(iter(engine.state.record[table].columns.values()))) == 3
-    loaded = parts.checkpoints.load()
+    loaded = components.checkpoints.load()
     assert (loaded.shared["place"]["epoch"], loaded.shared["place"]["ended_by"]) == (3, "epochs")
     assert loaded.shared["answer"] is not None
 
@@ -161,13 +162,15 @@ def test_a_run_goes_on_from_its_own_network_in_the_epoch_that_all_are_in(epoch, 
     freeze_config(config)
     engine = Engine(build_components(config, SingleProcess(), StopRequest(), lambda _: None))
     assert engine.run(SilentDisplay()) == "done"
-    parts, steps = engine.components, engine.state.progress.step
-    weights = [parameter.clone() for parameter in parts.model.parameters()]
-    shrunk = SurvivorAgreement((1, 3), epoch, steps, parts.exchange.state_dict(), 0.5, [])
-    again = replace(parts, exchange=build_components(config, SingleProcess(), StopRequest(), lambda _: None).exchange)
+    components, steps = engine.components, engine.state.progress.step
+    weights = [parameter.clone() for parameter in components.model.parameters()]
+    shrunk = SurvivorAgreement((1, 3), epoch, steps, components.exchange.state_dict(), 0.5, [])
+    again = replace(
+        components, exchange=build_components(config, SingleProcess(), StopRequest(), lambda _: None).exchange
+    )
     continue_with_survivors(engine, again, shrunk, time.monotonic())
     assert (engine.state.progress.epoch, engine.state.progress.step, engine.state.local_steps) == (epoch, steps, steps)
-    assert all((old == new).all() for old, new in zip(weights, parts.model.parameters(), strict=True))
+    assert all((old == new).all() for old, new in zip(weights, components.model.parameters(), strict=True))
     assert engine.state.record["lost"].columns["rank"] == [1, 3]
     assert engine.state.record["lost"].columns["mass"] == [0.25, 0.25]
     assert engine.state.record["resized"].columns["step"] == [steps]
@@ -181,7 +184,7 @@ PRUNED = {**CONFIG, "pruning": {"name": "norm", "threshold": 1.4, "strength": 0.
 
 
 def sizes(engine):
-    return [tuple(parameter.shape) for parameter in engine.parts.model.parameters()]
+    return [tuple(parameter.shape) for parameter in engine.components.model.parameters()]
 
 
 @pytest.mark.parametrize("method", ["record_exchange", "_save"])
@@ -190,6 +193,7 @@ def test_a_loss_after_a_cut_sends_back_into_the_epoch_but_not_the_cut(method, tm
     freeze_config(config)
     engine = Engine(build_components(config, SingleProcess(), StopRequest(), lambda _: None))
     owner = engine if method == "_save" else engine.reporter
+    method = "_save_checkpoint" if method == "_save" else method
     before = getattr(owner, method)
 
     def lost(*arguments, **keys):
@@ -204,8 +208,8 @@ def test_a_loss_after_a_cut_sends_back_into_the_epoch_but_not_the_cut(method, tm
     pruning, shapes = engine.components.pruning, sizes(engine)
     assert shapes[0][0] < 16
     waited = pruning.state_dict()["pruner"]["phases"]
-    parts = _rebuild_for_survivors(engine.components, SingleProcess())
-    assert parts.exchange.structure_version == pruning.version > 0
+    components = _rebuild_for_survivors(engine.components, SingleProcess())
+    assert components.exchange.structure_version == pruning.version > 0
     shrunk = SurvivorAgreement(
         (1,),
         engine.state.completed_epochs,
@@ -215,9 +219,9 @@ def test_a_loss_after_a_cut_sends_back_into_the_epoch_but_not_the_cut(method, tm
         [],
     )
     version = pruning.version
-    continue_with_survivors(engine, parts, shrunk, time.monotonic())
+    continue_with_survivors(engine, components, shrunk, time.monotonic())
     assert sizes(engine) == shapes
-    assert parts.exchange.structure_version == pruning.version == version
+    assert components.exchange.structure_version == pruning.version == version
     assert len(engine.state.record.structure) == engine.state.progress.epoch == 1
     assert engine.components.pruning.state_dict()["pruner"]["phases"] == engine_of_one_epoch(config, tmp_path) != waited
     assert engine.run(SilentDisplay()) == "done"
@@ -240,12 +244,12 @@ def test_who_has_not_made_the_last_cut_makes_it_when_the_others_go_on(tmp_path):
     assert ahead.run(SilentDisplay()) == "done"
     pruning = ahead.components.pruning
     assert pruning.version == 1
-    parts = _rebuild_for_survivors(behind.components, SingleProcess())
-    assert parts.exchange.structure_version == 0
+    components = _rebuild_for_survivors(behind.components, SingleProcess())
+    assert components.exchange.structure_version == 0
     shrunk = SurvivorAgreement((1,), 0, 10, behind.components.exchange.state_dict(), 0.5, [], pruning.last_decision)
-    continue_with_survivors(behind, parts, shrunk, time.monotonic())
+    continue_with_survivors(behind, components, shrunk, time.monotonic())
     assert sizes(behind) == sizes(ahead)
-    assert parts.exchange.structure_version == parts.pruning.version == 1
+    assert components.exchange.structure_version == components.pruning.version == 1
     assert behind.run(SilentDisplay()) == "done"
 
 
@@ -265,13 +269,11 @@ def test_a_loss_while_a_cut_is_told_or_compared_can_be_gone_on_from(meeting, cut
     with pytest.raises(ConnectionError):
         engine.run(SilentDisplay())
     monkeypatch.undo()
-    assert (pruning.version, bool(pruning.last_decision.plan)) == (
-        cuts,
-        bool(cuts),
-    )  # what others are told if they have not
-    parts, steps = _rebuild_for_survivors(engine.components, SingleProcess()), engine.state.progress.step
+    # The last decision is sent to the ranks that have not applied it.
+    assert (pruning.version, bool(pruning.last_decision.plan)) == (cuts, bool(cuts))
+    components, steps = _rebuild_for_survivors(engine.components, SingleProcess()), engine.state.progress.step
     shrunk = SurvivorAgreement((1,), 0, steps, engine.components.exchange.state_dict(), 0.5, [])
-    continue_with_survivors(engine, parts, shrunk, time.monotonic())
+    continue_with_survivors(engine, components, shrunk, time.monotonic())
     assert engine.run(SilentDisplay()) == "done"
     assert pruning.version >= 1
     assert len(engine.state.record.structure) == 1

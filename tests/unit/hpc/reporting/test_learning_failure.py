@@ -23,7 +23,7 @@ NONE = CLASSES[:0]
 
 
 def test_the_best_constant_answer_to_classes():
-    data = dataset("classification", CLASSES, CLASSES, CLASSES[3:6]).about()["constant"]
+    data = dataset("classification", CLASSES, CLASSES, CLASSES[3:6]).metadata()["constant"]
     shares = torch.tensor([1 / 2, 1 / 3, 1 / 6])
     assert data["valid"]["loss"] == pytest.approx(cross_entropy(shares.log().expand(600, 3), CLASSES).item())
     assert (data["valid"]["samples"], data["valid"]["accuracy"]) == (600, 0.5)
@@ -32,7 +32,7 @@ def test_the_best_constant_answer_to_classes():
 
 def test_the_constant_answer_to_numbers_is_the_mean_of_the_training():
     train, valid = torch.randn(200, 3) * 5 + 7, torch.randn(50, 3) * 5 + 8
-    data = dataset("regression", train, valid, valid[:0]).about()["constant"]
+    data = dataset("regression", train, valid, valid[:0]).metadata()["constant"]
     assert data == {
         "valid": {"samples": 50, "loss": pytest.approx(mse_loss(train.mean(0).expand(50, 3), valid).item())}
     }
@@ -44,7 +44,7 @@ def row(loss, accuracy=math.nan, part="valid"):
     }  # fmt: skip
 
 
-ABOUT = dataset("classification", CLASSES, CLASSES, CLASSES).about()
+ABOUT = dataset("classification", CLASSES, CLASSES, CLASSES).metadata()
 ENTROPY, ERROR = ABOUT["constant"]["valid"]["loss"], math.sqrt(0.25 / 600)
 
 
@@ -70,14 +70,14 @@ def test_noise_about_the_mean_is_chance_and_a_weak_relation_is_not():
     chance = torch.Generator().manual_seed(0)
     x, noise = (torch.randn(400, 1, generator=chance) for _ in range(2))
     y = 3 + 2 * (0.05**0.5 * x + 0.95**0.5 * noise)
-    data = dataset("regression", torch.full((10, 1), 3.0), y, y).about()
+    data = dataset("regression", torch.full((10, 1), 3.0), y, y).metadata()
     for off in (0.0, 0.1, -0.1):
         assert detect_learning_failure(data, row(mse_loss(torch.full_like(y, 3 + off), y).item()), "epochs") == "chance"
     assert detect_learning_failure(data, row(mse_loss(3 + 2 * 0.05**0.5 * x, y).item()), "epochs") == ""
 
 
 def test_the_test_counts_where_there_is_no_validation():
-    about = dataset("classification", CLASSES, NONE, CLASSES).about()
+    about = dataset("classification", CLASSES, NONE, CLASSES).metadata()
     assert list(about["constant"]) == ["test"]
     assert detect_learning_failure(about, row(ENTROPY, 0.5, "test"), "epochs") == "chance"
     assert detect_learning_failure(about, row(0.1, 0.9, "test"), "epochs") == ""
@@ -85,7 +85,7 @@ def test_the_test_counts_where_there_is_no_validation():
 
 def test_nothing_but_divergence_is_told_where_nothing_else_can_be_known():
     few, alike = CLASSES[: MIN_SAMPLES - 1], torch.zeros(100, dtype=torch.int64)
-    for data in ({}, *(dataset("classification", CLASSES, part, part).about() for part in (NONE, few, alike))):
+    for data in ({}, *(dataset("classification", CLASSES, part, part).metadata() for part in (NONE, few, alike))):
         assert detect_learning_failure(data, row(5.0, 0.0), "epochs") == ""
         assert detect_learning_failure(data, row(5.0, 0.0), "diverged") == "diverged"
 
@@ -93,7 +93,7 @@ def test_nothing_but_divergence_is_told_where_nothing_else_can_be_known():
 def test_with_a_loss_of_ones_own_the_accuracy_alone_decides():
     for accuracy, expected in [(0.5, "chance"), (0.9, "")]:
         assert detect_learning_failure(ABOUT, row(-3.0, accuracy), "epochs", custom_loss=True) == expected
-    about = dataset("regression", torch.randn(60, 1), torch.randn(60, 1), NONE).about()
+    about = dataset("regression", torch.randn(60, 1), torch.randn(60, 1), NONE).metadata()
     assert detect_learning_failure(about, row(9.0), "epochs") == "chance"
     assert detect_learning_failure(about, row(9.0), "epochs", custom_loss=True) == ""
 

@@ -170,8 +170,8 @@ def test_a_line_leaves_out_what_is_not_known_yet(lines, out, clock):
 def test_every_line_is_printed_at_once(lines, out, monkeypatch):
     flushed = []
     monkeypatch.setattr(out, "flush", lambda: flushed.append(out.getvalue()))
-    lines.tell("first")
-    lines.tell("second")
+    lines.message("first")
+    lines.message("second")
     assert flushed == ["first\n", "first\nsecond\n"]
 
 
@@ -224,8 +224,8 @@ def test_all_epochs_that_take_their_time_are_shown(many, out, clock):
 
 def test_a_sentence_is_always_said_and_stands_below_the_epoch_it_is_about(many, out, clock):
     end_epochs(many, clock, range(1, EPOCHS_SHOWN + 4), 0.001)
-    many.tell("a sentence")
-    many.tell("another sentence")
+    many.message("a sentence")
+    many.message("another sentence")
     end_epochs(many, clock, [EPOCHS_SHOWN + 4], 0.001)
     many.close()
     said = re.findall(r"number \d+ ended|a sentence|another sentence", out.getvalue())
@@ -280,7 +280,7 @@ def test_no_thread_runs_beside_the_training(bar):
 def test_epochs_scroll_away_above_the_bar(bar, out, clock):
     bar.step(1, 12, 1.0)
     bar.epoch("epoch 1/4  train loss 1.0", 1, 12)
-    bar.tell("a sentence [not markup] :smile:")
+    bar.message("a sentence [not markup] :smile:")
     shown = visible(out.getvalue())
     assert "epoch 1/4  train loss 1.0" in shown
     assert "a sentence [not markup] :smile:" in shown
@@ -389,7 +389,8 @@ def chosen(monkeypatch):
 @pytest.mark.parametrize(
     ("style", "out", "kind"),
     [
-        ("auto", Terminal, BarDisplay), ("auto", io.StringIO, LineDisplay), ("bar", io.StringIO, BarDisplay), ("bar", Terminal, BarDisplay),
+        ("auto", Terminal, BarDisplay), ("auto", io.StringIO, LineDisplay), ("bar", io.StringIO, BarDisplay),
+        ("bar", Terminal, BarDisplay),
         ("plain", Terminal, LineDisplay), ("plain", io.StringIO, LineDisplay), ("none", Terminal, SilentDisplay),
         ("none", io.StringIO, SilentDisplay),
     ],
@@ -453,17 +454,17 @@ def test_a_whole_run_in_lines_counts_down(out, clock):
 
 PROGRAM = """
 import sys
-from structlearn.hpc.console import print_line as say, message_stream as stream
-from structlearn.hpc.reporting.progress_display import open_display as show
+from structlearn.hpc.console import message_stream, print_line
+from structlearn.hpc.reporting.progress_display import open_display
 
-shown = show(sys.argv[1], epochs=2, steps=20, first_step=0, samples_per_step=1, out=stream(False))
-shown.tell("here we go")
+shown = open_display(sys.argv[1], epochs=2, steps=20, first_step=0, samples_per_step=1, out=message_stream(False))
+shown.message("here we go")
 for epoch in (1, 2):
     shown.step(epoch, 10 * epoch, 1.0)
     shown.epoch(f"epoch {epoch}", epoch, 10 * epoch)
 shown.close()
-say("the end", sys.stdout)
-say("still here", sys.stderr)
+print_line("the end", sys.stdout)
+print_line("still here", sys.stderr)
 """
 
 

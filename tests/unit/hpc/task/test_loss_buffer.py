@@ -35,28 +35,28 @@ def asked(values, every=None):
             seen.append(value)
             return [[0.0, 1, []]]
 
-    filled(values).take(Listener(), every)
+    filled(values).reduce_and_reset(Listener(), every)
     return seen[0]
 
 
 def test_the_mean_of_all_steps_and_of_spans():
-    mean, spans = filled([1.0, 3.0, 5.0, 7.0, 9.0]).take(SingleProcess(), 2)
+    mean, spans = filled([1.0, 3.0, 5.0, 7.0, 9.0]).reduce_and_reset(SingleProcess(), 2)
     assert mean == 5.0
     assert spans == [2.0, 6.0]  # the fifth waits for a sixth, and is dropped
 
 
 def test_no_spans_unless_asked():
-    assert filled([1.0, 2.0]).take(SingleProcess(), None) == (1.5, [])
+    assert filled([1.0, 2.0]).reduce_and_reset(SingleProcess(), None) == (1.5, [])
 
 
 def test_a_rank_with_more_steps_counts_for_more():
-    mean, spans = filled([1.0, 1.0, 1.0, 1.0]).take(Others([asked([6.0], 1)]), 1)
+    mean, spans = filled([1.0, 1.0, 1.0, 1.0]).reduce_and_reset(Others([asked([6.0], 1)]), 1)
     assert mean == pytest.approx((4 * 1.0 + 6.0) / 5)
     assert spans == [3.5, 1.0, 1.0, 1.0]  # a span is the mean of the ranks that have made it
 
 
 def test_a_rank_without_steps_changes_nothing():
-    assert filled([2.0, 4.0]).take(Others([asked([], 2)]), 2) == (3.0, [3.0])
+    assert filled([2.0, 4.0]).reduce_and_reset(Others([asked([], 2)]), 2) == (3.0, [3.0])
 
 
 LOSSES = st.lists(st.floats(0, 100, width=32), max_size=12)
@@ -66,7 +66,7 @@ LOSSES = st.lists(st.floats(0, 100, width=32), max_size=12)
 @settings(deadline=None)
 def test_it_is_the_mean_over_all_steps_of_all_ranks(ranks, every):
     own, *others = ranks
-    mean, spans = filled(own).take(Others([asked(values, every) for values in others]), every)
+    mean, spans = filled(own).reduce_and_reset(Others([asked(values, every) for values in others]), every)
     everything = [value for values in ranks for value in values]
     assert mean == pytest.approx(sum(everything) / len(everything), rel=1e-9, abs=1e-12)
     assert len(spans) == max(len(values) // every for values in ranks)
@@ -74,15 +74,15 @@ def test_it_is_the_mean_over_all_steps_of_all_ranks(ranks, every):
 
 def test_taking_starts_again():
     losses = filled([1.0, 2.0])
-    losses.take(SingleProcess(), None)
+    losses.reduce_and_reset(SingleProcess(), None)
     losses.add(torch.tensor(7.0))
-    assert losses.take(SingleProcess(), None) == (7.0, [])
+    assert losses.reduce_and_reset(SingleProcess(), None) == (7.0, [])
 
 
 def test_more_steps_than_expected_find_room():
     losses = filled([float(value) for value in range(1000)], steps=1)
     assert losses.last() == 999.0
-    assert losses.take(SingleProcess(), None)[0] == pytest.approx(499.5)
+    assert losses.reduce_and_reset(SingleProcess(), None)[0] == pytest.approx(499.5)
 
 
 def test_the_last_is_the_newest():
@@ -98,11 +98,11 @@ def test_a_state_comes_back_and_is_not_changed_by_what_follows():
     other = filled([5.0])
     other.load_state_dict(state)
     other.add(torch.tensor(16.0))
-    assert other.take(SingleProcess(), 1) == (31 / 5, [1.0, 2.0, 4.0, 8.0, 16.0])
-    assert losses.take(SingleProcess(), None)[0] == 15 / 4
+    assert other.reduce_and_reset(SingleProcess(), 1) == (31 / 5, [1.0, 2.0, 4.0, 8.0, 16.0])
+    assert losses.reduce_and_reset(SingleProcess(), None)[0] == 15 / 4
 
 
 def test_a_loss_that_is_no_number_is_seen():
-    mean, spans = filled([1.0, float("nan"), 3.0]).take(SingleProcess(), 1)
+    mean, spans = filled([1.0, float("nan"), 3.0]).reduce_and_reset(SingleProcess(), 1)
     assert mean != mean  # noqa: PLR0124 - nan
     assert spans[::2] == [1.0, 3.0]

@@ -71,7 +71,9 @@ def test_the_units_of_the_targets_do_not_matter(optimizer, tmp_path):
     assert losses(plain)[:, -1].max() < Y.var()
     for name, (a, _) in UNITS.items():
         np.testing.assert_allclose(losses(runs[name]), a**2 * losses(plain), rtol=1e-3)
-        for one, other in zip(runs[name].parts.model.parameters(), plain.parts.model.parameters(), strict=True):
+        for one, other in zip(
+            runs[name].components.model.parameters(), plain.components.model.parameters(), strict=True
+        ):
             torch.testing.assert_close(one, other, rtol=1e-3, atol=1e-4)
 
 
@@ -79,11 +81,13 @@ def test_losses_are_mean_squared_errors_over_columns_each_in_its_own_units(tmp_p
     """With the weights 0, the answer is the mean of the training targets: the loss is the mean of their variances."""
     engine = engine_of(values(tmp_path, np.stack([Y, 0.01 * Y, np.full(240, 7.0)], 1)))
     with torch.no_grad():
-        for each in engine.parts.model.parameters():
+        for each in engine.components.model.parameters():
             each.zero_()
-    dataset = data.load_dataset(engine.parts.config.data, 0)
-    found = engine.parts.objective
-    _, loss = found(engine.parts.model, torch.zeros(len(dataset.train), 4), dataset.scaler.apply(dataset.train.targets))
+    dataset = data.load_dataset(engine.components.config.data, 0)
+    found = engine.components.objective
+    _, loss = found(
+        engine.components.model, torch.zeros(len(dataset.train), 4), dataset.scaler.apply(dataset.train.targets)
+    )
     expected = dataset.train.targets.var(0, correction=0).mean()
     assert dataset.scaler.std[2] == 1
     assert float(loss) == pytest.approx(float(expected), rel=1e-5)
@@ -114,7 +118,7 @@ def test_the_network_of_a_run_answers_in_the_units_of_the_table(sections, tmp_pa
     monkeypatch.setitem(sys.modules, "mine", module)
     targets = np.stack([Y, 2000 + Y / 100], 1)
     engine = trained(values(tmp_path, targets, **sections))
-    dataset = data.load_dataset(engine.parts.config.data, 0)
+    dataset = data.load_dataset(engine.components.config.data, 0)
     x = (dataset.test.inputs - dataset.mean) / dataset.std
     extra = {"structlearn.json": ""}
     for kind in ("pt2", "onnx", "safetensors"):
@@ -128,7 +132,7 @@ def test_the_network_of_a_run_answers_in_the_units_of_the_table(sections, tmp_pa
     ]
     for answer in answers:
         error = (answer.double() - dataset.test.targets).square().mean()
-        assert error.item() == pytest.approx(engine.state.record.answer()["test_loss"], rel=1e-4)
+        assert error.item() == pytest.approx(engine.state.record.selected_row()["test_loss"], rel=1e-4)
     assert "targets" not in json.loads(extra["structlearn.json"])["data"], "there is nothing left to scale"
 
 
@@ -141,8 +145,8 @@ def test_a_run_starts_with_the_answers_of_another(tmp_path, monkeypatch):
     export_run(tmp_path / "first" / "run", "safetensors", tmp_path / "net.safetensors")
     for more in ({"train_size": 60}, {"standardize_targets": False}):  # other statistics, or none
         engine = engine_of(values(tmp_path / str(len(str(more))), data={"name": "mine:load", **more}, model=weights))
-        engine.parts.model.eval()
-        assert engine._evaluate("test").loss == pytest.approx(first.state.record.answer()["test_loss"], rel=1e-4)
+        engine.components.model.eval()
+        assert engine._evaluate("test").loss == pytest.approx(first.state.record.selected_row()["test_loss"], rel=1e-4)
 
 
 def stopped_and_resumed(given):
@@ -150,18 +154,18 @@ def stopped_and_resumed(given):
     while state == "stopped":
         stop = SimpleNamespace(requested=False)
         engine = engine_of(given, stop)
-        assert engine.state.place.step == steps
-        engine.parts.watch.after_step = lambda step, stop=stop, steps=steps: setattr(
+        assert engine.state.progress.step == steps
+        engine.components.callbacks.after_step = lambda step, stop=stop, steps=steps: setattr(
             stop, "requested", step >= steps + 7
         )
-        state, steps = engine.run(SilentDisplay()), engine.state.place.step
+        state, steps = engine.run(SilentDisplay()), engine.state.progress.step
     return engine
 
 
 def assert_same(one, other):
     assert one.state.record["steps"].columns == other.state.record["steps"].columns
     np.testing.assert_array_equal(losses(one), losses(other))
-    for mine, its in zip(one.parts.model.parameters(), other.parts.model.parameters(), strict=True):
+    for mine, its in zip(one.components.model.parameters(), other.components.model.parameters(), strict=True):
         assert torch.equal(mine, its)
 
 
@@ -179,13 +183,13 @@ def test_a_run_of_an_earlier_version_goes_on_with_the_targets_as_they_are(tmp_pa
     assert before["data"].pop("standardize_targets") is False
     path.write_text(yaml_io.dump_yaml(before))
     again = engine_of(values(tmp_path / "old", optimizer=given["optimizer"]))
-    assert again.state.place.step == engine.state.place.step > 0
+    assert again.state.progress.step == engine.state.progress.step > 0
     assert again.run(SilentDisplay()) == "done"
-    assert again.parts.config.data.standardize_targets is False
-    assert "targets" not in again.parts.data
+    assert again.components.config.data.standardize_targets is False
+    assert "targets" not in again.components.data
     assert_same(whole, again)
     torch.testing.assert_close(
-        load_finished_run(tmp_path / "old" / "run").model.head.weight, whole.parts.model.head.weight
+        load_finished_run(tmp_path / "old" / "run").model.head.weight, whole.components.model.head.weight
     )
 
 
@@ -222,7 +226,7 @@ def test_samples_read_one_by_one_are_standardised_alike(tmp_path, monkeypatch):
 
 def test_noise_on_labels_is_in_their_own_units(tmp_path):
     engine = engine_of(values(tmp_path, regularizers=[{"name": "label_noise", "deviation": 5.0}]))
-    std = float(data.load_dataset(engine.parts.config.data, 0).scaler.std)
-    engine.parts.model.train()
-    noise = engine.parts.objective.regularizers.targets(torch.zeros(100_000, 1))
+    std = float(data.load_dataset(engine.components.config.data, 0).scaler.std)
+    engine.components.model.train()
+    noise = engine.components.objective.regularizers.targets(torch.zeros(100_000, 1))
     assert float(noise.std()) == pytest.approx(5 / std, rel=0.02)

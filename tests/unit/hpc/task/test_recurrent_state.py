@@ -46,8 +46,8 @@ def engine_of(given, stop=None):
 @pytest.mark.parametrize("accumulate", [1, 3])
 def test_an_epoch_is_one_long_pass_at_each_place_of_the_text(accumulate, tmp_path):
     engine = engine_of(values(tmp_path, accumulate=accumulate))
-    model, feed = engine.parts.model.eval(), engine.parts.feed
-    batches = list(feed.epoch(1))
+    model, feed = engine.components.model.eval(), engine.components.loader
+    batches = list(feed.epoch_batches(1))
     assert len(batches) == accumulate * feed.steps_per_epoch
     call = RecurrentState(model).wrap(model)
     x, y = (torch.cat(each, 1) for each in zip(*batches, strict=True))
@@ -59,7 +59,7 @@ def test_an_epoch_is_one_long_pass_at_each_place_of_the_text(accumulate, tmp_pat
 
 def test_the_score_is_that_of_long_passes(tmp_path):
     engine = engine_of(values(tmp_path))
-    model, dataset = engine.parts.model.eval(), data.load_dataset(engine.parts.config.data, 0)
+    model, dataset = engine.components.model.eval(), data.load_dataset(engine.components.config.data, 0)
     count = len(dataset.valid)
     half = -(-count // 2)
     assert 2 * 64 <= count < 3 * 64, "two stretches"
@@ -87,18 +87,18 @@ def test_a_stopped_and_resumed_run_ends_bit_identical(sections, tmp_path):
     while state == "stopped":
         stop = SimpleNamespace(requested=False)
         engine = engine_of(values(tmp_path / "broken", **sections), stop)
-        assert engine.state.place.step == steps
-        before = engine.parts.watch.after_step
+        assert engine.state.progress.step == steps
+        before = engine.components.callbacks.after_step
 
         def after_step(step, before=before, stop=stop, steps=steps):
             before(step)
             stop.requested = step >= steps + 31
 
-        engine.parts.watch.after_step = after_step
-        state, steps = engine.run(SilentDisplay()), engine.state.place.step
+        engine.components.callbacks.after_step = after_step
+        state, steps = engine.run(SilentDisplay()), engine.state.progress.step
     assert whole.state.record["steps"].columns == engine.state.record["steps"].columns
     assert whole.state.record["epochs"].columns["test_loss"] == engine.state.record["epochs"].columns["test_loss"]
-    for one, other in zip(whole.parts.model.parameters(), engine.parts.model.parameters(), strict=True):
+    for one, other in zip(whole.components.model.parameters(), engine.components.model.parameters(), strict=True):
         assert torch.equal(one, other)
 
 
@@ -106,7 +106,7 @@ def test_cells_that_are_gone_leave_no_state(tmp_path):
     """Ranks at their own speed may be amid their texts when the network is cut."""
     engine = engine_of(values(tmp_path, epochs=1, pruning={"name": "norm", "threshold": 1.0}))
     assert engine.run(SilentDisplay()) == "done"
-    assert engine.parts.pruning.version == 1
+    assert engine.components.pruning.version == 1
     assert engine.state.recurrent_state.state_dict() == []
 
 
@@ -115,10 +115,10 @@ def test_batches_of_another_size_start_anew_within_an_epoch(tmp_path):
     given = values(tmp_path, accumulate=2)
     stop = SimpleNamespace(requested=False)
     engine = engine_of(given, stop)
-    engine.parts.watch.after_step = lambda step: setattr(stop, "requested", step >= 5)
+    engine.components.callbacks.after_step = lambda step: setattr(stop, "requested", step >= 5)
     assert engine.run(SilentDisplay()) == "stopped"
     again = engine_of({**given, "accumulate": 1, "data": {**given["data"], "batch_size": 10}})
-    assert again.state.place.step == engine.state.place.step > 0
+    assert again.state.progress.step == engine.state.progress.step > 0
     assert again.run(SilentDisplay()) == "done"
 
 

@@ -49,7 +49,7 @@ import os, sys
 if "structlearn.jobs.clusters.local_runner" in sys.orig_argv:
     import structlearn.hpc.machine.cores_and_mpi
     import structlearn.jobs.ranks.job_controller
-    structlearn.jobs.ranks.fork_server.set_up_process = lambda *_: None
+    structlearn.jobs.ranks.fork_server.set_up_process = lambda *_, **__: None
     real = structlearn.jobs.ranks.job_controller.JobController
     ranks = [sys.executable, os.environ["FAKE_RANKS"]]
     os.sched_getaffinity = lambda _: set(range(int(os.environ["FAKE_CORES"])))

@@ -26,7 +26,7 @@ def build(input_shape, outputs):
 STARTS = """
 import os, sys, library
 from structlearn.jobs.ranks import fork_server
-fork_server.set_up_process = lambda *_: None
+fork_server.set_up_process = lambda *_, **__: None
 {before}
 fork_server.preload_torch(1)
 {after}
@@ -62,7 +62,7 @@ def test_runs_of_a_worker_have_the_same_bits_and_nothing_of_each_other(cold, tra
     [
         ("", "", "Fork"),
         ("", "os.utime('library.py', (0, 0))", "Popen"),
-        ("fork_server.set_up_process = lambda *_: __import__('absent')", "", "Popen"),
+        ("fork_server.set_up_process = lambda *_, **__: __import__('absent')", "", "Popen"),
         ("fork_server._GPU_DEVICE_FILES, driver = ('/dev/zero',), open('/dev/zero')", "", "Popen"),
     ],
     ids=["as a rule", "code has changed", "torch is broken", "a driver is open"],

@@ -83,14 +83,14 @@ def test_a_run_starts_with_the_network_that_another_has_ended_with(of, model, tr
     given = run if of == "run" else tmp_path / "network.safetensors"
     if of == "export":
         export_run(run, "safetensors", given)
-    parts = begun(tmp_path / "new", told, model={**model, "weights": str(given)})
+    components = begun(tmp_path / "new", told, model={**model, "weights": str(given)})
     expected = load_finished_run(run).model.state_dict()
     exact = {"rtol": 0, "atol": 0} if of == "run" else {"rtol": 1e-4, "atol": 1e-5}
-    for name, value in parts.model.state_dict().items():
+    for name, value in components.model.state_dict().items():
         if not name.endswith("num_batches_tracked"):
             torch.testing.assert_close(value, expected[name], **exact)
     torch.testing.assert_close(
-        parts.model.eval()(samples()), load_finished_run(run).model(samples()), rtol=1e-4, atol=1e-5
+        components.model.eval()(samples()), load_finished_run(run).model(samples()), rtol=1e-4, atol=1e-5
     )
     assert told == []
 
@@ -151,14 +151,14 @@ def test_an_output_layer_for_other_classes_starts_anew_and_is_named(trained, tmp
 
     np.savez(tmp_path / "x.npz", x=np.random.default_rng(0).normal(size=(90, 64)), y=np.arange(90) % 3)
     mlp = trained(model=MLP)
-    parts = begun(tmp_path / "new", told, data=data, model={**MLP, "weights": str(mlp)})
+    components = begun(tmp_path / "new", told, data=data, model={**MLP, "weights": str(mlp)})
     assert told[1:] == [
         f"model.weights: inputs are not scaled as in {mlp}: its samples have the shape (1, 8, 8)",
         f"{mlp}: all layers start from it but head, with new weights",
     ]
     new = build_model(configured(tmp_path, model=MLP).model, SimpleNamespace(input_shape=(64,), outputs=3), 0)
-    assert torch.equal(parts.model.head.weight, new.head.weight)
-    assert torch.equal(parts.model.features[1].weight, load_finished_run(mlp).model.features[1].weight)
+    assert torch.equal(components.model.head.weight, new.head.weight)
+    assert torch.equal(components.model.features[1].weight, load_finished_run(mlp).model.features[1].weight)
     assert run != mlp
 
 
@@ -194,9 +194,9 @@ def test_a_pruned_run_goes_on_in_a_network_of_its_size(trained, tmp_path):
         ConfigError, match=r"other numbers of units .* in features.1 \(\d+, here 24\).* pruned keeps its size"
     ):
         begun(tmp_path / "new", model={**MLP, "weights": str(run)})
-    parts = begun(tmp_path / "small", model={"name": "mlp", "widths": widths, "weights": str(run)})
+    components = begun(tmp_path / "small", model={"name": "mlp", "widths": widths, "weights": str(run)})
     torch.testing.assert_close(
-        parts.model.eval()(samples()), load_finished_run(run).model(samples()), rtol=1e-4, atol=1e-5
+        components.model.eval()(samples()), load_finished_run(run).model(samples()), rtol=1e-4, atol=1e-5
     )
 
 
@@ -225,9 +225,9 @@ def test_a_model_of_ones_own_starts_from_its_own_names(own, tmp_path):
     before = two_layers((1, 8, 8), 10, hidden=7)
     save_file(before.state_dict(), tmp_path / "own.safetensors")
     model = {"name": "mine:make", "hidden": 7, "weights": str(tmp_path / "own.safetensors")}
-    parts = begun(tmp_path / "new", model=model, optimizer={"name": "alrao", "heads": 2})
-    assert isinstance(parts.model, Alrao)
-    torch.testing.assert_close(plain(parts.model)(samples()), before(samples()))
+    components = begun(tmp_path / "new", model=model, optimizer={"name": "alrao", "heads": 2})
+    assert isinstance(components.model, Alrao)
+    torch.testing.assert_close(plain(components.model)(samples()), before(samples()))
 
 
 def test_a_function_that_takes_weights_itself_gets_them(own):
