@@ -1,6 +1,6 @@
 """Set up a process that does nothing but train: it starts sooner, and its steps are quicker. No result changes.
 
-benchmarks/startup.py and benchmarks/allocator.py measure what each part gains.
+benchmarks/training/startup.py and benchmarks/training/allocator.py measure what each part gains.
 """
 
 import ctypes

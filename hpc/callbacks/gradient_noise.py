@@ -22,7 +22,7 @@ from structlearn.hpc.task.objective import ForwardFn, Objective
 
 MULTI_RANK_INTERVAL: Final = 100
 SINGLE_RANK_INTERVAL: Final = 500
-"""Steps between two measurements that keep their cost below half a percent (benchmarks/noise.py)."""
+"""Steps between two measurements that keep their cost below half a percent (benchmarks/methods/noise.py)."""
 
 
 class GradientNoiseCallback(Callback):

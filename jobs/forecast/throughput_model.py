@@ -2,8 +2,8 @@
 
 A message costs the latency plus its size divided by the bandwidth. A rank sends one message at a time, and can receive
 one at the same time. Step times are independent and normally distributed; expectations are computed, not sampled. Not
-modeled: congested switches, evaluation, checkpoints. `benchmarks/forecast.py` compares the model with real ranks, and
-measures MEAN_S, PEER_S and MEMORY_BANDWIDTH, which depend on the processor.
+modeled: congested switches, evaluation, checkpoints. `benchmarks/distributed/forecast.py` compares the model with real
+ranks, and measures MEAN_S, PEER_S and MEMORY_BANDWIDTH, which depend on the processor.
 """
 
 import math
