@@ -86,7 +86,7 @@ def forward_rejecting_functionals(
     for name, function in found.items():
         raise ValueError(
             f"{display_name(name)} ({type(modules[name]).__name__}) calls {function} as a function, which cannot be "
-            f"exchanged from outside; give it a module for that (self.act = nn.ReLU(), say), or leave it as it is: "
+            f"replaced from outside; give it a module for that (self.act = nn.ReLU(), say), or leave it as it is: "
             f"skip=({name!r},)"
         )
     return output

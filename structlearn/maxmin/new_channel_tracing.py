@@ -182,10 +182,10 @@ class _WideningHooks:
         return self._cannot_widen_message(name, str(error).partition("\n")[0], *given)
 
     def _cannot_widen_message(self, name: str, why: str, *given: Tensor) -> str:
-        kind = type(self._modules[name]).__name__
+        kind, advice = type(self._modules[name]).__name__, self._skip_advice(*self._source_activations(*given))
         return (
             f"{display_name(name)} ({kind}) cannot take the channels that MaxMin adds ({why}); give it what "
-            f"can be widened (a convolution on the shortcut, say), or {self._skip_advice(*self._source_activations(*given))}"
+            f"can be widened (a convolution on the shortcut, say), or {advice}"
         )
 
     def _skip_advice(self, *names: str) -> str:

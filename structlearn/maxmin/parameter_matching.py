@@ -22,14 +22,14 @@ class ParameterCounter:
 
     def __init__(self, structure: Structure) -> None:
         self._shapes = {name: list(each.shape) for name, each in structure.model.named_parameters()}
-        self._entries: dict[str, list[tuple[str, int, np.ndarray[tuple[int], np.dtype[np.int64]]]]] = {}
+        self._entries: dict[str, list[tuple[str, int, list[int]]]] = {}
         for name, coupled in structure.sets.items():
             for place in coupled.places:
                 if place.tensor in self._shapes:
                     units = place.units.cpu().numpy()
                     each = np.bincount(units[units >= 0], minlength=coupled.size)
                     known = self._entries.setdefault(place.tensor, [])
-                    known.append((name, place.axis, np.concatenate([[0], np.cumsum(each)])))
+                    known.append((name, place.axis, [0, *np.cumsum(each).tolist()]))
 
     def __call__(self, sizes: Mapping[str, int]) -> int:
         """Return the number for the first `sizes[name]` units of each set."""
@@ -37,7 +37,7 @@ class ParameterCounter:
         for name, shape in self._shapes.items():
             left = list(shape)
             for owner, axis, entries in self._entries.get(name, []):
-                left[axis] -= int(entries[-1] - entries[sizes[owner]])
+                left[axis] -= entries[-1] - entries[sizes[owner]]
             total += prod(left)
         return total
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from math import prod
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import torch
 from torch import nn
@@ -11,11 +11,10 @@ from torch.nn.modules.conv import _ConvNd
 
 from structlearn.fx_graph import last_layer
 from structlearn.models.activations import MaxMin, gain_of
+from structlearn.structure.channel_tracing import OUTPUT_REASON
 
 if TYPE_CHECKING:
     from structlearn.structure import Structure
-
-OUTPUT_REASON: Final = "they are the network's answer"
 
 
 @torch.no_grad()

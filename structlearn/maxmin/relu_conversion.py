@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
-import torch
 from torch import Tensor, nn
 
 from structlearn.checks import check_choice
@@ -16,7 +15,7 @@ from structlearn.maxmin.reinitialization import reinitialize_weights as draw_ane
 from structlearn.models.activations import MaxMin
 from structlearn.structure import Structure
 from structlearn.structure.label_tracker import find_tensors
-from structlearn.structure.verify import OUTPUT_TOLERANCE
+from structlearn.structure.verify import describe_difference
 from structlearn.torch_utils.example_inputs import Example, example_arguments
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state, restore_modes, seed_generators
@@ -121,7 +120,7 @@ def _check_no_regularizers(model: nn.Module) -> None:
             where = getattr(owner, "__module__", "")
             if where.startswith("structlearn.regularizers"):
                 raise ValueError(
-                    "regularisers are attached to this network, and MaxMin changes its sizes; convert it first, then "
+                    "regularizers are attached to this network, and MaxMin changes its sizes; convert it first, then "
                     "attach them"
                 )
 
@@ -167,17 +166,14 @@ def _check_outputs(before: list[Tensor], after: list[Tensor], *, function: bool)
     for one, other in zip(before, after, strict=True):
         if one.shape != other.shape:
             raise ValueError(
-                f"the network's answer, of shape {tuple(one.shape)}, has the shape {tuple(other.shape)} with MaxMin: "
+                f"the network's output, of shape {tuple(one.shape)}, has the shape {tuple(other.shape)} with MaxMin: "
                 f"it comes from an activation; leave that one as it is: skip=(its name,)"
             )
-        if not function or not one.is_floating_point() or not one.numel():
-            continue
-        scale = float(one.abs().max())
-        if not float((one - other).abs().max()) <= max(OUTPUT_TOLERANCE, 32 * torch.finfo(one.dtype).eps) * scale:
+        if function and describe_difference([one], [other]):
             raise ValueError(
-                "with MaxMin and zeros for all new weights the network's answer changes: its forward pass counts on "
-                "its channels in a way that is not seen (numbers written down in it, parts chosen by their place); "
-                "take sizes from tensors there, or leave activations as they are: skip=(their names,)"
+                "with MaxMin and zeros for all new weights the network's output changes: its forward pass depends on "
+                "its channels in a way that cannot be traced (hard-coded sizes, slices by index); take sizes from "
+                "tensors there, or leave activations as they are: skip=(their names,)"
             )
 
 

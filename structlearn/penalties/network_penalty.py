@@ -171,15 +171,15 @@ def penalise(
             torch.optim.SGD, and not for "l2".
 
     Raises:
-        ValueError: an unknown name, rule or layer, a number out of its range, or there is nothing to penalise.
+        ValueError: an unknown name, rule or layer, a number out of its range, or there is nothing to penalize.
     """
     check_choice("penalty", name, PENALTY_NAMES)
     check_positive("strength", strength, zero=True)
     check_proximal(name, proximal=proximal)
     if mix is not None and name != "sparse_group_lasso":
-        raise ValueError(f"mix is of the penalty sparse_group_lasso, not of {name}; leave it out")
+        raise ValueError(f"mix is an option of the penalty sparse_group_lasso, not of {name}; leave it out")
     if mix is not None and not 0 <= mix <= 1:
-        raise ValueError(f"mix is the share of the L1 penalty, from 0 to 1, got {mix!r}; use 0.5, as the source does")
+        raise ValueError(f"mix is the share of the L1 penalty, from 0 to 1, got {mix!r}; use 0.5, as in Wolinski 2020")
     if isinstance(factors, str):
         check_choice("rule for factors", factors, FACTOR_RULES)
     _check_layers(model, name, factors)
@@ -188,7 +188,7 @@ def penalise(
 
 
 def _check_layers(model: nn.Module, name: Name, factors: Factors) -> None:
-    """Raise ValueError if there is nothing to penalise, or if `factors` names a layer that does not exist."""
+    """Raise ValueError if there is nothing to penalize, or if `factors` names a layer that does not exist."""
     found = list(dict.fromkeys(each.name for each in (batch_norm_scales if name == "bn_lasso" else linear_maps)(model)))
     if not found and name == "bn_lasso":
         raise ValueError(
@@ -198,12 +198,12 @@ def _check_layers(model: nn.Module, name: Name, factors: Factors) -> None:
     if not found:
         raise ValueError(
             "this network has no linear layer, convolution, recurrent layer or embedding whose weights are trained, so "
-            "there is nothing to penalise"
+            "there is nothing to penalize"
         )
     if isinstance(factors, str):
         return
     if not factors:
-        raise ValueError(f"factors names no layer, so nothing would be penalised; name some of: {', '.join(found)}")
+        raise ValueError(f"factors names no layer, so nothing would be penalized; name some of: {', '.join(found)}")
     for layer, factor in factors.items():
         if layer not in found:
             near = get_close_matches(layer, found, n=1)

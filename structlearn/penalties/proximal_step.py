@@ -36,14 +36,14 @@ def step_length(optimizer: Optimizer) -> float:
     """
     if not isinstance(optimizer, torch.optim.SGD):
         raise ValueError(  # noqa: TRY004  it is an optimizer, which does not go with this option
-            f"proximal steps are as long as the optimiser's, and those of {type(optimizer).__name__} have another "
+            f"proximal steps are as long as the optimizer's, and those of {type(optimizer).__name__} have another "
             f"length for each parameter; use torch.optim.SGD, or proximal=False"
         )
     lengths = [group["lr"] * (1 - group["dampening"]) / (1 - group["momentum"]) for group in optimizer.param_groups]
     if any(length != lengths[0] for length in lengths[1:]):
         raise ValueError(
             f"proximal steps need one learning rate and one momentum for all parameters, and these groups make steps "
-            f"of {lengths}; give the optimiser one group, or proximal=False"
+            f"of {lengths}; give the optimizer one group, or proximal=False"
         )
     return float(lengths[0])
 

@@ -85,7 +85,7 @@ class Norm(PenaltyPruner):
         check_proximal(penalty, proximal=proximal)
         if not 0 <= mix <= 1:
             raise ValueError(
-                f"mix is the share of the L1 penalty, from 0 to 1, got {mix!r}; use 0.5, as the source does"
+                f"mix is the share of the L1 penalty, from 0 to 1, got {mix!r}; use 0.5, as in Wolinski 2020"
             )
         super().__init__(
             structure, strength=strength, threshold=threshold, proximal=proximal, patience=patience,

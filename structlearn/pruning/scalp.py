@@ -99,7 +99,7 @@ class ScaLP(PenaltyPruner):
         self._layers = {f"{name}.weight": layer for name, layer in scaled_layers(structure.model).items()}
         if not self._layers:
             raise ValueError(
-                "ScaLP needs layers behind a scaling, and this network has none; call structlearn.scala.adopt(model) "
+                "ScaLP needs scaled layers, and this network has none; call structlearn.scala.adopt(model) "
                 "before Structure(model, example)"
             )
         penalized_weights(structure)

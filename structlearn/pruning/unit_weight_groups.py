@@ -55,7 +55,7 @@ def penalized_weights(structure: Structure) -> list[Weight]:
     if not weights:
         raise ValueError(
             f"no weight of this network is trained (requires_grad is False for all {len(found)}), so there is nothing "
-            f"to penalise; let some be trained"
+            f"to penalize; let some be trained"
         )
     return weights
 

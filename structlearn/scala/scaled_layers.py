@@ -209,6 +209,6 @@ def check_optimizer_state(layer: Scaled, optimizer: torch.optim.Optimizer) -> No
         if isinstance(value, Tensor) and value.numel() > 1 and name not in _GRADIENT_POWERS:
             raise ValueError(
                 f"{type(optimizer).__name__} keeps {name!r} for each weight of a scaled layer, and it is not known how "
-                f"that follows a new scaling; known are {', '.join(_GRADIENT_POWERS)}: take an optimiser that "
+                f"that follows a new scaling; known are {', '.join(_GRADIENT_POWERS)}: use an optimizer that "
                 f"keeps only these"
             )

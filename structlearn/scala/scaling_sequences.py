@@ -57,7 +57,7 @@ def scaling(
         ranks = torch.arange(check_count("the number of inputs", ranks))
     if ranks.dim() != 1 or not len(ranks) or len(ranks) % groups:
         raise ValueError(
-            f"ranks must be one place for each input, as many for each of the {groups} group(s), got the shape "
+            f"ranks must be one index for each input, as many for each of the {groups} group(s), got the shape "
             f"{tuple(ranks.shape)}"
         )
     # float64: a sum over ten thousand inputs keeps the rule to rounding.

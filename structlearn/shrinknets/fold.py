@@ -88,8 +88,8 @@ def _find_fold_targets(model: nn.Module, switches: dict[str, Switch]) -> dict[st
     graph = trace_graph(model)
     if graph is None:
         raise ValueError(
-            f"the switches {', '.join(switches)} stand by themselves in a network that has no graph (its forward pass "
-            f"depends on values), so that their neighbours cannot be known; place switches with shrinknets.adopt"
+            f"the switches {', '.join(switches)} are separate modules in a network that has no graph (its forward pass "
+            f"depends on values), so that their neighbors cannot be known; place switches with shrinknets.adopt"
         )
     modules = dict(model.named_modules())
     calls = Counter(str(node.target) for node in graph.nodes if node.op == "call_module")
@@ -102,7 +102,7 @@ def _find_fold_targets(model: nn.Module, switches: dict[str, Switch]) -> dict[st
         if isinstance(layer, (*LINEAR_LAYERS, _BatchNorm)) and len(before.users) == 1:
             if switches[name].axis != (axis := -1 if isinstance(layer, nn.Linear) else 1):
                 raise ValueError(
-                    f"the switch {name} has axis={switches[name].axis}, but stands behind {before.target}, a "
+                    f"the switch {name} has axis={switches[name].axis}, but follows {before.target}, a "
                     f"{type(layer).__name__}: give it axis={axis}"
                 )
             targets, found[name] = [before], [(layer, False)]

@@ -70,7 +70,7 @@ class Switch(nn.Module):
         check_count("channels", channels)
         check_choice("init of switches", init, SWITCH_INITS)
         if axis not in {1, -1}:
-            raise ValueError(f"axis must be 1 (behind a convolution) or -1 (behind a linear layer), got {axis!r}")
+            raise ValueError(f"axis must be 1 (after a convolution) or -1 (after a linear layer), got {axis!r}")
         self.axis = axis
         self.theta = nn.Parameter(SWITCH_INITS[init](channels))
         self.register_buffer("alive", torch.ones(channels))

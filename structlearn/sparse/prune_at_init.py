@@ -99,7 +99,9 @@ class Scored(PruneAtInit):
         check_choice("score", score, get_args(Score))
         check_choice("scope", scope, get_args(Scope))
         if check_count("rounds", rounds) > 1 and score not in {"snip", "obd"}:
-            raise ValueError(f"rounds are for snip and obd: scores by {score} do not change as others go; give 1")
+            raise ValueError(
+                f"rounds are for snip and obd: scores by {score} do not change as other weights are pruned; give 1"
+            )
         self._score, self._share, self._rounds = score, check_share("share", share, zero=True), rounds
         self._scope = scope
 
@@ -164,7 +166,7 @@ def _check_nonzero_scores(found: ByLayer) -> ByLayer:
     if silent := [name for name, each in found.items() if not each.any()]:
         raise ValueError(
             f"all weights of {len(silent)} layer(s) have the score 0 ({', '.join(silent[:3])}), as where a layer or "
-            f"the scale behind it starts at 0, or is not used; name the others in layers, or take another score"
+            f"the scale after it starts at 0, or is not used; name the others in layers, or take another score"
         )
     return found
 

@@ -137,7 +137,7 @@ def _probe_directions(
     """
     if not isinstance(outputs, Tensor):
         raise ValueError(  # noqa: TRY004  it is the model that does not suit
-            f"obd needs a network that answers with one tensor, got a {type(outputs).__name__}; take snip or magnitude"
+            f"obd needs a network that returns one tensor, got a {type(outputs).__name__}; take snip or magnitude"
         )
     free = outputs.detach().requires_grad_()
     (slope,) = torch.autograd.grad(criterion(free, targets), free, create_graph=True)

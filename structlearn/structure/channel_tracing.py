@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 import torch
@@ -32,6 +32,9 @@ from structlearn.torch_utils.restore_state import preserve_rng_state
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+
+OUTPUT_REASON: Final = "they are the model's output"
+"""The reason that `Structure.fixed` gives for output layers."""
 
 
 @dataclass
@@ -149,9 +152,9 @@ def _run_traced_forward(tracker: LabelTracker, model: nn.Module, arguments: tupl
     with torch.no_grad(), LabelingMode(tracker):
         outputs = find_tensors(call_with_arguments(model, arguments))
     if not outputs:
-        raise ValueError("there is no tensor in its answer")
+        raise ValueError("there is no tensor in its output")
     for each in outputs:
-        tracker.tie(tracker.get(each).labels, "they are the network's answer")
+        tracker.tie(tracker.get(each).labels, OUTPUT_REASON)
 
 
 def _unite_hidden_couplings(tracker: LabelTracker, model: nn.Module, found: dict[str, TensorAxes]) -> None:

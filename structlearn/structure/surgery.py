@@ -28,7 +28,7 @@ def collect_optimizer_state(optimizer: Optimizer | None, parameters: Mapping[str
             if isinstance(value, Tensor) and value.numel() > 1 and value.shape != parameter.shape:
                 raise ValueError(
                     f"{type(optimizer).__name__} keeps {key!r} of shape {tuple(value.shape)} for {name} of shape "
-                    f"{tuple(parameter.shape)}, which cannot be cut with it; take an optimiser whose state has the "
+                    f"{tuple(parameter.shape)}, which cannot be cut with it; use an optimizer whose state has the "
                     f"shape of its parameters"
                 )
         found[name] = state

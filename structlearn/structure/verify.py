@@ -48,9 +48,7 @@ def verify(model: nn.Module, example: Example, seed: int = 0) -> None:
     with full_precision():
         outputs = _check_cut(structure, random_plan(structure, np.random.default_rng(seed)), arguments)
         if not any(bool(each.any()) for each in outputs):
-            raise ValueError(
-                "this network's answer to the example is 0 whatever its weights; give one that it answers to"
-            )
+            raise ValueError("this network's output for the example is 0 whatever its weights; give another example")
         _check_cut(structure, Plan(dict.fromkeys(structure.sets, (0,))), arguments)
 
 
@@ -82,12 +80,12 @@ def describe_difference(before: list[Tensor], after: list[Tensor]) -> str | None
     """Describe how the output after a cut differs from that before; return None if they differ only by rounding."""
     for one, other in zip(before, after, strict=True):
         if one.shape != other.shape:
-            return f"its answer has the shape {tuple(other.shape)}, not {tuple(one.shape)}"
+            return f"its output has the shape {tuple(other.shape)}, not {tuple(one.shape)}"
         if not one.is_floating_point() or not one.numel():
             continue
         scale = float(one.abs().max())
         if not float((one - other).abs().max()) <= max(OUTPUT_TOLERANCE, 32 * torch.finfo(one.dtype).eps) * scale:
-            return "its answer changes when units are cut that do nothing"
+            return "its output changes when units without effect are removed"
     return None
 
 
@@ -138,6 +136,6 @@ def zero_entries(entries: Sequence[tuple[Tensor, int, Tensor]]) -> None:
 
 def _cannot_cut_message(what: str) -> str:
     return (
-        f"this network cannot be cut: {what}; its forward pass has a size of a hidden layer written down in it: take "
-        f"sizes from tensors there (x.shape, x.flatten(1)), or train it without pruning"
+        f"this network cannot be cut: {what}; its forward pass has a hard-coded size of a hidden layer: take sizes "
+        f"from tensors there (x.shape, x.flatten(1)), or train it without pruning"
     )

@@ -136,7 +136,7 @@ def _attention_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxe
     for each in call.args[:2]:
         tracker.tie(tracker.get(each).labels, "attention multiplies them with each other")
     values = tracker.get(call.args[2])
-    tracker.tie(values.labels[:-1], "attention is over them")
+    tracker.tie(values.labels[:-1], "attention operates along them")
     output = TensorAxes([*[None] * (call.results[0].dim() - 1), values.labels[-1]], data=True)
     return [output, *[TensorAxes([None] * result.dim(), data=True) for result in call.results[1:]]]
 
@@ -173,7 +173,7 @@ def _layer_norm_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAx
         return _batch_norm_rule(tracker, call.of(*call.args[:3]))
     tied = given.labels[1:2] if "group" in call.name else given.labels[-len(call.args[1]) :]
     beside = [tracker.get(each) for each in find_tensors(call.args[1:], call.kwargs)]
-    tracker.tie([*tied, *[each for axes in beside for each in axes.labels]], f"{call.name} is over them")
+    tracker.tie([*tied, *[each for axes in beside for each in axes.labels]], f"{call.name} operates along them")
     return [
         TensorAxes(list(given.labels), data=True),
         *[TensorAxes([None] * each.dim(), data=True) for each in call.results[1:]],

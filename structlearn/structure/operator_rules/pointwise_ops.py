@@ -99,7 +99,7 @@ register_rule(
 @register_rule("_softmax", "_log_softmax", "softmax", "log_softmax", "logcumsumexp", "cumsum", "cumprod")
 def _softmax_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     axes = tracker.get(call.args[0])
-    tracker.tie([axes.labels[call.args[1]]], f"{call.name} is over them")
+    tracker.tie([axes.labels[call.args[1]]], f"{call.name} operates along them")
     return same_axes_rule(tracker, call)
 
 

@@ -219,7 +219,7 @@ def _topk_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     """Handle `topk`, for values and indices: its axis is fixed, and the others keep their labels."""
     axes = tracker.get(call.args[0])
     dim = call.argument(2, "dim", -1) % call.args[0].dim()
-    tracker.tie([axes.labels[dim]], f"{call.name} is over them")
+    tracker.tie([axes.labels[dim]], f"{call.name} operates along them")
     kept = [each if axis != dim else None for axis, each in enumerate(axes.labels)]
     return [TensorAxes(list(kept), axes.data) for _ in call.results]
 
@@ -228,7 +228,7 @@ def _topk_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
 def _pack_sequence_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     """Handle packed sequences, which merge the time and batch axes and keep the others."""
     labels = tracker.get(call.args[0]).labels
-    tracker.tie(labels[:2], f"{call.name} is over them")
+    tracker.tie(labels[:2], f"{call.name} operates along them")
     return [TensorAxes([None, *labels[2:]], data=True), TensorAxes([None], data=True)]
 
 
@@ -240,7 +240,7 @@ def _reduction_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxe
     gone = call.argument(1, "dim", None)
     many = [gone] if isinstance(gone, int) else list(gone or range(call.args[0].dim()))
     at = {axis % call.args[0].dim() for axis in many if call.args[0].dim()}
-    tracker.tie([axes.labels[axis] for axis in at], f"{call.name} is over them")
+    tracker.tie([axes.labels[axis] for axis in at], f"{call.name} operates along them")
     kept = [each if axis not in at else None for axis, each in enumerate(axes.labels)]
     if call.results[0].dim() < call.args[0].dim():
         kept = [each for axis, each in enumerate(axes.labels) if axis not in at]

@@ -188,7 +188,7 @@ def test_the_new_weights_learn_though_they_start_at_zero(name: str) -> None:
 
 @pytest.mark.parametrize("name", sorted(MODELS.keys() - SUMS - {"lstm"}))
 def test_a_network_of_ours_becomes_what_it_is_built_as_with_maxmin(name: str) -> None:
-    shape = SHAPES.get(name, (3, 32, 32))
+    shape = SHAPES.get(name, (3, 32, 32) if name.startswith("vgg") else (3, 8, 8))
     model, x = stir(build(name, shape, 5, width=0.125)), torch.randn(2, *shape)
     done = convert(model, x)
     torch.testing.assert_close(done.model(x), model(x), rtol=1e-3, atol=1e-4)

@@ -136,7 +136,7 @@ REFUSED = [
         lambda: Part("last ones"),
         torch.randn(2, 6),
         {},
-        r"network's answer changes: its forward pass counts on its chan",
+        r"network's output changes: its forward pass depends on its chan",
     ),
     (
         lambda: Part("answer"),

@@ -392,12 +392,12 @@ def test_a_weight_without_gradient_is_left_alone():
         (nn.Linear(2, 2), {"name": "l1", "factors": {}}, "names no layer"),
         (nn.Sequential(nn.Linear(2, 2)), {"name": "l1", "factors": {"1": 1.0}}, "the layer '1'.*it has: 0"),
         (nn.Sequential(nn.Linear(2, 2)), {"name": "l1", "factors": {"0": -1.0}}, "the factor of '0' must be at least"),
-        (nn.Linear(2, 2), {"name": "l1", "mix": 0.5}, "mix is of the penalty sparse_group_lasso"),
+        (nn.Linear(2, 2), {"name": "l1", "mix": 0.5}, "mix is an option of the penalty sparse_group_lasso"),
         (nn.Linear(2, 2), {"name": "sparse_group_lasso", "mix": 1.5}, "mix is the share"),
         (nn.Linear(2, 2), {"name": "l2", "proximal": True}, "exact zeros"),
         (nn.Linear(2, 2), {"name": "bn_lasso"}, "BatchNorm layers.*this network has none"),
         (nn.BatchNorm1d(2, affine=False), {"name": "bn_lasso"}, "this network has none"),
-        (nn.BatchNorm1d(2), {"name": "l1"}, "nothing to penalise"),
+        (nn.BatchNorm1d(2), {"name": "l1"}, "nothing to penalize"),
     ],
 )
 def test_mistakes_are_told(net, arguments, says):

@@ -4,6 +4,7 @@ import math
 import runpy
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from hypothesis import given, settings
@@ -122,15 +123,13 @@ def test_a_coupled_units_weights_are_under_one_root(name):
 
 
 def minimised(start, penalty_of, amount):
-    """The least ||u - w||^2 / 2 + amount penalty(u), by descent along shrinking subgradient steps."""
-    u = start.clone().requires_grad_()
-    least = math.inf
+    """The least ||u - w||^2 / 2 + amount penalty(u), by descent along shrinking subgradient steps; in numpy."""
+    u, least = start.copy(), math.inf
     for step in range(1, 6001):
-        objective = (u - start).square().sum() / 2 + amount * penalty_of(u)
-        least = min(least, objective.item())
-        (gradient,) = torch.autograd.grad(objective, u)
-        with torch.no_grad():
-            u -= 0.5 / math.sqrt(step) * gradient / max(1.0, float(gradient.norm()))
+        value, subgradient = penalty_of(u)
+        least = min(least, np.square(u - start).sum() / 2 + amount * value)
+        gradient = u - start + amount * subgradient
+        u -= 0.5 / math.sqrt(step) * gradient / max(1.0, np.linalg.norm(gradient))
     return least
 
 
@@ -150,20 +149,30 @@ def test_the_proximal_step_minimises_its_objective(kind):
         "group": lasso,
         "sparse": SparseGroupLasso(L1([weight]), lasso, 0.4),
     }
-    values = {
-        "l2": lambda u: u.square().sum(),
-        "l1": lambda u: u.abs().sum(),
-        "group": lambda u: sum(f * (u[index == g].square().sum() + 1e-30).sqrt() for g, f in enumerate(factors)),
+    members, weights = np.eye(3)[index.numpy()], factors.numpy()  # [rows, groups], [groups]
+
+    def group(u):
+        norms = np.sqrt(np.square(u).sum(1) @ members + 1e-30)
+        return weights @ norms, u * (members @ (weights / norms))[:, None]
+
+    formulas = {  # each returns the value and a subgradient
+        "l2": lambda u: (np.square(u).sum(), 2 * u),
+        "l1": lambda u: (np.abs(u).sum(), np.sign(u)),
+        "group": group,
     }
-    values["sparse"] = lambda u: 0.4 * values["l1"](u) + 0.6 * values["group"](u)
-    least = minimised(start, values[kind], amount)
+    formulas["sparse"] = lambda u: [0.4 * a + 0.6 * b for a, b in zip(formulas["l1"](u), group(u), strict=True)]
+    least = minimised(start.numpy(), formulas[kind], amount)
     penalty[kind].shrink(amount)
     own = weight.detach()
-    objective = float((own - start).square().sum() / 2 + amount * values[kind](own))
+
+    def objective_at(u):
+        return float((u - start).square().sum()) / 2 + amount * formulas[kind](u.numpy())[0]
+
+    objective = objective_at(own)
     assert objective <= least + 1e-12  # nothing that descent finds is better,
-    for _ in range(500):  # nor what lies around it
-        other = own + 10 ** float(-6 * torch.rand(())) * torch.randn_like(own)
-        assert float((other - start).square().sum() / 2 + amount * values[kind](other)) >= objective - 1e-12
+    assert least <= objective + 0.05  # and descent does come close;
+    for _ in range(500):  # nor is anything around it better
+        assert objective_at(own + 10 ** float(-6 * torch.rand(())) * torch.randn_like(own)) >= objective - 1e-12
     if kind != "l2":
         assert ((own == 0) & (start != 0)).any()
 

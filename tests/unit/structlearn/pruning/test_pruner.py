@@ -92,7 +92,7 @@ def test_proximal_steps_end_where_the_penalty_has_its_minimum_whatever_the_momen
     pruner = Norm(Structure(model, torch.zeros(2, 6, dtype=torch.float64)), penalty="l1", strength=0.3, proximal=True)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, **options)
     wanted = [torch.randn_like(parameter) for parameter in model.parameters()]
-    for _ in range(2000):
+    for _ in range(700):  # the error falls by about 5 % a step, to below 1e-12
         optimizer.zero_grad()
         sum((w - a).square().sum() / 2 for w, a in zip(model.parameters(), wanted, strict=True)).backward()
         pruner.regularise()
@@ -107,7 +107,7 @@ def test_proximal_steps_of_several_lengths_are_refused():
     pruner, model, _ = build("norm-l1", "mlp", proximal=True)
     first, *others = model.parameters()
     optimizer = torch.optim.SGD([{"params": [first], "lr": 0.2}, {"params": others}], lr=0.1)
-    with pytest.raises(ValueError, match=r"these groups make steps of \[0.2, 0.1\]; give the optimiser one group"):
+    with pytest.raises(ValueError, match=r"these groups make steps of \[0.2, 0.1\]; give the optimizer one group"):
         pruner.after_step(optimizer)
 
 

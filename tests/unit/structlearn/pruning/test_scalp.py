@@ -284,7 +284,7 @@ def test_bad_arguments(options, message):
 
 def test_a_network_without_scaled_layers_is_refused():
     model, batch = network("mlp")
-    with pytest.raises(ValueError, match=r"needs layers behind a scaling.*call structlearn.scala.adopt"):
+    with pytest.raises(ValueError, match=r"needs scaled layers.*call structlearn.scala.adopt"):
         ScaLP(Structure(model, batch), strength=0.1)
 
 

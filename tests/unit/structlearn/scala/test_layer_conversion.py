@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from functools import cache
 from typing import Any
 
 import pytest
@@ -30,6 +31,13 @@ def small(name: str, **options: Any) -> nn.Module:
     return build(name, shape, 5, width=0.125, **options).eval()
 
 
+@cache
+def adopted(name: str) -> nn.Module:
+    """Return a scaled model that tests share, and must not change."""
+    torch.manual_seed(0)
+    return adopt(small(name))
+
+
 def batch(name: str) -> Tensor:
     shape = SHAPES.get(name, (3, 32, 32) if name.startswith("vgg") else (3, 8, 8))
     return torch.randint(0, 5, (4, *shape)) if name == "lstm" else torch.randn(4, *shape)
@@ -49,6 +57,7 @@ def plain_kinds(model: nn.Module) -> list[type]:
 
 @pytest.mark.parametrize("name", MODELS)
 @SEQUENCE
+@torch.no_grad()
 def test_every_model_keeps_its_function_and_comes_back(name: str, sequence: str) -> None:
     model, x = small(name), batch(name)
     before, kinds = model(x), plain_kinds(model)
@@ -68,7 +77,7 @@ def test_every_model_keeps_its_function_and_comes_back(name: str, sequence: str)
 
 @pytest.mark.parametrize("name", MODELS)
 def test_every_model_starts_anew_by_the_rule(name: str) -> None:
-    model = adopt(small(name))
+    model = adopted(name)
     layers = scaled(model)
     convolved = [name for name, layer in layers.items() if layer.weight.dim() > 2]
     for key, layer in layers.items():
@@ -89,9 +98,7 @@ def test_every_model_starts_anew_by_the_rule(name: str) -> None:
 
 @pytest.mark.parametrize("name", MODELS)
 def test_the_table_of_units_is_that_of_the_plain_network(name: str) -> None:
-    model = small(name)
-    before = build_unit_table(model)
-    after = build_unit_table(adopt(model))
+    before, after = build_unit_table(small(name)), build_unit_table(adopted(name))
     assert after.layers == before.layers
     assert set(after.index) == set(before.index)
     assert all(torch.equal(after.index[key], index) for key, index in before.index.items())

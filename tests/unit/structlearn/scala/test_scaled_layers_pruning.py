@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import runpy
+from functools import cache
 from pathlib import Path
 
 import numpy as np
@@ -34,25 +35,30 @@ def scaled(model: nn.Module) -> dict[str, Scaled]:
     return {name: layer for name, layer in model.named_modules() if isinstance(layer, Scaled)}
 
 
+@cache
+def plain_units(name: str) -> tuple[dict[str, int], dict[str, str]]:
+    """Return the widths and fixed layers of the model without scaling, which do not depend on the batch size."""
+    structure = Structure(*network(name, 2))
+    return structure.widths, structure.fixed
+
+
 @BOTH
 @pytest.mark.parametrize("name", MODELS)
 def test_units_are_those_of_the_plain_network_and_factors_go_along(name: str, examples: int) -> None:
     model, example = network(name, examples)
-    plain = Structure(model, example)
     adopt(model, keep_function=True)
     structure = Structure(model, example)
-    assert structure.widths == plain.widths
-    assert structure.fixed == plain.fixed
+    assert (structure.widths, structure.fixed) == plain_units(name)
     places = {(each.tensor, each.axis): each for each_set in structure.sets.values() for each in each_set.places}
-    found = 0
-    for key, layer in scaled(model).items():
+    found, layers = 0, scaled(model)
+    for key, layer in layers.items():
         used = places.get((f"{key}.weight", 1))
         if layer.weight.shape[1] == len(layer.scale) and used is not None:
             own = places[f"{key}.scale", 0]
             assert own.role == "along"
             assert torch.equal(own.units, used.units)
             found += 1
-        sees_inputs = key == next(iter(scaled(model)))
+        sees_inputs = key == next(iter(layers))
         assert (f"{key}.scale", 0) in places or sees_inputs or len(layer.scale) == 1
     assert found or name == "lstm"
 
@@ -80,23 +86,27 @@ def case(name: str, examples: int) -> tuple[nn.Module, Tensor]:
 
 @BOTH
 @pytest.mark.parametrize("name", ["grouped", "lenet", "googlenet", "mobilenet_v2", "resnet18", "densenet121"])
+@torch.no_grad()
 def test_after_a_cut_every_layer_has_factors_by_its_rule_and_the_function_is_kept(name: str, examples: int) -> None:
     """Wolinski 2020, section 3.4.2: units go, the scaling is computed anew, weights change so that outputs stay."""
     model, example = case(name, examples)
     adopt(model, scaling="inverse", keep_function=True)
     structure, chance = Structure(model, example), np.random.default_rng(0)
+    units_before = sum(structure.widths.values())
     for _ in range(1 if name == "grouped" else 3):
         plan = random_plan(structure, chance)
         zero_entries(outgoing_entries(structure, plan))
         before = model(example)
         structure.apply(plan)
         torch.testing.assert_close(model(example), before)
+        sums, targets = [], []
         for layer in scaled(model).values():
             rescale(layer, layer.sigma())
-            sums = layer.spread(layer.scale).expand_as(layer.weight).flatten(1).square().sum(1)
-            torch.testing.assert_close(sums, torch.full_like(sums, layer.s2))
+            sums.append(layer.spread(layer.scale).expand_as(layer.weight).flatten(1).square().sum(1))
+            targets.append(torch.full_like(sums[-1], layer.s2))
+        torch.testing.assert_close(torch.cat(sums), torch.cat(targets))
         torch.testing.assert_close(model(example), before)
-    assert sum(structure.widths.values()) < sum(Structure(case(name, examples)[0], example).widths.values())
+    assert sum(structure.widths.values()) < units_before
 
 
 def test_a_cut_network_s_factors_are_saved_and_come_back() -> None:

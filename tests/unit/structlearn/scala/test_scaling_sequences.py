@@ -78,7 +78,7 @@ def test_the_first_factors_of_a_falling_sequence_hardly_depend_on_the_width():
         (("uniform", 3), {"s2": 1.0, "tau_b2": 1.0}, "must be below it, got s2=1.0, tau_b2=1.0"),
         (("uniform", 3), {"s2": 0.0}, "s2 must be above 0"),
         (("uniform", 3), {"groups": 2}, "as many for each of the 2 group"),
-        (("uniform", torch.zeros(2, 2)), {}, "one place for each input"),
+        (("uniform", torch.zeros(2, 2)), {}, "one index for each input"),
     ],
 )
 def test_what_is_no_scaling_is_refused(arguments, options, message):

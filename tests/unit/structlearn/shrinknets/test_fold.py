@@ -2,6 +2,7 @@
 
 import copy
 import runpy
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -13,12 +14,12 @@ from structlearn.shrinknets import Switch, adopt, fold
 
 stir = runpy.run_path(str(Path(__file__).parents[3] / "support" / "surgery.py"))["stir"]
 
-IMAGES = (3, 32, 32)
+IMAGES = (3, 16, 16)
 NETWORKS = {
     "mlp": (build, ("mlp", (1, 8, 8), 10), {"widths": [30, 20]}),
     "mlp with BatchNorm": (build, ("mlp", (1, 8, 8), 10), {"widths": [30, 20], "batch_norm": True}),
     "lenet": (build, ("lenet", (1, 28, 28), 10), {}),
-    "vgg11": (build, ("vgg11", IMAGES, 10), {"width": 0.2}),
+    "vgg11": (build, ("vgg11", (3, 32, 32), 10), {"width": 0.2}),
     "resnet18": (build, ("resnet18", IMAGES, 10), {"width": 0.2}),
     "mobilenet_v1": (build, ("mobilenet_v1", IMAGES, 10), {"width": 0.2}),
     "mobilenet_v2": (build, ("mobilenet_v2", IMAGES, 10), {"width": 0.2, "activation": "relu6"}),
@@ -38,10 +39,9 @@ def assert_equal(one: Tensor, other: Tensor) -> None:
     assert (one - other).abs().max() <= 1e-6 * other.abs().max()
 
 
-@pytest.mark.parametrize("name", NETWORKS)
-@pytest.mark.parametrize("init", ["positive", "normal"])
-@pytest.mark.parametrize("mode", ["eval", "train"])
-def test_the_function_stays(name, init, mode) -> None:
+@cache
+def with_switches(name: str, init: str) -> tuple[nn.Module, Tensor, set[str]]:
+    """Return a model with a third of its channels dead, a batch, and the keys that its state had without switches."""
     torch.manual_seed(0)
     make, arguments, options = NETWORKS[name]
     net = stir(make(*arguments, **options)).double()
@@ -51,8 +51,17 @@ def test_the_function_stays(name, init, mode) -> None:
     for module in net.modules():
         if isinstance(module, Switch):
             module.alive[::3] = 0
+    return net, x, before
+
+
+@pytest.mark.parametrize("name", NETWORKS)
+@pytest.mark.parametrize("init", ["positive", "normal"])
+@pytest.mark.parametrize("mode", ["eval", "train"])
+def test_the_function_stays(name, init, mode) -> None:
+    shared, x, before = with_switches(name, init)
+    net = copy.deepcopy(shared)
     net.train(mode == "train")
-    expected = copy.deepcopy(net)(x)
+    expected = net(x)
     assert expected.abs().max() > 0
     folded = fold(net)
     assert folded is net

@@ -98,5 +98,5 @@ def test_mistakes_are_told():
         with pytest.raises(ValueError, match="this loss has none; take snip or magnitude"):
             obd(net, [(x, torch.zeros(12, 4))], linear)
     net.register_forward_hook(lambda _, __, answers: (answers,))
-    with pytest.raises(ValueError, match="answers with one tensor, got a tuple"):
+    with pytest.raises(ValueError, match="returns one tensor, got a tuple"):
         obd(net, [(x, y)], cross_entropy)

@@ -101,12 +101,12 @@ def test_what_is_tied_through_others_has_their_reason() -> None:
     assert Structure(Both(), torch.randn(5, 3, 7)).fixed == {
         "cells": "some of them are chosen by their numbers",
         "other": "it meets an axis of the input",
-        "head": "they are the network's answer",
+        "head": "they are the model's output",
     }
     layer = nn.TransformerEncoderLayer(8, 2, 16, batch_first=True, norm_first=True)
     assert Structure(layer, torch.randn(2, 5, 8)).fixed["linear2"] == "it meets an axis of the input"
     deep = nn.Sequential(nn.Linear(3, 8), nn.LayerNorm(8), nn.Linear(8, 8), nn.ReLU(), Sum(nn.Linear(8, 8)), Sum())
-    assert Structure(deep, torch.randn(2, 3)).fixed["4.inner"] == "aten.mean is over them"
+    assert Structure(deep, torch.randn(2, 3)).fixed["4.inner"] == "aten.mean operates along them"
 
 
 class Sum(nn.Module):
@@ -146,7 +146,7 @@ def test_the_largest_of_all_places_are_taken_of_each_channel_by_itself() -> None
     assert Structure(Largest(2), torch.randn(2, 3, 9)).widths == {"maps": 6}
     over_channels = Structure(Largest(1), torch.randn(2, 3, 9))
     assert over_channels.widths == {}
-    assert over_channels.fixed["maps"] == "aten.topk is over them"
+    assert over_channels.fixed["maps"] == "aten.topk operates along them"
 
 
 def test_random_numbers_go_on_as_they_were() -> None:

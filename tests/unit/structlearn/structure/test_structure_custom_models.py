@@ -123,7 +123,7 @@ def test_a_network_may_divide_by_a_function_of_its_width(how):
 
 
 def test_a_factor_hides_no_other_change():
-    with pytest.raises(ValueError, match="its answer changes"):
+    with pytest.raises(ValueError, match="its output changes"):
         verify(Scaled(lambda layer, x: layer(x * torch.arange(x.shape[1]) / x.shape[1] ** 0.5)), X)
 
 

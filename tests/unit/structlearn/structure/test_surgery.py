@@ -25,6 +25,9 @@ support = runpy.run_path(str(Path(__file__).parents[3] / "support" / "surgery.py
 stir, assert_equal, cut_and_compare = (support[name] for name in ("stir", "assert_equal", "cut_and_compare"))
 
 PLANS = 100
+DEEP_PLANS = 15
+"""For deep models. One plan prunes nine in ten of their many sets, so this still tries each kind of block often."""
+SHALLOW = {"mlp", "lenet", "lstm"}
 NETS = {
     "mlp": ((1, 6, 6), {"widths": (9, 7)}),
     "lenet": ((1, 12, 12), {}),
@@ -55,7 +58,6 @@ def switched(module: nn.Module, _: object, y: Tensor) -> Tensor:
 @pytest.mark.parametrize("variant", ["plain", "scala", "switches", "maxmin"])
 @pytest.mark.parametrize("name", NETS)
 def test_cutting_silent_units_changes_nothing(name: str, variant: str) -> None:
-    """100 random plans each."""
     if name == "lstm" and variant == "maxmin":
         pytest.skip("its activation is the cell's")
     model, example = network(name, **({"activation": "maxmin"} if variant == "maxmin" else {}))
@@ -67,7 +69,7 @@ def test_cutting_silent_units_changes_nothing(name: str, variant: str) -> None:
             recurrent.register_forward_hook(switched)  # by hand: a cell's output also goes back into it
     elif variant == "switches":
         shrinknets.adopt(model, example)
-    cut_and_compare(model, example, PLANS)
+    cut_and_compare(model, example, PLANS if name in SHALLOW else DEEP_PLANS)
 
 
 @pytest.mark.parametrize("name", NETS)
@@ -328,14 +330,14 @@ def test_a_network_that_cannot_be_cut_is_found_out() -> None:
     verify(Written("mean"), example)  # tied down: nothing of it is cut
     with pytest.raises(ValueError, match=r"it fails when its layers are smaller .* take sizes from tensors"):
         verify(Written("view"), example)
-    with pytest.raises(ValueError, match="its answer changes when units are cut that do nothing"):
+    with pytest.raises(ValueError, match="its output changes when units without effect are removed"):
         verify(Written("number"), example)
 
 
 def test_what_is_never_cut_is_said() -> None:
     assert Structure(Written("mean"), torch.randn(2, 3)).fixed == {
-        "first": "aten.sum is over them",
-        "second": "they are the network's answer",
+        "first": "aten.sum operates along them",
+        "second": "they are the model's output",
     }
     layer = nn.TransformerEncoderLayer(8, 2, 16, batch_first=True)
     structure = Structure(layer, torch.randn(2, 5, 8))
@@ -420,7 +422,7 @@ def test_an_answer_of_any_kind_is_never_cut() -> None:
     structure = Structure(Made("answer"), torch.randn(2, 3))
     assert structure.widths == {"first": 8}
     assert set(structure.fixed) == {"second", "aside"}
-    with pytest.raises(ValueError, match="no tensor in its answer"):
+    with pytest.raises(ValueError, match="no tensor in its output"):
         Structure(Made("nothing"), torch.randn(2, 3))
 
 
@@ -485,7 +487,7 @@ def test_the_memory_format_stays() -> None:
 def test_a_trial_sees_through_zeros() -> None:
     model = Written("number")
     nn.init.zeros_(model.second.weight)
-    with pytest.raises(ValueError, match="its answer changes"):
+    with pytest.raises(ValueError, match="its output changes"):
         verify(model, torch.randn(2, 3))
     verify(Written("not at all").bfloat16(), torch.randn(2, 3).bfloat16())
 

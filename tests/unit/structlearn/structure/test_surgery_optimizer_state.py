@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 NETS = {
     "lenet": ((1, 12, 12), {}),
-    "resnet18": ((3, 8, 8), {"width": 0.1}),
+    "resnet18": ((3, 8, 8), {"width": 0.07}),
     "depthwise": ((3, 8, 8), {}),
     "lstm": ((5,), {"hidden": 6, "embedding": 5, "dropout": 0.0}),
 }

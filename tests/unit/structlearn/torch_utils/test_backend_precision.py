@@ -12,7 +12,7 @@ import torch
 from torch import nn
 import structlearn
 from structlearn import methods as m
-from structlearn.torch_utils.backend_precision import consistent_cudnn_switches, full_precision as exact
+from structlearn.torch_utils.backend_precision import consistent_cudnn_switches, full_precision
 
 b = torch.backends
 LEAVES = [b.cuda.matmul, b.mkldnn.matmul, b.mkldnn.conv, b.mkldnn.rnn]
@@ -66,7 +66,7 @@ def prune():
 for number, setting in enumerate([*SETTINGS, *random.Random(0).choices(SETTINGS, k=200)]):
     exec(setting)
     before = state()
-    with exact():
+    with full_precision():
         assert {each.fp32_precision for each in LEAVES} == {"ieee"}
         assert not b.cudnn.enabled
     with consistent_cudnn_switches():
