@@ -77,7 +77,7 @@ def test_biases_norms_and_zeros_do_not_move_and_seeds_differ():
     assert [torch.equal(each["0.weight"], draws[0]["0.weight"]) for each in draws] == [True, True, False, False]
 
 
-def test_a_line_with_statistics_anew_is_that_of_networks_mixed_by_hand():
+def test_a_line_with_recomputed_statistics_is_that_of_networks_mixed_by_hand():
     first, second = (perceptron(seed, nn.BatchNorm1d(6)) for seed in (0, 1))
     found = landscape.measure(landscape.line(first, second), batches(10, 10, 1), points=5)
     assert found.axes[0].tolist() == [-0.5, 0, 0.5, 1, 1.5]
@@ -147,7 +147,7 @@ def test_a_bent_path_goes_round_the_barrier_between_two_minima():
     assert networks[0][0].weight[2, 1] == 0
 
 
-def test_a_bend_goes_on_from_its_state_with_the_same_bits():
+def test_a_bend_resumes_from_its_state_with_the_same_bits():
     def bend():
         return landscape.Bend(*(perceptron(seed, nn.Dropout()) for seed in (0, 1)), steps=6)
 

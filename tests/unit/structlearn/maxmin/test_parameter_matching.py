@@ -138,7 +138,7 @@ def test_any_target_can_be_met_on_the_way_from_smallest_to_largest() -> None:
     assert match_parameter_count(structure, most, ()) == (Plan(), 1.0)
 
 
-def test_a_network_without_room_is_told_so() -> None:
+def test_a_network_without_room_is_refused() -> None:
     model = nn.Sequential(nn.Linear(2, 3), nn.ReLU(), nn.Linear(3, 400), nn.ReLU(), nn.Linear(400, 2))
     with pytest.raises(
         ValueError, match=r"cannot have 2411 parameters: with one unit .* besides 2, which are held, it h"

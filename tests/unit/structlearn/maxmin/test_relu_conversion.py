@@ -285,7 +285,7 @@ def test_other_activations_are_replaced_where_asked_for_and_the_layers_drawn() -
     assert not torch.equal(done.model[0].weight, model[0].weight)
 
 
-def test_drawing_anew_starts_as_our_networks_start() -> None:
+def test_reinitializing_starts_as_our_networks_start() -> None:
     model = build("mlp", (300,), 7, widths=[400, 500], batch_norm=True).double()
     stir(model)
     torch.manual_seed(3)

@@ -115,7 +115,7 @@ REFUSED = [
         r"^head \(ScaledLinear\) cannot take",
     ),
     (lambda: Functions("F"), torch.randn(2, 6), {}, r"^the network itself \(Functions\) calls relu as a function"),
-    (lambda: Functions("torch"), torch.randn(2, 6), {}, r"calls relu as a function, which cannot be exchanged"),
+    (lambda: Functions("torch"), torch.randn(2, 6), {}, r"calls relu as a function, which cannot be replaced"),
     (lambda: Functions("method"), torch.randn(2, 6), {}, r"self\.act = nn\.ReLU\(\), say\), or .*skip=\('',\)"),
     (lambda: Functions("in place"), torch.randn(2, 6), {}, r"calls relu as a function"),
     (
@@ -131,7 +131,7 @@ REFUSED = [
         r"^the layer two is called several times, for inputs .*each a layer",
     ),
     (lambda: Part("scale"), torch.randn(2, 6), {}, r"^the network itself \(Part\) cannot take .*skip=\('act',\)"),
-    (lambda: Part("written down"), torch.randn(2, 6), {}, r"answer, of shape \(2, 3\), has the shape \(4, 3\)"),
+    (lambda: Part("written down"), torch.randn(2, 6), {}, r"output, of shape \(2, 3\), has the shape \(4, 3\)"),
     (
         lambda: Part("last ones"),
         torch.randn(2, 6),

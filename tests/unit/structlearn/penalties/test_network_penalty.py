@@ -400,7 +400,7 @@ def test_a_weight_without_gradient_is_left_alone():
         (nn.BatchNorm1d(2), {"name": "l1"}, "nothing to penalize"),
     ],
 )
-def test_mistakes_are_told(net, arguments, says):
+def test_mistakes_are_reported(net, arguments, says):
     with pytest.raises(ValueError, match=says):
         penalise(net, **{"strength": 1.0, **arguments})
 

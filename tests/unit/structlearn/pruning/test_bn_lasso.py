@@ -71,7 +71,7 @@ def test_the_floor_keeps_the_largest_scale():
     assert model(batch).shape == (12, 3)
 
 
-def test_a_scaled_network_gets_its_sigmas_anew():
+def test_a_scaled_network_gets_new_sigmas():
     pruner, model, _ = bn_lasso("mlp", "sqrt_log")
     put(model[1].weight, {0: 0.0, 1: 0.0})
     pruner.cut(pruner.plan())

@@ -215,6 +215,6 @@ def test_factors_are_renewed_when_the_network_has_been_cut():
     assert pruner.penalty().item() == pytest.approx(pruner.strength * total, rel=1e-6)
 
 
-def test_an_unknown_rule_is_told():
+def test_an_unknown_rule_is_reported():
     with pytest.raises(ValueError, match=r"unknown rule for factors 'baysian'.*did you mean 'bayesian'"):
         norm("mlp", factors="baysian")

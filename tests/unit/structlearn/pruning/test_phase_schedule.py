@@ -18,7 +18,7 @@ def run(phases, epochs):
     return rows
 
 
-def test_pruning_goes_on_while_units_go_or_accuracy_rises():
+def test_pruning_continues_while_units_go_or_accuracy_rises():
     phases = PhaseSchedule(2)
     rows = run(phases, [(0.5, 10), (0.4, 9), (0.4, 9), (0.6, 9), (0.1, 9), (0.1, 8), (0.6, 8)])
     assert {row[0] for row in rows} == {"pruning"}
@@ -51,7 +51,7 @@ def test_fewer_units_do_not_hold_up_fine_tuning():
     assert run(phases, [(0.5, 4)]) == [("fine_tuning", 0.1, False)]
 
 
-def test_without_fine_tuning_pruning_goes_on_while_the_rate_falls():
+def test_without_fine_tuning_pruning_continues_while_the_rate_falls():
     epochs = [(0.5, 10), (0.5, 9), (0.4, 8), (0.6, 8), (0.6, 8), (0.1, 7), (0.6, 7), (0.6, 7), (0.9, 7)]
     assert run(PhaseSchedule(2, 0.01), epochs) == [
         ("pruning", 1.0, True),

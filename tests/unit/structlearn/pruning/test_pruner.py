@@ -176,7 +176,7 @@ def test_without_proximal_steps_nothing_comes_after_a_step(method):
 
 @pytest.mark.parametrize("name", NETWORKS)
 @pytest.mark.parametrize(("method", "proximal"), STEPS)
-def test_training_goes_on_across_cuts(method, name, proximal):
+def test_training_continues_across_cuts(method, name, proximal):
     """A strength that empties every layer it can: widths go down, none below one unit."""
     training = Training(method, name, strength=3.0, threshold=0.5, proximal=proximal)
     before = training.pruner.structure.widths

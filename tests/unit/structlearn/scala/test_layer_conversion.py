@@ -76,7 +76,7 @@ def test_every_model_keeps_its_function_and_comes_back(name: str, sequence: str)
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_every_model_starts_anew_by_the_rule(name: str) -> None:
+def test_every_model_is_reinitialized_by_the_rule(name: str) -> None:
     model = adopted(name)
     layers = scaled(model)
     convolved = [name for name, layer in layers.items() if layer.weight.dim() > 2]

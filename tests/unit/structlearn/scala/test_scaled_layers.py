@@ -96,7 +96,7 @@ def test_a_step_on_the_scaled_weights_is_a_step_on_the_weights_with_rates_sigma_
     torch.testing.assert_close(moved, -eta * layer.spread(layer.scale**2) * plain.weight.grad)
 
 
-def test_one_step_moves_a_wide_layer_s_answer_as_far_as_a_narrow_one_s():
+def test_one_step_moves_a_wide_layer_s_output_as_far_as_a_narrow_one_s():
     """Wolinski 2020, proposition 1, and remark 1: without scaling the first step grows with the width."""
 
     def moved(layer, width, rate):

@@ -176,7 +176,7 @@ def tied() -> nn.Module:
         (tied(), "serve another layer"),
     ],
 )
-def test_what_cannot_be_folded_is_told_and_left_as_it_was(net, words) -> None:
+def test_what_cannot_be_folded_is_reported_and_left_as_it_was(net, words) -> None:
     before = {name: value.clone() for name, value in net.state_dict().items()}
     with pytest.raises(ValueError, match=words):
         fold(net)

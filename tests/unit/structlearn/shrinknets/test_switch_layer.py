@@ -38,7 +38,7 @@ def test_a_dead_channel_has_no_gradient() -> None:
     assert (switch.theta.grad[1:] != 0).all()
 
 
-def test_starting_values_are_drawn_as_said() -> None:
+def test_starting_values_are_drawn_as_documented() -> None:
     torch.manual_seed(0)
     positive, uniform, normal = (Switch(10_000, init=init).theta.detach() for init in ("positive", "uniform", "normal"))
     assert 0 < positive.min() < 0.01
@@ -71,7 +71,7 @@ def test_it_starts_alive_with_the_mean_of_its_sign() -> None:
         (lambda: rule("threshold", level=0.0), "above 0"),
     ],
 )
-def test_a_mistake_is_told(make, words) -> None:
+def test_a_mistake_is_reported(make, words) -> None:
     with pytest.raises(ValueError, match=words):
         make()
 

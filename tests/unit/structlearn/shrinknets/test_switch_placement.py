@@ -137,7 +137,7 @@ def test_in_place_activations_are_no_obstacle() -> None:
         (lambda: adopt(build("mlp", (4,), 3), torch.randn(2, 4)), torch.randn(2, 4), "has switches already"),
     ],
 )
-def test_a_mistake_is_told(net, example, words) -> None:
+def test_a_mistake_is_reported(net, example, words) -> None:
     with pytest.raises(ValueError, match=words):
         adopt(net(), example)
 

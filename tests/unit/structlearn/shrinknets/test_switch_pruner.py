@@ -169,7 +169,7 @@ def test_without_weight_penalty_there_is_no_minimum() -> None:
         ),
     ],
 )
-def test_a_mistake_is_told(make, words) -> None:
+def test_a_mistake_is_reported(make, words) -> None:
     with pytest.raises(ValueError, match=words):
         make()
 

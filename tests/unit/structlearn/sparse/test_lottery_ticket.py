@@ -139,7 +139,7 @@ def test_later_levels_start_from_the_weights_of_the_step_that_is_rewound_to():
 
 
 @pytest.mark.parametrize("beside", [(), (m.alrao(momentum=0.5), m.shade(), m.ema())])
-def test_a_ticket_goes_on_from_its_state_with_the_same_bits(beside):
+def test_a_ticket_resumes_from_its_state_with_the_same_bits(beside):
     def made():
         run = structlearn.prepare(
             network(), m.ticket(rate=0.6, rounds=3, rewind=2, rescale=True), *beside, example=X, seed=1

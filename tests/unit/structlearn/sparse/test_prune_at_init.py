@@ -190,7 +190,7 @@ NETWORKS = {
 
 
 @pytest.mark.parametrize("name", NETWORKS)
-def test_a_network_answers_alike_without_its_dead_units(name):
+def test_a_network_has_the_same_output_without_its_dead_units(name):
     kind, shape, options, share = NETWORKS[name]
     net, x = models.build(kind, shape, 5, **options), torch.randn(16, *shape)
     whole, small = (
@@ -364,7 +364,7 @@ def test_an_embedding_keeps_the_weights_that_it_shares_with_the_output_layer():
     assert net[0].weight.all()
 
 
-def test_a_new_network_goes_on_from_the_state_of_a_sparse_one():
+def test_a_new_network_resumes_from_the_state_of_a_sparse_one():
     data = batch(32, 10)
     run, new = (
         structlearn.prepare(perceptron(10, 20, 20, 5), m.snip(), batches=[data], resuming=each)
@@ -405,7 +405,7 @@ def test_an_optimiser_needs_no_learning_rate():
         ([m.ticket(rate=1e-9)], {"example": torch.ones(2, 10)}, "more than 1000 rounds"),
     ],
 )
-def test_mistakes_are_told(methods, options, told):
+def test_mistakes_are_reported(methods, options, told):
     with pytest.raises(ValueError, match=told):
         structlearn.prepare(perceptron(10, 20, 5), *methods, **options)
 
@@ -429,7 +429,7 @@ def test_layers_without_any_score_are_named():
         ({"tail": torch.ones(5, 20)}, {}, "unknown layer to prune 'tail'"),
     ],
 )
-def test_mistakes_in_one_call_are_told_and_change_nothing(by, options, told):
+def test_mistakes_in_one_call_are_reported_and_change_nothing(by, options, told):
     net = perceptron(10, 20, 5)
     with pytest.raises(ValueError, match=told):
         pruned(net, by, example=torch.ones(2, 10), **options)

@@ -90,7 +90,7 @@ def test_it_is_a_method_with_rounds(more):
     assert sum(run.sparsifier.levels[0].kept.values()) == 30
 
 
-def test_mistakes_are_told():
+def test_mistakes_are_reported():
     net, x, y = case()
     with pytest.raises(ValueError, match="obd scores weights by the loss of samples, and got none"):
         obd(net, [], cross_entropy)

@@ -122,7 +122,7 @@ class Sum(nn.Module):
 
 
 @pytest.mark.parametrize("held", [threading.Lock(), (number for number in range(3))])
-def test_a_network_that_cannot_be_copied_is_told_so(held: object) -> None:
+def test_a_network_that_cannot_be_copied_is_refused(held: object) -> None:
     model = nn.Sequential(nn.Linear(3, 4), nn.Linear(4, 2))
     model.held = held
     for look in (Structure, verify):

@@ -56,7 +56,7 @@ def test_an_example_is_given_as_the_network_takes_it(kind, example):
     assert net.a.out_features == net.head.in_features == 3
 
 
-def test_a_wrong_name_of_an_argument_is_told():
+def test_a_wrong_name_of_an_argument_is_reported():
     with pytest.raises(ValueError, match=r"cannot be run with the example: .*'picture'"):
         Structure(ByName(), {"picture": X, "extra": Z})
 
@@ -131,7 +131,7 @@ def small():
     return nn.Sequential(nn.Linear(8, 12), nn.BatchNorm1d(12), nn.ReLU(), nn.Linear(12, 4))
 
 
-def test_an_averaged_copy_keeps_its_own_values_and_goes_on():
+def test_an_averaged_copy_keeps_its_own_values_and_continues():
     net = nn.Sequential(nn.Conv1d(5, 6, 1), nn.BatchNorm1d(6), nn.Conv1d(6, 6, 3, groups=6), nn.Conv1d(6, 2, 1))
     averaged, before = AveragedModel(net), net[0].weight.detach().clone()
     nn.init.normal_(net[0].weight)

@@ -334,7 +334,7 @@ def test_a_network_that_cannot_be_cut_is_found_out() -> None:
         verify(Written("number"), example)
 
 
-def test_what_is_never_cut_is_said() -> None:
+def test_what_is_never_cut_is_reported() -> None:
     assert Structure(Written("mean"), torch.randn(2, 3)).fixed == {
         "first": "aten.sum operates along them",
         "second": "they are the model's output",
@@ -418,7 +418,7 @@ class Held(nn.Module):
         return x + self.values
 
 
-def test_an_answer_of_any_kind_is_never_cut() -> None:
+def test_an_output_of_any_kind_is_never_cut() -> None:
     structure = Structure(Made("answer"), torch.randn(2, 3))
     assert structure.widths == {"first": 8}
     assert set(structure.fixed) == {"second", "aside"}

@@ -172,7 +172,7 @@ def test_an_optimizer_whose_state_cannot_be_cut_is_refused_before_anything_chang
     train(model, optimizer, data, [])
     structure = Structure(model, data[0][0])
     before = copy.deepcopy(model.state_dict())
-    with pytest.raises(ValueError, match=r"Adafactor keeps 'row_var' of shape \(6, 1, 5, 1\).*take an optimiser"):
+    with pytest.raises(ValueError, match=r"Adafactor keeps 'row_var' of shape \(6, 1, 5, 1\).*use an optimizer"):
         structure.apply(Plan({"features.0": (0,)}), optimizer)
     assert structure.version == 0
     assert all(torch.equal(one, before[name]) for name, one in model.state_dict().items())
