@@ -12,7 +12,6 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from structlearn.hpc.comm.flat_buffer import copy_all
 from structlearn.hpc.comm.processes_adapter import RankProcesses
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.run_config import Config
@@ -26,6 +25,7 @@ from structlearn.methods.method import Method, Setting
 from structlearn.methods.swa import UniformAverage
 from structlearn.torch_utils.averaging_rules import averaged_tensors, real_view
 from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics
+from structlearn.torch_utils.restore_state import preserve_values
 from structlearn.training import Training
 
 
@@ -104,9 +104,7 @@ def use_evaluation_weights(
         with exchange.consensus():
             yield
         return
-    values = [real_view(each) for each in averaged_tensors(model).values()]
-    before = [value.clone() for value in values]
-    try:
+    with preserve_values(map(real_view, averaged_tensors(model).values())):
         average.answer(model)
         if not local and exchange.comm.size > 1:
             exchange.merge_weight_averages(exchange.rank_local_tensors())
@@ -116,8 +114,6 @@ def use_evaluation_weights(
             )
             recompute_batch_norm_statistics(model, inputs, frozen=average.frozen, total=ranks.total)
         yield
-    finally:
-        copy_all(values, before)
 
 
 def split_average_state(training: Training, *, replicated: bool) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -30,10 +30,11 @@ from structlearn.hpc.trained.landscape.request import LandscapeRequest
 from structlearn.hpc.trained.landscape.result_file import LandscapeResult, Point
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.landscape.loss_surface import batches_on_device, drop_small_batches, move_to_point
-from structlearn.landscape.named_tensors import borrowed, detached_tensors, reseed
+from structlearn.landscape.named_tensors import detached_tensors
 from structlearn.output_rescaling import fold_into_last_layer
 from structlearn.seeding import make_generator
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
+from structlearn.torch_utils.restore_state import preserve_weights, seed_generators
 from structlearn.training import plain
 
 _MATCHING_DATA_KEYS: Final = ("task", "input_shape", "outputs", "labels", "columns")
@@ -159,7 +160,7 @@ class PointEvaluator:
 
     def _check_code(self, name: str, other: nn.Module, loss: float) -> None:
         """Raise ConfigError if another run's weights give a different loss in the first run's model."""
-        with borrowed(self.slice.network):
+        with preserve_weights(self.slice.network):
             theirs = detached_tensors(other)
             for key, values in detached_tensors(self.slice.network).items():
                 values.copy_(theirs[key])
@@ -172,7 +173,7 @@ class PointEvaluator:
 
     def _first_batch_loss(self, network: nn.Module) -> float:
         """Return a network's loss on the first batch."""
-        reseed(network, 0)
+        seed_generators(network, 0)
         return evaluate_model(
             network, batches_on_device(self.batches[:1], network), self._objective, SingleProcess(), "a batch"
         ).loss

@@ -409,7 +409,7 @@ def test_a_network_with_a_size_written_down_in_it_is_refused_before_it_is_traine
         "    return Rigid()\n"
     )
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(ConfigError, match=r"pruning\.name: norm does not suit this network: .* written down in it"):
+    with pytest.raises(ConfigError, match=r"pruning\.name: norm does not suit this network: .* hard-coded size"):
         engine_of(tmp_path / "run", pruning={"name": "norm"}, model={"name": "rigid:build"})
 
 

@@ -116,7 +116,7 @@ def test_pruning_sees_its_units_and_leaves_its_classes(name: str) -> None:
     model, x = network(name), images(name)
     verify(model, x)
     structure = Structure(model, x)
-    assert structure.fixed["head"] == "they are the network's answer"
+    assert structure.fixed["head"] == "they are the model's output"
     (last,) = [
         each for each in structure.sets.values() if ("head.weight", "in") in {(p.tensor, p.role) for p in each.places}
     ]
