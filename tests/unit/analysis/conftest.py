@@ -130,9 +130,24 @@ def _columns_of() -> Callable[..., dict[str, dict[str, np.ndarray]]]:
 
 
 @pytest.fixture
+def unrendered(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Figures are built but saved as empty files: rendering takes most of a report's time, and affects no text."""
+    monkeypatch.setattr("structlearn.analysis.style.render_figure", lambda *_: b"")
+
+
+@pytest.fixture(scope="session")
+def shared_sweep(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Four settings of three seeds each, for tests that do not change them."""
+    return write_sweep(tmp_path_factory.mktemp("shared") / "sweep")
+
+
+@pytest.fixture
 def sweep(tmp_path: Path) -> Path:
     """Four settings of three seeds each."""
-    folder = tmp_path / "sweep"
+    return write_sweep(tmp_path / "sweep")
+
+
+def write_sweep(folder: Path) -> Path:
     settings = [("sync", 2, 0.6), ("gossip", 2, 0.5), ("gossip", 4, 0.45), ("easgd", 2, 0.3)]
     for name, world, quality in settings:
         for seed in range(3):

@@ -44,9 +44,16 @@ class Page(HTMLParser):
         self.text += data
 
 
-def test_the_page_needs_nothing_else_and_what_it_links_is_there(sweep: Path, tmp_path: Path) -> None:
-    file = report(sweep, tmp_path / "out")
-    assert file == tmp_path / "out" / "index.html"
+@pytest.fixture(scope="module")
+def sweep_page(shared_sweep: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    out = tmp_path_factory.mktemp("report") / "out"
+    file = report(shared_sweep, out)
+    assert file == out / "index.html"
+    return file
+
+
+def test_the_page_needs_nothing_else_and_what_it_links_is_there(sweep_page: Path) -> None:
+    file = sweep_page
     page = Page(file)
     beside = [link for link in page.links if not link.startswith("data:")]
     assert all(not link.startswith(("http:", "https:", "//", "/")) for link in beside)
@@ -61,8 +68,8 @@ def test_the_page_needs_nothing_else_and_what_it_links_is_there(sweep: Path, tmp
             assert (file.parent / f"{name}.{kind}").stat().st_size > 1000
 
 
-def test_the_page_says_what_the_runs_are_and_what_they_reached(sweep: Path, tmp_path: Path) -> None:
-    text = Page(report(sweep, tmp_path / "out")).text
+def test_the_page_says_what_the_runs_are_and_what_they_reached(sweep_page: Path) -> None:
+    text = Page(sweep_page).text
     assert "12 runs of 4 settings (MLP on digits): 12 done." in text
     assert re.search(r"Best validation accuracy: 99.\d\d ± 0.\d\d % \(sync, 2 ranks; 3 seeds\), with", text)
     assert ", with a test accuracy of 99.34 ± 0.03 %." in text
@@ -71,6 +78,7 @@ def test_the_page_says_what_the_runs_are_and_what_they_reached(sweep: Path, tmp_
     assert "Problems" not in text
 
 
+@pytest.mark.usefixtures("unrendered")
 def test_problems_and_failed_runs_are_seen(sweep: Path, tmp_path: Path, write_run: Make, config_of: Make) -> None:
     (sweep / "sync-w2-s1" / "record.h5").write_bytes(b"cut")
     write_run(sweep / "bad", config=config_of(seed=9), state="failed", ended_by="diverged")
@@ -82,6 +90,7 @@ def test_problems_and_failed_runs_are_seen(sweep: Path, tmp_path: Path, write_ru
     assert len(json.loads((file.parent / "provenance.json").read_text(encoding="utf-8"))["problems"]) == 1
 
 
+@pytest.mark.usefixtures("unrendered")
 def test_a_run_that_diverged_or_broke_off_is_not_shown_as_done(
     tmp_path: Path, write_run: Make, config_of: Make
 ) -> None:
@@ -97,6 +106,7 @@ def test_a_run_that_diverged_or_broke_off_is_not_shown_as_done(
     assert 'class="badge diverged">diverged<' in file.read_text(encoding="utf-8")
 
 
+@pytest.mark.usefixtures("unrendered")
 def test_runs_at_chance_are_told_and_averaged_only_if_asked(
     tmp_path: Path, write_run: Make, config_of: Make, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -113,6 +123,7 @@ def test_runs_at_chance_are_told_and_averaged_only_if_asked(
     assert "| 3 | 3 | – |" in (tmp_path / "all" / "settings.md").read_text(encoding="utf-8")
 
 
+@pytest.mark.usefixtures("unrendered")
 def test_a_choice_by_the_test_says_so(tmp_path: Path, write_run: Make, config_of: Make, columns_of: Make) -> None:
     for rate, quality in ((0.1, 0.3), (0.2, 0.6)):
         columns = columns_of(3, 0, quality, 1)
@@ -123,13 +134,12 @@ def test_a_choice_by_the_test_says_so(tmp_path: Path, write_run: Make, config_of
     assert "(lr 0.2; 1 seed); chosen by the test, as there is no validation score. Run: 0.2." in text
 
 
-def test_the_same_records_give_the_same_bytes(sweep: Path, tmp_path: Path) -> None:
-    report(sweep, tmp_path / "one")
-    report(sweep, tmp_path / "two")
-    one = sorted(path.name for path in (tmp_path / "one").iterdir())
+def test_the_same_records_give_the_same_bytes(shared_sweep: Path, sweep_page: Path, tmp_path: Path) -> None:
+    report(shared_sweep, tmp_path / "two")
+    one = sorted(path.name for path in sweep_page.parent.iterdir())
     assert one == sorted(path.name for path in (tmp_path / "two").iterdir())
     for name in one:
-        assert (tmp_path / "one" / name).read_bytes() == (tmp_path / "two" / name).read_bytes(), name
+        assert (sweep_page.parent / name).read_bytes() == (tmp_path / "two" / name).read_bytes(), name
 
 
 def test_what_others_wrote_is_text_and_never_markup(tmp_path: Path, write_run: Make, config_of: Make) -> None:
@@ -153,6 +163,7 @@ def test_a_single_run_of_any_length_has_a_page(tmp_path: Path, write_run: Make, 
     assert ("No run has finished an epoch" in page.text) == (epochs == 0)
 
 
+@pytest.mark.usefixtures("unrendered")
 def test_runs_without_exchange_are_told_so(
     tmp_path: Path,
     write_run: Make,
@@ -180,6 +191,7 @@ def test_values_that_are_no_numbers_do_not_stop_a_page(
     assert report(tmp_path / "in" / "a", tmp_path / "alone").exists()
 
 
+@pytest.mark.usefixtures("unrendered")
 def test_the_command_prints_the_page_or_one_line(
     sweep: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -227,6 +239,7 @@ def no_rights(out: Path) -> None:
         (no_rights, "Permission denied"),
     ],
 )
+@pytest.mark.usefixtures("unrendered")
 def test_a_place_that_cannot_be_written_is_told_in_one_line(
     spoil: Callable[[Path], None],
     reason: str,
@@ -256,6 +269,7 @@ from structlearn.analysis.__main__ import main
 sys.exit(main(sys.argv[1:]))
 """
     command = [sys.executable, "-W", "error", "-c", program, str(sweep), "--out", str(tmp_path / "out")]
+    command += ["--panel", "test_accuracy"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False, timeout=600)
     assert done.returncode == 0, done.stderr
     assert (tmp_path / "out" / "index.html").exists()
@@ -269,6 +283,7 @@ def test_a_missing_package_is_named_with_how_to_get_it() -> None:
     assert "analysis needs pandas, which is not installed: pip install 'structlearn[analysis]'" in done.stderr
 
 
+@pytest.mark.usefixtures("unrendered")
 def test_a_run_whose_name_is_a_formula_is_text_in_every_csv_file(tmp_path: Path, write_run: Make) -> None:
     write_run(tmp_path / "runs" / "=1+1")
     report(tmp_path / "runs", tmp_path / "out")
@@ -277,6 +292,7 @@ def test_a_run_whose_name_is_a_formula_is_text_in_every_csv_file(tmp_path: Path,
     assert not [name for name, text in texts.items() if re.search(r'(^|[\n,])"?=', text)]
 
 
+@pytest.mark.usefixtures("unrendered")
 def test_home_is_replaced_in_paths(tmp_path: Path, write_run: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     write_run(tmp_path / "run")

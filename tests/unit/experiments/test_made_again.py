@@ -1,10 +1,11 @@
 """Tables and figures of experiments are those that their committed results give."""
 
-import subprocess
+import runpy
 import sys
 from importlib.metadata import version
 from pathlib import Path
 
+import matplotlib as mpl
 import pytest
 
 ROOT = Path(__file__).parents[3]
@@ -31,10 +32,12 @@ PINNED = (ROOT / "constraints.txt").read_text().split()
         "search_or_shrink",
     ],
 )
-def test_they_are_made_again_byte_for_byte(name, cold, tmp_path):
+def test_they_are_made_again_byte_for_byte(name, tmp_path, monkeypatch):
     """Pictures only with the pinned libraries; no pdf, whose many decimals may show how a CPU rounds logarithms."""
     folder = ROOT / "experiments" / name
-    subprocess.run([sys.executable, folder / "figure.py", "--out", tmp_path], env=cold, check=True)
+    monkeypatch.setattr(sys, "argv", ["figure.py", "--out", str(tmp_path)])
+    with mpl.rc_context():
+        runpy.run_path(str(folder / "figure.py"), run_name="__main__")
     made = sorted(tmp_path.iterdir())
     assert {path.suffix for path in made} == {".csv", ".md", ".tex", ".png", ".pdf"}
     pinned = all(f"{library}=={version(library)}" in PINNED for library in ("matplotlib", "numpy", "pillow"))

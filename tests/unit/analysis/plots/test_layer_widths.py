@@ -13,6 +13,7 @@ from structlearn.analysis.load import load
 from structlearn.analysis.plots.layer_widths import MAX_PANELS, layer_widths, mean_widths
 from structlearn.analysis.records.record_schema import RecordError
 from structlearn.analysis.report import report
+from structlearn.analysis.style import render_figure
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -88,11 +89,14 @@ def test_of_very_many_settings_the_first_are_drawn(tmp_path: Path, write_run: Ma
     assert len(layer_widths(records.structure, records.runs).axes) == MAX_PANELS
 
 
+@pytest.mark.usefixtures("unrendered")
 def test_a_report_has_the_figure_and_its_numbers_where_something_was_pruned(
     pruned: Path, tmp_path: Path, write_run: Make
 ) -> None:
     page = report(pruned, tmp_path / "out")
     assert 'id="layer_widths"' in page.read_text()
+    records = load(pruned)
+    assert render_figure(layer_widths(records.structure, records.runs), "png")
     lines = (tmp_path / "out" / "widths.csv").read_text().splitlines()
     assert lines[0] == "run,epoch,layer,width"
     assert "n0,1,one,8" in lines

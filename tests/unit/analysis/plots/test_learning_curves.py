@@ -10,8 +10,9 @@ import pytest
 
 from structlearn.analysis import load
 from structlearn.analysis.grouping import group_runs
-from structlearn.analysis.plots.learning_curves import learning_curves, time_profile
+from structlearn.analysis.plots.learning_curves import learning_curves
 from structlearn.analysis.plots.mean_curves import MAX_DISTINCT_STYLES, assign_styles
+from structlearn.analysis.plots.time_profile import time_profile
 from structlearn.analysis.style import render_figure
 
 if TYPE_CHECKING:
@@ -228,7 +229,11 @@ def test_no_epoch_at_all_is_said_in_words(tmp_path: Path, write_run: Make) -> No
 @pytest.mark.parametrize("kind", ["png", "pdf"])
 def test_figures_are_the_same_bytes_twice_and_leave_the_settings_alone(sweep: Path, kind: str) -> None:
     before = dict(mpl.rcParams)
-    first, second = (render_figure(_curves(sweep)[1], kind) for _ in range(2))
+    records = load(sweep)
+    first, second = (
+        render_figure(learning_curves(records.epochs, records.runs, panels=["train_loss", "test_accuracy"]), kind)
+        for _ in range(2)
+    )
     assert first == second
     assert b"CreationDate" not in first
     assert dict(mpl.rcParams) == before
