@@ -453,7 +453,8 @@ def test_what_no_network_can_do_is_told(line: str, words: str, structlearn: Call
 def test_what_is_missing_is_said_before_torch_is_loaded(structlearn: Called, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("run").mkdir()
     monkeypatch.setattr(
-        "structlearn.jobs.commands.export.find_spec", lambda name: None if name in {"torch", "safetensors"} else name
+        "structlearn.jobs.commands.trained_run.find_spec",
+        lambda name: None if name in {"torch", "safetensors"} else name,
     )
     code, _, err = structlearn("export", "run", "--format", "safetensors", "--out", "net")
     assert code == 1
@@ -486,11 +487,12 @@ def test_networks_and_data_sets_are_listed(structlearn: Called, monkeypatch: pyt
 
 
 @pytest.mark.slow
-def test_json_is_the_last_line_and_alone_on_standard_output(tmp_path: Path) -> None:
+def test_json_is_the_last_line_and_alone_on_standard_output(
+    train: Callable[..., subprocess.CompletedProcess[str]],
+) -> None:
     pytest.importorskip("torch")
     options = ["--epochs", "1", "--data.train_size", "64", "--model.widths", "[8]", "--run_dir", "run"]
-    line = [sys.executable, "-m", "structlearn.jobs", "train", *options, "--json"]
-    done = subprocess.run(line, cwd=tmp_path, capture_output=True, text=True, timeout=600, check=False)
+    done = train(*options, "--json", timeout=600)
     assert done.returncode == 0, done.stderr
     (only,) = done.stdout.splitlines()
     found = json.loads(only)
@@ -511,7 +513,7 @@ def test_the_choices_of_the_command_line_are_those_that_there_are() -> None:
 
 def test_home_is_replaced_in_paths_where_a_shell_leaves_it(structlearn: Called, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setattr(cli.runs, "write_export", lambda *given: " ".join(map(str, given)))
+    monkeypatch.setattr(cli.run_commands, "export_command", lambda *given: " ".join(map(str, given)))
     told = structlearn("export", "$HOME/run", "--out=~/net", "--format", "ONNX")
     assert told == (0, f"{tmp_path}/run onnx {tmp_path}/net\n", "")
     (tmp_path / "~" / "run").mkdir(parents=True)  # a run that lies there is still found

@@ -52,8 +52,8 @@ def scene(pair, monkeypatch) -> Scene:
     made = Scene(pair)
     for name in ("cancel", "logs"):
         monkeypatch.setattr(f"structlearn.jobs.commands.{name}.time", made)
-    for name in ("cancel", "job_states"):
-        monkeypatch.setattr(f"structlearn.jobs.clusters.slurm.{name}", getattr(made, name))
+    monkeypatch.setattr("structlearn.jobs.clusters.slurm.cancel_jobs", made.cancel)
+    monkeypatch.setattr("structlearn.jobs.clusters.slurm.query_job_states", made.job_states)
     return made
 
 

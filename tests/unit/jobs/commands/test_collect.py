@@ -511,6 +511,12 @@ def test_a_damaged_file_is_refused_and_never_read_wrong(folder, tmp_path, load, 
     out = tmp_path / "all.h5"
     collect_sweep(folder.path, out, as_json=False)
     content, whole = out.read_bytes(), load(out)
+
+    @cache
+    def without(name: str, runs: frozenset[str]) -> Any:
+        frame = frames(whole)[name]
+        return frame[~frame["run"].isin(runs)].reset_index(drop=True)
+
     refused = 0
     for place in range(0, len(content), 997):
         damaged = bytearray(content)
@@ -524,9 +530,8 @@ def test_a_damaged_file_is_refused_and_never_read_wrong(folder, tmp_path, load, 
         bad = {problem.path.parent.name for problem in found.problems}
         refused += len(bad) > 1
         for name, frame in frames(found).items():  # a byte that nothing hangs on
-            expected = frames(whole)[name]
-            expected = expected[~expected["run"].isin(bad)].reset_index(drop=True)
-            assert frame.astype(object).equals(expected.astype(object)), (place, name)
+            expected = without(name, frozenset(bad))
+            assert frame.equals(expected) or frame.astype(object).equals(expected.astype(object)), (place, name)
     assert refused > len(content) / 997 / 4
 
 

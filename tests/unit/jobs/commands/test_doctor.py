@@ -124,10 +124,10 @@ sys.exit(doctor.run_doctor(as_json=True))
 
 
 @pytest.mark.slow
-def test_it_works_on_this_machine(tmp_path: Path) -> None:
+def test_it_works_on_this_machine(tmp_path: Path, environment: dict[str, str]) -> None:
     pytest.importorskip("torch")
     line = [sys.executable, "-m", "structlearn.jobs", "doctor", "--json"]
-    done = subprocess.run(line, cwd=tmp_path, capture_output=True, text=True, timeout=600, check=False)
+    done = subprocess.run(line, env=environment, cwd=tmp_path, capture_output=True, text=True, timeout=600, check=False)
     found = json.loads(done.stdout)
     assert (done.returncode, done.stderr, found["works"]) == (0, "", True)
     names = [check["what"] for check in found["checks"]]

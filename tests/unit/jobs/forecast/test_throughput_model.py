@@ -74,12 +74,12 @@ def test_a_slow_rank_holds_up_all_but_gossip(spread: float) -> None:
 def averaged(clock: np.ndarray, size: float, link: Link) -> np.ndarray:
     """Return when each rank has a mean that it starts at its clock."""
     ranks, clock = len(clock), clock + throughput_model.MEAN_S
+    message = throughput_model.PEER_S / 2 + link.latency_s + size / ranks / link.bandwidth
+    distances = np.arange(1, ranks)[:, None]  # the d-th message of a rank goes to the rank at distance d
+    senders = (np.arange(ranks) - distances) % ranks
     for adding in (size / throughput_model.MEMORY_BANDWIDTH, 0):
-        arrivals = []
-        for distance in range(1, ranks):
-            clock = clock + throughput_model.PEER_S / 2 + link.latency_s + size / ranks / link.bandwidth
-            arrivals.append(np.roll(clock, distance))
-        clock = np.max([clock, *arrivals], axis=0) + adding
+        arrivals = clock[senders] + distances * message
+        clock = np.maximum(clock + (ranks - 1) * message, arrivals.max(0)) + adding
     return clock
 
 

@@ -60,7 +60,7 @@ def test_runs_of_a_worker_have_the_same_bits_and_nothing_of_each_other(cold, tra
 @pytest.mark.parametrize(
     ("before", "after", "kind"),
     [
-        ("", "", "Fork"),
+        ("", "", "ForkedProcess"),
         ("", "os.utime('library.py', (0, 0))", "Popen"),
         ("fork_server.set_up_process = lambda *_, **__: __import__('absent')", "", "Popen"),
         ("fork_server._GPU_DEVICE_FILES, driver = ('/dev/zero',), open('/dev/zero')", "", "Popen"),

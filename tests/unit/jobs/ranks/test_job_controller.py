@@ -120,7 +120,7 @@ def run_of(tmp_path):
 
 
 def command(run_dir: Path) -> list[str]:
-    return [sys.executable, "-c", RANKS, str(run_dir)]
+    return [sys.executable, "-S", "-c", RANKS, str(run_dir)]
 
 
 def made(*folders: Path) -> int:
@@ -263,7 +263,7 @@ def test_a_command_whose_ranks_ended_before_their_first_sign_of_life_is_ended(ru
 
 
 def test_ranks_that_never_come_are_not_waited_for(run_of, monkeypatch) -> None:
-    for name, seconds in {"LINGER_S": 0.2, "LOOK_S": 0.1, "SILENT_S": 0.5}.items():
+    for name, seconds in {"LINGER_S": 0.2, "POLL_S": 0.1, "FIRST_HEARTBEAT_S": 0.5}.items():
         monkeypatch.setattr(module, name, seconds)
     folder = run_of("silent", "done")
     assert made(folder) == 0
