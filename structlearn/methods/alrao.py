@@ -106,7 +106,7 @@ class alrao_adam(AllRates):
     name: Literal["alrao-adam"] = "alrao-adam"
     lr_max: MaxRate = 0.1
     """Upper end of the interval. Adam's steps are about as long as the rate, however small the gradient is, so it is
-    lower than for Alrao-SGD."""
+    lower than for Alrao-SGD. In a run with the regularizer `variational`, and no `lr_min`, the default is 0.01."""
     clip_units: Positive | None = 0.3
     """As for ``alrao``."""
     betas: tuple[Fraction, Fraction] = defaults.ADAM_BETAS

@@ -16,12 +16,19 @@ if TYPE_CHECKING:
 
 
 @section
-class ema(Method):
+class EmaOptions:
+    """The options of `ema`, which a run's section ``ema`` has, too."""
+
+    decay: Fraction = 0.9999
+    """Weight of the old average in each update. After n steps it is at most n / (n + 9), so that the average spans
+    about the last tenth of a short training."""
+
+
+@section
+class ema(EmaOptions, Method):
     """An exponential moving average of the weights, which becomes the final model. It is pruned with the model."""
 
     name: Literal["ema"] = "ema"
-    decay: Fraction = 0.999
-    """Weight of the old average in each update. After n steps it is at most n / (n + 9)."""
 
     key = ""
     last = True  # the average is that of weights after all changes

@@ -16,7 +16,15 @@ START: Final = 0.75
 
 
 @section
-class swa(Method):
+class SwaOptions:
+    """The options of `swa` that a run's section ``swa`` has, too."""
+
+    start: Fraction = START
+    """Fraction of the training's steps that pass before averaging starts."""
+
+
+@section
+class swa(SwaOptions, Method):
     """The uniform mean of the weights over the last steps, which becomes the final model. It is pruned with the model.
 
     BatchNorm statistics are recomputed for the mean, on the `batches` of :func:`structlearn.prepare`.
@@ -25,8 +33,6 @@ class swa(Method):
     name: Literal["swa"] = "swa"
     steps: Count
     """Total number of optimizer steps; for a lottery ticket, those of one level."""
-    start: Fraction = START
-    """Fraction of the training's steps that pass before averaging starts."""
 
     key = ""
     last = True  # the mean is that of weights after all changes
