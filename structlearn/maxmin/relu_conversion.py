@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from torch import Tensor, nn
 
+from structlearn import method_defaults as defaults
 from structlearn.checks import check_choice
 from structlearn.maxmin.functional_activations import forward_rejecting_functionals
 from structlearn.maxmin.new_channel_tracing import widen_for_maxmin
@@ -47,7 +48,7 @@ def convert(
     model: nn.Module,
     example: Example,
     *,
-    keep: Literal["width", "parameters"] = "width",
+    keep: Literal["width", "parameters"] = defaults.MAXMIN_KEEP,
     activations: tuple[type[nn.Module], ...] = (nn.ReLU,),
     skip: Collection[str] = (),
     hold: Sequence[str] = (),

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any, Final, Literal
 
+from structlearn import method_defaults as defaults
 from structlearn.checks import check_choice, check_positive
 from structlearn.penalties.group_lasso import GroupLasso, SparseGroupLasso
 from structlearn.penalties.l1_l2 import L1, L2
@@ -127,7 +128,7 @@ def penalise(
     name: Name,
     *,
     strength: float,
-    factors: Factors = "bayesian",
+    factors: Factors = defaults.PENALTY_FACTORS,
     mix: float | None = None,
     proximal: bool = False,
 ) -> NetworkPenalty:
@@ -183,7 +184,7 @@ def penalise(
     if isinstance(factors, str):
         check_choice("rule for factors", factors, FACTOR_RULES)
     _check_layers(model, name, factors)
-    share = 0.5 if mix is None else float(mix)
+    share = defaults.SPARSE_GROUP_LASSO_MIX if mix is None else float(mix)
     return NetworkPenalty(model, name, factors=factors, strength=float(strength), mix=share, proximal=proximal)
 
 

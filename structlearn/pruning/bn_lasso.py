@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from structlearn import method_defaults as defaults
 from structlearn.penalties import L1, Penalty
 from structlearn.penalties.penalized_layers import batch_norm_scales
 from structlearn.pruning.penalty_pruner import PenaltyPruner
@@ -49,9 +50,9 @@ class BnLasso(PenaltyPruner):
         structure: Structure,
         *,
         strength: float,
-        threshold: float = 0.001,
+        threshold: float = defaults.PRUNING_THRESHOLD,
         proximal: bool = False,
-        patience: int = 50,
+        patience: int = defaults.PRUNING_PATIENCE,
         min_factor: float | None = None,
     ) -> None:
         super().__init__(

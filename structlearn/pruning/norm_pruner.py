@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, Literal
 
+from structlearn import method_defaults as defaults
 from structlearn.checks import check_choice
 from structlearn.penalties import L1, L2, GroupLasso, Penalty, SparseGroupLasso
 from structlearn.penalties.layer_factors import FACTOR_RULES, Rule, group_norm_factors, l1_factor, l2_factor
@@ -71,13 +72,13 @@ class Norm(PenaltyPruner):
         self,
         structure: Structure,
         *,
-        penalty: NormPenalty = "group_lasso",
+        penalty: NormPenalty = defaults.PRUNING_PENALTY,
         strength: float,
-        factors: Rule = "usual",
-        threshold: float = 0.001,
+        factors: Rule = defaults.NORM_FACTORS,
+        threshold: float = defaults.PRUNING_THRESHOLD,
         proximal: bool = False,
-        mix: float = 0.5,
-        patience: int = 50,
+        mix: float = defaults.SPARSE_GROUP_LASSO_MIX,
+        patience: int = defaults.PRUNING_PATIENCE,
         min_factor: float | None = None,
     ) -> None:
         check_choice("penalty", penalty, PENALTIES)

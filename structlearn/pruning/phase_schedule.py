@@ -5,6 +5,7 @@ from __future__ import annotations
 from math import inf
 from typing import Any, Final, Literal
 
+from structlearn import method_defaults as defaults
 from structlearn.checks import check_count, check_share
 
 Phase = Literal["pruning", "fine_tuning", "done"]
@@ -34,7 +35,7 @@ class PhaseSchedule:
         ValueError: `patience` is not a positive integer, or `min_factor` is not between 0 and 1.
     """
 
-    def __init__(self, patience: int = 50, min_factor: float | None = None) -> None:
+    def __init__(self, patience: int = defaults.PRUNING_PATIENCE, min_factor: float | None = None) -> None:
         self.patience = check_count("patience", patience)
         self.min_factor = None if min_factor is None else check_share("min_factor", min_factor)
         self.phase: Phase = "pruning"

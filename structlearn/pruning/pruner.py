@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
+from structlearn import method_defaults as defaults
 from structlearn.pruning.connection_strengths import JudgedSets
 from structlearn.pruning.phase_schedule import Phase, PhaseSchedule
 from structlearn.pruning.rescale_after_cut import rescale_cut_layers, scaled_layers
@@ -78,7 +79,9 @@ class Pruner(StepHook, ABC):
     sorts = False
     """Whether the method sorts the remaining units by descending score."""
 
-    def __init__(self, structure: Structure, *, patience: int = 50, min_factor: float | None = None) -> None:
+    def __init__(
+        self, structure: Structure, *, patience: int = defaults.PRUNING_PATIENCE, min_factor: float | None = None
+    ) -> None:
         if not structure.sets:
             raise ValueError(
                 "this network has no unit that can be cut (structure.fixed says why); give one with a hidden layer"

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final, Literal
 
 import torch
 
+from structlearn import method_defaults as defaults
 from structlearn.checks import check_choice
 from structlearn.penalties import L1, L2, GroupLasso, Penalty
 from structlearn.penalties.proximal_step import check_proximal
@@ -82,11 +83,11 @@ class ScaLP(PenaltyPruner):
         self,
         structure: Structure,
         *,
-        penalty: ScaledPenalty = "group_lasso",
+        penalty: ScaledPenalty = defaults.PRUNING_PENALTY,
         strength: float,
-        threshold: float = 0.001,
+        threshold: float = defaults.PRUNING_THRESHOLD,
         proximal: bool = False,
-        patience: int = 50,
+        patience: int = defaults.PRUNING_PATIENCE,
         min_factor: float | None = None,
     ) -> None:
         check_choice("penalty of ScaLP", penalty, PENALTIES)

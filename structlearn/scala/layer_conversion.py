@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 import torch
 from torch import Tensor, fx, nn
 
+from structlearn import method_defaults as defaults
 from structlearn.checks import check_choice
 from structlearn.fx_graph import downstream_nodes, sequential_graph, trace_graph, trace_input_units
 from structlearn.scala.scaled_layers import SCALED, Scaled
@@ -31,7 +32,7 @@ BATCH_NORMS: Final[Mapping[type[nn.Module], type[nn.Module]]] = {
 def adopt(
     model: nn.Module,
     *,
-    scaling: str = "sqrt_log",
+    scaling: str = defaults.SCALING,
     keep_function: bool = False,
     batch_norm: bool = False,
     s2: float | None = None,

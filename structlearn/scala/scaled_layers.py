@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import linear
 
+from structlearn import method_defaults as defaults
 from structlearn.scala.scaling_sequences import scaling as factors
 
 if TYPE_CHECKING:
@@ -42,7 +43,7 @@ class Scaled(nn.Module):
     tau_b2: float
 
     def __init__(
-        self, *sizes: Any, scaling: str = "sqrt_log", s2: float = 2.0, tau_b2: float = 0.0, **options: Any
+        self, *sizes: Any, scaling: str = defaults.SCALING, s2: float = 2.0, tau_b2: float = 0.0, **options: Any
     ) -> None:
         self.scaling, self.s2, self.tau_b2 = scaling, s2, tau_b2  # torch's __init__ calls reset_parameters
         super().__init__(*sizes, **options)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import torch
 
+from structlearn import method_defaults as defaults
 from structlearn.checks import check_choice, check_positive, check_share
 from structlearn.shrinknets.switch_layer import ALIVE_THRESHOLD
 
@@ -58,7 +59,7 @@ class Rule(ABC):
 class Threshold(Rule):
     """A channel dies when `|theta| < level`. This depends on the scale of theta, as the ShrinkNets draft says."""
 
-    level: float = 1e-3
+    level: float = defaults.PRUNING_THRESHOLD
 
     def __post_init__(self) -> None:
         check_positive("level of the rule threshold", self.level)
@@ -89,7 +90,7 @@ class SignVariance(Rule):
         level: The largest variance of a living channel.
     """
 
-    memory: float = 0.99
+    memory: float = defaults.SHRINKNETS_GAMMA
     level: float = 0.5
 
     def __post_init__(self) -> None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, ClassVar, Final
 import torch
 from torch import Tensor, nn
 
+from structlearn import method_defaults as defaults
 from structlearn.checks import check_choice, check_count
 
 if TYPE_CHECKING:
@@ -65,7 +66,7 @@ class Switch(nn.Module):
     held: Tensor
     """A scalar: 1 if the last channel was kept alive although the rule would have killed it, else 0."""
 
-    def __init__(self, channels: int, *, axis: int = 1, init: str = "positive") -> None:
+    def __init__(self, channels: int, *, axis: int = 1, init: str = defaults.SHRINKNETS_INIT) -> None:
         super().__init__()
         check_count("channels", channels)
         check_choice("init of switches", init, SWITCH_INITS)

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
+from structlearn import method_defaults as defaults
 from structlearn.checks import check_choice
 from structlearn.shrinknets.fold import LINEAR_LAYERS
 from structlearn.shrinknets.switch_layer import SWITCH_INITS, Switch, attach_switch
@@ -20,7 +21,7 @@ from structlearn.torch_utils.train_eval_modes import evaluating
 NORM_LAYERS: Final = (_NormBase, nn.GroupNorm)
 
 
-def adopt(model: nn.Module, example: Example, *, init: str = "positive") -> nn.Module:
+def adopt(model: nn.Module, example: Example, *, init: str = defaults.SHRINKNETS_INIT) -> nn.Module:
     """Add switches to a model in place. Its modules and parameters keep their names.
 
     A switch goes after a BatchNorm and before the activation, or after a linear layer or convolution that has no

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Literal
 
 import torch
 
+from structlearn import method_defaults as defaults
 from structlearn.checks import check_positive
 from structlearn.penalties import L1, L2, Penalty
 from structlearn.pruning import Pruner, Verdict
@@ -60,11 +61,11 @@ class ShrinkNets(Pruner):
         *,
         strength: float,
         weight_strength: float,
-        p: Literal[1, 2] = 2,
-        rule: RuleName = "sign_variance",
-        memory: float = 0.99,
-        threshold: float = 0.001,
-        patience: int = 50,
+        p: Literal[1, 2] = defaults.SHRINKNETS_POWER,
+        rule: RuleName = defaults.SHRINKNETS_RULE,
+        memory: float = defaults.SHRINKNETS_GAMMA,
+        threshold: float = defaults.PRUNING_THRESHOLD,
+        patience: int = defaults.PRUNING_PATIENCE,
         min_factor: float | None = None,
     ) -> None:
         super().__init__(structure, patience=patience, min_factor=min_factor)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from structlearn import method_defaults as defaults
 from structlearn.alrao import Alrao
 from structlearn.fx_graph import last_layer
 from structlearn.sparse.mask_selection import MaskChoice, Scope, count_kept, demote_pruned, select_masks
@@ -45,7 +46,7 @@ class Ticket(Sparsifier):
         structure: Structure,
         rates: Sequence[float],
         *,
-        scope: Scope = "layer",
+        scope: Scope = defaults.TICKET_SCOPE,
         rewind: int = 0,
         **options: Any,
     ) -> None:

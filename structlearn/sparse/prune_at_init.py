@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, get_args
 import torch
 from torch import Tensor
 
+from structlearn import method_defaults as defaults
 from structlearn.checks import check_choice, check_count, check_share
 from structlearn.seeding import make_generator
 from structlearn.sparse.mask_selection import MaskChoice, Scope, count_kept, demote_pruned, keep_counts, select_masks
@@ -90,8 +91,8 @@ class Scored(PruneAtInit):
         structure: Structure,
         score: Score,
         *,
-        share: float = 0.9,
-        scope: Scope = "global",
+        share: float = defaults.SPARSITY,
+        scope: Scope = defaults.SPARSITY_SCOPE,
         rounds: int = 1,
         **options: Any,
     ) -> None:
