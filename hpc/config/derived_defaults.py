@@ -1,68 +1,25 @@
-"""Defaults that depend on other keys of the configuration.
+"""Rules that derive defaults from other keys of the configuration.
 
-A file that a user wrote lacks most keys. A method may need other values for them than the usual defaults; it gets them
-here, unless the file names the key. The configuration in a run's folder names every key, and means just what it says.
+A user's file omits most keys. A method may need other values for them than the fields' defaults, and gets them here
+unless the file gives the key. A rule applies from the set in ``default_sets.py`` on that names it. A frozen
+configuration gives every key, so no rule applies to it.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
 from structlearn import methods
+from structlearn.hpc.config.default_sets import active_rules
 from structlearn.hpc.config.dotted_keys import replace_dotted_key
+from structlearn.hpc.config.pretrained_stem import STEM_KEY, stem_for_weights
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import CustomData, Tabular, TextFiles
 from structlearn.hpc.config.sections.model import Lstm
-from structlearn.hpc.config.sections.optimizer import AlraoAdam, Sgd
 from structlearn.methods.scala import Scaled
 from structlearn.methods.unit_pruning import UnitPruning
 
-
-def apply_derived_defaults(config: Config, given: Collection[str]) -> Config:
-    """Return a configuration with the defaults that suit its methods.
-
-    Args:
-        config: the configuration, with the usual defaults.
-        given: dotted keys that the user has given, which stay as they are.
-    """
-    for key, value in derived_defaults(config, given).items():
-        config = replace_dotted_key(config, key, value)
-    return config
-
-
-def derived_defaults(config: Config, given: Collection[str]) -> dict[str, Any]:
-    """Return the keys that are not given and whose usual defaults do not suit the methods, with values that do."""
-    found: dict[str, Any] = {}
-    if isinstance(config.pruning, Scaled) and not {"optimizer.lr", "optimizer.lr_max"} & set(given):
-        found |= SCALED_LAYER_LRS[config.optimizer.name]
-    elif isinstance(config.optimizer, Sgd):
-        found |= _derived_sgd_lr(config)
-    if isinstance(config.optimizer, AlraoAdam) and _has_variational(config) and "optimizer.lr_min" not in given:
-        found["optimizer.lr_max"] = VARIATIONAL_LR_MAX
-    if isinstance(config.pruning, UnitPruning) and config.pruning.fine_tuning and "pruning.patience" not in given:
-        last = max(PRUNING_PERCENT * config.epochs // 100, config.pruning.every_epochs)
-        if 1 < last < config.epochs:
-            found[UNTIL_EPOCH_KEY] = last
-    if may_be_regression(config):
-        found[STANDARDIZE_KEY] = config.loss is None or config.loss.name in SCALE_FREE_LOSSES
-    if isinstance(config.data, TextFiles) and isinstance(config.model, Lstm):
-        found["data.carry"] = True
-    return {key: value for key, value in found.items() if key not in given}
-
-
-def may_be_regression(config: Config) -> bool:
-    """Return whether a run is a regression, or may turn out to be one when its data are read."""
-    return isinstance(config.data, Tabular | CustomData) and config.data.task in {"regression", "auto"}
-
-
 STANDARDIZE_KEY: Final = "data.standardize_targets"
-SCALE_FREE_LOSSES: Final = frozenset(
-    {"torch.nn:MSELoss", "torch.nn:L1Loss", "torch.nn.functional:mse_loss", "torch.nn.functional:l1_loss"}
-)
-"""Losses that mean the same for standardized targets. Any other may need them as given: as labels, counts or shares."""
 UNTIL_EPOCH_KEY: Final = "pruning.until_epoch"
-PRUNING_PERCENT: Final = 70
-"""Share of the epochs after which pruning ends. The published patience is longer than most runs, which would end with
-the penalty still on."""
 
 SCALED_LAYER_LRS: Final[Mapping[str, Mapping[str, float]]] = {
     "sgd": {"optimizer.lr": 1.0, "optimizer.momentum": 0.0},  # Wolinski 2020, section 3.2
@@ -72,29 +29,117 @@ SCALED_LAYER_LRS: Final[Mapping[str, Mapping[str, float]]] = {
     "alrao": {"optimizer.lr_min": 0.01},  # not a higher lr_max: BatchNorms are not scaled, and at 100 some runs fail
     "alrao-adam": {},
 }
-"""Learning rates for layers behind a scaling, whose weights are larger than those of plain layers, by optimiser."""
-
-
+"""Learning rates, by optimizer, for scaled layers, whose weights are larger than those of plain layers."""
 HIGH_GAIN_ACTIVATIONS: Final = frozenset({"maxmin", "identity", "selu"})
-"""Activations that leave about twice as much of the squares as ReLU does."""
+"""Activations that pass on about twice the second moment that ReLU does."""
 REDUCED_LR: Final = {"activation": 0.005, "dropout": 0.01}
-"""Learning rates of SGD where layers have larger inputs than usual: by the activation, or by dropout's scaling."""
+"""SGD's learning rates where layers have larger inputs than usual, because of the activation or dropout's scaling."""
 SIGMOID_LR: Final = 0.1
-"""Learning rate of SGD with sigmoids, whose slope is a quarter of ReLU's at most. Beside a penalty it does harm."""
+"""SGD's learning rate with sigmoids, whose slope is at most a quarter of ReLU's. It does harm beside a penalty."""
 VARIATIONAL_LR_MAX: Final = 0.01
-"""Highest rate of Alrao-Adam with variational weights. With the usual one, runs end near chance."""
+"""Alrao-Adam's highest learning rate with variational weights. With the usual one, runs end near chance."""
+PRUNING_PERCENT: Final = 70
+"""Percentage of the epochs after which pruning ends. The published patience is longer than most runs, which would
+otherwise end with the penalty still on."""
+SCALE_FREE_LOSSES: Final = frozenset(
+    {"torch.nn:MSELoss", "torch.nn:L1Loss", "torch.nn.functional:mse_loss", "torch.nn.functional:l1_loss"}
+)
+"""Losses that mean the same for standardized targets. Others may need the raw targets: labels, counts or fractions."""
+
+Rule = Callable[[Config, Collection[str]], Mapping[str, Any]]
+"""Takes a configuration with the fields' defaults and the given dotted keys. Returns defaults by dotted key."""
+RULES: Final[dict[str, Rule]] = {}
+
+
+def apply_derived_defaults(config: Config, given: Mapping[str, Any]) -> Config:
+    """Apply the rules of the configuration's set of defaults.
+
+    Args:
+        config: the configuration, with the fields' defaults.
+        given: the user's values by dotted key. They are kept, except that ``auto`` leaves a key to the rules.
+    """
+    derived: dict[str, Any] = {}
+    for name in active_rules(config.defaults_version):
+        derived |= RULES[name](config, given)
+    for key, value in derived.items():
+        if given.get(key, "auto") == "auto":
+            config = replace_dotted_key(config, key, value)
+    return config
+
+
+def _rule(function: Callable[..., Mapping[str, Any]]) -> Rule:
+    """Register a rule under its function's name."""
+    RULES[function.__name__] = function
+    return function
+
+
+@_rule
+def lr_for_scaled_layers(config: Config, given: Collection[str]) -> Mapping[str, Any]:
+    """Raise the learning rate for ScaLa's scaled layers, unless one is given."""
+    if isinstance(config.pruning, Scaled) and "optimizer.lr" not in given and "optimizer.lr_max" not in given:
+        return SCALED_LAYER_LRS[config.optimizer.name]
+    return {}
+
+
+@_rule
+def sgd_lr_for_input_scale(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
+    """Adjust SGD's learning rate where the usual one makes some runs diverge, or all of them learn slowly."""
+    if config.optimizer.name != "sgd" or isinstance(config.pruning, Scaled):
+        return {}
+    activation = getattr(config.model, "activation", "")
+    if activation == "sigmoid" and not (config.penalties or _has_variational(config) or config.pruning.name != "none"):
+        return {"optimizer.lr": SIGMOID_LR}
+    if activation in HIGH_GAIN_ACTIVATIONS:
+        return {"optimizer.lr": REDUCED_LR["activation"]}
+    has_dropout = any(isinstance(each, methods.dropout | methods.dropconnect) for each in config.regularizers)
+    return {"optimizer.lr": REDUCED_LR["dropout"]} if has_dropout else {}
+
+
+@_rule
+def lr_max_for_variational_weights(config: Config, given: Collection[str]) -> Mapping[str, Any]:
+    """Lower Alrao-Adam's learning rates for variational weights, unless the interval's lower end is given."""
+    applies = config.optimizer.name == "alrao-adam" and _has_variational(config) and "optimizer.lr_min" not in given
+    return {"optimizer.lr_max": VARIATIONAL_LR_MAX} if applies else {}
+
+
+@_rule
+def end_pruning_before_fine_tuning(config: Config, given: Collection[str]) -> Mapping[str, Any]:
+    """Reserve the last epochs for fine-tuning, unless a patience is given."""
+    if not isinstance(config.pruning, UnitPruning) or not config.pruning.fine_tuning or "pruning.patience" in given:
+        return {}
+    last = max(PRUNING_PERCENT * config.epochs // 100, config.pruning.every_epochs)
+    return {UNTIL_EPOCH_KEY: last} if 1 < last < config.epochs else {}
+
+
+@_rule
+def standardize_regression_targets(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
+    """Standardize the targets of a regression."""
+    return {STANDARDIZE_KEY: True} if _may_be_regression(config) else {}
+
+
+@_rule
+def standardize_only_for_scale_free_losses(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
+    """Leave the targets as they are for a custom loss that may depend on their scale."""
+    needs_raw_targets = config.loss is not None and config.loss.name not in SCALE_FREE_LOSSES
+    return {STANDARDIZE_KEY: False} if _may_be_regression(config) and needs_raw_targets else {}
+
+
+@_rule
+def carry_lstm_state(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
+    """Carry an LSTM's state along the text."""
+    return {"data.carry": True} if isinstance(config.data, TextFiles) and isinstance(config.model, Lstm) else {}
+
+
+@_rule
+def stem_of_pretrained_weights(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
+    """Take the variant of the model that its pretrained weights belong to."""
+    return {STEM_KEY: stem} if (stem := stem_for_weights(config)) else {}
 
 
 def _has_variational(config: Config) -> bool:
     return any(isinstance(each, methods.variational) for each in config.regularizers)
 
 
-def _derived_sgd_lr(config: Config) -> dict[str, float]:
-    """Return another rate where with the usual one some runs go astray, or all learn slowly."""
-    activation = getattr(config.model, "activation", "")
-    if activation == "sigmoid" and not (config.penalties or _has_variational(config) or config.pruning.name != "none"):
-        return {"optimizer.lr": SIGMOID_LR}
-    if activation in HIGH_GAIN_ACTIVATIONS:
-        return {"optimizer.lr": REDUCED_LR["activation"]}
-    dropped = any(isinstance(each, methods.dropout | methods.dropconnect) for each in config.regularizers)
-    return {"optimizer.lr": REDUCED_LR["dropout"]} if dropped else {}
+def _may_be_regression(config: Config) -> bool:
+    """Return whether a run is a regression, or may turn out to be one when its data are loaded."""
+    return isinstance(config.data, Tabular | CustomData) and config.data.task in {"regression", "auto"}

@@ -79,8 +79,8 @@ def check_run_folder(config: Config) -> None:
         check_same_experiment(config)
         if (changed := config_changes(before, config)) and is_locked(run_dir):
             raise ConfigError(
-                f"run_dir: a process is training in {run_dir} with other values (given: {describe_changes(changed)}); stop it "
-                f"first, or wait for it"
+                f"run_dir: a process is training in {run_dir} with other values "
+                f"(given: {describe_changes(changed)}); stop it first, or wait for it"
             )
 
 

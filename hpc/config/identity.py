@@ -1,28 +1,39 @@
-"""The identity of a run: the values that decide its result, and their hash, the ``run_id``."""
+"""The identity of a run: the values that decide its result, and their hash, the ``run_id``.
+
+Checkpoints and the folders of a sweep are named by it, so it must not change when the program does. A key is therefore
+hashed only where it differs from its *original* default: that of its field or, if the default has changed since, the
+oldest value in ``default_sets.py``. Adding a key leaves all identities as they are, and changing a default changes
+only those of new runs. The keys of the released versions, which are always hashed, are listed in ``identity_keys.py``.
+"""
 
 import hashlib
 import json
+from collections.abc import Mapping
+from dataclasses import MISSING, fields, is_dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
-from structlearn.hpc.config.dotted_keys import flatten_keys
-from structlearn.hpc.config.loading import INSTEAD, LISTS, NEWER, NEWER_IN_LISTS, config_to_dict
+from structlearn.hpc.config.default_sets import VERSION_KEY, first_change
+from structlearn.hpc.config.dotted_keys import FoundSection, flatten_keys, iter_sections
+from structlearn.hpc.config.identity_keys import ALWAYS_HASHED
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import Tabular, TextFiles
 from structlearn.hpc.config.sections.data_images import CustomImages
 from structlearn.hpc.config.sections.model import BuiltinModel, default_norm
 
-NON_IDENTITY_KEYS = frozenset(
+NON_IDENTITY_KEYS: Final = frozenset(
     {
         "run_dir",
-        # Which of its networks the run ends with: all of them are the same.
+        # Where the values of the other keys came from. The values themselves are hashed.
+        VERSION_KEY,
+        # Which model is selected at the end: training is the same.
         "answer",
-        # How batches reach the device: they are the same, bit for bit.
+        # How batches reach the device: they are bit-identical.
         "data.placement",
         "data.prefetch",
         "data.threads",
         "data.stage",
-        # How runs of earlier versions find their images: the fingerprint shows whether these are the same.
+        # How runs of earlier versions find their images: the fingerprint shows whether the images are the same.
         "data.legacy_reader",
         # How often checkpoints are written, and how many are kept.
         "checkpoint.every_epochs",
@@ -35,47 +46,51 @@ NON_IDENTITY_KEYS = frozenset(
         "compute.device_pointers",
     }
 )
-"""Keys that do not change the results of a run: with other values it is the same experiment, and is resumed.
+"""Keys that do not affect the result of a run: with other values it is the same experiment, and is resumed.
 
-``data.root`` may change too, except for the last part of its path if the data are a text, a table or `images`.
+``data.root`` may change too, except for its last component if the data are a text, a table or `images`.
 ``compute.threads`` may not, because it changes the order of sums, nor may ``record.every_steps``: the record would
-change its step half-way.
+change its interval halfway.
 """
 
 
-def _known(entry: Any) -> Any:
-    """Return a section of a list without the newer keys that change nothing, or mean what earlier versions did."""
-    newer = NEWER_IN_LISTS.get(str(entry["name"]), {}) if isinstance(entry, dict) else {}
-    without = {key for key in newer if entry[key] == newer[key] or entry.get(INSTEAD.get(key, "")) is not None}
-    return {key: value for key, value in entry.items() if key not in without} if newer else entry
+_IGNORED_BESIDE: Final = {
+    "penalties.share": "strength",
+    "regularizers.share": "strength",
+    "regularizers.first_layer": "layers",
+}
+"""Added keys that have no effect, and are not hashed, where another key of their section is set."""
 
 
 def run_identity(config: Config) -> dict[str, Any]:
-    """Return the flat values that decide the result of a run."""
-    values = {key: value for key, value in flatten_keys(config_to_dict(config)).items() if key not in NON_IDENTITY_KEYS}
-    values = {key: value for key, value in values.items() if key not in NEWER or value != NEWER[key]}
-    values |= {key: [_known(each) for each in values[key]] for key in LISTS if key in values}
+    """Return the values that decide the result of a run, by dotted key."""
+    values = flatten_keys(_section_identity(FoundSection(config)))
     if isinstance(config.model, BuiltinModel) and config.model.norm == default_norm(config.model):
         del values["model.norm"]
-    # The folder of the data does not matter: the run's fingerprint shows whether the data are the same. But only the
-    # name of a user's own file tells one experiment from another.
-    if isinstance(config.data, (TextFiles, Tabular)) and config.data.root is not None:
+    # The data's folder does not matter: the run's fingerprint shows whether the data are the same. But the name of the
+    # user's own file is all that tells one experiment from another.
+    if isinstance(config.data, TextFiles | Tabular):
         values["data.root"] = Path(config.data.root).name
     elif isinstance(config.data, CustomImages):
-        values["data.root"] = Path(config.data.root).name.removesuffix(".h5")  # a folder and its packed file are alike
+        values["data.root"] = Path(config.data.root).name.removesuffix(".h5")  # a folder equals its packed file
     else:
         values.pop("data.root", None)
     return values
 
 
 def compute_run_id(config: Config) -> str:
-    """Return twelve hexadecimal digits that name the experiment: a hash of its :func:`run_identity`."""
-    canonical = json.dumps(run_identity(config), sort_keys=True, separators=(",", ":"))
+    """Return the twelve hexadecimal digits that name the experiment: the hash of its :func:`run_identity`."""
+    return hash_identity(run_identity(config))
+
+
+def hash_identity(identity: Mapping[str, Any]) -> str:
+    """Hash plain values to twelve hexadecimal digits."""
+    canonical = json.dumps(identity, sort_keys=True, separators=(",", ":"))
     return hashlib.blake2b(canonical.encode(), digest_size=6).hexdigest()
 
 
 def identity_differences(old: Config, new: Config) -> list[str]:
-    """Return one line for each key of :func:`run_identity` on which two configurations differ."""
+    """Return one line for each key of :func:`run_identity` in which two configurations differ."""
     before, after = run_identity(old), run_identity(new)
     missing = "(not set)"
     return [
@@ -83,3 +98,74 @@ def identity_differences(old: Config, new: Config) -> list[str]:
         for key in sorted(before.keys() | after.keys())
         if before.get(key, missing) != after.get(key, missing)
     ]
+
+
+def added_key_defaults(config: Config) -> dict[str, dict[str, Any]]:
+    """Return the original default of each key that an older record may lack, for the record's ``added_keys``.
+
+    With these, ``analysis`` compares an older record with this one without a table of its own. The result maps a
+    condition (``optimizer.name=adam``; empty: none) to the dotted keys that exist under it, with their defaults.
+    """
+    added: dict[str, dict[str, Any]] = {}
+    conditions: dict[str, str] = {}
+    for found in iter_sections(config):
+        outer = conditions.get(found.path.rpartition(".")[0], "")
+        name = getattr(found.section, "name", None)
+        condition = conditions[found.path] = outer if name is None else f"{found.prefix}name={name}"
+        for key in _hashable_keys(found):
+            default = MISSING if _is_always_hashed(found, key) else _original_default(found, key)
+            is_container = is_dataclass(default) and not hasattr(default, "name")  # its keys are listed one by one
+            if default is not MISSING and not is_container:
+                added.setdefault(condition, {})[found.prefix + key] = _to_plain(default)
+    return added
+
+
+def _section_identity(found: FoundSection) -> dict[str, Any]:
+    """Return the hashed keys of a section as nested plain values."""
+    values: dict[str, Any] = {}
+    for key in _hashable_keys(found):
+        value, always = getattr(found.section, key), _is_always_hashed(found, key)
+        default = MISSING if always else _original_default(found, key)
+        if is_dataclass(value):
+            inner = _section_identity(found.child(key, value))
+            if type(default) is type(value) and getattr(default, "name", None) == getattr(value, "name", None):
+                inner.pop("name", None)  # the default choice
+                values |= {key: inner} if inner else {}
+            else:
+                values[key] = inner
+        elif isinstance(value, tuple) and any(map(is_dataclass, value)):
+            values[key] = [_section_identity(found.child(key, each)) for each in value]
+        elif always or not (_is_ignored(found, key) or _to_plain(value) == _to_plain(default)):
+            values[key] = _to_plain(value)
+    return values
+
+
+def _hashable_keys(found: FoundSection) -> list[str]:
+    return [field.name for field in fields(found.section) if found.path_of(field.name) not in NON_IDENTITY_KEYS]
+
+
+def _is_always_hashed(found: FoundSection, key: str) -> bool:
+    return key == "name" or (found.path, found.choice, key) in ALWAYS_HASHED
+
+
+def _is_ignored(found: FoundSection, key: str) -> bool:
+    return getattr(found.section, _IGNORED_BESIDE.get(found.path_of(key), ""), None) is not None
+
+
+def _original_default(found: FoundSection, key: str) -> Any:
+    """Return the value of a key that gives the behavior from before it existed; MISSING if it is required."""
+    if change := first_change(found.path_of(key), found.choice):
+        return change.before
+    field = type(found.section).__pydantic_fields__[key]
+    return MISSING if field.is_required() else field.default_factory() if field.default_factory else field.default
+
+
+def _to_plain(value: Any) -> Any:
+    """Convert tuples to lists and sections to dicts, at any depth."""
+    if isinstance(value, tuple | list):
+        return [_to_plain(each) for each in value]
+    if isinstance(value, dict):
+        return {key: _to_plain(each) for key, each in value.items()}
+    return (
+        {field.name: _to_plain(getattr(value, field.name)) for field in fields(value)} if is_dataclass(value) else value
+    )

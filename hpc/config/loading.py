@@ -5,26 +5,30 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from functools import cache
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
 from structlearn.hpc.config import yaml_io
-from structlearn.hpc.config.derived_defaults import (
-    STANDARDIZE_KEY,
-    UNTIL_EPOCH_KEY,
-    apply_derived_defaults,
-    derived_defaults,
+from structlearn.hpc.config.default_sets import (
+    LAST_UNNUMBERED,
+    VERSION_KEY,
+    latest_defaults_version,
+    restore_earlier_defaults,
 )
+from structlearn.hpc.config.derived_defaults import UNTIL_EPOCH_KEY, apply_derived_defaults
 from structlearn.hpc.config.dotted_keys import flatten_keys, replace_dotted_key
 from structlearn.hpc.config.error_messages import explain_validation_error
 from structlearn.hpc.config.overrides import parse_overrides, set_dotted_key
-from structlearn.hpc.config.pretrained_stem import STEM_KEY, stem_follows_weights, stem_for_weights
+from structlearn.hpc.config.pretrained_stem import STEM_KEY
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.data import CustomData
+from structlearn.hpc.config.sections.loss import Loss
+from structlearn.hpc.config.sections.model import CustomModel
+from structlearn.hpc.config.sections.regularization import CustomMethod
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.errors import ConfigError
 from structlearn.methods.options import add_field_descriptions
-from structlearn.methods.unit_pruning import UnitPruning
 
 
 @cache
@@ -41,11 +45,50 @@ def load_config(path: Path | None, overrides: Sequence[str] = ()) -> Config:
     return resolve_config(load_raw_values(path, overrides))
 
 
-def resolve_config(values: Mapping[str, Any]) -> Config:
-    """Return the configuration that a user's values mean, with the defaults that suit them. Raises ConfigError."""
-    values = normalize_input(values)
-    config = apply_derived_defaults(validate_config(values), flatten_keys(values).keys())
-    return replace_dotted_key(config, STEM_KEY, stem) if (stem := stem_for_weights(config)) else config
+def resolve_config(values: Mapping[str, Any], defaults_version: int | None = None) -> Config:
+    """Resolve user input to a configuration, with defaults for all keys that it omits.
+
+    Args:
+        values: the user's values.
+        defaults_version: the set of defaults to use unless the values name one; None: the latest.
+
+    Raises:
+        ConfigError: one message for each problem found, each with its key.
+    """
+    values = {VERSION_KEY: defaults_version or latest_defaults_version(), **normalize_input(values)}
+    config, given = validate_config(values), flatten_keys(values, into_lists=True)
+    return apply_derived_defaults(restore_earlier_defaults(config, config.defaults_version, given), given)
+
+
+def resolve_for_resume(values: Mapping[str, Any], begun: Config) -> Config:
+    """Resolve user input for a run that has begun: omitted keys get the defaults that it began with."""
+    config = resolve_config(values, begun.defaults_version)
+    given, stored = flatten_keys(normalize_input(values), into_lists=True), _flat_values(begun)
+    # These defaults depend on what may change meanwhile: the epochs, and the file of weights, which may be gone.
+    kept = {UNTIL_EPOCH_KEY} - given.keys()
+    if given.get(STEM_KEY, "auto") == "auto" and getattr(config.model, "weights", None) is not None:
+        kept.add(STEM_KEY)
+    if begun.defaults_version <= LAST_UNNUMBERED and VERSION_KEY not in given:
+        # The run's set may be any earlier one. Keep each of its values that was the default in one of them.
+        for version in range(1, begun.defaults_version):
+            earlier = _flat_values(resolve_config(values, version))
+            kept |= {key for key, value in earlier.items() if key not in given and stored.get(key, ...) == value}
+    current = _flat_values(config)
+    for key in sorted(kept & stored.keys() & current.keys()):
+        if stored[key] != current[key]:
+            config = replace_dotted_key(config, key, stored[key])
+    return config
+
+
+def config_from_stored(values: Mapping[str, Any]) -> Config:
+    """Load a frozen configuration. It has every key that existed then, so missing keys get their original default."""
+    config = validate_config({VERSION_KEY: LAST_UNNUMBERED, **values} if isinstance(values, Mapping) else values)
+    restored: Config = restore_earlier_defaults(config, 0, flatten_keys(values, into_lists=True))
+    return restored
+
+
+def _flat_values(config: Config) -> dict[str, Any]:
+    return flatten_keys(config_to_dict(config), into_lists=True)
 
 
 def load_raw_values(path: Path | None, overrides: Sequence[str] = ()) -> dict[str, Any]:
@@ -69,7 +112,7 @@ def load_raw_values(path: Path | None, overrides: Sequence[str] = ()) -> dict[st
 
 
 def validate_config(values: Mapping[str, Any]) -> Config:
-    """Make a :class:`Config` from plain values; keys that are missing get their usual defaults. Raises ConfigError."""
+    """Validate plain values. Missing keys get their fields' defaults, not derived ones. Raises ConfigError."""
     if not isinstance(values, Mapping):
         raise ConfigError(f"got {type(values).__name__}, but a configuration is a mapping of keys to values")
     try:
@@ -100,121 +143,6 @@ def config_json_schema() -> dict[str, Any]:
     """Return the JSON schema of a configuration file, for editors."""
     generated = _config_adapter().json_schema()
     add_field_descriptions(generated)
-    for custom in (
-        "Custom",
-        "CustomData",
-        "CustomMethod",
-        "Loss",
-    ):  # other keys are options of the user's function
-        generated["$defs"][custom]["additionalProperties"] = True
+    for custom in (CustomModel, CustomData, CustomMethod, Loss):  # other keys are options of the custom function
+        generated["$defs"][custom.__name__]["additionalProperties"] = True
     return {"$schema": "https://json-schema.org/draft/2020-12/schema"} | generated
-
-
-NEWER: Final[Mapping[str, Any]] = {
-    "accumulate": 1,
-    "answer": "last",
-    "data.carry": False,
-    "data.columns.categorical": [],
-    "data.columns.ignore": [],
-    "data.day_first": None,
-    "data.decimal": None,
-    "data.header": None,
-    "data.legacy_reader": True,
-    "data.missing": None,
-    "data.standardize_targets": False,
-    "data.unlabelled": "refuse",
-    "ema": None,
-    "evaluation.batch_size": None,
-    "evaluation.every_epochs": 1,
-    "evaluation.samples": None,
-    "exchange.rate": None,
-    "exchange.updates": "sum",
-    "loss": None,
-    "model.initialisation": "he",
-    "model.norm": None,
-    "model.residual_scale": "none",
-    "model.weights": None,
-    "optimizer.clip_units": None,
-    "optimizer.decay": "all",
-    "pruning.fine_tuning": True,
-    "pruning.min_lr": None,
-    "pruning.until_epoch": None,
-    "record.noise_every": "auto",
-    "record.smoothness_every": None,
-    "sparsity": None,
-    "swa": None,
-}
-"""Keys that runs of earlier versions did not have, each with the value that means what was then so.
-
-At this value a key is no part of the identity: an earlier run keeps the one it was given. Every new key of a section
-that was there before belongs here. Its default may be another value: see :func:`config_from_stored`.
-"""
-
-
-_PENALTIES: Final = (
-    "l2", "l1", "group_lasso", "reversed_group_lasso", "sparse_group_lasso", "bn_lasso",
-)  # fmt: skip
-NEWER_IN_LISTS: Final[Mapping[str, Mapping[str, Any]]] = {
-    "shade": {"logits": False},
-    "dropconnect": {"first_layer": True},
-    "variational": {"share": 1.0},
-    **{name: {"share": 1.0} for name in _PENALTIES},
-}
-"""The same for the sections in lists, ``regularizers`` and ``penalties``, by their names."""
-INSTEAD: Final[Mapping[str, str]] = {"share": "strength", "first_layer": "layers"}
-"""Keys of these that mean nothing where another key is given, which they stand in for."""
-LISTS: Final = ("regularizers", "penalties")
-
-
-def _as_earlier(values: Mapping[str, Any], begun: Config | None = None) -> dict[str, Any]:
-    """Return values in whose lists the sections have newer keys, too, as earlier versions meant them.
-
-    Args:
-        values: plain values of a configuration.
-        begun: the configuration that a run began with. Only keys that mean the same there are added.
-    """
-    found = dict(values)
-    for key in LISTS:
-        there = [] if begun is None else [vars(each) for each in getattr(begun, key)]
-        entries = values.get(key)
-        for number, entry in enumerate(entries if isinstance(entries, list) else ()):
-            newer = NEWER_IN_LISTS.get(str(entry.get("name")), {}) if isinstance(entry, dict) else {}
-            newer = {key: value for key, value in newer.items() if entry.get(INSTEAD.get(key, "")) is None}
-            if begun is not None:
-                own = there[number] if number < len(there) and there[number]["name"] == entry["name"] else {}
-                newer = {key: value for key, value in newer.items() if own.get(key, ...) == value}
-            if newer:
-                found[key] = [*found[key][:number], {**newer, **entry}, *found[key][number + 1 :]]
-    return found
-
-
-def config_from_stored(values: Mapping[str, Any]) -> Config:
-    """Return the configuration of a run's folder, which names every key that there was when the run began."""
-    validate_config(values)
-    config, there = validate_config(_as_earlier(values)), flatten_keys(values).keys()
-    pruned = {"answer": "best"} if isinstance(config.pruning, UnitPruning) else {}  # of fine-tuning, as ever
-    known = flatten_keys(config_to_dict(config))
-    for key, value in {**NEWER, **pruned}.items():
-        if key not in there and key in known:
-            config = replace_dotted_key(config, key, value)
-    return config
-
-
-def resolve_for_resume(values: Mapping[str, Any], begun: Config) -> Config:
-    """Return the configuration that a user's values mean for a run that has begun.
-
-    Where a default has become better since the run began, the run keeps the earlier one.
-    """
-    values = _as_earlier(normalize_input(values), begun)
-    plain, given = validate_config(values), flatten_keys(values).keys()
-    usual, then = flatten_keys(config_to_dict(plain)), flatten_keys(config_to_dict(begun))
-    config = apply_derived_defaults(plain, given)
-    if stem_follows_weights(plain) and STEM_KEY in then:  # the weights may be gone by now
-        config = replace_dotted_key(config, STEM_KEY, then[STEM_KEY])
-    earlier = {key: usual[key] for key in derived_defaults(plain, given)} | dict(NEWER)
-    earlier[UNTIL_EPOCH_KEY] = then.get(UNTIL_EPOCH_KEY)  # it depends on the epochs, which may change
-    earlier[STANDARDIZE_KEY] = then.get(STANDARDIZE_KEY, False)  # earlier versions standardized the targets of any loss
-    for key, value in earlier.items():
-        if key in usual and key not in given and then.get(key, ...) == value:
-            config = replace_dotted_key(config, key, value)
-    return config

@@ -84,7 +84,10 @@ def resume_objection(ended_by: str, epochs_done: int, before: Config, now: Confi
     if not ended_by:
         if now.total_epochs >= epochs_done:
             return ""
-        return f"epochs: got {now.epochs}, but {epochs_done} of {before.epochs} are done in {now.run_dir}; give {epochs_done} or more"
+        return (
+            f"epochs: got {now.epochs}, but {epochs_done} of {before.epochs} are done in {now.run_dir}; "
+            f"give {epochs_done} or more"
+        )
     changed = config_changes(before, now)
     fixed = {
         "early_stopping": any(change.key.startswith("early_stopping") for change in changed),

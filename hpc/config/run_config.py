@@ -1,7 +1,10 @@
 """The whole configuration of one run."""
 
-from typing import Literal
+from typing import Annotated, Literal
 
+from pydantic import AfterValidator
+
+from structlearn.hpc.config.default_sets import check_defaults_version, latest_defaults_version
 from structlearn.hpc.config.sections.checkpoint import Checkpoint
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.config.sections.custom_code import CustomSection
@@ -86,6 +89,9 @@ class Config:
     """Additional contents of the record."""
     compute: Compute = Compute()
     """Devices, precision and communication of the ranks."""
+    defaults_version: Annotated[Count, AfterValidator(check_defaults_version)] = latest_defaults_version()
+    """The numbered set of defaults for all keys that are omitted. A new run takes the latest set. A resumed run and a
+    sweep keep the one that they began with. Give an earlier number to repeat an earlier version's experiment."""
 
     @property
     def uses_custom_code(self) -> bool:

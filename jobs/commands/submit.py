@@ -12,16 +12,15 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.config.dotted_keys import replace_dotted_key
-from structlearn.hpc.config.frozen_config import freeze_config, load_frozen_config
+from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import RunError
-from structlearn.hpc.run_folder import has_results
 from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states
 from structlearn.jobs.clusters.sbatch import QueueFullError, check_log_folder
 from structlearn.jobs.clusters.slurm_cli import pin_clusters
 from structlearn.jobs.sweep.attempts import allow_restart
 from structlearn.jobs.sweep.code_changes import find_edited_modules
+from structlearn.jobs.sweep.defaults import keep_begun_defaults, save_defaults_version
 from structlearn.jobs.sweep.expansion import ExpandedSweep, SweepRun, load_sweep
 from structlearn.jobs.sweep.halving_rule import LOSSES_DIFFER, losses_differ
 from structlearn.jobs.sweep.halving_state import HalvingState, plan_halving
@@ -68,6 +67,7 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
         return 0
     with folder.locked():
         folder.add_runs(expanded.runs)
+        save_defaults_version(folder.path, expanded.defaults_version)
         halving, missing, states = _plan_submission(folder, expanded)
         _save_halving_state(folder, halving, promote=expanded.halving is not None)
         if modules := find_edited_modules(folder, expanded.runs, begun=any(state.epoch for state in states)):
@@ -113,10 +113,7 @@ def _site_presets(expanded: ExpandedSweep) -> list[str]:
 
 def _prepare_run_folder(folder: SweepFolder, run: SweepRun) -> None:
     """Create a run's folder with everything that its job needs."""
-    config, run_dir = run.config, folder.run_dir(run.id)
-    if has_results(run_dir) and (begun := load_frozen_config(run_dir)) and getattr(begun.data, "legacy_reader", False):
-        config = replace_dotted_key(config, "data.legacy_reader", value=True)
-    freeze_config(config)
+    freeze_config(keep_begun_defaults(run.config, run.values, folder.run_dir(run.id)))
     allow_restart(folder.run_dir(run.id))
 
 

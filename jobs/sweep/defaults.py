@@ -1,51 +1,59 @@
-"""The defaults of a sweep: those that it began with, so that an upgrade makes none of its runs again."""
+"""A sweep keeps the set of defaults that it began with, so that an upgrade repeats none of its runs.
 
-from collections.abc import Callable, Collection, Mapping
+The sets are defined in ``structlearn.hpc.config.default_sets``.
+"""
+
+import json
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.config.derived_defaults import (
-    STANDARDIZE_KEY,
-    UNTIL_EPOCH_KEY,
-    apply_derived_defaults,
-    derived_defaults,
-    may_be_regression,
-)
-from structlearn.hpc.config.dotted_keys import flatten_keys, replace_dotted_key
-from structlearn.hpc.config.loading import config_from_stored, validate_config
+from structlearn.hpc.config.default_sets import VERSION_KEY, check_defaults_version
+from structlearn.hpc.config.frozen_config import load_frozen_config
+from structlearn.hpc.config.identity import compute_run_id
+from structlearn.hpc.config.loading import resolve_for_resume
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.user_input import normalize_input
+from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.run_folder import has_results
 
-Defaults = Callable[[Mapping[str, Any]], Config]
-"""Makes a whole configuration of the values that a user gave."""
-
-
-def _third(values: Mapping[str, Any]) -> Config:
-    values = normalize_input(values)
-    given = flatten_keys(values).keys()
-    return _standardized(apply_derived_defaults(validate_config(values), given), given)
+DEFAULTS_FILE: Final = Path("sweep", "defaults.json")
 
 
-def _standardized(config: Config, given: Collection[str]) -> Config:
-    """Return a configuration whose targets are standardized by default, whatever its loss."""
-    return (
-        replace_dotted_key(config, STANDARDIZE_KEY, True)
-        if may_be_regression(config) and STANDARDIZE_KEY not in given
-        else config
-    )
+def load_defaults_version(folder: Path) -> int | None:
+    """Return the number of the set that a sweep's folder stores; None if there is none, or it is damaged.
+
+    Raises:
+        ConfigError: the sweep began with a later version of the program.
+    """
+    try:
+        version = int(json.loads((folder / DEFAULTS_FILE).read_text(encoding="utf-8"))[VERSION_KEY])
+    except (OSError, ValueError, LookupError, TypeError):  # the number is then inferred from the runs' folders
+        return None
+    try:
+        return check_defaults_version(version)
+    except ValueError as error:
+        raise ConfigError(f"{folder / DEFAULTS_FILE}: {VERSION_KEY}: got {version}; {error}") from None
 
 
-def _second(values: Mapping[str, Any]) -> Config:
-    values = normalize_input(values)
-    config = validate_config(values)
-    for key, value in derived_defaults(config, flatten_keys(values).keys()).items():
-        if key not in {UNTIL_EPOCH_KEY, "optimizer.lr_max"}:
-            config = replace_dotted_key(config, key, value)
-    return _standardized(config, flatten_keys(values).keys())
+def save_defaults_version(folder: Path, version: int | None) -> None:
+    """Store the number of a sweep's set, unless it is None or the folder has one. The caller holds the sweep's lock."""
+    if version is not None and load_defaults_version(folder) is None:
+        write_atomically(folder / DEFAULTS_FILE, json.dumps({VERSION_KEY: version}) + "\n")
 
 
-def _first(values: Mapping[str, Any]) -> Config:
-    return config_from_stored(normalize_input(values))
+def keep_begun_defaults(config: Config, values: Mapping[str, Any], run_dir: Path) -> Config:
+    """Return the configuration to freeze for a run of a sweep, which keeps its own defaults if it has begun.
 
+    This matters for keys outside the identity, such as ``answer``: the name of the run's folder does not show them.
 
-EARLIER: Final[tuple[Defaults, ...]] = (_third, _second, _first)
-"""The defaults of earlier versions, the newest first. A new default that changes a run's identity adds one."""
+    Args:
+        config: the run's configuration under the sweep's defaults.
+        values: the user's values for the run.
+        run_dir: the run's folder.
+    """
+    if not has_results(run_dir) or (begun := load_frozen_config(run_dir)) is None:
+        return config
+    resumed = replace(resolve_for_resume(values, begun), run_dir=config.run_dir)
+    return resumed if compute_run_id(resumed) == compute_run_id(config) else config

@@ -1,14 +1,12 @@
 """Load a sweep file, validate it, and expand its grid, zip, random search and seeds into runs."""
 
 import difflib
-import hashlib
 import itertools
-import json
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from math import prod
 from pathlib import Path
@@ -17,15 +15,16 @@ from typing import Annotated, Any, Final
 from pydantic import Field, TypeAdapter, ValidationError
 
 from structlearn.hpc.config.checks.all_checks import check_config
+from structlearn.hpc.config.default_sets import latest_defaults_version
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS, explain_validation_error
-from structlearn.hpc.config.identity import run_identity
+from structlearn.hpc.config.identity import hash_identity, run_identity
 from structlearn.hpc.config.loading import load_raw_values, resolve_config
 from structlearn.hpc.config.overrides import set_dotted_key
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.user_input import fold_spelling, normalize_input
 from structlearn.hpc.errors import ConfigError
 from structlearn.jobs.sweep import site_preset
-from structlearn.jobs.sweep.defaults import EARLIER, Defaults
+from structlearn.jobs.sweep.defaults import load_defaults_version
 from structlearn.jobs.sweep.halving_rule import Halving, check_trial_count
 from structlearn.jobs.sweep.key_spelling import check_distinct_keys, normalize_exclude_rule, normalize_section_names
 from structlearn.jobs.sweep.random_search import flatten_space, iter_leaves, sample_settings
@@ -81,12 +80,14 @@ class SweepRun:
         label: the run's values of the keys that vary, such as "lr=0.1 seed=2".
         config: the resolved configuration, with the run's own run_dir.
         resources: the run's resources.
+        values: the user's values, from which the configuration was resolved.
     """
 
     id: str
     label: str
     config: Config
     resources: Resources
+    values: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)
 
 
 @dataclass(frozen=True)
@@ -99,6 +100,7 @@ class ExpandedSweep:
         repeated: the number of combinations that duplicated an earlier run.
         earlier: whether runs use the defaults of the earlier version with which the sweep began.
         halving: the successive halving rule, if there is one.
+        defaults_version: the set of defaults for the folder to store; None if no single set explains its runs.
     """
 
     folder: Path
@@ -106,6 +108,7 @@ class ExpandedSweep:
     repeated: int
     earlier: bool = False
     halving: Halving | None = None
+    defaults_version: int | None = None
 
 
 def load_sweep(path: Path, overrides: Sequence[str] = ()) -> ExpandedSweep:
@@ -125,31 +128,51 @@ def load_sweep(path: Path, overrides: Sequence[str] = ()) -> ExpandedSweep:
     sweep, draws = _normalize_and_draw(file.sweep, values)
     _check_sweep(sweep)
     file, combinations = replace(file, sweep=sweep), list(iter_combinations(sweep, draws))
-    expanded, halving = _as_begun(partial(_expand_runs, values, sections, file, combinations)), sweep.halving
+    expand = partial(_expand_runs, values, sections, file, combinations)
+    expanded, halving = _expand_as_begun(expand, Path(str(values["run_dir"]))), sweep.halving
     if halving and (problems := list(halving.problems([run.config for run in expanded.runs]))):
         raise ConfigError(problems)
     return replace(expanded, halving=halving)
 
 
-def _as_begun(expand: Callable[[Defaults], ExpandedSweep]) -> ExpandedSweep:
-    """Return the runs, each with the defaults under which it is in the sweep's folder; new ones as most others are."""
-    found = [expand(resolve_config)]
+def _expand_as_begun(expand: Callable[[int], ExpandedSweep], folder: Path) -> ExpandedSweep:
+    """Expand a sweep with the set of defaults that it began with. `expand` takes the number of a set."""
+    latest, stored = latest_defaults_version(), load_defaults_version(folder)
+    if stored is None:
+        return _infer_defaults(expand, latest)
+    expanded = expand(stored)
+    with suppress(ConfigError):
+        return replace(expanded, earlier=stored != latest and _run_ids(expanded) != _run_ids(expand(latest)))
+    return replace(expanded, earlier=True)
+
+
+def _infer_defaults(expand: Callable[[int], ExpandedSweep], latest: int) -> ExpandedSweep:
+    """Expand a sweep whose folder stores no number: a new one, or one from before the number was stored.
+
+    Each run gets the set under which it already has a folder. New runs get the set that explains most folders.
+    """
+    newest = expand(latest)
     try:
-        there = {path.name for path in found[0].folder.glob("[0-9a-f]" * 12)}
-    except OSError:  # a name that no file system takes: submitting says so
-        return found[0]
-    today = {run.id for run in found[0].runs}
-    if there <= today or today <= there:
-        return found[0]
-    for defaults in EARLIER:
+        existing = {path.name for path in newest.folder.glob("[0-9a-f]" * 12)}
+    except OSError:  # a name that no file system accepts: submitting reports it
+        return newest
+    if existing <= _run_ids(newest):
+        return newest
+    candidates = [newest]
+    for version in () if _run_ids(newest) <= existing else range(latest - 1, 0, -1):
         with suppress(ConfigError):
-            found.append(expand(defaults))
-    most = max(found, key=lambda each: sum(run.id in there for run in each.runs))
-    left = there - {run.id for run in most.runs}
-    others = {run.label: run for each in reversed(found) for run in each.runs if run.id in left}
-    chosen = (run if run.id in there else others.get(run.label, run) for run in most.runs)
-    runs = {run.id: run for run in chosen}
-    return replace(most, runs=tuple(runs.values()), earlier=runs.keys() != today)
+            candidates.append(expand(version))
+    best = max(candidates, key=lambda each: len(_run_ids(each) & existing))
+    unexplained = existing - _run_ids(best)
+    others = {run.label: run for each in reversed(candidates) for run in each.runs if run.id in unexplained}
+    runs = {run.id: run for run in (run if run.id in existing else others.get(run.label, run) for run in best.runs)}
+    version_to_store = None if unexplained else best.defaults_version
+    earlier = runs.keys() != _run_ids(newest)
+    return replace(best, runs=tuple(runs.values()), earlier=earlier, defaults_version=version_to_store)
+
+
+def _run_ids(expanded: ExpandedSweep) -> set[str]:
+    return {run.id for run in expanded.runs}
 
 
 def load_resources(path: Path | None, overrides: Sequence[str] = ()) -> tuple[Resources, frozenset[str]]:
@@ -261,7 +284,7 @@ def _expand_runs(
     sections: dict[str, Any],
     file: SweepFile,
     combinations: Sequence[dict[str, Any]],
-    defaults: Defaults,
+    defaults_version: int,
 ) -> ExpandedSweep:
     folder = Path(str(values["run_dir"]))
     runs: dict[str, SweepRun] = {}
@@ -271,7 +294,7 @@ def _expand_runs(
         check_trial_count(len(combinations))
     for chosen, label in zip(combinations, make_labels(combinations), strict=True):
         try:
-            run = _build_run(values, sections, file.resources, chosen, label, defaults=defaults)
+            run = _build_run(values, sections, file.resources, chosen, label, defaults_version=defaults_version)
         except ConfigError as error:
             for problem in error.problems:
                 problems.setdefault(problem, []).append(label)
@@ -288,7 +311,9 @@ def _expand_runs(
         raise ConfigError(list(_format_problems(problems, file.sweep)))
     if not runs:
         raise ConfigError("sweep.exclude: it excludes every run; remove a rule")
-    return ExpandedSweep(folder, tuple(runs.values()), repeated)
+    used = {run.config.defaults_version for run in runs.values()}  # the file may name its own
+    version = used.pop() if len(used) == 1 else defaults_version
+    return ExpandedSweep(folder, tuple(runs.values()), repeated, defaults_version=version)
 
 
 def _data_root(run: SweepRun) -> str | None:
@@ -303,7 +328,7 @@ def _build_run(
     chosen: dict[str, Any],
     label: str,
     *,
-    defaults: Defaults,
+    defaults_version: int,
 ) -> SweepRun:
     run_values, resource_values = deepcopy(values), None
     for key, value in chosen.items():
@@ -315,17 +340,16 @@ def _build_run(
     resources = common if resource_values is None else _validate_sections({"resources": resource_values}).resources
     if problems := resources.problems():
         raise ConfigError(problems)
-    config = defaults(run_values)
+    config = resolve_config(run_values, defaults_version)
     identifier = _sweep_run_id(config, resources.ranks)
     config = replace(config, run_dir=str(Path(config.run_dir) / identifier))
     check_config(config, None, resources.ranks)
-    return SweepRun(identifier, label, config, resources)
+    return SweepRun(identifier, label, config, resources, run_values)
 
 
 def _sweep_run_id(config: Config, ranks: int) -> str:
     """Return a hash of the run's identity and its number of ranks, which also affects the result."""
-    canonical = json.dumps(run_identity(config) | {"ranks": ranks}, sort_keys=True, separators=(",", ":"))
-    return hashlib.blake2b(canonical.encode(), digest_size=6).hexdigest()
+    return hash_identity(run_identity(config) | {"ranks": ranks})
 
 
 def _format_problems(problems: Mapping[str, Sequence[str]], sweep: Sweep) -> Iterator[str]:

@@ -3,6 +3,7 @@
 ID/                        one run folder per run, named by the run's id
 sweep/runs.json            the runs in order, with their labels and resources; replaced atomically
 sweep/submissions.jsonl    one line per submission: which jobs train which runs
+sweep/defaults.json        the number of the set of defaults that the sweep began with (see defaults.py)
 sweep/code.json            a checksum of each custom module (see code_changes.py)
 sweep/halving.json         the halving rule, and the runs' scores at its rungs (see halving_state.py)
 sweep/halted               exists while the whole sweep is cancelled: no run is promoted

@@ -9,11 +9,10 @@ import yaml
 from structlearn.analysis import load
 from structlearn.analysis.records import record_schema
 from structlearn.analysis.records.config_columns import _as_before
+from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.identity import run_identity
 from structlearn.hpc.config.loading import (
-    INSTEAD,
-    NEWER,
-    NEWER_IN_LISTS,
+    config_from_stored,
     config_to_dict,
     config_to_yaml,
     validate_config,
@@ -24,9 +23,24 @@ from structlearn.hpc.files.record import Record
 
 
 def test_both_know_the_settings_that_older_records_lack():
-    assert record_schema.NEWER == NEWER
-    assert record_schema.NEWER_IN_LISTS == NEWER_IN_LISTS
-    assert record_schema.INSTEAD == INSTEAD
+    """What a report assumes for a key that a released record lacks is what the run resumes with."""
+    files = [
+        {"data": {"name": "text", "root": "a"}, "exchange": {"name": "persyn"}, "optimizer": {"name": "alrao"}},
+        {"data": {"name": "tabular", "root": "a"}, "exchange": {"name": "downpour", "tau": 1}},
+        {"data": {"name": "images", "root": "a"}},
+    ]
+    pruned = flatten_keys(config_to_dict(config_from_stored({"pruning": {"name": "norm"}})))
+    stored = [flatten_keys(config_to_dict(config_from_stored(each))) for each in files]
+    values = pruned | stored[2] | stored[1] | stored[0]
+    assert {key: values[key] for key in record_schema.NEWER} == record_schema.NEWER
+    for name, newer in record_schema.NEWER_IN_LISTS.items():
+        key = "regularizers" if name in {"shade", "dropconnect", "variational"} else "penalties"
+        (section,) = config_to_dict(config_from_stored({key: [{"name": name}]}))[key]
+        assert {each: section[each] for each in newer} == newer
+        for ignored in newer.keys() & record_schema.INSTEAD.keys():
+            instead = record_schema.INSTEAD[ignored]
+            config = validate_config({key: [{"name": name, instead: ["a"] if instead == "layers" else 0.5}]})
+            assert ignored not in run_identity(config)[key][0]
 
 
 def test_reports_compare_sections_in_lists_as_identities_do():

@@ -78,6 +78,6 @@ def _init_warnings(config: Config) -> Iterator[str]:
     drawn = model.initialisation == "he" and model.weights is None and not has_scaled_layers(config)
     if drawn and layers >= DEEP_LAYER_COUNT and model.activation in HE_GRADIENT_BEHAVIOR:
         yield (
-            f"model.initialisation: he lets gradients {HE_GRADIENT_BEHAVIOR[model.activation]} through {layers} layers of "
-            f"{model.activation} without normalisation; edge keeps their size (structlearn signal shows both)"
+            f"model.initialisation: he lets gradients {HE_GRADIENT_BEHAVIOR[model.activation]} through {layers} "
+            f"layers of {model.activation} without normalisation; edge keeps their size (structlearn signal shows both)"
         )

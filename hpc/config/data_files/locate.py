@@ -109,7 +109,7 @@ def locate_data_files(config: DataConfig) -> dict[str, Path]:
     """Return the files of a data set: the purpose of each, and its path. No file is read.
 
     - ``digits``, and a function of the user's own: none.
-    - Images: see ``PUBLISHED_DATASETS``. If ``root`` is given, only that folder (or its customary sub-folder) is searched;
+    - Images: see ``PUBLISHED_DATASETS``. If ``root`` is given, only that folder (or its usual subfolder) is searched;
       else the first of ``$STRUCTLEARN_DATA/NAME``, ``~/.cache/structlearn/NAME``, ``./data/NAME`` and Debian's
       folder that holds all files. ``labels`` is included if the file with the names of the classes is there.
     - ``text``: ``train``, ``valid``, ``test``, each the one .txt file with that word in its name.

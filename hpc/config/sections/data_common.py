@@ -1,7 +1,4 @@
-"""Keys of the section ``data`` that all data sets have.
-
-The key ``data.normalize`` as numbers: a mean and a standard deviation for each channel.
-"""
+"""Keys of the section ``data`` that several data sets share: batch size, splits, placement and ``normalize``."""
 
 from collections.abc import Iterator
 from typing import Annotated, Any, Final, Literal, Self

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from dataclasses import is_dataclass
+from functools import cache
 from types import MappingProxyType
 from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin, get_type_hints
 
@@ -82,5 +83,10 @@ def section_types(hint: Any) -> list[Any]:
 def section_names(hint: Any) -> Iterator[str]:
     """Yield every value of ``name`` that the sections of a union allow."""
     for kind in section_types(hint):
-        name = get_type_hints(kind).get("name")
-        yield from get_args(name) if get_origin(name) is Literal else ()
+        yield from _literal_names(kind)
+
+
+@cache
+def _literal_names(kind: Any) -> tuple[str, ...]:
+    name = get_type_hints(kind).get("name")
+    return get_args(name) if get_origin(name) is Literal else ()

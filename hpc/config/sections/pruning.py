@@ -1,7 +1,4 @@
-"""The section ``pruning``: which units of a network are removed during training, and when.
-
-The section ``sparsity``: which single weights are pruned, at the start or level by level.
-"""
+"""The sections ``pruning`` (structured) and ``sparsity`` (unstructured). Methods come from ``structlearn.methods``."""
 
 from typing import TYPE_CHECKING, Literal
 

@@ -1,7 +1,4 @@
-"""The section ``penalties``: penalties on a network's weights, which are added to its loss.
-
-The section ``regularizers``: changes to a network or its data during training, so that it generalises better.
-"""
+"""The sections ``penalties`` and ``regularizers``. Their choices and keys are defined in ``structlearn.methods``."""
 
 from typing import TYPE_CHECKING
 

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.default_sets import LAST_UNNUMBERED
 from structlearn.hpc.config.derived_defaults import SCALED_LAYER_LRS
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.frozen_config import load_frozen_config, resolve_run_config
@@ -63,8 +64,8 @@ def test_the_command_line_counts_as_given() -> None:
 
 def test_a_run_goes_on_with_the_defaults_that_it_began_with(tmp_path: Path) -> None:
     values = {"pruning": {"name": "scala"}, "run_dir": str(tmp_path)}
-    earlier = validate_config(values)  # what an earlier version understood
-    (tmp_path / CONFIG_FILE).write_text(config_to_yaml(earlier), encoding="utf-8")
+    earlier = validate_config(values | {"defaults_version": LAST_UNNUMBERED})  # what an earlier version understood
+    (tmp_path / CONFIG_FILE).write_text(yaml_without(earlier), encoding="utf-8")
     assert resolve_run_config(values).optimizer.lr == 1.0  # nothing has been trained in the folder
     (tmp_path / RECORD_FILE).touch()
     assert load_frozen_config(tmp_path) == resolve_run_config(values) == earlier
@@ -81,8 +82,7 @@ def test_a_folder_keeps_what_its_user_gave(tmp_path: Path) -> None:
 
 def test_a_run_that_began_without_a_bound_on_steps_goes_on_so(tmp_path: Path) -> None:
     values = {"optimizer": {"name": "alrao"}, "run_dir": str(tmp_path)}
-    lines = config_to_yaml(validate_config(values)).splitlines(keepends=True)
-    (tmp_path / CONFIG_FILE).write_text("".join(line for line in lines if "clip_units" not in line), encoding="utf-8")
+    (tmp_path / CONFIG_FILE).write_text(yaml_without(validate_config(values), "clip_units"), encoding="utf-8")
     (tmp_path / RECORD_FILE).touch()
     assert resolve_run_config(values).optimizer.clip_units is None
     assert resolve_run_config(values) == load_frozen_config(tmp_path)
@@ -95,9 +95,7 @@ LISTS = {"penalties": [{"name": "l1"}], "regularizers": [{"name": "dropconnect"}
 
 def test_sections_in_lists_keep_what_they_meant_when_a_run_began(tmp_path: Path) -> None:
     values = {**LISTS, "run_dir": str(tmp_path)}
-    written = flatten_lists(
-        config_to_yaml(validate_config(values)), {"share", "first_layer", "logits"}
-    )  # by a version without these keys
+    written = yaml_without(validate_config(values), "share", "first_layer", "logits")
     (tmp_path / CONFIG_FILE).write_text(written, encoding="utf-8")
     (tmp_path / RECORD_FILE).touch()
     begun = resolve_run_config(values)
@@ -109,8 +107,10 @@ def test_sections_in_lists_keep_what_they_meant_when_a_run_began(tmp_path: Path)
     assert resolve_run_config(given).penalties[0].share == 0.5
 
 
-def flatten_lists(text: str, without: set[str]) -> str:
-    return "".join(line for line in text.splitlines(keepends=True) if line.split(":")[0].strip(" -") not in without)
+def yaml_without(config, *keys: str) -> str:
+    """Return what a version would have frozen that had neither these keys nor numbered defaults."""
+    lines = config_to_yaml(config).splitlines(keepends=True)
+    return "".join(line for line in lines if line.split(":")[0].strip(" -") not in {*keys, "defaults_version"})
 
 
 def test_new_runs_have_a_tenth_of_a_priors_strength() -> None:

@@ -66,7 +66,7 @@ def python(tmp_path: Path, environment: dict[str, str]) -> Callable[..., str]:
 
 
 def test_what_is_free_changes_no_number(tmp_path: Path, python: Callable[..., str]) -> None:
-    assert FREE.keys() | OF_IMAGES.keys() | {"answer"} == NON_IDENTITY_KEYS | {
+    assert FREE.keys() | OF_IMAGES.keys() | {"answer", "defaults_version"} == NON_IDENTITY_KEYS | {
         "data.root"
     }  # which of the same networks
     mnist(tmp_path / "here")

@@ -7,6 +7,7 @@ import pytest
 from structlearn import methods
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.identity import NON_IDENTITY_KEYS, compute_run_id, identity_differences, run_identity
+from structlearn.hpc.config.identity_keys import ALWAYS_HASHED
 from structlearn.hpc.config.loading import (
     config_from_stored,
     config_json_schema,
@@ -183,6 +184,7 @@ FREE = {
     "checkpoint.every_epochs": 3,
     "checkpoint.every_steps": 7,
     "checkpoint.keep": 9,
+    "defaults_version": 1,
     "compute.share_devices": True,
     "compute.deadline_s": 5.0,
     "compute.device_pointers": "never",
@@ -296,7 +298,7 @@ def test_swish_is_silu() -> None:
 
 
 def test_a_newer_key_counts_where_it_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("structlearn.hpc.config.identity.NEWER", {"epochs": 10})
+    monkeypatch.setattr("structlearn.hpc.config.identity.ALWAYS_HASHED", ALWAYS_HASHED - {("", "", "epochs")})
     assert "epochs" not in run_identity(Config())
     assert run_identity(validate_config({"epochs": 3}))["epochs"] == 3
     assert identity_differences(Config(), validate_config({"epochs": 3})) == [

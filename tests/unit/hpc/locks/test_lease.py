@@ -17,8 +17,7 @@ from structlearn.hpc import run_folder
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.files.run_lock import lock_run_dir
-from structlearn.hpc.locks import flock as flocks
-from structlearn.hpc.locks import lease
+from structlearn.hpc.locks import flock, lease
 from structlearn.hpc.locks.atomic_write import append_line
 from structlearn.hpc.locks.lease import Lease
 from structlearn.hpc.run_folder import CONFIG_FILE, LOCK_FILE, is_locked, mark_starting, process_state, try_lock_folder
@@ -28,21 +27,22 @@ from structlearn.jobs.sweep import sweep_folder as sweeps
 OWNER = """
 import fcntl, sys, time
 from pathlib import Path
-from structlearn.hpc.comm.single_process import SingleProcess as Alone
-from structlearn.hpc import run_folder as folder; from structlearn.hpc.locks import lease
-from structlearn.hpc.files.run_lock import lock_run_dir as alone_in
-lease.HEARTBEAT_S, here, comm = 0.02, Path(sys.argv[1]), Alone()
+from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc import run_folder
+from structlearn.hpc.locks import lease
+from structlearn.hpc.files.run_lock import lock_run_dir
+lease.HEARTBEAT_S, here, comm = 0.02, Path(sys.argv[1]), SingleProcess()
 {before}
-with alone_in(here, comm):
+with lock_run_dir(here, comm):
     print("held", flush=True)
     input()
     {then}
 """
 SECOND_RANK = """
 (here / ".lock").write_text("mark")
-class Second(Alone):
+class Second(SingleProcess):
     rank = 1
-    def gather(self, value, what):
+    def all_gather(self, value, what):
         return [[None, "mark"] if what.startswith("lock") else "mark", value]
 comm = Second()
 """
@@ -59,7 +59,7 @@ def refuse(number):
 @pytest.fixture
 def apart(monkeypatch):
     monkeypatch.setattr(fcntl, "flock", lambda *_: None)
-    monkeypatch.setattr(flocks, "lock_scope", lambda *_, **__: os.urandom(8).hex())
+    monkeypatch.setattr(flock, "lock_scope", lambda *_, **__: os.urandom(8).hex())
     monkeypatch.setattr(lease, "HEARTBEAT_S", 0.02)
     monkeypatch.setattr(lease, "POLL_S", 0.002)
 
@@ -67,7 +67,7 @@ def apart(monkeypatch):
 @pytest.fixture
 def hurry(monkeypatch):
     """Shortens the waits; called once the owner is silent, so that a slow machine does not matter."""
-    return lambda: [monkeypatch.setattr(lease, name, 0.1) for name in ("LATE_S", "SILENT_S")]
+    return lambda: [monkeypatch.setattr(lease, name, 0.1) for name in ("PRESUMED_DEAD_S", "TAKEOVER_S")]
 
 
 @pytest.fixture
@@ -113,10 +113,10 @@ def test_an_owner_holds_the_folder_until_it_is_killed_whatever_its_clock(ahead_s
     assert list(files(tmp_path)) == [tmp_path / LOCK_FILE]
 
 
-@pytest.mark.parametrize("flock", [True, False])
-def test_an_owner_killed_on_this_machine_is_replaced_at_the_first_attempt(flock, tmp_path, owner, monkeypatch):
-    process = owner("" if flock else NO_FLOCK)
-    if not flock:
+@pytest.mark.parametrize("has_flock", [True, False])
+def test_an_owner_killed_on_this_machine_is_replaced_at_the_first_attempt(has_flock, tmp_path, owner, monkeypatch):
+    process = owner("" if has_flock else NO_FLOCK)
+    if not has_flock:
         monkeypatch.setattr(fcntl, "flock", refuse(errno.ENOSYS))
     with Lease(tmp_path / LOCK_FILE) as mine:
         assert not mine.try_acquire()
@@ -152,7 +152,7 @@ def test_a_renaming_that_is_made_but_reported_as_failed_counts(tmp_path, monkeyp
 
 
 @pytest.mark.parametrize("before", ["", SECOND_RANK], ids=["rank 0", "rank 1"])
-@pytest.mark.parametrize("then", ["folder.write_final_status(here, 'failed', '', 1)", "raise TimeoutError"])
+@pytest.mark.parametrize("then", ["run_folder.write_final_status(here, 'failed', '', 1)", "raise TimeoutError"])
 def test_a_run_that_was_suspended_and_replaced_writes_nothing(before, then, tmp_path, owner, apart, hurry):
     process = owner(before, then)
     process.send_signal(signal.SIGSTOP)
@@ -222,11 +222,11 @@ def test_nothing_is_removed_behind_a_link(tmp_path):
     ],
 )  # fmt: skip
 def test_flock_is_trusted_only_where_the_mount_promises_it(kind, options, scope):
-    assert flocks.shared_mount_scope(kind, set(options.split(","))) == scope
+    assert flock.shared_mount_scope(kind, set(options.split(","))) == scope
 
 
 @pytest.mark.parametrize(
-    ("flock", "trusted", "second", "status", "words"),
+    ("system_flock", "trusted", "second", "status", "words"),
     [
         (fcntl.flock, True, "", "ok", "flock holds between n0 and n1"),
         (lambda *_: None, False, "", "ok", "flock does not hold between n0 and n1; the owner's heartbeats"),
@@ -235,9 +235,9 @@ def test_flock_is_trusted_only_where_the_mount_promises_it(kind, options, scope)
         (fcntl.flock, True, "unseen", "fail", "cannot be locked on n1"),
     ],
 )
-def test_doctor_says_what_holds(flock, trusted, second, status, words, tmp_path, monkeypatch):
-    monkeypatch.setattr(fcntl, "flock", flock)
-    monkeypatch.setattr(flocks, "lock_scope", lambda descriptor, **_: "all" if trusted else str(descriptor))
+def test_doctor_says_what_holds(system_flock, trusted, second, status, words, tmp_path, monkeypatch):
+    monkeypatch.setattr(fcntl, "flock", system_flock)
+    monkeypatch.setattr(flock, "lock_scope", lambda descriptor, **_: "all" if trusted else str(descriptor))
     barrier = threading.Barrier(2, timeout=30)
     with ThreadPoolExecutor(2) as pool:
         tried = pool.map(lock_check.try_locks, [tmp_path, tmp_path / second], [0, 1], [barrier.wait] * 2)

@@ -256,7 +256,7 @@ IDS = {
     "25554df": ["07c7f2dbc8b4", "5bf1e147a1ff", "10acf6c4ca95", "bc6ebeeb6303"],
     "now": ["07c7f2dbc8b4", "5bf1e147a1ff", "eae453b3922c", "3a23e8d68c07"],
 }
-"""The runs that these commits make of that file. If today's change, `jobs/sweep/defaults.py` needs an entry more."""
+"""The runs that these commits make of that file. If today's change, `default_sets.py` needs an entry."""
 
 
 @pytest.mark.parametrize("version", IDS)

@@ -1,0 +1,145 @@
+"""Numbered sets of defaults: the one place that records how defaults have changed.
+
+A new run takes the latest set, and its frozen configuration stores the number as ``defaults_version``; so does a sweep.
+A resumed run, and a run that is added to a sweep, take the stored set, so an upgrade changes no experiment.
+
+- **To add a key**, add a field whose default keeps the old behavior. Nothing is needed here.
+- **To change a default**, change the field, and add a :class:`Changed` with the old value under a new number. The same
+  goes for a new key whose default is a new behavior: ``before`` is the value that gives the old one.
+- **To make a default depend on other keys**, write a rule in ``derived_defaults.py``, and add a :class:`Derived` under
+  a new number. A later rule overrides an earlier one; do not edit a released rule.
+
+Entries may be added to the latest set until it is released.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from structlearn.hpc.config.dotted_keys import iter_sections, replace_dotted_key
+from structlearn.methods.unit_pruning import UnitPruning
+
+
+@dataclass(frozen=True)
+class Changed:
+    """A key whose default was different in all earlier sets. The current default is that of its field.
+
+    Attributes:
+        key: the dotted key; in a list without the index, as in ``penalties.share``.
+        before: the previous default.
+        names: the choices of the section (values of its ``name``) that this is about; empty: all that have the key.
+        unless: given the section that has the key, whether the previous default did not apply to it.
+    """
+
+    key: str
+    before: Any
+    names: tuple[str, ...] = ()
+    unless: Callable[[Any], bool] | None = None
+
+    def applies_to(self, choice: str) -> bool:
+        """Return whether the change is about the section with this name."""
+        return not self.names or choice in self.names
+
+
+@dataclass(frozen=True)
+class Derived:
+    """A rule that derives defaults from other keys, from this set on.
+
+    Attributes:
+        rule: the name of a function in ``derived_defaults.py``.
+    """
+
+    rule: str
+
+
+def _prunes_units(config: Any) -> bool:
+    return isinstance(config.pruning, UnitPruning)
+
+
+def _has_strength(section: Any) -> bool:
+    return section.strength is not None
+
+
+def _has_layers(section: Any) -> bool:
+    return section.layers is not None
+
+
+_PENALTIES: Final = ("l1", "l2", "group_lasso", "reversed_group_lasso", "sparse_group_lasso", "bn_lasso")
+
+DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
+    1: (),  # release 9edf4fe
+    2: (
+        Changed("answer", before="last", unless=_prunes_units),
+        Changed("exchange.updates", before="sum", names=("downpour",)),
+        Changed("optimizer.clip_units", before=None, names=("alrao", "alrao-adam")),
+        Changed("penalties.share", before=1.0, names=_PENALTIES, unless=_has_strength),
+        Changed("regularizers.share", before=1.0, names=("variational",), unless=_has_strength),
+        Changed("regularizers.first_layer", before=True, names=("dropconnect",), unless=_has_layers),
+        Derived("lr_for_scaled_layers"),
+        Derived("sgd_lr_for_input_scale"),
+        Derived("standardize_regression_targets"),
+        Derived("carry_lstm_state"),
+    ),
+    3: (  # release 02c42bf
+        Derived("lr_max_for_variational_weights"),
+        Derived("end_pruning_before_fine_tuning"),
+    ),
+    4: (
+        Changed("data.legacy_reader", before=True, names=("images", "imagenet")),
+        Derived("standardize_only_for_scale_free_losses"),
+        Derived("stem_of_pretrained_weights"),
+    ),
+}
+"""What each set changed from the one before."""
+
+VERSION_KEY: Final = "defaults_version"
+LAST_UNNUMBERED: Final = 4
+"""The last set from before the number was stored. A run or sweep without a number has this set or an earlier one."""
+
+
+def latest_defaults_version() -> int:
+    """Return the number of the set that new runs take."""
+    return max(DEFAULT_SETS)
+
+
+def check_defaults_version(version: int) -> int:
+    """Return the number of a set. Raises ValueError if this version of the program does not have it."""
+    if version not in DEFAULT_SETS:
+        raise ValueError(f"the latest set of defaults here is {latest_defaults_version()}; upgrade structlearn")
+    return version
+
+
+def active_rules(version: int) -> list[str]:
+    """Return the names of the rules that a set has, oldest first."""
+    entries = (entry for number in sorted(DEFAULT_SETS) if number <= version for entry in DEFAULT_SETS[number])
+    return [entry.rule for entry in entries if isinstance(entry, Derived)]
+
+
+def _changes_after(version: int) -> Iterator[Changed]:
+    """Yield the changes of all later sets, oldest first."""
+    entries = (entry for number in sorted(DEFAULT_SETS) if number > version for entry in DEFAULT_SETS[number])
+    return (entry for entry in entries if isinstance(entry, Changed))
+
+
+def first_change(key: str, choice: str) -> Changed | None:
+    """Return the first change of a key's default, whose ``before`` is the original default; None if there is none."""
+    return next((change for change in _changes_after(0) if change.key == key and change.applies_to(choice)), None)
+
+
+def restore_earlier_defaults(config: Any, version: int, given: Mapping[str, Any]) -> Any:
+    """Return a configuration in which the keys that are not given have the field defaults of a set.
+
+    Args:
+        config: the configuration, validated with the current field defaults.
+        version: the number of the set.
+        given: the dotted keys that were given, those in lists with their index.
+    """
+    changes = list(_changes_after(version))
+    for found in iter_sections(config) if changes else ():
+        for change in reversed(changes):  # of several changes to one key, the oldest is applied last
+            path, _, field = change.key.rpartition(".")
+            if path != found.path or not change.applies_to(found.choice) or not hasattr(found.section, field):
+                continue
+            if (key := found.prefix + field) not in given and not (change.unless and change.unless(found.section)):
+                config = replace_dotted_key(config, key, change.before)
+    return config
