@@ -199,9 +199,11 @@ def _read_once(location: RunLocation, seen: dict[str, RunRecord]) -> RunRecord:
 def _build_records(root: Path, found: dict[str, RunRecord], problems: list[RecordError]) -> Records:
     """Build the frames of all runs."""
     outcomes = pd.DataFrame([summarize_run(name, _relative_folder(run.file, root), run) for name, run in found.items()])
+    added_keys = (run.attributes["added_keys"] for run in found.values())
+    settings = config_columns([run.config for run in found.values()], added_keys)
     return Records(
         name=_source_name(root),
-        runs=pd.concat([outcomes, config_columns([run.config for run in found.values()])], axis=1),
+        runs=pd.concat([outcomes, settings], axis=1),
         sources=pd.DataFrame([_source_row(root, name, run) for name, run in found.items()]),
         problems=problems,
         **{group: _build_frame(found, group, dtypes) for group, dtypes in _FRAME_DTYPES.items()},

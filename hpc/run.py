@@ -26,7 +26,7 @@ from structlearn.hpc.config.checks.weak_choices import weak_choice_warnings
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.frozen_config import check_can_resume, check_same_experiment, freeze_config
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG, requested_rung
-from structlearn.hpc.config.identity import compute_run_id
+from structlearn.hpc.config.identity import added_key_defaults, compute_run_id
 from structlearn.hpc.config.loading import config_to_dict, config_to_yaml
 from structlearn.hpc.config.resume_rules import ConfigChange, describe_changes
 from structlearn.hpc.config.run_config import Config
@@ -345,6 +345,7 @@ def _build_rank_components(
         return {
             "run_id": identity,
             "config": config_to_yaml(config),
+            "added_keys": json.dumps(added_key_defaults(config), separators=(",", ":")),
             "versions": json.dumps(software_versions(comm.vendor)),
         }
 

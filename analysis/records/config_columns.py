@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
@@ -12,16 +13,22 @@ import pandas as pd
 from structlearn.analysis.records.record_schema import INSTEAD, NEWER, NEWER_IN_LISTS
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
 _ENCODE_JSON: Final = json.JSONEncoder(default=str).encode
 
 
-def config_columns(configs: Sequence[dict[str, Any]]) -> pd.DataFrame:
-    """Return a row for each configuration, and a column `config.KEY` for each dotted key that any of them has."""
+def config_columns(configs: Sequence[dict[str, Any]], added_keys: Iterable[str] = ()) -> pd.DataFrame:
+    """Return a row for each configuration, and a column `config.KEY` for each dotted key that any of them has.
+
+    Args:
+        configs: The configurations of the records.
+        added_keys: Their attributes `added_keys`, by which newer records say what older ones mean by a missing key.
+    """
     if any(map(_has_older_sections, configs)):
         configs = [{key: _as_before(value) for key, value in config.items()} for config in configs]
     flat = [flatten_config(config) for config in configs]
+    _fill_added_keys(flat, added_keys)
     absent = {key: NEWER.get(key, np.nan) for keys in dict.fromkeys(map(tuple, flat)) for key in keys}
     rows = [list((absent | config).values()) for config in flat]
     # Objects, so that an integer stays an integer, and a null differs from a missing key.
@@ -48,6 +55,22 @@ def flatten_config(config: object, prefix: str = "") -> dict[str, Any]:
         else:
             flat[name] = value
     return flat
+
+
+def _fill_added_keys(flat: Sequence[dict[str, Any]], added_keys: Iterable[str]) -> None:
+    """Give each flat configuration the keys that were added after it was written, at their original defaults."""
+    added: dict[tuple[str, str], Any] = {}
+    for text in dict.fromkeys(added_keys):
+        with suppress(ValueError, AttributeError):  # an older record has no such attribute
+            added |= {(when, key): value for when, keys in json.loads(text).items() for key, value in keys.items()}
+    for (condition, key), value in added.items():
+        name_key, _, name = condition.partition("=")
+        if key in NEWER or key.rpartition(".")[2] in NEWER_IN_LISTS.get(name, {}):
+            continue
+        for config in flat:
+            applies = not condition or config.get(name_key) == name
+            if applies and key not in config and not any(each.startswith(f"{key}.") for each in config):
+                config.update(flatten_config(value, key))
 
 
 def _has_older_sections(config: dict[str, Any]) -> bool:

@@ -43,6 +43,7 @@ OPTIONAL_ATTRIBUTES: Final[dict[str, int | str]] = {
     SELECTED_EPOCH: 0,
     "failed": "",  # why a run that is done has failed to learn: diverged, chance
     "outputs": 0,  # of the network: number of classes, in a regression of targets
+    "added_keys": "",  # JSON: the settings that older records may lack, with the values that then stand for them
 }
 """Attributes that older records lack, with their defaults."""
 
@@ -80,7 +81,10 @@ NEWER: Final[dict[str, object]] = {
     "sparsity": None,
     "swa": None,
 }
-"""Settings that older records lack, each with the value that means what was then so."""
+"""Settings that records of the first release lack, each with the value that gives that release's behavior.
+
+This table and the next two are closed. Later keys need no entry: a record lists them in its attribute `added_keys`.
+"""
 _PENALTIES: Final = ("l2", "l1", "group_lasso", "reversed_group_lasso", "sparse_group_lasso", "bn_lasso")
 NEWER_IN_LISTS: Final[dict[str, dict[str, object]]] = {
     "shade": {"logits": False},

@@ -1,5 +1,6 @@
 """What a run writes is what the analysis reads: the two state the record's form apart from each other."""
 
+import json
 import math
 from functools import cache
 
@@ -7,10 +8,11 @@ import pytest
 import yaml
 
 from structlearn.analysis import load
+from structlearn.analysis.grouping import differing_columns
 from structlearn.analysis.records import record_schema
-from structlearn.analysis.records.config_columns import _as_before
+from structlearn.analysis.records.config_columns import _as_before, config_columns
 from structlearn.hpc.config.dotted_keys import flatten_keys
-from structlearn.hpc.config.identity import run_identity
+from structlearn.hpc.config.identity import added_key_defaults, run_identity
 from structlearn.hpc.config.loading import (
     config_from_stored,
     config_to_dict,
@@ -41,6 +43,24 @@ def test_both_know_the_settings_that_older_records_lack():
             instead = record_schema.INSTEAD[ignored]
             config = validate_config({key: [{"name": name, instead: ["a"] if instead == "layers" else 0.5}]})
             assert ignored not in run_identity(config)[key][0]
+
+
+def test_reports_pool_records_across_an_added_key_and_a_new_set_of_defaults():
+    config = validate_config({"optimizer": {"name": "adam"}})
+    old, added = config_to_dict(config), added_key_defaults(config)
+    del old["defaults_version"]
+    added["optimizer.name=adam"]["optimizer.amsgrad"] = False  # as a later version would write them
+    added[""]["task"] = {"name": "auto"}
+
+    def differing(*later):
+        new = [
+            old | {"defaults_version": 9, "task": {"name": "auto"}, "optimizer": old["optimizer"] | each}
+            for each in later
+        ]
+        return differing_columns(config_columns([old, *new], ["", json.dumps(added)]).assign(world_size=1))
+
+    assert differing({"amsgrad": False}) == []
+    assert differing({"amsgrad": False}, {"amsgrad": True}) == ["config.optimizer.amsgrad"]
 
 
 def test_reports_compare_sections_in_lists_as_identities_do():

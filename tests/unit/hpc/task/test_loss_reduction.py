@@ -214,7 +214,7 @@ def test_torch_gets_class_weights_as_a_tensor_and_the_positions_of_a_sequence_as
 def test_targets_are_standardized_only_for_losses_that_mean_the_same_then(loss, standardized):
     values = {"data": {"name": "mine:load"}, "loss": loss and {"name": loss}}
     assert resolve_config(values).data.standardize_targets is standardized
-    begun = resolve_config(values | {"data": {"name": "mine:load", "standardize_targets": True}})
+    begun = resolve_config(values | {"data": {"name": "mine:load", "standardize_targets": True}}, defaults_version=4)
     assert resolve_for_resume(values, begun) == begun
 
 
