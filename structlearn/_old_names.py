@@ -749,7 +749,7 @@ RENAMED_ATTRIBUTES: Final = {
     "structlearn.gradients.smoothness": {"FACTORS": "LR_MULTIPLES"},
     "structlearn.initialisation.data_dependent": {
         "first_input": "measure_first_input",
-        "same_random_state": "preserve_rng_state",
+        "same_random_state": "structlearn.torch_utils.restore_state:preserve_rng_state",
         "unit_variance": "scale_to_unit_variance",
     },
     "structlearn.initialisation.depth_correlation": {"gaps": "correlation_gaps"},

@@ -25,6 +25,7 @@ from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.exchange.messages.pause_schedule import Pause, PauseSchedule
 from structlearn.torch_utils.averaging_rules import real_view
 from structlearn.torch_utils.reductions import upcast
+from structlearn.torch_utils.restore_state import preserve_values
 from structlearn.torch_utils.spectral_norm import spectral_norms
 
 # Steps between two votes on whether to stop. A vote is started at one such step and read at the next. So a rank
@@ -148,13 +149,10 @@ class Exchange(ABC):
             yield
             return
         values = self.rank_local_tensors()
-        changed = values + self._spectral_vectors()
-        backup = [value.clone() for value in changed]
-        try:  # if a rank fails halfway, the survivors continue with their own models
+        # The merge is inside too: if a rank fails halfway, the survivors continue with their own models.
+        with preserve_values(values + self._spectral_vectors()):
             self._merge(values, self._to_consensus)
             yield
-        finally:
-            copy_all(changed, backup)
 
     def merge_weight_averages(self, values: list[torch.Tensor]) -> None:
         """Merge the ranks' weight averages (EMA, SWA), in place. Collective.

@@ -11,19 +11,12 @@ from torch import Tensor, nn
 from structlearn.initialisation.find_layers import NORM_LAYERS
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
 from structlearn.torch_utils.model_copy import copy_model
+from structlearn.torch_utils.restore_state import preserve_rng_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from contextlib import AbstractContextManager
 
     from structlearn.initialisation.find_layers import Layers
-
-
-def preserve_rng_state(network: nn.Module) -> AbstractContextManager[None]:
-    """Return a context that restores torch's RNG state on exit, on the CPU and on the model's devices."""
-    forked: AbstractContextManager[None]
-    forked = torch.random.fork_rng({each.device for each in network.parameters() if each.is_cuda})
-    return forked
 
 
 def measure_first_input(network: nn.Module, layers: Layers, batch: Example) -> tuple[str, float]:

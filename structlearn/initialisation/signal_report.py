@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 from torch import Tensor, nn
 
-from structlearn.initialisation.data_dependent import preserve_rng_state
 from structlearn.initialisation.find_layers import LINEAR_LAYERS, NORM_LAYERS
 from structlearn.models.base import Block
 from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE, apply_layer_mask
 from structlearn.structure.label_tracker import find_tensors
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
 from structlearn.torch_utils.model_copy import copy_model
+from structlearn.torch_utils.restore_state import preserve_rng_state
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -27,7 +27,9 @@ MAX_GROWTH_NORMALIZED: Final = 1e6
 """The same for gradients in normalized models. Common models with BatchNorm reach thousands, and still train."""
 MAX_CORRELATION: Final = 0.99
 """Correlation of two inputs in the last hidden layer above which a report warns."""
-_ADVICE: Final = "the usual remedies are the start edge, less dropout, and with shortcuts the residual scale stable"
+_ADVICE: Final = (
+    "the usual remedies are the edge initialisation, less dropout, and with shortcuts the residual scale stable"
+)
 _ADVICE_SPARSE: Final = "rescale the weights that are kept, or keep more of them"
 
 
@@ -89,14 +91,16 @@ class Report:
             yield from self._trends(self.hidden[0], self.hidden[-1])
         if stuck := [row.name for row in self.layers if not 0 < row.gradient < inf]:
             more = f" and {len(stuck) - 1} more layers" if len(stuck) > 1 else ""
-            yield f"the gradient is 0 or not finite in {stuck[0]}{more}, so that a step teaches nothing there"
+            yield f"the gradient is 0 or not finite in {stuck[0]}{more}, so training has no effect there"
 
     def _trends(self, first: Row, last: Row) -> Iterator[str]:
         remedy = _ADVICE_SPARSE if self.sparse else _ADVICE
         if not self.normalised and (change := _describe_growth(_ratio_or_nan(last.q, first.q), MAX_GROWTH)):
             yield f"values {change}: q goes from {first.q:.3g} in {first.name} to {last.q:.3g} in {last.name}; {remedy}"
         if change := _describe_growth(self.growth, MAX_GROWTH_NORMALIZED if self.normalised else MAX_GROWTH):
-            advice = "no start mends that: take fewer layers, or scaled shortcuts" if self.normalised else remedy
+            advice = (
+                "no initialisation fixes that: take fewer layers, or scaled shortcuts" if self.normalised else remedy
+            )
             yield (
                 f"gradients {change}: their square changes by a factor of {self.growth:.3g} from {last.name} back to "
                 f"{first.name}; {advice}"
@@ -104,7 +108,7 @@ class Report:
         if last.correlation > MAX_CORRELATION:
             yield (
                 f"all inputs look alike in {last.name}: their correlation is {last.correlation:.4f}; try fewer layers, "
-                f"normalisation, or tanh or elu with the start edge"
+                f"normalisation, or tanh or elu with the edge initialisation"
             )
 
     def as_dict(self) -> dict[str, Any]:
@@ -163,7 +167,7 @@ def report(network: nn.Module, batch: Example) -> Report:
             if each.requires_grad
         ]
         if not rows or not outputs:
-            lacks = "gives no answer that has a gradient" if rows else "calls no layer with a matrix of weights"
+            lacks = "returns no output that has a gradient" if rows else "calls no layer with a matrix of weights"
             raise ValueError(f"the network {lacks}, so there is nothing to measure; give the module that is trained")
         directions = [torch.randn_like(each) / (each.numel() * len(torch.atleast_1d(each))) ** 0.5 for each in outputs]
         torch.autograd.backward(outputs, directions)

@@ -10,11 +10,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from structlearn.initialisation.data_dependent import preserve_rng_state
 from structlearn.kernel.input_checks import Values, as_finite_tensor
 from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE
-from structlearn.torch_utils.cudnn_rnn import rnn_without_cudnn
+from structlearn.torch_utils.backend_precision import allow_rnn_gradients
 from structlearn.torch_utils.model_copy import copy_model
+from structlearn.torch_utils.restore_state import preserve_rng_state
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -63,7 +63,7 @@ class PerSampleFunction:
             or (alone - together[:1]).norm() > _OUTPUT_RTOL * together.norm(dim=1).max()
         ):
             raise ValueError(
-                "in evaluation mode the network's answer for a sample is random, or depends on the other samples of "
+                "in evaluation mode the network's output for a sample is random, or depends on the other samples of "
                 "its batch, so it has no kernel; switch dropout off by self.training, and let each BatchNorm keep "
                 "running statistics"
             )
@@ -78,7 +78,7 @@ class PerSampleFunction:
             sdpa_kernel(SDPBackend.MATH),
             torch.autocast(self.device.type, enabled=False),
             preserve_rng_state(self.network),
-            rnn_without_cudnn(self.network),
+            allow_rnn_gradients(self.network),
         ):
             yield
 
@@ -101,8 +101,8 @@ class PerSampleFunction:
         if not isinstance(output, Tensor) or output.shape[:1] != inputs.shape[:1] or not output.numel():
             got = f"the shape {tuple(output.shape)}" if isinstance(output, Tensor) else f"a {type(output).__name__}"
             raise ValueError(
-                f"the network must answer with a tensor that has a row for each of {len(inputs)} samples, got {got}; "
-                f"take the outputs from its answer with select=, as in select=lambda answer: answer[0]"
+                f"the network must return a tensor that has a row for each of {len(inputs)} samples, got {got}; "
+                f"extract one from its output with select=, as in select=lambda output: output[0]"
             )
         if not output.requires_grad:
             raise ValueError("the outputs have no gradient; take outputs that depend on parameters that are trained")

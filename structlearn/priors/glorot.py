@@ -58,7 +58,9 @@ def glorot_strength(
     while at_high > wanted:
         low, at_low = high, at_high
         high, at_high = _next_decade(weight, d, high, 1, at_high, wanted)
-    found = _find_root(lambda x: _log_second_moment(weight, d, x) - wanted, low, high)
+    found = _find_root(
+        lambda x: _log_second_moment(weight, d, x) - wanted, low, high, at_low - wanted, at_high - wanted
+    )
     if group is None:
         _check_mean(Prior(lambda w: -exp(found) * weight(w)))
     return exp(found)
@@ -95,7 +97,8 @@ def _log_second_moment(weight: Callable[[Array], Array], d: int, log_strength: f
     strength = exp(log_strength)
 
     def log_weight(w: Array) -> Array:
-        return np.broadcast_to(-strength * np.asarray(weight(w), dtype=np.float64), w.shape)
+        values = -strength * np.asarray(weight(w), dtype=np.float64)
+        return values if values.shape == w.shape else np.broadcast_to(values, w.shape)  # broadcast_to is slow
 
     prior = Prior(log_weight, d)
     size = prior.second_moment if isfinite(prior.log_kappa) else inf
@@ -122,9 +125,8 @@ def _next_decade(
     return log_strength, after
 
 
-def _find_root(f: Callable[[float], float], low: float, high: float) -> float:
-    """Return where f is 0, given f(low) >= 0 >= f(high): secants, kept in the bracket by halving (Illinois)."""
-    above, below = f(low), f(high)
+def _find_root(f: Callable[[float], float], low: float, high: float, above: float, below: float) -> float:
+    """Return a root of f by the Illinois method, given above = f(low) >= 0 >= f(high) = below."""
     for _ in range(200):
         middle = (low + high) / 2
         if isfinite(above) and isfinite(below) and above > below:

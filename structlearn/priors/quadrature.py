@@ -35,6 +35,10 @@ BOUNDED_SUPPORT_LOG_X: Final = (
     60.0  # ln x: a function that is 0 from here on has been cut off, rather than run out of numbers
 )
 
+_GRID: Final = np.linspace(-MAX_LOG_X, MAX_LOG_X, round(2 * MAX_LOG_X / GRID_STEP) + 1)
+_PEAK_OFFSETS: Final = np.linspace(-1, 1, 21)
+"""Points at which a peak is refined, relative to the current search width."""
+
 
 def log_integral(log_f: Function) -> float:
     """Return the logarithm of the integral of exp(log_f(x)) over x > 0; inf if it diverges.
@@ -47,7 +51,7 @@ def log_integral(log_f: Function) -> float:
     Args:
         log_f: Takes an array of x > 0; -inf is a weight of 0.
     """
-    t = np.linspace(-MAX_LOG_X, MAX_LOG_X, round(2 * MAX_LOG_X / GRID_STEP) + 1)
+    t = _GRID
     with np.errstate(all="ignore"):
         heights = np.array(log_f(np.exp(t)))
         heights[np.isnan(heights) & (t > OVERFLOW_LOG_X)] = -inf  # such as inf - inf
@@ -140,11 +144,11 @@ def _find_peaks(log_f: Function, t: Array, log_integrand: Array) -> Array:
     inner = log_integrand[1:-1]
     indices = 1 + np.flatnonzero((inner >= log_integrand[:-2]) & (inner > log_integrand[2:]))
     at = t[indices[np.argsort(-log_integrand[indices])][:64]]
-    width = GRID_STEP
+    width, rows = GRID_STEP, np.arange(len(at))
     with np.errstate(all="ignore"):
         for _ in range(14):
-            near = at[:, None] + width * np.linspace(-1, 1, 21)
-            at = near[np.arange(len(at)), (log_f(np.exp(near)) + near).argmax(1)]
+            near = at[:, None] + width * _PEAK_OFFSETS
+            at = near[rows, (log_f(np.exp(near)) + near).argmax(1)]
             width *= 0.15
         height = log_f(np.exp(at)) + at
     order = np.argsort(-height)

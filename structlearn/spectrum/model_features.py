@@ -15,10 +15,10 @@ from torch.nn.functional import cross_entropy
 from torch.nn.modules.conv import _ConvNd
 
 from structlearn.checks import check_choice
-from structlearn.initialisation.data_dependent import preserve_rng_state
 from structlearn.seeding import seed_for
-from structlearn.torch_utils.cudnn_rnn import rnn_without_cudnn
+from structlearn.torch_utils.backend_precision import allow_rnn_gradients
 from structlearn.torch_utils.model_copy import copy_model
+from structlearn.torch_utils.restore_state import preserve_rng_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -172,7 +172,7 @@ def gradients(
         if len(inputs) != len(targets):
             raise ValueError(f"a batch has {len(inputs)} inputs and {len(targets)} targets; give one for each")
         for start in range(0, len(inputs), size):
-            with torch.inference_mode(mode=False), torch.enable_grad(), rnn_without_cudnn(trial):
+            with torch.inference_mode(mode=False), torch.enable_grad(), allow_rnn_gradients(trial):
                 places = range(start, min(start + size, len(inputs)))
                 block = torch.stack([one(inputs[at : at + 1], targets[at : at + 1]) for at in places]).cpu()
             yield block if pruned is None else block.masked_fill_(pruned, 0)

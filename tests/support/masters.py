@@ -21,6 +21,7 @@ channel = SimpleNamespace(**runpy.run_path(str(Path(__file__).parent / "channel.
 
 DEADLINE_S = 120.0
 MANY = 10_000
+_YIELD_S = 1e-4  # a thread that spins holds the GIL for 5 ms at a time
 
 
 class Net(nn.Module):
@@ -224,10 +225,12 @@ def one_at_a_time(size: int, build: Any, schedule: list[int], *, own: bool = Fal
                 while not strategy._transport.can_send():
                     strategy._transport.progress()
                     strategy._apply_received()
+                    time.sleep(_YIELD_S)
                     assert time.monotonic() < until
                 turn[0] = tick + 1
             while turn[0] <= tick:
                 strategy._transport.progress()
+                time.sleep(_YIELD_S)
                 assert time.monotonic() < until, "the tick does not end"
         return Ended(model, strategy, steps, 0)
 

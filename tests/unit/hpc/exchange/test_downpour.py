@@ -41,13 +41,13 @@ def test_alone_it_is_plain_sgd():
     assert (strategy.counters.sent, strategy.counters.mass) == (0, 1.0)
 
 
-def test_one_worker_with_a_master_is_plain_sgd():
-    """Nobody else moves the centre: it follows the worker, and gives back what it got."""
+def test_one_worker_with_a_server_is_plain_sgd():
+    """Nobody else moves the center: it follows the worker, and gives back what it got."""
     _, worker = masters.many(2, build(tau=2, master="own"), workers=1)
     plain = masters.net(1)
     for step in range(1, worker.steps + 1):
         masters.make_step(plain, 1, step)
-    # the centre starts as rank 0's weights
+    # the center starts as rank 0's weights
     came_from = masters.weights(masters.net(0)) - masters.weights(masters.net(1))
     expected = masters.weights(plain) + came_from
     np.testing.assert_allclose(masters.weights(worker.model), expected, rtol=1e-11, atol=1e-12)
@@ -96,7 +96,7 @@ class Played(masters.Replay):
 
 @pytest.mark.parametrize(("progress", "updates"), [("thread", "sum"), ("inline", "sum"), ("thread", "mean")])
 @pytest.mark.parametrize(("size", "master"), [(2, "beside"), (4, "beside"), (2, "own"), (4, "own")])
-def test_late_answers_do_what_the_definition_says(size, master, progress, updates):
+def test_late_replies_do_what_the_definition_says(size, master, progress, updates):
     workers = size - (master == "own")
     built = build(tau=2, master=master, progress=progress, updates=updates)
     ended = masters.many(size, built, seed=size, workers=workers)
@@ -109,7 +109,7 @@ def test_late_answers_do_what_the_definition_says(size, master, progress, update
 
 @pytest.mark.parametrize("master", ["beside", "own"])
 def test_no_update_is_lost_and_none_is_counted_twice(master):
-    """The centre has moved by all that was done, but for what its workers have not sent yet."""
+    """The center has moved by all that was done, but for what its workers have not sent yet."""
     ended = masters.many(4, build(tau=3, master=master), workers=4 - (master == "own"))
     count = len(masters.weights(ended[0].model))
     moved = ended[0].strategy._center.numpy()[:count] - masters.weights(masters.net(0))
@@ -152,6 +152,6 @@ def test_statistics_are_means_of_statistics_whatever_the_number_of_workers():
         assert (found <= everything.max(0) + 1e-12).all()
 
 
-def test_what_the_ranks_stand_for_is_the_centre_and_the_state_holds_all_of_it():
+def test_the_consensus_model_is_the_center_and_the_state_holds_all_of_it():
     for strategy, resumed in masters.train_and_resume(2, build(tau=3)):
         assert torch.equal(resumed._base_weights, strategy._base_weights)

@@ -56,7 +56,7 @@ def test_alone_all_of_it_is_plain_sgd():
 
 
 def in_step(size, steps, scale=1.0, **keys):
-    """What stands on each rank after so many steps: (model, strategy)."""
+    """Return each rank's (model, strategy) after some steps."""
 
     def body(comm):
         model = masters.net(comm.rank)
@@ -91,13 +91,13 @@ def test_sync_is_the_product_of_the_matrices(size, tau, alpha):
 
 def test_sync_by_hand():
     ((first, strategy), (second, _)) = in_step(2, 1, scale=0.0, tau=1, alpha=0.25)
-    a, b = (masters.numbers(masters.net(rank)) for rank in range(2))  # the centre is where rank 0 is
+    a, b = (masters.numbers(masters.net(rank)) for rank in range(2))  # the center is where rank 0 is
     np.testing.assert_allclose(masters.numbers(first), a, rtol=1e-15)
     np.testing.assert_allclose(masters.numbers(second), b + 0.25 * (a - b), rtol=1e-15)
     np.testing.assert_allclose(flat(strategy._center), a + 0.25 * (b - a), rtol=1e-15)
 
 
-def test_sync_keeps_the_centre_the_same_on_all_ranks_bit_for_bit():
+def test_sync_keeps_the_center_the_same_on_all_ranks_bit_for_bit():
     ended = in_step(4, 9, tau=2)
     for _, strategy in ended[1:]:
         for own, first in zip(strategy._center, ended[0][1]._center, strict=True):
@@ -111,7 +111,7 @@ def test_sync_conserves_the_sum_without_gradients():
     np.testing.assert_allclose(after, before, rtol=1e-13)
 
 
-def test_sync_stands_for_its_centre_and_goes_on_from_its_state():
+def test_sync_evaluates_its_center_and_resumes_from_its_state():
     def body(comm):
         model = masters.net(comm.rank)
         strategy = build(mode="sync", tau=2)(comm, model, PauseSchedule(10**6, None, 2))
@@ -178,7 +178,7 @@ def test_one_at_a_time_it_is_the_product_of_the_matrices(workers, tau, alpha, ow
 
 @pytest.mark.parametrize("progress", ["thread", "inline"])
 @pytest.mark.parametrize(("size", "master"), [(2, "beside"), (4, "beside"), (2, "own"), (4, "own")])
-def test_late_answers_do_what_the_definition_says(size, master, progress):
+def test_late_replies_do_what_the_definition_says(size, master, progress):
     workers = size - (master == "own")
     ended = masters.many(size, build(tau=2, master=master, progress=progress), seed=size, workers=workers)
     Played.alpha = 0.9 / workers
@@ -192,7 +192,7 @@ def test_late_answers_do_what_the_definition_says(size, master, progress):
 
 
 @pytest.mark.parametrize("master", ["beside", "own"])
-def test_the_sum_of_weights_and_centre_is_conserved_without_gradients(master):
+def test_the_sum_of_weights_and_center_is_conserved_without_gradients(master):
     size = 3
     ended = masters.many(
         size, build(tau=1, alpha=0.6, master=master), scale=0.0, slow=0.001, workers=size - (master == "own")
@@ -210,7 +210,7 @@ def test_the_sum_of_weights_and_centre_is_conserved_without_gradients(master):
         assert (found <= everything.max(0) + 1e-12).all()
 
 
-def test_an_exchange_that_is_due_while_another_is_under_way_is_skipped_and_counted():
+def test_an_exchange_that_is_due_while_another_is_in_flight_is_skipped_and_counted():
     world = channel.World(2)
     world.held = {(1, 0)}
     asked, free = [], []
@@ -238,14 +238,14 @@ def test_an_exchange_that_is_due_while_another_is_under_way_is_skipped_and_count
     assert (counters[1].sent, counters[1].received) == (1, 1)
 
 
-def test_the_master_holds_few_messages_however_many_workers_ask():
+def test_the_server_holds_few_messages_however_many_workers_ask():
     ended = masters.many(9, build(tau=1, progress="inline"), slow=0.0005, epochs=1)
     transport = ended[0].strategy._transport
     assert len(transport._empty) + len(transport._replies) + len(transport._posted) == NUM_REQUEST_SLOTS
     assert {worker for worker, _ in transport.server.events} == set(range(9))
 
 
-def test_a_master_that_does_not_answer_is_named():
+def test_a_server_that_does_not_respond_is_named():
     world = channel.World(2)
     world.held = {(1, 0)}
 
@@ -264,7 +264,7 @@ def test_a_master_that_does_not_answer_is_named():
     assert "rank 0, the parameter server" in channel.together(world, body)[1]
 
 
-def test_what_the_ranks_stand_for_is_the_centre_and_the_state_holds_it():
+def test_the_consensus_model_is_the_center_and_the_state_holds_it():
     for strategy, resumed in masters.train_and_resume(3, build(tau=2)):
         assert resumed.counters == replace(strategy.counters, seconds_blocked=resumed.counters.seconds_blocked)
 
@@ -300,15 +300,15 @@ def test_what_does_not_go_together_is_said_before_a_rank_starts(ranks, exchange,
             check_config(config, ranks, ranks)
 
 
-def test_a_master_on_a_rank_of_its_own_does_not_train():
+def test_a_server_on_a_rank_of_its_own_does_not_train():
     assert [count_workers(Easgd(tau=1, master="own"), ranks) for ranks in (1, 2, 5)] == [1, 1, 4]
     assert count_workers(Downpour(tau=1, master="own"), 3) == 2
     assert count_workers(Downpour(tau=1), 3) == count_workers(Easgd(tau=1), 3) == count_workers(Sync(), 3) == 3
 
 
 @pytest.mark.parametrize("master", ["beside", "own"])
-def test_how_far_apart_workers_are_is_measured_without_the_master(master):
-    """All ranks are told the same. On a busy machine, two epochs may end before the first measurement does."""
+def test_the_consensus_error_is_measured_without_the_server(master):
+    """All ranks record the same errors. On a busy machine, two epochs may end before the first measurement does."""
     make = build(tau=100, master=master, consensus_every=5)
     ended = masters.many(3, make, workers=3 - (master == "own"), epochs=10)
     told = [each.strategy.consensus_errors for each in ended]

@@ -49,7 +49,7 @@ class Net(nn.Module):
 
 
 class Run:
-    """One rank with its network, optimiser and exchange."""
+    """One rank with its network, optimizer and exchange."""
 
     def __init__(self, comm, steps=10**6, every=None, *, seed=0, lr=0.0, deadline_s=channel.PATIENCE_S, **keys):
         self.comm, self.taken, self.epoch = comm, 0, 0
@@ -130,7 +130,7 @@ class Run:
 
 
 def moved(logs, kind):
-    """The masses of all messages between each two ranks."""
+    """The push-sum weights of all messages between each two ranks."""
     found = defaultdict(list)
     for log in logs:
         for what, rank, peer, _, units in log:
@@ -198,7 +198,7 @@ def test_whatever_the_speeds_nothing_is_lost(size, seed, delay_s, eager, epochs,
 
 
 @pytest.mark.parametrize("progress", PROGRESS)
-def test_own_masses_follow_from_what_was_sent_and_received(progress):
+def test_own_push_sum_weights_follow_from_what_was_sent_and_received(progress):
     def body(comm):
         run = Run(comm, steps=30, rho=0.7, progress=progress)
         run.until_pause(lambda: 0.0005)
@@ -296,7 +296,7 @@ def matrices(tmp_path):
     return [str(tmp_path / name) for name in ("one", "other")]
 
 
-def test_a_run_goes_on_with_the_matrix_that_it_began_with(matrices):
+def test_a_run_resumes_with_the_matrix_that_it_began_with(matrices):
     def body(comm):
         run = Run(comm, peers="matrix", matrix=matrices[0])
         state = run.exchange.state_dict()
@@ -361,7 +361,7 @@ def test_integer_buffers_stay_where_they_are():
 
 
 @pytest.mark.parametrize("progress", PROGRESS)
-def test_pushes_that_are_skipped_do_not_halve_the_mass(progress):
+def test_pushes_that_are_skipped_do_not_halve_the_push_sum_weight(progress):
     world = World(2, eager=0.0)
     world.held.add((0, 1))
 
@@ -406,7 +406,7 @@ def test_a_message_that_was_taken_during_a_step_does_not_hold_up_the_next_push()
     assert together(world, body) == [(2, 0), (0, 0)]
 
 
-def test_a_rank_with_too_little_mass_keeps_it():
+def test_a_rank_with_too_little_push_sum_weight_keeps_it():
     def body(comm):
         run = Run(comm, steps=20, rho=1.0 if comm.rank == 0 else NEVER)
         if comm.rank == 0:
@@ -443,7 +443,7 @@ def test_ranks_do_not_run_past_a_pause(slow):
         assert taken[0] > steps > taken[2]  # they train at their own speed
 
 
-def test_a_pause_that_is_noted_after_its_news_is_not_waited_past():
+def test_a_pause_that_is_noted_after_its_report_is_not_waited_past():
     """The thread may be stopped between the two, and no other sum follows a pause."""
 
     def body(comm):
@@ -553,7 +553,7 @@ def test_alone_it_changes_nothing_and_pauses_as_planned():
 
 
 @pytest.mark.parametrize("progress", PROGRESS)
-def test_a_rank_that_does_not_answer_is_an_error_that_says_what_was_waited_for(progress):
+def test_a_rank_that_does_not_respond_is_an_error_that_says_what_was_waited_for(progress):
     def body(comm):
         run = Run(comm, rho=NEVER, progress=progress, deadline_s=0.3)
         if comm.rank == 1:
@@ -567,7 +567,7 @@ def test_a_rank_that_does_not_answer_is_an_error_that_says_what_was_waited_for(p
 
 
 @pytest.mark.parametrize("progress", PROGRESS)
-def test_a_rank_that_waits_at_a_pause_for_one_that_does_not_answer_says_so(progress):
+def test_a_rank_that_waits_at_a_pause_for_one_that_does_not_respond_says_so(progress):
     def body(comm):
         run = Run(comm, steps=2, rho=NEVER, progress=progress, deadline_s=0.3)
         if comm.rank == 1:

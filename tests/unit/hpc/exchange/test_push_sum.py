@@ -1,4 +1,4 @@
-"""Masses: nothing is lost, nothing is made."""
+"""Push-sum weights: nothing is lost, nothing is made."""
 
 from itertools import pairwise
 
@@ -53,7 +53,7 @@ def test_a_share_is_the_received_part_of_both(own, received):
     assert push_sum.mixing_fraction(own, received) == received / (own + received)
 
 
-def test_equal_masses_share_evenly():
+def test_equal_push_sum_weights_share_evenly():
     assert push_sum.mixing_fraction(push_sum.INITIAL_WEIGHT, push_sum.INITIAL_WEIGHT) == 0.5
     assert push_sum.mixing_fraction(push_sum.INITIAL_WEIGHT, push_sum.INITIAL_WEIGHT // 2) == pytest.approx(1 / 3)
 
@@ -63,7 +63,7 @@ HELD = st.lists(st.integers(0, push_sum.INITIAL_WEIGHT * 64), min_size=1, max_si
 
 @given(HELD, st.integers(1, push_sum.INITIAL_WEIGHT * 64))
 @settings(deadline=None)
-def test_renormalised_masses_are_the_whole_exactly_and_in_proportion(held, whole):
+def test_renormalised_push_sum_weights_are_the_whole_exactly_and_in_proportion(held, whole):
     masses = push_sum.renormalize_weights(held, whole)
     assert sum(masses) == whole
     total = sum(held)
@@ -91,6 +91,6 @@ def test_the_whole_of_the_whole_changes_nothing():
     assert push_sum.renormalize_weights(held, sum(held)) == held
 
 
-def test_a_mass_of_nothing_has_no_proportions():
-    with pytest.raises(ValueError, match="masses of 0 together"):
+def test_a_push_sum_weight_of_nothing_has_no_proportions():
+    with pytest.raises(ValueError, match="add up to 0 cannot be renormalized"):
         push_sum.renormalize_weights([0, 0], push_sum.INITIAL_WEIGHT)

@@ -1,4 +1,4 @@
-"""Every strategy follows a cut: what the ranks stand for after it is the cut of what they stood for before."""
+"""Every strategy follows a pruning step: the new consensus model is the old one, pruned."""
 
 import copy
 import runpy
@@ -98,7 +98,7 @@ class Rank:
         self.epoch += 1
 
     def by_hand(self):
-        """What the ranks stand for, cut: on a copy."""
+        """Return a pruned copy of the consensus model."""
         with self.exchange.consensus():
             pruner = copy.deepcopy(self.cutting._pruner)
             pruner.cut(pruner.plan())
@@ -127,7 +127,7 @@ STRATEGIES = {
 
 @pytest.mark.parametrize("kind", [Least, Mending])
 @pytest.mark.parametrize("name", STRATEGIES)
-def test_what_the_ranks_stand_for_is_cut(name, kind):
+def test_the_consensus_model_is_pruned(name, kind):
     size, models = 3, [net(0 if name == "sync" else rank) for rank in range(3)]
     pruners = [kind(Structure(model, EXAMPLE)) for model in models]
     world = World(size, delay_s=0.002)
@@ -151,7 +151,7 @@ def test_what_the_ranks_stand_for_is_cut(name, kind):
                 assert {sum(units) for units in zip(*everyone, strict=True)} == {size * push_sum.INITIAL_WEIGHT}
         assert models[comm.rank][0].weight.shape == (5, 6)
         assert models[comm.rank][3].weight.shape == (2, 5)
-        rank.until_pause()  # and goes on
+        rank.until_pause()  # and continues
         rank.exchange.close()
         digests = comm.all_gather(rank.cutting._pruner.structure.plan.digest, "digests")
         assert len(set(digests)) == 1
@@ -198,7 +198,7 @@ def mixture(seed):
 
 
 @pytest.mark.parametrize("name", STRATEGIES)
-def test_what_the_ranks_stand_for_loses_its_heads(name):
+def test_the_consensus_model_loses_its_heads(name):
     world = World(3, delay_s=0.002)
     runs = [mixture(0 if name == "sync" else rank) for rank in range(3)]
 
@@ -214,7 +214,7 @@ def test_what_the_ranks_stand_for_loses_its_heads(name):
         for key, value in expected.items():
             torch.testing.assert_close(now[key], value, rtol=1e-12, atol=1e-12)
         assert rank.average.values["model.2.weight"].shape == (1, 3, 5)
-        rank.until_pause()  # and goes on
+        rank.until_pause()  # and continues
         rank.exchange.close()
         assert rank.model.switch.posterior().tolist() == [0.0]
         return rank.exchange.counters
@@ -229,7 +229,7 @@ NEVER = 1e-12  # a rho at which nobody pushes
 
 
 def snapshot(rank):
-    """The pruner with its network, and the optimiser, as they are: to be cut by hand."""
+    """The pruner with its network, and the optimizer, as they are: to be cut by hand."""
     return copy.deepcopy((rank.cutting._pruner, rank.optimizer))
 
 
@@ -269,7 +269,7 @@ class Pushing(Rank):
         self.exchange.close()
 
     def wait(self, until):
-        """Look at the post until something is so."""
+        """Step and receive messages until a condition holds."""
         end = time.monotonic() + channel.PATIENCE_S
         while not until():
             assert time.monotonic() < end
@@ -311,7 +311,7 @@ def ids(keys):
 @pytest.mark.parametrize("kind", [Least, Mending])
 @pytest.mark.parametrize("cuts", [1, 2])
 @pytest.mark.parametrize("keys", KEYS, ids=ids)
-def test_a_message_of_before_a_cut_is_carried_over_it_and_its_mass_is_added(keys, cuts, kind):
+def test_a_message_of_before_a_cut_is_carried_over_it_and_its_push_sum_weight_is_added(keys, cuts, kind):
     models = [net(rank) for rank in range(2)]
     pruners = [kind(Structure(model, EXAMPLE)) for model in models]
     world, plans = World(2, eager=1.0), []

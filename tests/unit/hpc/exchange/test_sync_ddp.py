@@ -25,7 +25,7 @@ PATIENCE_S = channel.PATIENCE_S
 
 
 class Under:
-    """A mean under way: the values are poisoned until somebody finds all ranks' there."""
+    """A mean in flight: the values are poisoned until somebody finds all ranks' there."""
 
     def __init__(self, world: "World", number: int, values: torch.Tensor, patience: int) -> None:
         self.world, self.number, self.values, self.patience = world, number, values, patience
@@ -149,7 +149,7 @@ shapes = st.lists(st.lists(st.integers(1, 5), max_size=3).map(tuple), min_size=1
 
 @pytest.fixture
 def small_alone(monkeypatch):
-    """Gradients of ten floats travel from where they are."""
+    """Gradients of ten floats are sent in place."""
     monkeypatch.setattr(module, "MIN_UNPACKED_BYTES", 40)
 
 
@@ -396,7 +396,7 @@ def test_a_closed_strategy_leaves_no_hooks():
     assert together(2, body) == [0, 0]
 
 
-# --- who travels with whom ---------------------------------------------------------------------------------
+# --- assignment to buckets ---------------------------------------------------------------------------------
 
 
 @settings(derandomize=True)

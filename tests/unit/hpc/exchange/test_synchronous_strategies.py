@@ -205,7 +205,7 @@ def test_counters_come_back_from_the_state(name):
 
 @pytest.mark.parametrize("size", [1, 2, 4])
 @pytest.mark.parametrize("name", STRATEGIES)
-def test_the_ranks_masses_add_up_to_one(name, size):
+def test_the_ranks_push_sum_weights_add_up_to_one(name, size):
     assert sum(together(size, lambda comm: build(name, comm, net(0)).counters.mass)) == 1.0
 
 
@@ -265,7 +265,7 @@ def test_tensors_that_are_not_packed_change_no_bit_and_no_count(section, monkeyp
 
 @pytest.mark.parametrize("name", ["sync", "persyn", "easgd"])
 def test_sums_of_values_that_mpi_takes_need_no_copy_and_have_the_same_bits(name, monkeypatch):
-    """Of weights, of a centre, of the float buffers of an evaluation."""
+    """Of weights, of a center, of the float buffers of an evaluation."""
     kept: list[FlatBuffer] = []  # all of them, so that none has the memory of another
     make = FlatBuffer.__init__
 
@@ -296,7 +296,7 @@ def test_sums_of_values_that_mpi_takes_need_no_copy_and_have_the_same_bits(name,
 
 
 @pytest.mark.parametrize("by_itself", [False, True])
-def test_a_master_has_no_part_in_the_mean_of_what_workers_hold(by_itself):
+def test_a_server_has_no_part_in_the_mean_of_what_workers_hold(by_itself):
     def body(comm: Rank) -> torch.Tensor:
         strategy = DownpourStrategy.__new__(DownpourStrategy)
         exchange.Exchange.__init__(strategy, comm, nn.Identity(), PauseSchedule(1, None, 1))
@@ -377,7 +377,7 @@ def test_sync_averages_gradients_and_one_without_counts_as_zero():
             if name == "spare":
                 expected = 0.0
             if name == "last.bias":
-                assert found[name] is None  # frozen: it does not travel
+                assert found[name] is None  # frozen: it is not sent
             else:
                 assert found[name].unique().tolist() == [expected], name
 
@@ -450,7 +450,7 @@ def test_persyn_takes_the_mean_every_tau_steps_and_not_between():
         for step in (1, 2):
             assert_bits(seen[rank][step], before[rank])
         for name, value in seen[rank][3].items():
-            if is_float(name):  # running statistics of the norm travel too
+            if is_float(name):  # running statistics of the norm are sent too
                 torch.testing.assert_close(value.double(), expected[name], rtol=1e-6, atol=0)
                 assert torch.equal(value, seen[0][3][name])
             else:
@@ -494,7 +494,7 @@ def test_persyn_takes_the_mean_after_a_share_of_the_steps():
 
 
 def stepped(rank: int, kind: Callable[..., Optimizer], **keys: Any) -> tuple[nn.Module, Optimizer]:
-    """A network and an optimiser that has made two steps with gradients of the rank's own."""
+    """A network and an optimizer that has made two steps with gradients of the rank's own."""
     model = net(rank)
     optimizer = kind(model.parameters(), lr=0.1, **keys)
     for step in (1, 2):
@@ -619,7 +619,7 @@ def test_without_a_request_nobody_stops():
     assert together(3, body) == [[None] * 49] * 3
 
 
-def test_nobody_waits_for_an_answer_before_the_next_agreement():
+def test_nobody_waits_for_a_stop_vote_before_the_next_one():
     world = World(2)
     first, second = (build("sync", Rank(world, rank), net(0)) for rank in range(2))
     for step in range(1, 2 * STOP_VOTE_EVERY):  # while the other rank is still on its way
@@ -629,7 +629,7 @@ def test_nobody_waits_for_an_answer_before_the_next_agreement():
     assert second.check_pause(2 * STOP_VOTE_EVERY, requested=False)
 
 
-def test_a_question_that_is_open_at_the_end_is_waited_for():
+def test_a_stop_vote_that_is_open_at_the_end_is_waited_for():
     world = World(2)
     strategies = [build("sync", Rank(world, rank), net(0)) for rank in range(2)]
     for strategy in strategies:
@@ -641,7 +641,7 @@ def test_a_question_that_is_open_at_the_end_is_waited_for():
     assert [len(answers) for answers in world.questions] == [2]
 
 
-# --- what travels ------------------------------------------------------------------------------------------
+# --- what is sent ------------------------------------------------------------------------------------------
 
 
 def test_weights_and_float_buffers_travel_each_once():
@@ -661,7 +661,7 @@ def test_weights_and_float_buffers_travel_each_once():
     "config",
     [NoExchange(consensus_every=4), PerSyn(tau=2, consensus_every=4), Easgd(tau=4, mode="sync", consensus_every=4)],
 )
-def test_how_far_apart_ranks_in_step_are_is_measured_before_they_meet_and_told_in_time(config):
+def test_the_consensus_error_is_measured_before_an_exchange_and_recorded_in_time(config):
     """Pauses in between change nothing; few enough weights that the sketch is exact."""
 
     def body(comm: Rank) -> Any:

@@ -1,4 +1,4 @@
-"""Checkpoints and records that are written while the run goes on."""
+"""Checkpoints and records that are written while the run trains."""
 
 import errno
 import json
@@ -65,7 +65,7 @@ def test_a_copy_takes_the_memory_of_the_one_before_where_it_fits():
     assert not first.arrays
 
 
-def test_a_disk_that_does_not_answer_is_an_error_and_completes_nothing_later(tmp_path, disk, monkeypatch):
+def test_a_disk_that_does_not_respond_is_an_error_and_completes_nothing_later(tmp_path, disk, monkeypatch):
     monkeypatch.setattr(writer_thread, "MIN_DEADLINE_S", 0.0)
     checkpoints = CheckpointManager(tmp_path, SingleProcess(), "id", 2, print, 0.01)
     with pytest.raises(RunError, match=r"waited 0\.01 s for the disk to write .* raise compute\.deadline_s"):
@@ -110,7 +110,7 @@ def on_three(folder, body):
 
 
 @pytest.mark.parametrize("seen", [True, False])
-def test_receipts_complete_a_checkpoint_or_else_the_next_meeting_does(seen, tmp_path, monkeypatch):
+def test_shard_markers_complete_a_checkpoint_or_else_the_next_meeting_does(seen, tmp_path, monkeypatch):
     if not seen:
         monkeypatch.setattr(shard_markers, "write_marker", lambda *_: None)
 

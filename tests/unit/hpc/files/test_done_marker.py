@@ -1,4 +1,4 @@
-"""A run that is done answers without starting, as long as starting could not give another answer."""
+"""A finished run reports its result without restarting, unless a restart could give another result."""
 
 import json
 import os
@@ -19,7 +19,7 @@ def start(train, tmp_path):
 
 
 @pytest.mark.parametrize("ranks", ["1", pytest.param("2", marks=pytest.mark.parallel)])
-def test_the_answer_is_that_of_the_run(ranks, start):
+def test_the_result_is_that_of_the_run(ranks, start):
     first, again = (start("--epochs", "2", "--ranks", ranks) for _ in range(2))
     assert "starting" not in again.stderr
     assert again.returncode == 0
@@ -38,7 +38,7 @@ def test_other_samples_of_the_same_size_and_date_are_noticed(start, tmp_path):
 
 
 @pytest.mark.parametrize("file", ["record.h5", "status.json", "checkpoints/*/shared.h5", "logs/seal"])
-def test_a_damaged_file_is_mended_by_a_start(file, start, tmp_path):
+def test_a_damaged_file_is_repaired_by_a_restart(file, start, tmp_path):
     start("--epochs", "2")
     max((tmp_path / "run").glob(file)).write_bytes(b"\xff")
     again = start("--epochs", "2")
@@ -47,7 +47,7 @@ def test_a_damaged_file_is_mended_by_a_start(file, start, tmp_path):
     assert "starting" not in start("--epochs", "2").stderr
 
 
-def test_own_code_and_many_files_have_no_seal(tmp_path, monkeypatch):
+def test_own_code_and_many_files_have_no_done_marker(tmp_path, monkeypatch):
     assert not done_marker.fingerprint_inputs(resolve_config({"model": {"name": "mine:build"}}))
     images = resolve_config({"data": {"name": "images", "root": str(tmp_path)}})
     (tmp_path / "cats").mkdir()

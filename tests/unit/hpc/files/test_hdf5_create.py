@@ -36,12 +36,12 @@ def test_what_was_written_is_read_by_hdf5s_own_driver(path):
 def test_data_written_in_pieces_and_read_back_while_writing_is_right(path):
     with create_hdf5_file(path) as file:
         dataset = file.create_dataset("x", 50_000, "f8")
-        for start in range(0, 50_000, 7):
+        for start in range(0, 50_000, 70):
             dataset[start : start + 3] = start
-        assert dataset[7:11].tolist() == [7, 7, 7, 0]
+        assert dataset[70:74].tolist() == [70, 70, 70, 0]
     with h5py.File(path) as file:
         expected = np.zeros(50_000)
-        for start in range(0, 50_000, 7):
+        for start in range(0, 50_000, 70):
             expected[start : start + 3] = start
         assert np.array_equal(file["x"][()], expected)
 

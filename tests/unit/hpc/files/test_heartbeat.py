@@ -1,4 +1,4 @@
-"""Signs of life, and what is read from them."""
+"""Heartbeats, and what is read from them."""
 
 import json
 import os
@@ -78,7 +78,7 @@ def test_the_status_says_what_the_run_is_doing_and_where(run_dir, clock):
     }  # fmt: skip
 
 
-def test_each_rank_writes_its_own_sign_and_only_the_first_the_status(run_dir):
+def test_each_rank_writes_its_own_heartbeat_and_only_the_first_the_status(run_dir):
     beating(run_dir, rank=2, size=3).beat("running", "training", step=4)
     assert not (run_dir / "status.json").exists()
     sign = json.loads(heartbeat_path(run_dir, 2).read_text())
@@ -130,14 +130,14 @@ def test_a_rank_that_has_made_no_step_is_at_the_start(run_dir):
 
 
 @pytest.mark.parametrize("broken", ["", "{", "not json"])
-def test_a_sign_that_cannot_be_read_does_not_hide_the_others(run_dir, broken):
+def test_a_heartbeat_that_cannot_be_read_does_not_hide_the_others(run_dir, broken):
     beating(run_dir, 1, 2).beat("running", "training", step=1)
     heartbeat_path(run_dir, 0).write_text(broken)
     assert describe_last_heartbeats(run_dir).startswith("rank 1 ")
     assert "\n" not in describe_last_heartbeats(run_dir)
 
 
-def test_without_any_sign_there_is_nothing_to_say(tmp_path):
+def test_without_any_heartbeat_there_is_nothing_to_say(tmp_path):
     assert describe_last_heartbeats(tmp_path) == ""
 
 
@@ -190,7 +190,7 @@ def test_nothing_is_said_about_the_processes_of_other_machines(run_dir):
 
 
 @pytest.mark.parametrize(("rank", "kept"), [(0, [0, 1]), (1, [0, 1, 2])])
-def test_signs_of_an_earlier_start_are_forgotten(run_dir, rank, kept):
+def test_heartbeats_of_an_earlier_start_are_forgotten(run_dir, rank, kept):
     """Each rank replaces its own, and the first removes those of ranks that there are no more."""
     for number in range(3):
         beating(run_dir, number, 3).beat("running", "training")
@@ -203,14 +203,14 @@ def test_signs_of_an_earlier_start_are_forgotten(run_dir, rank, kept):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="Linux tells what a process does")
-def test_before_this_process_has_given_a_sign_those_of_others_are_of_an_earlier_start(run_dir, sleeper):
+def test_before_this_process_has_written_a_heartbeat_those_of_others_are_of_an_earlier_start(run_dir, sleeper):
     sleeper.kill()
     sleeper.wait()
     sign_of(run_dir, 0, sleeper.pid, 3600)
     assert describe_last_heartbeats(run_dir, lambda: 6000.0).endswith("3600 s ago")
 
 
-def test_a_flood_of_beats_spares_the_status_but_not_the_sign_that_other_ranks_read(run_dir, clock):
+def test_a_flood_of_beats_spares_the_status_but_not_the_heartbeat_that_other_ranks_read(run_dir, clock):
     heart = beating(run_dir, size=2)
     for step in range(1, 21):
         heart.beat("running", "training", step=step)

@@ -33,8 +33,17 @@ def filled(rows: int = 3) -> Record:
 
 
 def contents(path) -> dict[str, list]:
+    """Return every column of a record. h5py's low-level calls are several times faster than its objects."""
+    found = {}
     with h5py.File(path) as file:
-        return {f"{name}/{column}": file[name][column][()].tolist() for name in file for column in file[name]}
+        for name in file.id:
+            group = h5py.h5o.open(file.id, name)
+            for column in group:
+                dataset = h5py.h5o.open(group, column)
+                values = np.empty(dataset.shape, dataset.dtype)
+                dataset.read(h5py.h5s.ALL, h5py.h5s.ALL, values)
+                found[f"{name.decode()}/{column.decode()}"] = values.tolist()
+    return found
 
 
 # --- tables ------------------------------------------------------------------------------------------------
@@ -161,7 +170,7 @@ def test_the_file_says_what_it_is(path):
         assert dict(file.attrs) == {"schema_version": 1, "answer_epoch": 0, **texts}
 
 
-def test_the_answer_is_the_last_epochs_unless_another_was_chosen(path):
+def test_the_selected_model_is_the_last_epochs_unless_another_was_chosen(path):
     record = filled(3)
     assert record.selected_row() == record["epochs"].last()
     epochs = record["epochs"].columns
@@ -290,7 +299,8 @@ def test_a_flipped_bit_is_an_error_and_never_a_wrong_figure(path):
     for place in range(0, len(content), 29):
         damaged = bytearray(content)
         damaged[place] ^= 1 << place % 8
-        path.write_bytes(damaged)
+        with path.open("r+b") as file:  # truncating would make ext4 flush
+            file.write(damaged)
         try:
             assert contents(path) == whole  # a byte that nothing hangs on
         except (OSError, RuntimeError, KeyError):

@@ -93,7 +93,7 @@ def test_where_layers_are_normalised_their_scale_hardly_matters():
     found = report(initialise(perceptron(6, batch_norm=True), "normal"), inputs)
     assert (found.normalised, found.warnings) == (True, ())
     assert "6 of 6 hidden layers are normalised" in str(found)
-    assert "no start mends that" in str(report(perceptron(60, 64, batch_norm=True), inputs))
+    assert "no initialisation fixes that" in str(report(perceptron(60, 64, batch_norm=True), inputs))
 
 
 @pytest.mark.parametrize("mode", [torch.enable_grad, torch.no_grad, torch.inference_mode])

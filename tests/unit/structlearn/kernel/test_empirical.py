@@ -172,10 +172,10 @@ def test_blocks_keep_to_the_memory_and_change_nothing(monkeypatch):
     assert sizes == [840, 840, 840, 360]  # 15 rows of the 24 parameters that are not the last layer's
 
 
-def test_select_takes_outputs_from_any_answer():
+def test_select_takes_outputs_from_any_return_value():
     torch.manual_seed(0)
     network, x = nn.GRU(2, 3, batch_first=True), torch.randn(4, 5, 2)
-    with pytest.raises(ValueError, match="got a tuple; take the outputs from its answer with select="):
+    with pytest.raises(ValueError, match="got a tuple; extract one from its output with select="):
         empirical_kernel(network, x)
     every = empirical_kernel(network, x, full=True, select=lambda answer: answer[0])
     last = empirical_kernel(network, x.numpy().astype(float), full=True, select=lambda answer: answer[1][0])

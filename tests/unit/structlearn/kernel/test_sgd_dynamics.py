@@ -1,4 +1,4 @@
-"""Moments of SGD's path and the highest stable rate, against all batches, simulated runs and torch's optimiser."""
+"""Moments of SGD's path and the highest stable rate, against all batches, simulated runs and torch's optimizer."""
 
 from itertools import combinations, product
 from math import inf

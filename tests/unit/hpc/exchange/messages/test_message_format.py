@@ -88,7 +88,7 @@ def test_slices_are_views_that_hold_every_number_once(shapes, slices, seed):
 
 @given(SHAPES, st.integers(1, 9), st.integers(0, 1000))
 @settings(deadline=None)
-def test_what_goes_beside_a_tensor_is_cut_as_it_is(shapes, slices, seed):
+def test_what_goes_beside_a_tensor_is_pruned_as_it_is(shapes, slices, seed):
     values = tensors(shapes, seed)
     others = {value.data_ptr(): [10.0 * value, 100.0 * value] for value in values[::2] if value.numel()}
     plain, parts = slice_views(values, slices), slice_views(values, slices, others)
@@ -396,7 +396,7 @@ def test_a_message_longer_than_its_buffer_is_refused():
         inbox.read_header()
 
 
-def test_a_header_holds_the_largest_mass():
+def test_a_header_holds_the_largest_push_sum_weight():
     outbox, inbox = (Message(slice_views([torch.ones(4)], 1), "float32") for _ in range(2))
     letter = MessageHeader(2**63 - 1, 2**40, 0, 2**62, 2**23 - 1)
     deliver(outbox, inbox, letter)

@@ -25,7 +25,7 @@ def passed(schedule, epoch, total, end, jump=1):
     return found
 
 
-def test_ranks_that_pause_in_step_pause_where_one_would():
+def test_ranks_that_pause_synchronously_pause_where_one_would():
     assert passed(PauseSchedule(10, 4, 3), 0, 0, 60) == [
         (12, Pause.SAVE), (24, Pause.SAVE), (30, Pause.EPOCH), (36, Pause.SAVE), (48, Pause.SAVE), (60, Pause.EPOCH),
     ]  # fmt: skip
@@ -79,7 +79,7 @@ def test_what_is_left_and_what_is_due_agree(steps, every, size, total, epoch):
 
 @given(**PLAN, total=st.integers(0, 500))
 @settings(deadline=None)
-def test_a_run_that_goes_on_pauses_where_it_would_have(steps, every, size, total):
+def test_a_run_that_resumes_pauses_where_it_would_have(steps, every, size, total):
     """Nothing is remembered but the place: the pauses after a resumption are those of a run that never stopped."""
     whole = passed(PauseSchedule(steps, every, size), 0, 0, total + 3 * steps * size)
     epoch = sum(why is Pause.EPOCH for at, why in whole if at <= total)

@@ -128,7 +128,7 @@ def test_sync_is_the_mean_in_every_step():
 
 
 def test_persyn_is_the_mean_at_every_tau_th_step():
-    """Blot 2018, section 2.3.3.1, writes the mean as two phases over a master; ours lacks its row and column."""
+    """Blot 2018, section 2.3.3.1, writes the mean as two phases over a server; ours lacks its row and column."""
     workers = 4
     gather = np.zeros((workers + 1, workers + 1))
     gather[0, 1:] = 1.0 / workers
@@ -149,7 +149,7 @@ def test_a_period_that_is_no_whole_number_is_kept_on_average():
 
 
 def test_easgd_is_the_sources_arrow():
-    """Blot 2018, section 2.3.3.2; but between exchanges the master keeps its weights, instead of a row of zeros."""
+    """Blot 2018, section 2.3.3.2; but between exchanges the server keeps its weights, instead of a row of zeros."""
     workers, alpha = 4, 0.2
     ones = np.ones((workers, 1))
     arrow = np.block(
@@ -159,7 +159,7 @@ def test_easgd_is_the_sources_arrow():
         np.testing.assert_allclose(matrix, np.eye(workers + 1) if step % 3 else arrow, rtol=0, atol=1e-15)
 
 
-def test_easgd_draws_master_and_workers_together():
+def test_easgd_draws_server_and_workers_together():
     """The step is w_m += a (w_0 - w_m), w_0 += a sum(w_m - w_0), both from the old values."""
     alpha = 0.15
     state = np.random.default_rng(0).standard_normal((6, 3))
@@ -191,7 +191,7 @@ def unit(size, place):
 
 
 def test_downpour_sends_as_the_source_does():
-    """The matrix of Blot 2018, section 2.3.3.3, acts on V: after one update of worker m the master has it as well."""
+    """The matrix of Blot 2018, section 2.3.3.3, acts on V: after one update of worker m the server has it as well."""
     workers, size = 3, 4
     for tick in islice(Downpour(workers, 1, 10**9, np.random.default_rng(0)).ticks(), 10):
         (worker,) = tick.awake
@@ -212,7 +212,7 @@ def test_downpour_fetches_as_the_source_does():
 @given(push=st.integers(1, 4), fetch=st.integers(1, 4), seed=st.integers(0, 2**32))
 @settings(deadline=None)
 def test_downpour_loses_no_update(push, fetch, seed):
-    """The master's weights and all that was not sent yet are together the start and all updates."""
+    """The server's weights and all that was not sent yet are together the start and all updates."""
     strategy, noise = Downpour(4, push, fetch, np.random.default_rng(seed)), np.random.default_rng(seed)
     state, total = np.zeros((strategy.size, 3)), np.zeros(3)
     for tick in islice(strategy.ticks(), 60):
@@ -252,7 +252,7 @@ def test_a_push_changes_the_receivers_row_only():
 
 
 def test_the_first_message_weighs_a_third():
-    """It has half a mass, its receiver a whole one."""
+    """It has half the push-sum weight of its receiver."""
     matrix = Gossip(2, 1.0, np.random.default_rng(0)).push(np.array([0]), np.array([1])).dense()[0]
     np.testing.assert_allclose(matrix, [[1, 0], [1 / 3, 2 / 3]], rtol=1e-15)
 
@@ -289,7 +289,7 @@ def test_a_round_is_the_sources_algorithm(workers, rho, seed):
     units=st.sampled_from([1, 2, 3, 7, INITIAL_WEIGHT]),
 )
 @settings(deadline=None)
-def test_mass_is_conserved_and_the_weighted_mean_with_it(workers, trials, rho, seed, clock, units):
+def test_push_sum_weight_is_conserved_and_the_weighted_mean_with_it(workers, trials, rho, seed, clock, units):
     gossip = Gossip(workers, rho, np.random.default_rng(seed), trials, clock)
     gossip.push_sum_weights[:] = units  # few units: many cannot be halved
     state = np.random.default_rng(seed).standard_normal((trials * workers, 3))
@@ -313,7 +313,7 @@ def test_the_remainder_stays_with_the_sender():
     assert gossip.push_sum_weights.tolist() == [4, 5]
 
 
-def test_a_mass_of_one_unit_is_not_sent():
+def test_a_push_sum_weight_of_one_unit_is_not_sent():
     gossip = Gossip(3, 1.0, np.random.default_rng(0))
     gossip.push_sum_weights[:] = 1
     assert all(np.array_equal(matrix, np.eye(3)) for matrix in matrices(gossip, 10))

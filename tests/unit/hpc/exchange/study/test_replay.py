@@ -13,7 +13,7 @@ RANKS, DIM = 4, 3
 
 
 def chaos(seed, actions=300, gradients=True):
-    """Ranks that step, send and receive in any order, messages under way for long.
+    """Ranks that step, send and receive in any order, messages in flight for long.
 
     Returns: events, updates, start, and by dense matrices over ranks and messages the weights at the end.
     """
@@ -111,8 +111,8 @@ def test_a_fetch_takes_the_peers_weights_bit_for_bit():
     assert np.array_equal(replay_schedule(events, [[], []], start), start[[0, 0]])
 
 
-def test_masters_and_workers_that_draw_each_other_are_easgd():
-    """Both send, then both mix: the arrow with one worker, the master as rank 0."""
+def test_servers_and_workers_that_draw_each_other_are_easgd():
+    """Both send, then both mix: the arrow with one worker, the server as rank 0."""
     alpha, start = 0.3, np.random.default_rng(0).standard_normal((RANKS, DIM))
     keep, take = round((1 - alpha) * INITIAL_WEIGHT), round(alpha * INITIAL_WEIGHT)
     events, right = [], start.copy()

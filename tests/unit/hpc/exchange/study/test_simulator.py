@@ -101,7 +101,7 @@ def test_four_thousand_workers_are_the_closed_form():
 
 
 def test_easgd_at_every_step_is_a_geometric_sum():
-    """The distance from the mean shrinks by 1 - alpha in each step, whatever the master does."""
+    """The distance from the mean shrinks by 1 - alpha in each step, whatever the server does."""
     alpha, keep = 0.1, 0.9**2
     steps = np.arange(1, 41)
     right = 7 * 3.0 * keep * (1 - keep**steps) / (1 - keep)

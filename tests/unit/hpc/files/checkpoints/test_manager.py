@@ -173,7 +173,7 @@ def test_a_damaged_one_is_set_aside_not_deleted(folder):
     assert (folder / f"damaged-{name(20)}" / "shared.h5").read_bytes() == content
 
 
-def test_a_run_goes_on_from_the_older_one_and_may_damage_again(folder):
+def test_a_run_resumes_from_the_older_one_and_may_damage_again(folder):
     for _ in range(3):
         save(at(folder), 10, 20)
         (folder / name(20) / "rank-0000.h5").unlink()

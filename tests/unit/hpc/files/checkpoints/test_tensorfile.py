@@ -187,7 +187,9 @@ def test_a_sparse_tensor_comes_back_in_its_layout(path, layout):
 
 
 def refused(path: Path, entry: dict[str, Any], content: bytes) -> None:
-    path.write_bytes(content)
+    with path.open("r+b" if path.exists() else "wb") as file:  # truncating to 0 would make ext4 flush
+        file.write(content)
+        file.truncate()
     with pytest.raises(DamagedFileError):
         read_state(path, entry)
 
