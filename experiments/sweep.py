@@ -20,6 +20,7 @@ import sys
 import time
 from collections import Counter
 from pathlib import Path
+from typing import Any
 
 from structlearn.analysis import load
 from structlearn.analysis.experiment import save_measurements
@@ -56,28 +57,30 @@ def run_sweep(file: Path, folder: Path, *overrides: str, hours: float = 24.0) ->
     run_command("status", folder)
 
 
-def named_runs(file: Path, folder: Path) -> dict[str, SweepRun]:
-    """Return the runs of a sweep in `folder`, by the readable names under which their records are kept."""
-    runs = load_sweep(file, ["--run_dir", str(folder)]).runs
-    combinations = iter_combinations(Sweep(**yaml_io.load_yaml(file).get("sweep", {})))
+def named_combinations(file: Path) -> dict[str, dict[str, Any]]:
+    """Return the values that each run of a sweep sets, by the readable name under which its record is kept."""
+    content = yaml_io.load_yaml(file)
     named, count_by_seed = {}, Counter[int]()
-    for run, values in zip(runs, combinations, strict=True):
+    for values in iter_combinations(Sweep(**content.get("sweep", {}))):
         methods = "-".join(str(value) for key, value in flatten_keys(values).items() if key.endswith(".name"))
-        seed = run.config.seed
-        named[f"{file.stem}-{count_by_seed[seed]}-{methods}-x{run.resources.ranks}-seed{seed}"] = run
+        ranks = values.get("resources.ranks", content.get("resources", {}).get("ranks", 1))
+        seed = values.get("seed", content.get("seed", 0))
+        named[f"{file.stem}-{count_by_seed[seed]}-{methods}-x{ranks}-seed{seed}"] = values
         count_by_seed[seed] += 1
     return named
 
 
+def named_runs(file: Path, folder: Path) -> dict[str, SweepRun]:
+    """Return the resolved runs of a sweep in `folder`, by the same names. This needs their data on this machine."""
+    return dict(zip(named_combinations(file), load_sweep(file, ["--run_dir", str(folder)]).runs, strict=True))
+
+
 def keep_records(file: Path, folder: Path, results: Path) -> None:
     """Train a sweep unless all its records are in `results`, and copy the missing records of finished runs there."""
-    missing = {
-        name: folder / run.id
-        for name, run in named_runs(file, folder).items()
-        if not (results / name / "record.h5").exists()
-    }
-    if not missing:
+    absent = [name for name in named_combinations(file) if not (results / name / "record.h5").exists()]
+    if not absent:
         return
+    missing = {name: folder / run.id for name, run in named_runs(file, folder).items() if name in absent}
     try:
         run_command("submit", file, "--cluster", "debug", "--run_dir", folder)
     finally:

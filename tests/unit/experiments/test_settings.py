@@ -1,6 +1,7 @@
 """An experiment's files still run what its stored results were made with, whatever has become of the defaults."""
 
 import ast
+import json
 import runpy
 from importlib import import_module
 from importlib.util import find_spec
@@ -10,8 +11,9 @@ import h5py
 import pytest
 import yaml
 
+from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.dotted_keys import flatten_keys
-from structlearn.hpc.config.loading import config_from_stored, config_to_dict
+from structlearn.hpc.config.loading import config_from_stored, config_to_dict, load_config
 
 EXPERIMENTS = Path(__file__).parents[3] / "experiments"
 TRAINING = ("answer", "epochs", "exchange", "optimizer", "penalties", "pruning", "regularizers", "schedule")
@@ -33,11 +35,15 @@ def training_settings(config):
     ],
 )
 def test_a_file_gives_the_training_settings_of_its_records(file, tmp_path):
-    path = EXPERIMENTS / file
-    for name, run in runpy.run_path(str(EXPERIMENTS / "sweep.py"))["named_runs"](path, tmp_path).items():
+    path, base = EXPERIMENTS / file, tmp_path / "base.yaml"
+    values = yaml_io.load_yaml(path)
+    base.write_text(yaml_io.dump_yaml({key: values[key] for key in values if key not in {"sweep", "resources"}}))
+    for name, chosen in runpy.run_path(str(EXPERIMENTS / "sweep.py"))["named_combinations"](path).items():
+        overrides = {key: value for key, value in chosen.items() if key != "resources.ranks"}
+        today = load_config(base, [word for key in overrides for word in (f"--{key}", json.dumps(overrides[key]))])
         with h5py.File(path.parent / "results" / name / "record.h5") as record:
             stored = config_from_stored(yaml.safe_load(record.attrs["config"]))
-        assert training_settings(run.config) == training_settings(stored), name
+        assert training_settings(today) == training_settings(stored), name
 
 
 def test_what_the_scripts_import_from_the_package_exists():
