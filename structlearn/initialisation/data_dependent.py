@@ -87,4 +87,6 @@ def _visit_layers(
     with preserve_rng_state(network):
         call_with_arguments(trial, example_arguments(network, batch))
     if not visited:
-        raise ValueError("the network calls none of its hidden linear layers and convolutions; take another start")
+        raise ValueError(
+            "the network calls none of its hidden linear layers and convolutions; take another initialisation"
+        )

@@ -77,7 +77,7 @@ def edge_of_chaos(activation: Activation, bias: float | None = None) -> Edge:
         )
     if other is None:
         largest = _SUGGESTED_BIAS_STDS[-1]
-        advice = f"no deviation up to {largest:g} has a stable one: take another activation, or the start lsuv"
+        advice = f"no deviation up to {largest:g} has a stable one: take another activation, or the lsuv initialisation"
         raise NoEdgeError(f"{problem}; {advice}", found)
     raise NoEdgeError(f"{problem}; the nearest stable one is at bias={other.bias:g}", found, other.bias)
 

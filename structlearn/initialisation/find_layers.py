@@ -67,8 +67,8 @@ def find_activation(network: nn.Module) -> nn.Module:
     if len(kinds) != 1:
         has = f"several: {', '.join(kinds)}" if kinds else "none of torch's as a module"
         raise ValueError(
-            f"this start depends on the activation, and the network has {has}; take the start lsuv, or name the "
-            f"activation in your code: initialise(network, ..., activation=...)"
+            f"this initialisation depends on the activation, and the network has {has}; take the lsuv "
+            f"initialisation, or name the activation in your code: initialise(network, ..., activation=...)"
         )
     return next(iter(kinds.values()))
 

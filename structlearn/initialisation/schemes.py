@@ -116,7 +116,7 @@ def _init_on_edge(network: nn.Module, layers: Layers, batch: Example, edge: Edge
     if edge.bias and without and not any(isinstance(each, NORM_LAYERS) for each in network.modules()):
         raise ValueError(
             f"the edge of chaos of this activation needs biases of deviation {edge.bias:g}, and the layer {without[0]} "
-            f"has none; give it biases, or take the start lsuv"
+            f"has none; give it biases, or take the lsuv initialisation"
         )
     first, square = measure_first_input(network, layers, batch)
     for name, layer in layers.items():

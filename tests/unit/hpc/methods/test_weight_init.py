@@ -196,7 +196,7 @@ def test_a_network_of_ones_own_gets_start_and_scale_unless_its_function_takes_th
         ({"name": "mine:plain", "initialisation": "he"}, {"name": "scalp"}, "scaled layers of pruning.name: scalp"),
         ({"name": "mine:plain", "initialisation": ["edge"]}, {}, r"got \['edge'\]; use one of: he, edge"),
         ({"name": "mine:plain", "initialisation": "edge", "activation": "Softplus"}, {}, "has no edge of chaos"),
-        ({"name": "mine:plain", "initialisation": "edge", "activation": "Identity"}, {}, "take the start lsuv"),
+        ({"name": "mine:plain", "initialisation": "edge", "activation": "Identity"}, {}, "take the lsuv init"),
         ({"name": "mine:plain", "residual_scale": "stable"}, {}, "model.residual_scale: the network has no residual"),
         ({"name": "mine:residual", "residual_scale": 0.5}, {}, "use one of: none, stable, decreasing"),
     ],
