@@ -125,9 +125,9 @@ def iter_queues(slots: SlotPool) -> Iterator[LocalQueue]:
             yield LocalQueue(path)
 
 
-def earlier_requests(slots: SlotPool, mine: LocalQueue, since: float) -> list[SlotCount]:
+def earlier_requests(slots: SlotPool, queue: LocalQueue, since: float) -> list[SlotCount]:
     """Return the slot requests of other live queues that are older than `since`."""
-    requests = [(each.read_request(), each) for each in iter_queues(slots) if each.path != mine.path]
+    requests = [(each.read_request(), each) for each in iter_queues(slots) if each.path != queue.path]
     return [
         request[1] for request, each in requests if request is not None and request[0] < since and each.has_runner()
     ]

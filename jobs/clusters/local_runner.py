@@ -87,10 +87,12 @@ class LocalSubmission:
 
         Submissions are compared by time, because this one may not be in the sweep's submission log yet.
         """
-        noted = [
+        logged = [
             each for each in SweepFolder(run_dir.parent).submissions() if run_dir.name in chain(*each.jobs.values())
         ]
-        return not noted or noted[-1].time < self.time or run_dir.name in noted[-1].jobs.get(self.job_name(index), [])
+        return (
+            not logged or logged[-1].time < self.time or run_dir.name in logged[-1].jobs.get(self.job_name(index), [])
+        )
 
 
 class LocalRunner:
@@ -244,7 +246,7 @@ def main() -> None:
         code = run_job(path, number)
         with contextlib.suppress(OSError):
             sys.stdout.flush()
-        os._exit(code)  # the next job waits for the tokens, and Python would take half a second to unload torch
+        os._exit(code)  # the next job waits for the slots, and Python would take half a second to unload torch
     slots = SlotPool()
     kept = slots.pin_folder()
     runner = LocalRunner(path, slots, LocalQueue(slots.path / path.stem))

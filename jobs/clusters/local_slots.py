@@ -180,7 +180,7 @@ def leaves_enough(free: SlotCount, need: SlotCount, earlier: Sequence[SlotCount]
         (free.cpus, need.cpus, max((other.cpus for other in earlier), default=0)),
         (free.gpus, need.gpus, max((other.gpus for other in earlier), default=0)),
     ]
-    return all(not mine or mine + theirs <= have for have, mine, theirs in kinds)
+    return all(not wanted or wanted + reserved <= available for available, wanted, reserved in kinds)
 
 
 def machine_capacity() -> SlotCount:

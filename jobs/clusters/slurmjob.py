@@ -104,8 +104,8 @@ class SlurmJob:
     def assigned_runs(self, name: str) -> list[Path]:
         """Return the promoted runs that this job has taken, newest first, followed by those it was submitted with."""
         folder = self.folder
-        noted = [folder.run_dir(run) for each in reversed(folder.submissions()) for run in each.jobs.get(name, ())]
-        return list(dict.fromkeys([*noted, *self.run_dirs]))
+        logged = [folder.run_dir(run) for each in reversed(folder.submissions()) for run in each.jobs.get(name, ())]
+        return list(dict.fromkeys([*logged, *self.run_dirs]))
 
     def owns(self, name: str, run_dir: Path) -> bool:
         """Return whether this job is the most recent one for a run."""

@@ -56,14 +56,14 @@ def run_checks() -> list[Finding]:
     """Run all checks in parallel; return their findings in the order of the table. A check that hangs is reported."""
     results: dict[str, list[Finding]] = {}
 
-    def answer(what: str, check: Callable[[], Iterator[Finding]]) -> None:
+    def run_check(what: str, check: Callable[[], Iterator[Finding]]) -> None:
         try:
             results[what] = list(check())
         except Exception as error:  # noqa: BLE001 - the other checks are still worth reading
             results[what] = [Finding(what, "fail", f"the check itself failed: {type(error).__name__}: {error}")]
 
     # Daemon threads: one that hangs on a dead file server must not keep the program from exiting.
-    threads = [threading.Thread(target=answer, args=pair, daemon=True) for pair in CHECKS.items()]
+    threads = [threading.Thread(target=run_check, args=pair, daemon=True) for pair in CHECKS.items()]
     until = time.monotonic() + DEADLINE_S
     for thread in threads:
         thread.start()

@@ -40,15 +40,15 @@ def pack_command(
     source = _open_source(folder, imagenet=imagenet, as_json=as_json)
     from structlearn.hpc.images.packing import Recoding, pack_images
 
-    def tell(text: str) -> None:
+    def report(text: str) -> None:
         print_line(text, message_stream(as_json))
 
     begun = time.monotonic()
     try:
         with _progress_display("packed", len(source.listing), message_stream(as_json)) as progress:
-            result = pack_images(source, out, Recoding(size, quality), on_progress=progress.show, report=tell)
+            result = pack_images(source, out, Recoding(size, quality), on_progress=progress.show, report=report)
     except KeyboardInterrupt:
-        tell(f"{out}: stopped; run the same command again to resume")
+        report(f"{out}: stopped; run the same command again to resume")
         raise
     if as_json:
         facts = asdict(result) | {"file": str(result.file), "unreadable": _unreadable_as_json(result.unreadable)}

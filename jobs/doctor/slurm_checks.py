@@ -107,7 +107,7 @@ def check_slurm() -> Iterator[Finding]:
     yield from _check_shared_folder()
 
 
-# --- what SLURM says -----------------------------------------------------------------------------------
+# --- parsing -------------------------------------------------------------------------------------------
 
 
 def parse_mpi_plugins(text: str) -> list[str]:
@@ -128,7 +128,7 @@ def _local_mpi_plugin() -> str:
         return ""
 
 
-# --- what it means -------------------------------------------------------------------------------------
+# --- findings ------------------------------------------------------------------------------------------
 
 
 def _check_clusters(names: list[str], config: Mapping[str, str]) -> Iterator[Finding]:

@@ -112,10 +112,10 @@ def resources_for_test_job(path: Path | None, overrides: Sequence[str]) -> Resou
     nodes = (
         min(2, asked.nodes) if "nodes" in given else min(2, _usable_nodes(asked.partition, requested_clusters(asked)))
     )
-    made = replace(asked, ranks=2, nodes=nodes, timeout_min=TIME_LIMIT_MIN, signal_s=60)
-    if problems := made.problems():
+    resources = replace(asked, ranks=2, nodes=nodes, timeout_min=TIME_LIMIT_MIN, signal_s=60)
+    if problems := resources.problems():
         raise ConfigError(problems)
-    return made
+    return resources
 
 
 def _usable_nodes(name: str | None, clusters: str) -> int:

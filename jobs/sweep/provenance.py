@@ -43,14 +43,15 @@ def code_version() -> str:
     line = ("git", "-C", str(folder), "describe", "--always", "--dirty", "--exclude=*", "--abbrev=12")
     try:
         done = subprocess.run(line, capture_output=True, text=True, timeout=30, check=False)
-    except (OSError, subprocess.TimeoutExpired):  # no git here, or a disk that does not answer
+    except (OSError, subprocess.TimeoutExpired):  # no git here, or a disk that hangs
         return version
     return f"{version}+{done.stdout.strip()}" if done.returncode == 0 else version
 
 
 def installed_packages() -> dict[str, str]:
     """Return the versions of all packages of the environment, by their names."""
-    found = {each.metadata["Name"]: each.version for each in metadata.distributions()}
+    headers = (each.metadata for each in metadata.distributions())  # every access parses the package's file again
+    found = {each["Name"]: each["Version"] for each in headers}
     return {name: found[name] for name in sorted(filter(None, found), key=str.lower)}
 
 

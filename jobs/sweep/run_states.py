@@ -138,7 +138,8 @@ def _map_in_threads(
     """Call `state` for all runs in a thread pool; return the results that are not None, by run id."""
     parts = [runs[start : start + _RUNS_PER_TASK] for start in range(0, len(runs), _RUNS_PER_TASK)]
     with ThreadPoolExecutor(_NUM_THREADS) as pool:
-        return {each.id: each for part in pool.map(lambda part: list(map(state, part)), parts) for each in part if each}
+        apply = pool.map if len(parts) > 1 else map  # a single task gains nothing from a thread
+        return {each.id: each for part in apply(lambda part: list(map(state, part)), parts) for each in part if each}
 
 
 def find_job_log(folder: SweepFolder, job: str) -> Path | None:

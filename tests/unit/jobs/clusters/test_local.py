@@ -1,4 +1,4 @@
-"""Jobs on this machine: who starts when, what is seen of them, what becomes of them when something is killed."""
+"""The local backend: start order, job states, and what happens when a process is killed."""
 
 from __future__ import annotations
 

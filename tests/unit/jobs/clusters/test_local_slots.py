@@ -1,4 +1,4 @@
-"""Tokens of this machine: never more than there are, never some of those that are needed, never lost."""
+"""CPU and GPU slots: never oversubscribed, acquired all at once, and released when their holder dies."""
 
 from __future__ import annotations
 

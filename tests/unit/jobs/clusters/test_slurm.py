@@ -1,4 +1,4 @@
-"""SLURM as its commands answer: faked, for the cases that a real one does not produce on demand."""
+"""The SLURM backend against fake commands, for the cases that a real SLURM does not produce on demand."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A job of SLURM from inside: what it starts, when it goes back into the queue, what it leaves alone."""
+"""Inside a SLURM job: which steps it starts, when it requeues itself, and which runs it skips."""
 
 from __future__ import annotations
 

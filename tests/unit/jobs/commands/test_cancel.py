@@ -1,4 +1,4 @@
-"""Commands that wait for runs: when jobs are ended, and how often SLURM is asked meanwhile."""
+"""``structlearn cancel`` and ``logs --follow``: when jobs are cancelled, and how often SLURM is queried."""
 
 import json
 import time

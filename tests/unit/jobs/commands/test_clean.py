@@ -1,4 +1,4 @@
-"""Checkpoints of runs that are done are removed: those that nobody needs, and no others."""
+"""``structlearn clean`` removes the unneeded checkpoints of finished runs, and no others."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A sweep in one file: nothing is lost, what is missing is named, and analysis cannot tell it from the folder."""
+"""``structlearn collect``: nothing is lost, gaps are listed, and analysis reads the file like the folder."""
 
 from __future__ import annotations
 

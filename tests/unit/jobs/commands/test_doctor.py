@@ -1,4 +1,4 @@
-"""The doctor: right about what it finds, and never stuck."""
+"""``structlearn doctor``: its exit code and output, and that a hanging check never blocks it."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""The table of a sweep's runs, as a person sees it."""
+"""``structlearn status``: the table of a sweep's runs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sweeps made by this process: submitted, looked at, retried; through the command line."""
+"""``structlearn submit``, ``status`` and ``retry`` with the debug backend."""
 
 from __future__ import annotations
 

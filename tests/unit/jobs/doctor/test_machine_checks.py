@@ -1,4 +1,4 @@
-"""Each check of the doctor, with what other processes would say."""
+"""Each machine check of ``doctor``, with faked results of its subprocesses."""
 
 import json
 import os

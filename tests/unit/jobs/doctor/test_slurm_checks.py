@@ -1,4 +1,4 @@
-"""What the doctor makes of a cluster, whose commands are small scripts here."""
+"""The cluster checks of ``doctor``, with small scripts in place of SLURM's commands."""
 
 import time
 from collections.abc import Callable, Mapping

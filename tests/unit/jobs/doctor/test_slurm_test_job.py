@@ -1,4 +1,4 @@
-"""The test job: what its ranks say, what is made of that, and what is left behind."""
+"""``doctor --test-job``: the ranks' reports, the findings derived from them, and the cleanup."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""A run that is a fork of a worker is the run that a new process makes. Queue, tokens and signals: test_local.py."""
+"""A run forked from the fork server equals one in a new process. Queues, slots and signals: test_local.py."""
 
 import json
 import runpy

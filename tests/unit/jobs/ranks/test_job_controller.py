@@ -1,4 +1,4 @@
-"""What a job does with its runs: start them again, leave the hopeless, stop when it is told to."""
+"""The job controller: restarts, giving up after repeated failures, and stop signals."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Questions to other processes: answered in time, or given up in time with nobody left behind."""
+"""Subprocesses with a timeout: they return in time or are killed, and leave no process behind."""
 
 import sys
 import time

@@ -1,4 +1,4 @@
-"""A run from Python is the run of the command line."""
+"""``structlearn.train`` gives the same run as the command line."""
 
 import importlib.util
 import json

@@ -1,4 +1,4 @@
-"""A sweep knows the code of the user's own that its runs were trained with."""
+"""A sweep notices edits to the custom modules that its runs were trained with."""
 
 import pytest
 

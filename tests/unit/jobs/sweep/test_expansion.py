@@ -1,4 +1,4 @@
-"""A sweep file as runs: which, in which order, under which names; and what is said of mistakes."""
+"""Expanding a sweep file: the runs, their order and ids, and the messages for invalid files."""
 
 from __future__ import annotations
 

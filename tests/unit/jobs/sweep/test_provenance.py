@@ -1,4 +1,4 @@
-"""Which code made a sweep's runs."""
+"""The code version and environment recorded with a submission."""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-"""Sweeps with halving under all commands. Jobs are real turns, but their training only writes record and status."""
+"""Halving under all commands. Jobs use the real run queue, but training only writes a record and a status."""
 
 import itertools
 import json

@@ -1,4 +1,4 @@
-"""How runs are doing: every combination of what a folder and a scheduler say; the folder of a sweep."""
+"""Run states for every combination of folder contents and scheduler state; the sweep folder."""
 
 from __future__ import annotations
 
