@@ -49,7 +49,7 @@ def abort_all_ranks(
     if left := isinstance(error, RankTimeoutError) or lost:
         code = EXIT_STOPPED if is_resumable(run_dir) else 1
         message += _describe_other_ranks(config, comm, lost=lost, holding=holding)
-        message += "\nRun the same command again to go on from the last checkpoint." if code == EXIT_STOPPED else ""
+        message += "\nRun the same command again to resume from the last checkpoint." if code == EXIT_STOPPED else ""
     if isinstance(error, RunError) and rank > 0:
         time.sleep(0.5)  # an error of all ranks is reported by rank 0, which ends this one meanwhile
     prefix = f"rank {rank}: " if _has_other_ranks(comm) else ""
