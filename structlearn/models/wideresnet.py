@@ -13,6 +13,8 @@ from structlearn.models.input_shapes import check_image
 if TYPE_CHECKING:
     from structlearn.models.pooling import Pooling
 
+_BLOCKS_PER_GROUP = 4
+
 
 class PreActivated(Block):
     """A block that normalises and activates first: `branch(y) + shortcut`, with `y = before(x)`.
@@ -75,7 +77,7 @@ def wideresnet28_10(
     channels = scale_width(16, width)
     for group, published in enumerate((160, 320, 640)):
         filters = scale_width(published, width)
-        for number in range(4):
+        for number in range(_BLOCKS_PER_GROUP):
             stride = 2 if group and not number else 1
             layers.append(PreActivated(channels, filters, stride, activation=activation, dropout=dropout))
             channels = filters
