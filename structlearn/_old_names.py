@@ -800,9 +800,9 @@ RENAMED_ATTRIBUTES: Final = {
     },
     "structlearn.landscape.mode_connectivity": {"LR": "DEFAULT_LR", "STEPS": "DEFAULT_STEPS"},
     "structlearn.landscape.named_tensors": {
-        "borrowed": "preserve_weights",
+        "borrowed": "structlearn.torch_utils.restore_state:preserve_weights",
         "differing": "differing_tensors",
-        "reseed": "seed_generators",
+        "reseed": "structlearn.torch_utils.restore_state:seed_generators",
         "tensors_of": "detached_tensors",
     },
     "structlearn.landscape.slices": {"FLAT": "MIN_PLANE_HEIGHT"},

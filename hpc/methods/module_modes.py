@@ -5,7 +5,8 @@ from typing import Final
 
 from torch import nn
 
-from structlearn.torch_utils.train_eval_modes import eval_modules, restore_modes
+from structlearn.torch_utils.restore_state import restore_modes
+from structlearn.torch_utils.train_eval_modes import eval_modules
 
 _MAX_LISTED: Final = 5
 

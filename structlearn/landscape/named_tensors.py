@@ -7,9 +7,6 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor, nn
 
-# Released as `borrowed` and `reseed` of this module; see _old_names.py.
-from structlearn.torch_utils.restore_state import preserve_weights, seed_generators  # noqa: F401
-
 if TYPE_CHECKING:
     from collections.abc import Sequence
 

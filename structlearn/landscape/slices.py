@@ -100,8 +100,8 @@ def random_plane(network: nn.Module, seed: int = 0) -> Slice:
     At a distance of 1 along an axis, each unit has moved by the length of its weights.
     """
     across, up = (random_direction(network, seed, number) for number in (0, 1))
-    centre = {name: values.clone() for name, values in detached_tensors(network).items() if name in across}
-    return Slice(network, (centre, across, up), lambda x, y: (1.0, x, y), [(0.0, 0.0)], points=51, margin=1.0)
+    center = {name: values.clone() for name, values in detached_tensors(network).items() if name in across}
+    return Slice(network, (center, across, up), lambda x, y: (1.0, x, y), [(0.0, 0.0)], points=51, margin=1.0)
 
 
 def line(first: nn.Module, second: nn.Module) -> Slice:

@@ -67,7 +67,7 @@ def forward_rejecting_functionals(
     modules, found = dict(model.named_modules()), dict[str, str]()
     with track_module_stack(model) as module_stack:
 
-        def hear(function: Any) -> None:
+        def record_call(function: Any) -> None:
             name = wanted.get(function) if callable(function) and getattr(function, "__hash__", None) else None
             if (
                 name is not None
@@ -77,7 +77,7 @@ def forward_rejecting_functionals(
                 found.setdefault(module_stack.name, name)
 
         try:
-            with torch.no_grad(), _CallbackMode(hear):
+            with torch.no_grad(), _CallbackMode(record_call):
                 output = call_with_arguments(model, arguments)
         except Exception as error:
             raise ValueError(

@@ -42,12 +42,12 @@ def widen_layer(layer: nn.Module, new: Tensor) -> list[str]:
     apart = isinstance(layer, _ConvNd) and layer.groups > 1
     match layer:
         case _ConvNd() if apart:
-            many = layer.out_channels // layer.groups
-            rows = new if layer.transposed else new.repeat_interleave(many)
+            multiplier = layer.out_channels // layer.groups
+            rows = new if layer.transposed else new.repeat_interleave(multiplier)
             filters = torch.randn_like(_insert_entries(layer.weight, rows, 0, 0.0))
             changes = {"weight": (rows, 0, filters * (2 / layer.weight[0, 0].numel()) ** 0.5)}
             if layer.bias is not None:
-                changes["bias"] = (new.repeat_interleave(many), 0, 0.0)
+                changes["bias"] = (new.repeat_interleave(multiplier), 0, 0.0)
         case _ConvNd():
             changes = {"weight": (new, 0 if layer.transposed else 1, 0.0)}
         case nn.Linear():

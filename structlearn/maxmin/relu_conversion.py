@@ -12,7 +12,7 @@ from structlearn.checks import check_choice
 from structlearn.maxmin.functional_activations import forward_rejecting_functionals
 from structlearn.maxmin.new_channel_tracing import widen_for_maxmin
 from structlearn.maxmin.parameter_matching import match_parameter_count
-from structlearn.maxmin.reinitialization import reinitialize_weights as draw_anew
+from structlearn.maxmin.reinitialization import reinitialize_weights
 from structlearn.models.activations import MaxMin
 from structlearn.structure import Structure
 from structlearn.structure.label_tracker import find_tensors
@@ -107,7 +107,7 @@ def convert(
         if keep == "parameters":
             plan, factor = match_parameter_count(structure, count, hold)
             structure.apply(plan)
-        draw_anew(trial, structure)
+        reinitialize_weights(trial, structure)
     modes = {name: module.training for name, module in model.named_modules()}
     restore_modes({module: modes[name] for name, module in trial.named_modules()})
     return Conversion(trial, tuple(names), count, _count_parameters(trial), factor)

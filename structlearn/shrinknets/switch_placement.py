@@ -67,7 +67,7 @@ def find_switch_layers(model: nn.Module, example: Example) -> list[str]:
     modules = dict(model.named_modules())
     units = _find_unit_layers(structure, modules)
     open_to, points = _eligible_sets(structure, modules), {}
-    for name in _points_reaching_consumers(model, example, units.points, units.takers):
+    for name in _points_reaching_consumers(model, example, units.points, units.consumers):
         points[name] = units.points[name]
     while blocked := {each for name, sets in points.items() if not sets <= open_to for each in sets & open_to}:
         open_to -= blocked
@@ -79,7 +79,7 @@ class _UnitLayers(NamedTuple):
 
     points: dict[str, set[str]]
     """Layers that a switch may follow, with the sets of their output units; "" stands for units in no set."""
-    takers: set[str]
+    consumers: set[str]
     """Layers that use units as inputs, where the units' paths end."""
 
 
@@ -87,12 +87,12 @@ def _find_unit_layers(structure: Structure, modules: dict[str, nn.Module]) -> _U
     """Find the layers that output units, and those that use them."""
     given: dict[str, set[str]] = {}
     known: dict[str, int] = {}
-    takers = set()
+    consumers = set()
     for name, coupled in structure.sets.items():
         for place in coupled.places:
             owner, _, key = place.tensor.rpartition(".")
             if place.role == "in":
-                takers.add(owner)
+                consumers.add(owner)
             elif key == "weight" and place.axis == 0 and _outputs_units(modules[owner], place.role):
                 given.setdefault(owner, set()).add(name)
                 known[owner] = known.get(owner, 0) + int((place.units >= 0).sum())
@@ -105,7 +105,7 @@ def _find_unit_layers(structure: Structure, modules: dict[str, nn.Module]) -> _U
         ):
             whole = known.get(name, 0) == len(module.weight)
             points[name] = given[name] if whole else {*given.get(name, ()), ""}
-    return _UnitLayers(points, takers)
+    return _UnitLayers(points, consumers)
 
 
 def _outputs_units(module: nn.Module, role: str) -> bool:
@@ -122,15 +122,15 @@ def _eligible_sets(structure: Structure, modules: dict[str, nn.Module]) -> set[s
     found = set()
     for name, coupled in structure.sets.items():
         producers = {place.tensor.rpartition(".")[0] for place in coupled.places if place.role == "out"}
-        takers = {place.tensor.rpartition(".")[0] for place in coupled.places if place.role == "in"}
+        consumers = {place.tensor.rpartition(".")[0] for place in coupled.places if place.role == "in"}
         alone = len(producers) == 1 and all(isinstance(modules[producer], LINEAR_LAYERS) for producer in producers)
-        if alone and not any(next(modules[taker].children(), None) for taker in takers):
+        if alone and not any(next(modules[consumer].children(), None) for consumer in consumers):
             found.add(name)
     return found
 
 
 def _points_reaching_consumers(
-    model: nn.Module, example: Example, points: dict[str, set[str]], takers: set[str]
+    model: nn.Module, example: Example, points: dict[str, set[str]], consumers: set[str]
 ) -> list[str]:
     """Return the points whose output reaches a consuming layer, or the model's output, without passing another point.
 
@@ -157,7 +157,7 @@ def _points_reaching_consumers(
     with ExitStack() as stack:
         for name in points:
             stack.callback(modules[name].register_forward_hook(begin(name)).remove)
-        for name in takers:
+        for name in consumers:
             stack.callback(modules[name].register_forward_pre_hook(arrive, with_kwargs=True).remove)
         stack.enter_context(evaluating(model))
         stack.enter_context(torch.enable_grad())

@@ -10,7 +10,7 @@ from structlearn import method_defaults as defaults
 from structlearn.checks import check_positive
 from structlearn.penalties import L1, L2, Penalty
 from structlearn.pruning import Pruner, Verdict
-from structlearn.shrinknets.kill_rules import rule as rule_of
+from structlearn.shrinknets.kill_rules import rule as make_rule
 from structlearn.shrinknets.switch_layer import Switch
 from structlearn.torch_utils.reductions import accumulation_dtype
 
@@ -79,7 +79,7 @@ class ShrinkNets(Pruner):
         if p not in {1, 2}:
             raise ValueError(f"p must be 1 or 2, got {p!r}")
         options = {"sign_variance": {"memory": memory}, "threshold": {"level": threshold}}
-        self.rule = rule_of(rule, **options.get(rule, {}))
+        self.rule = make_rule(rule, **options.get(rule, {}))
         modules = dict(structure.model.named_modules())
         self.switches = {name: module for name, module in modules.items() if isinstance(module, Switch)}
         """All switches, by their names."""

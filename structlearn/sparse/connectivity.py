@@ -97,11 +97,11 @@ class Connectivity:
         The path goes through the unit of each coupled set whose best weights have the highest scores. Of a filter it
         takes the center, which never falls on padding alone.
         """
-        centres = {name: _filter_centers(each) for name, each in scores.items()}
+        centers = {name: _filter_centers(each) for name, each in scores.items()}
         worth = torch.zeros(len(self._densely_connected["in"]), dtype=torch.float64)
         for name, ends in self._mask_axes.items():
             for axis, end in enumerate(ends):
-                best = centres[name].amax(1 - axis).double().clamp(min=1e-30).log()
+                best = centers[name].amax(1 - axis).double().clamp(min=1e-30).log()
                 tops = torch.full_like(worth, -torch.inf).scatter_reduce_(0, end.units % len(worth), best, "amax")
                 worth += tops.nan_to_num(neginf=0.0)
         chosen, start = [-1], 0
@@ -111,7 +111,7 @@ class Connectivity:
         found = {name: torch.zeros(each.shape, dtype=torch.bool) for name, each in scores.items()}
         for name, ends in self._mask_axes.items():
             for rows, columns in product(*(_entries_of_units(end.units, chosen) for end in ends)):
-                row, column = divmod(int(centres[name][rows][:, columns].argmax()), len(columns))
+                row, column = divmod(int(centers[name][rows][:, columns].argmax()), len(columns))
                 _filter_centers(found[name])[rows[row], columns[column]] = True
         return found
 

@@ -67,8 +67,10 @@ def cut_copy(copy: nn.Module, cut: Cut, shifts: Mapping[str, Tensor] | None = No
 def find_model_copy(holder: nn.Module, parameters: Mapping[str, nn.Parameter]) -> nn.Module:
     """Return the module in `holder` that is a copy of the model with these parameters. Raises ValueError."""
     for module in holder.modules():
-        own = dict(module.named_parameters())
-        if own.keys() == parameters.keys() and not any(own[name] is each for name, each in parameters.items()):
+        candidate = dict(module.named_parameters())
+        if candidate.keys() == parameters.keys() and not any(
+            candidate[name] is each for name, each in parameters.items()
+        ):
             return module
     raise ValueError(
         f"this {type(holder).__name__} holds no copy of the network, with parameters of its own by the same names "

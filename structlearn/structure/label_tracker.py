@@ -65,13 +65,13 @@ class LabelTracker:
         """Give fresh labels to every axis of a parameter or buffer, except unprunable axes of length one."""
         labels: list[Labels | None] = []
         for axis, size in enumerate(tensor.shape):
-            own = None
+            fresh = None
             if size > 1:
                 self.owner.append((name, axis))
                 self.starts.append(len(self.same))
-                own = self.same.fresh(size)
-                self._axis_by_labels[id(own)] = own, (name, axis)
-            labels.append(own)
+                fresh = self.same.fresh(size)
+                self._axis_by_labels[id(fresh)] = fresh, (name, axis)
+            labels.append(fresh)
         return self.put(tensor, TensorAxes(labels, data=False))
 
     def put(self, tensor: Tensor, axes: TensorAxes) -> TensorAxes:

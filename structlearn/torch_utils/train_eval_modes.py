@@ -11,8 +11,6 @@ from typing import TYPE_CHECKING
 
 from torch import nn
 
-from structlearn.torch_utils.backend_precision import full_precision as full_precision  # noqa: PLC0414  a released name of this module
-from structlearn.torch_utils.restore_state import module_modes as module_modes  # noqa: PLC0414  as above
 from structlearn.torch_utils.restore_state import preserve_modes, restore_modes
 
 if TYPE_CHECKING:

@@ -10,6 +10,7 @@ import torch
 from structlearn.alrao import Alrao
 from structlearn.regularizers import Regularizers
 from structlearn.seeding import seed_for
+from structlearn.torch_utils.restore_state import preserve_rng_state
 from structlearn.training.alrao_sync import EvidenceAllReduce
 from structlearn.training.compatibility import attribute_errors_to
 
@@ -38,7 +39,7 @@ def _fork_method_rng(method: Method, model: nn.Module, seed: int | None) -> Iter
     if seed is None:
         yield
         return
-    with torch.random.fork_rng({each.device for each in model.parameters() if each.is_cuda}):
+    with preserve_rng_state(model):
         torch.manual_seed(seed_for(seed, method.stream))
         yield
 
