@@ -113,8 +113,8 @@ def list_classes(root: Path, tops: Mapping[str, FolderNode], notes: Sequence[str
     skipped = sum((files.skipped for files in found), Counter[str]())
     if empty := [str(each[2].relative_to(root)) for each, files in zip(wanted, found, strict=True) if not files.images]:
         raise ConfigError([
-            (f"{root}: {format_some(empty)}: no images in the folder of a class; put some there, or remove it (images end "
-            f"in {', '.join(IMAGE_EXTENSIONS)})"),
+            (f"{root}: {format_some(empty)}: no images in the folder of a class; put some there, or remove it (images "
+            f"end in {', '.join(IMAGE_EXTENSIONS)})"),
             *skipped_note(root, skipped),
         ])  # fmt: skip
     return build_listing(root, classes, groups, notes, skipped)

@@ -120,8 +120,8 @@ def _list_with_flat_validation(root: Path, base: Path, train: FolderNode, valida
             others += 1
     if unknown:
         raise ConfigError(
-            f"{base}: {format_some(unknown)}: no label is published for these; the images of ILSVRC2012_img_val.tar are "
-            f"called ILSVRC2012_val_00000001.JPEG and so on: remove what is not of them"
+            f"{base}: {format_some(unknown)}: no label is published for these; the images of ILSVRC2012_img_val.tar "
+            f"are called ILSVRC2012_val_00000001.JPEG and so on: remove what is not of them"
         )
     notes = [f"{validation}: {others:,} image(s) of classes without training images are left out"] if others else []
     trained = list_classes(base, {"train": train})

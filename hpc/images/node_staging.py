@@ -66,8 +66,8 @@ def stage_on_nodes(
         if all(report["state"] != "copying" for report in reports):
             break
         if time.monotonic() >= last_logged + REPORT_EVERY_S:
-            slowest = min(reports, key=lambda report: report["share"])
-            log(f"copying {source.name} to {len(reports):,} node(s): {slowest['share']:.0%} on {slowest['host']}")
+            slowest = min(reports, key=lambda report: report["fraction"])
+            log(f"copying {source.name} to {len(reports):,} node(s): {slowest['fraction']:.0%} on {slowest['host']}")
             last_logged = time.monotonic()
     for report in reports:
         if report["state"] == "failed":
@@ -82,7 +82,7 @@ class _BackgroundCopy:
     def __init__(self, source: Path, folder: str) -> None:
         self._source, self._folder = source, folder
         self._state: Literal["copying", "done", "failed"] = "copying"
-        self._path, self._reason, self._share = "", "", 0.0
+        self._path, self._reason, self._fraction = "", "", 0.0
         self._last_progress = time.monotonic()
         self._ended, self._given_up = threading.Event(), False
         threading.Thread(target=self._run, name="stage", daemon=True).start()
@@ -93,8 +93,8 @@ class _BackgroundCopy:
         if not ended and time.monotonic() >= self._last_progress + STALL_S:
             self._given_up = True
         if self._given_up:
-            return {"state": "failed", "reason": f"nothing was copied for {STALL_S:.0f} s", "path": "", "share": 0.0}
-        return {"state": self._state, "reason": self._reason, "path": self._path, "share": self._share}
+            return {"state": "failed", "reason": f"nothing was copied for {STALL_S:.0f} s", "path": "", "fraction": 0.0}
+        return {"state": self._state, "reason": self._reason, "path": self._path, "fraction": self._fraction}
 
     def _run(self) -> None:
         try:
@@ -106,11 +106,11 @@ class _BackgroundCopy:
         finally:
             self._ended.set()
 
-    def _record_progress(self, share: float) -> None:
+    def _record_progress(self, fraction: float) -> None:
         if self._given_up:
             raise RunError("given up")  # the run has begun, and needs the disks itself
-        if share != self._share:
-            self._share, self._last_progress = share, time.monotonic()
+        if fraction != self._fraction:
+            self._fraction, self._last_progress = fraction, time.monotonic()
 
 
 def ensure_copy(source: Path, folder: str, on_progress: Callable[[float], None]) -> Path:
@@ -130,7 +130,7 @@ def ensure_copy(source: Path, folder: str, on_progress: Callable[[float], None])
     if unset := re.findall(r"\$\{?(\w+)", str(where)):
         raise RunError(f"the variable {unset[0]} of {folder} is not set here")
     where.mkdir(parents=True, exist_ok=True)
-    path = where / f"{source.stem}-{packed.identity()[:16]}.h5"  # files of one name from two places do not meet
+    path = where / f"{source.stem}-{packed.identity()[:16]}.h5"  # different files of the same name do not collide
     while not _is_complete_copy(path, packed):
         _copy_or_wait(packed, path, on_progress)
     return path

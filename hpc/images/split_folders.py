@@ -172,7 +172,8 @@ def _check_classes(top: FolderNode) -> list[str]:
     shared = sorted(set.intersection(*map(_class_folders, children)))
     if len(children) < 2 or len(shared) < 2 or any(child.images for child in children):
         return notes
-    found = f"{top.path}: each of {format_some([f'{name}/' for name in top.folders])} holds the folders {format_some(shared)}"
+    folders = format_some([f"{name}/" for name in top.folders])
+    found = f"{top.path}: each of {folders} holds the folders {format_some(shared)}"
     if len(children) <= 3:
         counts = [len(scan_images(top.path, child.path).images) for child in children]
         if max(counts) >= SPLIT_RATIO * min(counts):

@@ -74,6 +74,10 @@ def _smooth_image(pixels: Pixels) -> Any:
     return smooth
 
 
+def _solarize(values: Any, amount: float) -> Any:
+    return np.where(values >= 255 * (1 - abs(amount)), 255 - values, values)
+
+
 def _auto_contrast(pixels: Pixels) -> Any:
     """Stretch each channel to all 256 values."""
     low, high = pixels.min((0, 1)).astype(np.float32), pixels.max((0, 1)).astype(np.float32)
@@ -99,9 +103,7 @@ OPERATIONS: Final[tuple[Operation, ...]] = (
     _blend_operation(_mean_gray),  # contrast
     _blend_operation(_smooth_image),  # sharpness
     lambda pixels, amount: pixels & np.uint8(0xFF << round(6 * abs(amount)) & 0xFF),  # fewer values: 2 bits at least
-    _lookup_operation(
-        lambda values, amount: np.where(values >= 255 * (1 - abs(amount)), 255 - values, values)
-    ),  # solarised
+    _lookup_operation(_solarize),
     lambda pixels, _: _auto_contrast(pixels),
     lambda pixels, _: _equalize_histogram(pixels),
 )

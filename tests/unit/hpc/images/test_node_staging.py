@@ -26,12 +26,12 @@ def file(images: Path, tmp_path: Path) -> Path:
 
 class Staged(NamedTuple):
     paths: list[Path]
-    stderr: list[str]
+    messages: list[str]
 
 
 def ranks(source: Path, folder: str, count: int = 3) -> Staged:
     """Stage a file on ranks of one node, of which the first copies."""
-    barrier, values, said = Barrier(count, timeout=60), [None] * count, list[str]()
+    barrier, values, messages = Barrier(count, timeout=60), [None] * count, list[str]()
 
     def gathering(rank: int) -> Callable[[Any, str], list[Any]]:
         def gather(value: Any, what: str) -> list[Any]:
@@ -44,11 +44,11 @@ def ranks(source: Path, folder: str, count: int = 3) -> Staged:
         return gather
 
     def run(rank: int) -> Path:
-        tell = said.append if rank == 0 else lambda _: None
-        return stage_on_nodes(source, folder, copies=rank == 0, gather=gathering(rank), log=tell)
+        log = messages.append if rank == 0 else lambda _: None
+        return stage_on_nodes(source, folder, copies=rank == 0, gather=gathering(rank), log=log)
 
     with ThreadPoolExecutor(count) as pool:
-        return Staged(list(pool.map(run, range(count))), said)
+        return Staged(list(pool.map(run, range(count))), messages)
 
 
 def test_all_ranks_of_a_node_read_one_copy(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -59,7 +59,7 @@ def test_all_ranks_of_a_node_read_one_copy(file: Path, tmp_path: Path, monkeypat
     assert copy.parent == tmp_path / "disk" / "data"
     assert list(copy.parent.iterdir()) == [copy]
     assert copy.read_bytes() == file.read_bytes()
-    assert found.stderr == []
+    assert found.messages == []
     before = copy.stat()
     assert ranks(file, "$NODE_DISK/data").paths[0] == copy
     assert copy.stat().st_mtime_ns == before.st_mtime_ns, "it was used again"
@@ -85,21 +85,21 @@ def test_without_room_the_file_itself_is_read(file: Path, tmp_path: Path, monkey
     monkeypatch.setattr(module.shutil, "disk_usage", lambda _: shutil._ntuple_diskusage(10, 5, 5))
     found = ranks(file, str(tmp_path / "disk"))
     assert found.paths == [file] * 3
-    assert len(found.stderr) == 1
-    assert f"reads {file} itself: {tmp_path / 'disk'} has 5 bytes free, and" in found.stderr[0]
+    assert len(found.messages) == 1
+    assert f"reads {file} itself: {tmp_path / 'disk'} has 5 bytes free, and" in found.messages[0]
     assert not list((tmp_path / "disk").iterdir())
 
 
 def test_a_variable_that_is_not_set(file: Path) -> None:
     found = ranks(file, "$NO_SUCH_DISK/data", 1)
     assert found.paths == [file]
-    assert "the variable NO_SUCH_DISK of $NO_SUCH_DISK/data is not set here" in found.stderr[0]
+    assert "the variable NO_SUCH_DISK of $NO_SUCH_DISK/data is not set here" in found.messages[0]
 
 
 def test_a_folder_that_cannot_be_found_out(file: Path) -> None:
     found = ranks(file, "~no-such-user/data")
     assert found.paths == [file] * 3
-    assert f"reads {file} itself: " in found.stderr[0]
+    assert f"reads {file} itself: " in found.messages[0]
 
 
 def test_a_copy_that_stands_still_is_given_up(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -112,7 +112,7 @@ def test_a_copy_that_stands_still_is_given_up(file: Path, tmp_path: Path, monkey
         assert module.acquire_flock(other.fileno())
         found = ranks(file, str(tmp_path / "disk"))
     assert found.paths == [file] * 3
-    assert "nothing was copied for 0 s" in found.stderr[0]
+    assert "nothing was copied for 0 s" in found.messages[0]
     for thread in threading.enumerate():
         if thread.name == "stage":
             thread.join(60)

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from structlearn.hpc.errors import ConfigError, RunError
-from structlearn.hpc.images import packing as module
+from structlearn.hpc.images import pack_writer
 from structlearn.hpc.images.decode import decode_image, image_format
 from structlearn.hpc.images.open_dataset import open_images
 from structlearn.hpc.images.packed_file import PackedFile
@@ -24,13 +24,15 @@ from structlearn.hpc.images.packing import PackResult, Recoding, pack_images
 PROGRAM = """
 import sys, time
 from pathlib import Path
-from structlearn.hpc.images import packing as module
+from structlearn.hpc.images import pack_writer, packing
 from structlearn.hpc.images.open_dataset import open_images
-module.COMMIT_S = 0.0
+pack_writer.COMMIT_S = 0.0
 def watch(done, size):
     print(done, flush=True)
     time.sleep(0.02)
-module.pack_images(open_images(Path(sys.argv[1])), Path(sys.argv[2]), module.Recoding(), watch=watch, tell=print)
+packing.pack_images(
+    open_images(Path(sys.argv[1])), Path(sys.argv[2]), packing.Recoding(), on_progress=watch, report=print
+)
 """
 
 
@@ -141,7 +143,7 @@ def test_killed_at_any_moment_it_goes_on(images: Path, tmp_path: Path) -> None:
     said: list[str] = []
     assert packed(images, out, said=said).images == 20
     assert said[0].endswith("of 20 images")
-    assert int(said[0].split("goes on after ")[1].split()[0]) >= 18
+    assert int(said[0].split("resuming after ")[1].split()[0]) >= 18
     assert out.read_bytes() == whole
 
 
@@ -169,7 +171,7 @@ def test_half_an_entry_of_the_journal_and_lost_bytes(images: Path, tmp_path: Pat
         file.truncate(part.stat().st_size - 1)
     said: list[str] = []
     packed(images, out, said=said)
-    assert "goes on after 9 of 20" in said[-1]
+    assert "resuming after 9 of 20" in said[-1]
     assert out.read_bytes() == whole
 
 
@@ -190,7 +192,7 @@ def test_other_images_or_options_begin_anew(images: Path, tmp_path: Path) -> Non
     stop_after(images, out, 10)
     said: list[str] = []
     assert packed(images, out, Recoding(size=25), said).images == 20
-    assert said == [f"{out}: the images or the options have changed since it was stopped; begins anew"]
+    assert said == [f"{out}: the images or the options have changed since it was stopped; starting over"]
     out.unlink()
     stop_after(images, out, 10)
     changed = images / open_images(images).listing.name(4)
@@ -229,13 +231,13 @@ def test_a_full_disk_is_told_and_packing_goes_on_later(
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return write(descriptor, data, place)
 
-    monkeypatch.setattr(module.os, "pwrite", full)
+    monkeypatch.setattr(pack_writer.os, "pwrite", full)
     with pytest.raises(RunError, match=r"No space left on device after .* bytes; make room"):
         packed(images, tmp_path / "x.h5")
     monkeypatch.undo()
     said: list[str] = []
     assert packed(images, tmp_path / "x.h5", said=said).images == 20
-    assert "goes on after" in said[0]
+    assert "resuming after" in said[0]
 
 
 def test_a_folder_that_vanishes_is_no_damage(images: Path, tmp_path: Path) -> None:
