@@ -21,6 +21,7 @@ Weights come from torch's global generator (see `base.init_sequential`): seed it
 
 from __future__ import annotations
 
+from functools import cache
 from inspect import Parameter, signature
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
@@ -92,7 +93,7 @@ def build(name: str, input_shape: tuple[int, ...], outputs: int, *, norm: Norm |
         name: A key of `MODELS`.
         input_shape: Shape of one example: (channels, height, width), (features,) or, for text, (time,).
         outputs: Number of classes or targets; for text the size of the vocabulary.
-        norm: The normalisation of hidden layers; None: as the builder has it.
+        norm: The normalization of hidden layers; None: as the builder has it.
         **options: The builder's keyword options.
 
     Raises:
@@ -144,6 +145,7 @@ def width_for(
     check_choice(f"option of {name} to vary", vary, defaults)
     start = options.pop(vary, defaults[vary])
 
+    @cache
     def fit_at(factor: float) -> Fit:
         value: Any = (
             start * factor if isinstance(start, float | int) else tuple(scale_width(size, factor) for size in start)

@@ -46,7 +46,7 @@ class MaxMin(nn.Module):
         return f"dim={self.dim}"
 
 
-# None works in place: regularisers and pruning criteria read the input after the layer has run.
+# None works in place: regularizers and pruning criteria read the input after the layer has run.
 ACTIVATIONS: Final[Mapping[str, Activation]] = {
     "relu": Activation(nn.ReLU),
     "relu6": Activation(nn.ReLU6),

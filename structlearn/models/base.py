@@ -182,7 +182,8 @@ def init_sequential(layers: Iterable[nn.Module], activation: str) -> nn.Sequenti
     chain = nn.Sequential(*layers)
     factor = activation_gain(activation)
     for layer in chain.modules():
-        if isinstance(layer, nn.Conv2d | nn.Linear):
+        # Meta tensors have no values, and filling them goes through torch's slow Python reference code.
+        if isinstance(layer, nn.Conv2d | nn.Linear) and not layer.weight.is_meta:
             fan_in = layer.weight[0].numel()
             nn.init.normal_(layer.weight, std=factor / fan_in**0.5)
             if layer.bias is not None:

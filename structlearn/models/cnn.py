@@ -29,7 +29,7 @@ def cnn(
     (batch, C, H, W) to (batch, outputs). The default is the network of section 3.4.2 (MatConvNet's CIFAR-10 example
     with max pooling), 145,578 parameters on CIFAR-10. Section 2.5 describes the same shape without sizes, citing Wan
     and others 2013, and says "200K": `hidden=[128]` gives 211,818. The network for MNIST (section 3.4.1) is
-    `channels=[64, 64, 64], hidden=[]`, without its contrast normalisation.
+    `channels=[64, 64, 64], hidden=[]`, without its contrast normalization.
 
     Args:
         input_shape: (channels, height, width); any size.

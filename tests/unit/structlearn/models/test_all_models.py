@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from functools import cache
 from inspect import signature
 from typing import TYPE_CHECKING
 
@@ -60,6 +61,14 @@ def batch(name: str, shape: tuple[int, ...] | None = None, examples: int = 4) ->
     return torch.randn(examples, *shape)
 
 
+@cache
+def shared_model(name: str) -> Net:
+    """A small model in eval mode, built once for the tests that do not change it."""
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)
+        return build(name, SMALL[name], 5, width=0.25).eval()
+
+
 def layers(model: nn.Module, kind: type | tuple[type, ...]) -> list[nn.Module]:
     return [layer for layer in model.modules() if isinstance(layer, kind)]
 
@@ -86,7 +95,7 @@ def test_every_model_is_in_the_tables_of_this_file() -> None:
 
 @pytest.mark.parametrize("name", MODELS)
 def test_forward_gives_scores_for_each_example(name: str) -> None:
-    model = build(name, SMALL[name], 5, width=0.25).eval()
+    model = shared_model(name)
     x = batch(name)
     y = model(x)
     assert y.shape == ((4, 6, 5) if name == "lstm" else (4, 5))
@@ -97,9 +106,10 @@ def test_forward_gives_scores_for_each_example(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", TWO_FORMS)
-def test_imagenet_form_forward(name: str, on_meta: OnMeta) -> None:
-    model = on_meta(name, IMAGENET, 7)
-    assert model(torch.empty(2, *IMAGENET, device="meta")).shape == (2, 7)
+def test_imagenet_form_forward(name: str) -> None:
+    model = build(name, IMAGENET, 7, width=1 / 16)
+    with torch.no_grad():
+        assert model(batch(name, IMAGENET, examples=2)).shape == (2, 7)
 
 
 @pytest.mark.parametrize("name", MODELS)
@@ -144,15 +154,16 @@ def test_width_rounds_half_up() -> None:
 def test_weights_depend_on_the_seed_only(name: str) -> None:
     def weights(seed: int) -> Tensor:
         torch.manual_seed(seed)
-        return torch.cat([p.flatten() for p in build(name, SMALL[name], 5, width=0.25).parameters()])
+        return torch.cat([p.flatten() for p in build(name, SMALL[name], 5, width=1 / 16).parameters()])
 
-    assert torch.equal(weights(1), weights(1))
-    assert not torch.equal(weights(1), weights(2))
+    first = weights(1)
+    assert torch.equal(first, weights(1))
+    assert not torch.equal(first, weights(2))
 
 
 @pytest.mark.parametrize("name", MODELS)
 def test_fx_traces_the_model_and_the_graph_computes_the_same(name: str) -> None:
-    model = build(name, SMALL[name], 5, width=0.25).eval()
+    model = shared_model(name)
     traced = fx.symbolic_trace(model)
     called = {node.target for node in traced.graph.nodes if node.op == "call_module"}
     own = {n for n, m in model.named_modules() if isinstance(m, nn.Conv2d | nn.Linear | nn.LSTM)}
@@ -164,7 +175,7 @@ def test_fx_traces_the_model_and_the_graph_computes_the_same(name: str) -> None:
 
 @pytest.mark.parametrize("name", MODELS)
 def test_the_last_linear_layer_is_the_head(name: str) -> None:
-    model = build(name, SMALL[name], 5, width=0.25).eval()
+    model = shared_model(name)
     x = batch(name)
     assert isinstance(model.head, nn.Linear)
     assert torch.equal(model.head(model.features(x)), model(x))
@@ -173,7 +184,7 @@ def test_the_last_linear_layer_is_the_head(name: str) -> None:
 @pytest.mark.parametrize("name", [n for n in MODELS if n != "lstm"])
 def test_channel_doubling_activation_fits_every_model(name: str, maxmin: str) -> None:
     model = build(name, SMALL[name], 5, width=0.25, activation=maxmin)
-    plain = build(name, SMALL[name], 5, width=0.25)
+    plain = shared_model(name)
     assert model(batch(name)).shape == (4, 5)
     assert sum(p.numel() for p in model.parameters()) > sum(p.numel() for p in plain.parameters())
 

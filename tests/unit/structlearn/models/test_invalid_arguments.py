@@ -86,11 +86,11 @@ def test_smallest_image_is_named_and_works(name: str, stem: str, least: int, on_
     wanted = rf"{name} got images of {least + 5} x {least - 1} pixels.*smallest is {least} x {least}"
     with pytest.raises(ValueError, match=wanted):
         on_meta(name, (3, least + 5, least - 1), 4, **options)
-    model = on_meta(name, (3, least, least), 4, **options)
-    assert model(torch.empty(2, 3, least, least, device="meta")).shape == (2, 4)
+    model = build(name, (3, least, least), 4, width=1 / 16, **options)
+    assert model(torch.randn(2, 3, least, least)).shape == (2, 4)
 
 
 @pytest.mark.parametrize("name", ["cnn", "alexnet", "googlenet", "mobilenet_v2", "resnet50", "wideresnet28_10"])
-def test_other_models_take_a_single_pixel(name: str, on_meta: OnMeta) -> None:
-    model = on_meta(name, (2, 1, 1), 4)
-    assert model(torch.empty(2, 2, 1, 1, device="meta")).shape == (2, 4)
+def test_other_models_take_a_single_pixel(name: str) -> None:
+    model = build(name, (2, 1, 1), 4, width=1 / 16)
+    assert model(torch.randn(2, 2, 1, 1)).shape == (2, 4)
