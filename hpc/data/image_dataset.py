@@ -22,8 +22,8 @@ from structlearn.hpc.config.sections.data_images import ImageFolders, ImageNet
 from structlearn.hpc.data import standardization
 from structlearn.hpc.data.dataset import RawDataset, TensorSamples
 from structlearn.hpc.data.lazy_samples import BatchFormat, LazySamples, PendingBatch, RawBatch
-from structlearn.hpc.data.loading.mixup_cutmix import MIXING_DRAWS as MIXED
-from structlearn.hpc.data.loading.mixup_cutmix import BatchMixer
+from structlearn.hpc.data.loading.mixup_cutmix import MIXING_DRAWS, BatchMixer
+from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
 from structlearn.hpc.data.standardization import configured_mean_std
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.images.bit_depth import PixelRanges, describe_ranges, range_fits
@@ -50,12 +50,8 @@ MAX_IMAGES_PER_TASK: Final = 16
 """Images that a thread takes from a batch at once, at most."""
 MIN_TASKS_PER_BATCH: Final = 4
 """Minimum number of thread tasks per batch. With prefetching, several times as many are queued."""
-_FLIP, _TRIVIAL, _JITTER, _MIX = (
-    CROP_DRAWS,
-    CROP_DRAWS + 1,
-    CROP_DRAWS + 4,
-    CROP_DRAWS + 7,
-)  # where the uniform numbers for each change begin
+# Where each augmentation's uniform numbers start in an image's row of them.
+_FLIP, _TRIVIAL, _JITTER, _MIX = CROP_DRAWS, CROP_DRAWS + 1, CROP_DRAWS + 4, CROP_DRAWS + 7
 
 
 class ImageSamples:
@@ -123,7 +119,7 @@ class ImageSamples:
         draws: npt.NDArray[np.float64] | None = None
         size = self.config.size if epoch is None else image_size_at(self.config, epoch)
         if epoch is not None:
-            draws = per_sample_uniforms(self._seed, "augment", epoch, indices, _MIX + MIXED)
+            draws = per_sample_uniforms(self._seed, "augment", epoch, indices, _MIX + MIXING_DRAWS)
             changes = self._mixing.draw(draws[:, _MIX:], size)
         here = to.device.type == "cpu" or bool(self.ranges)
         planes = here and not to.channels_last
@@ -243,22 +239,21 @@ def content_checksum(*parts: TensorSamples | LazySamples) -> str:
 def read_image_dataset(
     config: ImageFolders,
     seed: int,
+    prior: PriorTraining = NO_PRIOR_TRAINING,
     *,
-    look: bool = True,
-    about: Mapping[str, Any] | None = None,
-    earlier: Mapping[str, Any] | None = None,
+    check_files: bool = True,
     comm: Communicator | None = None,
     report: Callable[[str], None] = lambda _: None,
 ) -> RawDataset:
-    """List the images of a folder or a packed file; they are read later.
+    """List the images of a folder or a packed file. They are read later.
 
     Args:
-        config: the section ``data``.
+        config: the ``data`` section.
         seed: the master seed.
-        look: look through a folder for files that are plainly damaged.
-        about: facts about the data that a model was trained on: its ranges of values and class names are kept.
-        earlier: the same for the weights that a run starts from: their ranges are kept if they suit these images.
-        comm: ranks that all call this, and share the hashing of the files; None: they are hashed when that is needed.
+        prior: the model's prior training, whose class names and pixel ranges are kept. Those of pretrained weights
+            are kept only if they suit these images.
+        check_files: check a folder for obviously damaged files.
+        comm: ranks that all call this and share the hashing of the files; None: they are hashed on demand.
         report: called with the progress of the hashing.
 
     Raises:
@@ -266,20 +261,21 @@ def read_image_dataset(
         RunError: some cannot be read.
     """
     source = open_images(Path(config.root), imagenet=isinstance(config, ImageNet), legacy=config.legacy_reader)
-    if look and isinstance(source, ImageFolder) and len(source.listing) <= MAX_PRECHECKED_FILES:
+    if check_files and isinstance(source, ImageFolder) and len(source.listing) <= MAX_PRECHECKED_FILES:
         _check_not_damaged(source, config)
     if comm is None:
         keys = cache(partial(content_keys, source, report=report))
     else:
         keys = cache(partial(content_keys, source, rank=comm.rank, gather=comm.all_gather, report=report))
         keys()  # now, while all ranks are here
-    ranges, scaled = _pixel_ranges(source, config, about or earlier or {}, retraining=about is None)
+    metadata = prior.evaluated or prior.pretrained_metadata
+    ranges, scaled = _pixel_ranges(source, config, metadata, retraining=prior.evaluated is None)
     items = {
         part: ImageSamples(source, np.arange(indices.start, indices.stop), config, seed, keys, ranges)
         for part, indices in source.listing.parts.items()
     }
     found = source.listing
-    known = {normalize_name(name): name for name in (about or earlier or {}).get("labels", ())}
+    known = {normalize_name(name): name for name in metadata.get("labels", ())}
     classes = tuple(known.get(normalize_name(name), name) for name in found.classes)
     notes = (f"{config.root}: {describe_listing(found)}", *found.notes, *scaled)
     details = {"centre": config.centre, **({"pixel_ranges": ranges} if ranges else {})}
@@ -287,14 +283,14 @@ def read_image_dataset(
 
 
 def read_unlabelled_images(
-    path: Path, config: ImageFolders, about: Mapping[str, Any]
+    path: Path, config: ImageFolders, metadata: Mapping[str, Any]
 ) -> tuple[ImageSamples, list[str]]:
     """Open one image, all images below a folder, or a packed file for prediction. Also return notes for the user.
 
     Args:
         path: the image, folder or packed file.
         config: the run's ``data`` section.
-        about: the metadata of the run's training data.
+        metadata: the metadata of the run's training data.
 
     Raises:
         ConfigError: there are no images.
@@ -314,20 +310,19 @@ def read_unlabelled_images(
             raise ConfigError(
                 [f"{path}: there are no images in it or below it; they end in {', '.join(IMAGE_EXTENSIONS)}", *notes]
             )
-        source = ImageFolder(base, ImageListing(tuple(about["labels"]), np.zeros(len(names), np.int32), {}, names))
-    ranges, scaled = _pixel_ranges(source, config, about)
+        source = ImageFolder(base, ImageListing(tuple(metadata["labels"]), np.zeros(len(names), np.int32), {}, names))
+    ranges, scaled = _pixel_ranges(source, config, metadata)
     return ImageSamples(source, np.arange(len(source.listing)), config, 0, ranges=ranges), notes + scaled
 
 
 def _pixel_ranges(
-    source: ImageSource, config: ImageFolders, about: Mapping[str, Any], *, retraining: bool = False
+    source: ImageSource, config: ImageFolders, metadata: Mapping[str, Any], *, retraining: bool = False
 ) -> tuple[PixelRanges, list[str]]:
     """Return black and white for images of more than 8 bits, and a note. A trained model's ranges take precedence."""
-    measured, trained = measure_ranges(source), about.get("pixel_ranges", {})
+    measured, trained = measure_ranges(source), metadata.get("pixel_ranges", {})
     if config.legacy_reader:
-        return {}, [f"{config.root}: only the upper 8 bits of 16-bit images are used (data.legacy_reader)"] * bool(
-            measured
-        )
+        note = f"{config.root}: only the upper 8 bits of 16-bit images are used (data.legacy_reader)"
+        return {}, [note] if measured else []
     if retraining:
         trained = {name: old for name, old in trained.items() if name in measured and range_fits(old, measured[name])}
     ranges = measured | trained
@@ -335,8 +330,8 @@ def _pixel_ranges(
     if measured.keys() <= trained.keys():
         remark = ", as in training"
     else:  # earlier versions took the upper 8 of 16 bits
-        before = {"uint16": [0, 65535]} | about.get("pixel_ranges", {})
-        changed = retraining and about and any(ranges[name] != before.get(name) for name in measured)
+        before = {"uint16": [0, 65535]} | metadata.get("pixel_ranges", {})
+        changed = retraining and metadata and any(ranges[name] != before.get(name) for name in measured)
         remark = "; model.weights was not trained with this range" if changed else ""
     return ranges, [f"{config.root}: {used}{remark}"] * bool(used)
 
@@ -346,5 +341,6 @@ def _check_not_damaged(folder: ImageFolder, config: ImageFolders) -> None:
         more = f" and {len(problems) - MAX_NAMES_SHOWN:,} more" if len(problems) > MAX_NAMES_SHOWN else ""
         listed = "; ".join(f"{path} {reason}" for path, reason in problems[:MAX_NAMES_SHOWN])
         raise RunError(
-            f"{len(problems):,} of {len(folder.listing):,} images cannot be read: {listed}{more}. {_unreadable_advice(config)}"
+            f"{len(problems):,} of {len(folder.listing):,} images cannot be read: {listed}{more}. "
+            f"{_unreadable_advice(config)}"
         )

@@ -62,9 +62,8 @@ def input_converter(
 
     if metadata.get("input_type", "int64" if metadata["task"] == "sequence" else "float32") == "int64":
         return to_tokens
-    always_bytes = (
-        isinstance(config, InMemoryImages | ImageFolders) or metadata["std"] == 255
-    )  # earlier runs have no range
+    # Runs of earlier versions have no input_range.
+    always_bytes = isinstance(config, InMemoryImages | ImageFolders) or metadata["std"] == 255
     trained = metadata.get("input_range", "bytes" if always_bytes else None)
     given = trained and value_range(examples)
     if ranges := metadata.get("pixel_ranges"):

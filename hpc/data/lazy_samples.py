@@ -93,6 +93,10 @@ class LazySamples(Protocol):
         """Return a string that changes with the samples and their order."""
         ...
 
+    def sample_keys(self) -> npt.NDArray[np.uint64]:
+        """Return a key for each sample, (N,), by which another run recognizes it. It ignores the target."""
+        ...
+
     def start_batch(
         self, index: npt.NDArray[np.int64], epoch: int | None, threads: Executor, to: BatchFormat
     ) -> PendingBatch:

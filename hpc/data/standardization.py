@@ -1,7 +1,4 @@
-"""Means and standard deviations for standardizing inputs and regression targets: measured or configured.
-
-Input scaling by numbers that the configuration gives.
-"""
+"""Means and standard deviations for standardizing inputs and regression targets: measured or configured."""
 
 from dataclasses import dataclass
 from typing import Any, Final, Self

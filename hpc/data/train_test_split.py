@@ -16,7 +16,8 @@ from structlearn.hpc.config.data_files.split_sizes import split_sizes
 from structlearn.hpc.config.sections.data import DataConfig, TextFiles
 from structlearn.hpc.data.dataset import RawDataset, Samples, Task, TensorSamples
 from structlearn.hpc.data.pretrained_data import PretrainedData
-from structlearn.hpc.data.sample_history import Keys, Roles, SampleHistory, SampleRole, sample_keys
+from structlearn.hpc.data.sample_hashing import Keys
+from structlearn.hpc.data.sample_history import Roles, SampleHistory, SampleRole, sample_keys
 from structlearn.hpc.data.stratified_sampling import Indices, Split, hold_out
 from structlearn.seeding import make_generator
 

@@ -35,9 +35,8 @@ def measure_propagation(config: Config, notify: Callable[[str], None]) -> Report
         ConfigError: the run could not start, or its model has nothing to measure.
     """
     pretrained, alone = load_weights.read_configured_weights(config, notify), SingleProcess()
-    dataset = data.load_dataset(
-        config.data, config.seed, look=False, inherited=inherit_data_settings(pretrained, config.data)
-    )
+    prior = data.PriorTraining(inherit_data_settings(pretrained, config.data))
+    dataset = data.load_dataset(config.data, config.seed, prior, check_files=False)
     loader = data.build_loader(dataset, config.data, torch.device("cpu"), seed=config.seed, rank=0, world_size=1)
     example = torch.zeros(2, *dataset.input_shape, dtype=getattr(torch, dataset.input_type))
     load = load_weights.make_weight_loader(config, alone, pretrained, dataset, notify)

@@ -92,7 +92,8 @@ def _splits_to_score(
             f"data: the samples of {config.name} are not those that the run was trained on, so its test samples are "
             f"not known; put the data back, or name others to score, for example with --data.root"
         )
-    source = datasets.read_dataset(config, network.about["split"]["data_seed"], about=network.about)
+    prior = datasets.PriorTraining.for_evaluation(network.about)
+    source = datasets.read_dataset(config, network.about["split"]["data_seed"], prior)
     for note in source.notes if isinstance(config, CustomData | ImageFolders) else ():
         print_line(f"structlearn: {note}", sys.stderr)
     published: dict[PartName, Samples | None] = {"valid": source.valid, "test": source.test}

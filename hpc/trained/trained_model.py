@@ -70,7 +70,8 @@ class TrainedModel:
     def data(self, config: DataConfig) -> DataSet | None:
         """Return the run's samples with their original split; None if ``config`` yields different samples."""
         inherited, labels = data_inheritance.load_inheritance(self._run_dir), self.about["labels"]
-        found = data.load_dataset(config, self.config.seed, look=False, begun=True, inherited=inherited, known=labels)
+        prior = data.PriorTraining(inherited, resumed=True, classes=labels)
+        found = data.load_dataset(config, self.config.seed, prior, check_files=False)
         return found if fingerprints_match(found.fingerprint(), self.fingerprint) else None
 
     def count_trained_on(self, samples: Samples) -> int:

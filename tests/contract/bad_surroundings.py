@@ -45,7 +45,7 @@ DATA: Final = [
             prepare=make.mnist("labels"), given="19 labels of 20 images", code=1),
     command("a truncated CIFAR-10 file", "train --data.name cifar10 --data.root data", "data_batch_1.bin", "12291",
             prepare=make.cifar10, given="the last byte is missing", code=1),
-    command("a text among numbers", TABLE, "table.csv: line 10", "column 'b'", "'x'", "mend it", "data.missing",
+    command("a text among numbers", TABLE, "table.csv: line 10", "column 'b'", "'x'", "fix it", "data.missing",
             prepare=make.table("a,b,kind", "0.5,x,a"), given="line 10 of table.csv: 0.5,x,a", code=1),
     command("a missing target", TABLE, "'kind' is missing in line 10", "fill it in", "data.unlabelled: drop",
             prepare=make.table("a,b,kind", "1,3,"), given="line 10 of table.csv: 1,3,", code=1),

@@ -142,17 +142,16 @@ def to_finite_float32(values: Tensor, what: str, *, single: bool = False) -> Ten
         position = bad.nonzero()[0].tolist()
         index, sample = (position[1:], "this sample") if single else (position, f"sample {position[0]}")
         raise ConfigError(
-            f"{what} have {values[tuple(position)].item()}{f' at {index}' if index else ''}, but finite float32 numbers "
-            f"are needed; fill it in, or leave {sample} out"
+            f"{what} have {values[tuple(position)].item()}{f' at {index}' if index else ''}, but finite float32 "
+            f"numbers are needed; fill it in, or leave {sample} out"
         )
     return floats
 
 
 def to_tensor(converted: Array) -> Tensor:
     """Convert a numeric array to a tensor, without a copy if torch has its dtype."""
-    odd = converted.dtype.itemsize > 8 or (
-        converted.dtype.kind == "u" and converted.dtype.itemsize > 1
-    )  # long double; uint16 to 64
+    size = converted.dtype.itemsize
+    odd = size > 8 or (converted.dtype.kind == "u" and size > 1)  # long double; uint16 to uint64
     converted = converted.astype(np.float64 if odd else converted.dtype.newbyteorder("="), copy=False)
     return torch.from_numpy(np.require(converted, requirements=["C", "W"]))
 

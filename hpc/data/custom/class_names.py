@@ -1,6 +1,6 @@
 """Class names of a user's datasets, and matching of parts that number their classes differently."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -9,6 +9,7 @@ from torch.utils.data import ConcatDataset
 from structlearn.hpc.data.custom.arrays import Array
 from structlearn.hpc.data.custom.target_encoding import EncodedTargets, encode_targets
 from structlearn.hpc.data.dataset import PartName
+from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.errors import ConfigError
 
 ClassNames = dict[int, str]
@@ -34,9 +35,7 @@ def encode_classes(
     datasets: Mapping[PartName, Any],
     targets: Mapping[PartName, Array],
     name: str,
-    known: Collection[str],
-    *,
-    scoring: bool,
+    prior: PriorTraining,
 ) -> tuple[EncodedTargets, tuple[str, ...]]:
     """Encode classification targets, matching the classes of the parts by name. Also return notes for the user.
 
@@ -44,12 +43,12 @@ def encode_classes(
         datasets: the user's object for each part.
         targets: the classes of their samples.
         name: name of the user's function, for errors.
-        known: the classes of a resumed run or a trained model.
-        scoring: whether a trained model is evaluated on these samples.
+        prior: the model's prior training.
 
     Raises:
         ConfigError: the targets are not classes, or cannot be matched.
     """
+    known, scoring = prior.classes, bool(prior.evaluated)
     matched, names = _match_parts(datasets, targets, name, new_classes=scoring)
     encoded = encode_targets("classification", matched, {}, name, known, scoring=scoring)
     labels = tuple(names.get(int(label), "") for label in encoded.labels) if names else ("",)

@@ -1,7 +1,7 @@
 """A user's map-style datasets, whose samples are read by index when a batch needs them."""
 
 import zlib
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol, Self
@@ -26,6 +26,8 @@ from structlearn.hpc.data.custom.target_encoding import encode_targets, infer_ta
 from structlearn.hpc.data.dataset import PartName, RawDataset, Task
 from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.lazy_samples import BatchFormat, PendingBatch, RawBatch
+from structlearn.hpc.data.prior_training import PriorTraining
+from structlearn.hpc.data.sample_hashing import Keys, hash_rows, splitmix64
 from structlearn.hpc.data.standardization import loss_targets
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.user_code import user_error_location
@@ -36,6 +38,9 @@ SAMPLES_PER_TASK: Final = 8
 """Samples that a thread takes from a batch at once."""
 FINGERPRINT_SAMPLES: Final = 16
 """Samples of each part that are compared between ranks, and with those of the run that is resumed."""
+MAX_HASHED_SAMPLES: Final = 20_000
+MAX_HASHED_VALUES: Final = 1 << 26
+"""Limits on a dataset that is read once to hash its inputs. Samples of larger ones are recognized by index."""
 
 
 class MapStyleDataset(Protocol):
@@ -157,6 +162,20 @@ class MapStyleSamples:
             digest = zlib.crc32(loss_targets(values).contiguous().view(-1).view(torch.uint8).numpy().data, digest)
         return f"{len(self.origin.samples)} {digest:08x}"
 
+    def sample_keys(self) -> Keys:
+        """Return a hash of each sample's input or, if the dataset is large, of its index."""
+        origin, index = self.origin, self.indices
+        base: Any = origin.samples
+        while isinstance(base, torch.utils.data.Subset):
+            base, index = base.dataset, np.asarray(base.indices)[index]
+        with seeded_global_rngs(0):
+            first = UserDataset(base, origin.name, origin.part, origin.seed).read_raw(0)[0]
+            if len(base) > MAX_HASHED_SAMPLES or len(base) * first.numel() > MAX_HASHED_VALUES:
+                return splitmix64(index.astype(np.uint64) + hash_rows(first[None]))
+            pieces = np.array_split(self.indices, -(-len(self) // 256))
+            inputs = ([origin.read_raw(each)[0] for each in piece.tolist()] for piece in pieces)
+            return np.concatenate(list(map(_hash_each, inputs)))
+
     def with_converter(self, convert: Callable[[Tensor], Tensor]) -> Self:
         """Return the same samples with a function applied to each input."""
         return type(self)(replace(self.origin, convert=convert), self.indices)
@@ -175,7 +194,7 @@ class MapStyleSamples:
         parts = [slice(start, start + SAMPLES_PER_TASK) for start in range(0, len(chosen), SAMPLES_PER_TASK)]
         tasks = [threads.submit(self._read_samples, chosen[part], draws[part]) for part in parts]
 
-        def joined() -> RawBatch:  # in a thread, too: it waits only for tasks that were there before
+        def joined() -> RawBatch:  # also runs in the pool; it cannot deadlock, since it waits only for earlier tasks
             read = self._collate([sample for task in tasks for sample in task.result()], chosen)
             if to.device.type == "cuda":
                 with torch.cuda.device(to.device):  # a new thread starts on device 0: keep off a device of another rank
@@ -216,29 +235,22 @@ class MapStyleSamples:
 
 
 def read_map_style(
-    config: CustomData,
-    parts: Mapping[PartName, MapStyleDataset],
-    name: str,
-    seed: int,
-    known: Collection[str] = (),
-    *,
-    scoring: bool = False,
+    config: CustomData, parts: Mapping[PartName, MapStyleDataset], name: str, seed: int, prior: PriorTraining
 ) -> RawDataset:
-    """Return the samples of objects, which are read later.
+    """Wrap a user's map-style datasets as lazy samples.
 
-    The samples of a classification or of sequences are read once, to know the classes. Those of a classification are
-    not, if the object has their targets as its attribute ``targets``.
+    For a classification or a sequence task all samples are read once, to find the classes. A classification avoids
+    this if the dataset has a ``targets`` attribute.
 
     Args:
-        config: the section ``data``.
-        parts: the object of each part.
-        name: name of the function that made them, for errors.
+        config: the ``data`` section.
+        parts: the dataset of each part.
+        name: name of the user's function, for errors.
         seed: the master seed.
-        known: the classes of a run that has begun, or of a trained model.
-        scoring: the samples are for a trained model.
+        prior: the model's prior training.
 
     Raises:
-        ConfigError: the targets suit no task, or leave a doubt about it.
+        ConfigError: the targets suit no task, or the task is ambiguous.
         RunError: a sample cannot be read.
     """
     origins = {part: UserDataset(samples, name, part, seed) for part, samples in parts.items()}
@@ -261,9 +273,9 @@ def read_map_style(
             largest = max(largest for _, largest in every.values())
     task = infer_task(config.task, found["train"], example.expand(len(found["train"]), *example.shape), what)
     if task == "classification":
-        (encoded, labels), notes = encode_classes(parts, found, name, known, scoring=scoring)
+        (encoded, labels), notes = encode_classes(parts, found, name, prior)
     else:
-        (encoded, labels), notes = encode_targets(task, found, {"train": torch.tensor([largest])}, name, known), ()
+        (encoded, labels), notes = encode_targets(task, found, {"train": torch.tensor([largest])}, name), ()
     items = {
         part: MapStyleSamples(
             replace(
@@ -311,6 +323,13 @@ def _read_targets(origin: UserDataset, threads: int) -> tuple[Array, int]:
     with ThreadPoolExecutor(threads) as pool:
         read = list(pool.map(read_target, range(count)))
     return to_array([target for target, _ in read], what), max(largest for _, largest in read)
+
+
+def _hash_each(inputs: list[Tensor]) -> Keys:
+    """Return the keys of single inputs, which may differ in shape."""
+    if all(each.shape == inputs[0].shape for each in inputs):
+        return hash_rows(torch.stack(inputs))
+    return np.concatenate([hash_rows(each[None]) for each in inputs])
 
 
 def _add_batch_axis(value: Any) -> Any:

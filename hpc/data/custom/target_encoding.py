@@ -105,8 +105,8 @@ def _class_column(values: Array, what: str) -> Array:
     """Return classes as one column."""
     if values.ndim > 1 and values.shape[1:] != (1,):
         raise ConfigError(
-            f"{what} are {_format_shape(values)}, but a classification has one class for each sample, ({len(values)},); "
-            f"{_MULTI_LABEL}"
+            f"{what} are {_format_shape(values)}, but a classification has one class for each sample, "
+            f"({len(values)},); {_MULTI_LABEL}"
         )
     if values.dtype.kind == "f":
         to_finite_float32(to_tensor(values), what)
@@ -154,8 +154,8 @@ def sequence_targets(values: Array, what: str) -> Tensor:
     """Return the targets of sequences, int64 (N, T). Raises ConfigError if they are something else."""
     if values.ndim != 2 or values.dtype.kind not in "iu":
         raise ConfigError(
-            f"{what} are {values.dtype} {_format_shape(values)}, but a sequence has whole numbers (samples, places); "
-            f"convert them"
+            f"{what} are {values.dtype} {_format_shape(values)}, but a sequence has whole numbers "
+            f"(samples, positions); convert them"
         )
     if len(negative := values[(values < 0) & (values != IGNORE_INDEX)]):
         raise ConfigError(

@@ -1,6 +1,6 @@
 """Custom data: call the user's function (``data.name: "module:function"``) and validate what it returns."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final
 
@@ -18,12 +18,12 @@ from structlearn.hpc.data.custom.arrays import (
     to_input_tensor,
 )
 from structlearn.hpc.data.custom.class_names import encode_classes
-from structlearn.hpc.data.custom.map_style import MapStyleDataset
-from structlearn.hpc.data.custom.map_style import read_map_style as read_objects
+from structlearn.hpc.data.custom.map_style import MapStyleDataset, read_map_style
 from structlearn.hpc.data.custom.rng import seeded_global_rngs
 from structlearn.hpc.data.custom.target_encoding import encode_targets, infer_task
 from structlearn.hpc.data.dataset import PartName, RawDataset, TensorSamples
 from structlearn.hpc.data.input_conversion import describe_inputs
+from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.user_code import call_user_function
 from structlearn.seeding import seed_for
@@ -38,57 +38,49 @@ RETURN_ADVICE: Final = (
 )
 
 
-def read_custom_data(
-    config: CustomData,
-    seed: int,
-    known: Collection[str] = (),
-    *,
-    about: Mapping[str, Any] | None = None,
-    earlier: Mapping[str, Any] | None = None,
-) -> RawDataset:
+def read_custom_data(config: CustomData, seed: int, prior: PriorTraining = NO_PRIOR_TRAINING) -> RawDataset:
     """Call the user's function, and return its samples.
 
     Args:
-        config: the section ``data``.
-        seed: the master seed; numbers that the function draws from global generators follow from it.
-        known: the classes of a run that has begun.
-        about: facts about the data that a model was trained on, if the samples are to be scored by it.
-        earlier: the same for the weights that a run starts from: a data frame of their columns gets their order.
+        config: the ``data`` section.
+        seed: the master seed, which determines what the function draws from the global generators.
+        prior: the model's prior training. A DataFrame with the columns used then is put into their order.
 
     Raises:
-        ConfigError: the function cannot be called, or returns what no network can be trained on.
+        ConfigError: the function cannot be called, or returns something that no model can be trained on.
     """
     with seeded_global_rngs(seed_for(seed, "data")):
         result = call_user_function("data", config, {})
     name = f"data.name: {config.name}"
-    if about:
-        config, known = replace(config, task=about["task"]) if config.task == "auto" else config, about["labels"]
+    if prior.evaluated and config.task == "auto":
+        config = replace(config, task=prior.evaluated["task"])
     parts = _named_parts(result, name)
     forms = {part: _pair_or_dataset(each, f"{name} returned", part) for part, each in parts.items()}
     pairs = {part: each for part, each in forms.items() if isinstance(each, tuple)}
     objects = {part: each for part, each in forms.items() if not isinstance(each, tuple)}
     if pairs and objects:
         raise ConfigError(
-            f"{name} returned arrays for {next(iter(pairs))!r}, but an object for {next(iter(objects))!r}; {RETURN_ADVICE}"
+            f"{name} returned arrays for {next(iter(pairs))!r}, but an object for {next(iter(objects))!r}; "
+            f"{RETURN_ADVICE}"
         )
     if not pairs:
-        return read_objects(config, objects, name, seed, known, scoring=bool(about))
-    order, order_notes = _inherited_order(column_names(pairs["train"][0]), earlier or {})
-    found, targets, details = _convert_arrays(pairs, name, about or {"input_names": order})
+        return read_map_style(config, objects, name, seed, prior)
+    order, order_notes = _inherited_order(column_names(pairs["train"][0]), prior.pretrained_metadata)
+    found, targets, details = _convert_arrays(pairs, name, prior.evaluated or {"input_names": order})
     task = infer_task(config.task, targets["train"], found["train"], f"the targets of {config.name}")
     if task == "classification":
-        (encoded, labels), notes = encode_classes(parts, targets, name, known, scoring=bool(about))
+        (encoded, labels), notes = encode_classes(parts, targets, name, prior)
     else:
-        (encoded, labels), notes = encode_targets(task, targets, found, name, known), ()
+        (encoded, labels), notes = encode_targets(task, targets, found, name), ()
     samples = {part: TensorSamples(found[part], encoded[part]) for part in found}
     return RawDataset(
         samples["train"], samples.get("valid"), samples.get("test"), labels, task, notes + order_notes, details
     )
 
 
-def _inherited_order(names: list[str], earlier: Mapping[str, Any]) -> tuple[list[str], tuple[str, ...]]:
+def _inherited_order(names: list[str], metadata: Mapping[str, Any]) -> tuple[list[str], tuple[str, ...]]:
     """Return the input columns in the order that pretrained weights expect, and a note if the order changes."""
-    before = list(earlier.get("input_names") or earlier.get("columns", ()))
+    before = list(metadata.get("input_names") or metadata.get("columns", ()))
     if names == before or len(names) != len(before):
         return names, ()
     if set(names) == set(before):
@@ -98,11 +90,11 @@ def _inherited_order(names: list[str], earlier: Mapping[str, Any]) -> tuple[list
 
 
 def _convert_arrays(
-    pairs: Mapping[PartName, tuple[Any, Any]], name: str, about: Mapping[str, Any]
+    pairs: Mapping[PartName, tuple[Any, Any]], name: str, metadata: Mapping[str, Any]
 ) -> tuple[dict[PartName, Tensor], dict[PartName, Array], dict[str, Any]]:
     """Return inputs, targets and their metadata. DataFrames get the column order that was used in training."""
-    input_names = about.get("input_names") or column_names(pairs["train"][0])
-    target_names = about.get("target_names") or column_names(pairs["train"][1])
+    input_names = metadata.get("input_names") or column_names(pairs["train"][0])
+    target_names = metadata.get("target_names") or column_names(pairs["train"][1])
     found, targets = {}, {}
     for part, (given, wanted) in pairs.items():
         of_inputs, of_targets = (f"{name}: the {kind} of {part!r}" for kind in ("inputs", "targets"))

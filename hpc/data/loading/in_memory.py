@@ -99,9 +99,9 @@ class InMemoryLoader(BatchLoader):
         rng = make_generator(self._seed, "augment", epoch)
         changes = draw_crops_and_flips(self._samples, self._augment.pad, self._augment.flip, rng)
         assert self._rank is not None
-        share = rank_shard(changes, self._batch_size * self._accumulation_steps, self._rank, self._world_size)[start:]
-        share = share.reshape(*index.shape, *share.shape[2:])
-        return self._gather_batches("train", index, torch.from_numpy(share).to(self._device))
+        shard = rank_shard(changes, self._batch_size * self._accumulation_steps, self._rank, self._world_size)[start:]
+        shard = shard.reshape(*index.shape, *shard.shape[2:])
+        return self._gather_batches("train", index, torch.from_numpy(shard).to(self._device))
 
     def evaluation_batches(
         self, part: Literal["valid", "test"], *, whole: bool = False, batch_size: int | None = None
@@ -113,22 +113,22 @@ class InMemoryLoader(BatchLoader):
             return self._gather_batches(
                 part, [torch.from_numpy(each).to(self._storage_device) for each in batches], repeat(None)
             )
-        share = self._evaluation_shard(len(self._parts[part]), whole=whole)
+        shard = self._evaluation_shard(len(self._parts[part]), whole=whole)
         size = batch_size or max(self._batch_size, EVALUATION_BATCH)
-        if share and self._resident and self._scaled:  # normalising copies the inputs, so they need not be selected
-            return self._contiguous_batches(part, share, size, cache_bytes=0 if whole else self._cache_bytes)
-        index = torch.arange(share.start, share.stop, device=self._storage_device)
-        return self._gather_batches(part, torch.split(index, size) if share else (), repeat(None))
+        if shard and self._resident and self._scaled:  # normalizing copies the inputs, so they need not be selected
+            return self._contiguous_batches(part, shard, size, cache_bytes=0 if whole else self._cache_bytes)
+        index = torch.arange(shard.start, shard.stop, device=self._storage_device)
+        return self._gather_batches(part, torch.split(index, size) if shard else (), repeat(None))
 
-    def _contiguous_batches(self, part: PartName, share: range, size: int, *, cache_bytes: int) -> Iterator[Batch]:
+    def _contiguous_batches(self, part: PartName, shard: range, size: int, *, cache_bytes: int) -> Iterator[Batch]:
         """Return batches of consecutive samples, and cache them if they fit into `cache_bytes`."""
-        if part not in self._evaluation_cache or self._evaluation_cache[part][0] != (share, size):
-            samples, rows = self._parts[part], slice(share.start, share.stop)
+        if part not in self._evaluation_cache or self._evaluation_cache[part][0] != (shard, size):
+            samples, rows = self._parts[part], slice(shard.start, shard.stop)
             pairs = zip(samples.inputs[rows].split(size), samples.targets[rows].clone().split(size), strict=True)
             batches = ((self._preprocess(inputs.contiguous(), None), targets) for inputs, targets in pairs)
             if 4 * samples.inputs[rows].numel() > cache_bytes:
                 return batches
-            self._evaluation_cache[part] = (share, size), list(batches)
+            self._evaluation_cache[part] = (shard, size), list(batches)
         return iter(self._evaluation_cache[part][1])
 
     def indexed_batches(self, batches: Sequence[npt.NDArray[np.int64]]) -> Iterator[Batch]:
@@ -185,7 +185,7 @@ class InMemoryLoader(BatchLoader):
         if change is not None and self._augment is not None:
             inputs = crop_and_flip(inputs, self._augment.pad, change)
         if self._scaled:
-            small = inputs.dtype == torch.uint8  # a subtraction would convert them into a tensor of its own
+            small = inputs.dtype == torch.uint8  # a subtraction would allocate another tensor to convert them
             inputs = (inputs.to(self._mean.dtype).sub_(self._mean) if small else inputs - self._mean).div_(self._std)
         return inputs.contiguous(memory_format=torch.channels_last) if self._channels_last else inputs
 

@@ -46,10 +46,10 @@ class BatchMixer:
         area = np.where(uniform[:, 0] < config.erase, area, 0)
         erased = _pixel_boxes(np.sqrt(area / ratio), np.sqrt(area * ratio), uniform[:, 3:5], size)
         cut = uniform[:, 5] < (0.5 if config.mixup > 0 else 1) if config.cutmix > 0 else np.zeros(len(uniform), bool)
-        share = np.where(cut, _beta_quantile(uniform[:, 6], config.cutmix), _beta_quantile(uniform[:, 6], config.mixup))
-        side = np.where(cut, np.sqrt(1 - share), 0)
+        lam = np.where(cut, _beta_quantile(uniform[:, 6], config.cutmix), _beta_quantile(uniform[:, 6], config.mixup))
+        side = np.where(cut, np.sqrt(1 - lam), 0)
         pasted = _pixel_boxes(side, side, uniform[:, 7:9], size)
-        kept = np.where(cut, 1, share)[:, None]
+        kept = np.where(cut, 1, lam)[:, None]
         return torch.from_numpy(np.concatenate([erased, pasted, kept], 1).astype(np.float32))
 
     def mix(self, images: Tensor, targets: Tensor, changes: Tensor | None) -> tuple[Tensor, Tensor]:

@@ -63,10 +63,10 @@ class StreamingLoader(BatchLoader):
         self, part: Literal["valid", "test"], *, whole: bool = False, batch_size: int | None = None
     ) -> Iterator[Batch]:
         """Return this rank's shard of a part in order, or all of it."""
-        share = self._evaluation_shard(len(self._parts[part]), whole=whole)
+        shard = self._evaluation_shard(len(self._parts[part]), whole=whole)
         size = batch_size or self._batch_size
-        starts = range(share.start, share.stop, size)
-        return self._read_batches(part, (np.arange(start, min(start + size, share.stop)) for start in starts), None)
+        starts = range(shard.start, shard.stop, size)
+        return self._read_batches(part, (np.arange(start, min(start + size, shard.stop)) for start in starts), None)
 
     def indexed_batches(self, batches: Sequence[npt.NDArray[np.int64]]) -> Iterator[Batch]:
         """Return unaugmented batches of the training samples with these indices."""

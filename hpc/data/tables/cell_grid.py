@@ -6,8 +6,7 @@ from datetime import datetime, time
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from structlearn.hpc.data.tables import csv_parquet_reader
-from structlearn.hpc.data.tables import header_detection as headers
+from structlearn.hpc.data.tables import csv_parquet_reader, header_detection
 from structlearn.hpc.data.tables.column_roles import TableSchema
 from structlearn.hpc.data.tables.csv_dialect import FIRST_ROWS
 from structlearn.hpc.data.tables.csv_parquet_reader import CellSelection, Frame
@@ -38,7 +37,7 @@ def find_grid_header(path: Path, grid: Grid, *, has_header: bool | None, expecte
         return Header(tuple(name.strip() for name in grid.names), 0, ())
     first = zip(grid.positions, grid.rows[:FIRST_ROWS], strict=False)
     rows = [Row(position, [_cell_text(cell, ".") for cell in row]) for position, row in first]
-    return headers.detect_header(path, rows, len(grid.rows[0]), (), has_header=has_header, expected=expected)
+    return header_detection.detect_header(path, rows, len(grid.rows[0]), (), has_header=has_header, expected=expected)
 
 
 def grid_to_frame(
@@ -55,13 +54,13 @@ def grid_to_frame(
     """
     mark, rows, positions = decimal or ".", grid.rows[top.rows :], grid.positions[top.rows :]
 
-    def place(row: int, column: int) -> tuple[str, str]:
+    def locate(row: int, column: int) -> tuple[str, str]:
         return f"{grid.unit} {positions[row]}", _cell_text(rows[row][column], mark).strip()
 
     texts = ([_cell_text(cell, mark).strip() for cell in row] for row in rows)
     cells = csv_parquet_reader.parse_rows(texts, top.names, mark, wanted._replace(columns=range(len(top.names))))
     notes = (*grid.notes, *top.notes(grid.unit))
-    frame = Frame(top.names, cells, mark, place, notes, top.units)
+    frame = Frame(top.names, cells, mark, locate, notes, top.units)
     return frame if every_row else frame.without_empty_rows()
 
 

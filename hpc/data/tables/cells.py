@@ -82,15 +82,15 @@ def cells_from_series(series: "pd.Series[Any]", missing: Sequence[str] | None) -
     if kind in "iuf":
         exact = series.dtype in (np.int64, np.float64)  # these are not copied
         values: Floats = np.asarray(series.values) if exact else series.to_numpy(np.float64, na_value=np.nan)
-        codes = [float(text) for text in missing or () if re.fullmatch(r"-?\d+(\.\d+)?", text)]
-        return np.where(np.isin(values, codes), np.nan, values) if codes else values
+        missing_numbers = [float(text) for text in missing or () if re.fullmatch(r"-?\d+(\.\d+)?", text)]
+        return np.where(np.isin(values, missing_numbers), np.nan, values) if missing_numbers else values
     try:
-        places, found = pd.factorize(np.asarray(series.array))
+        codes, found = pd.factorize(np.asarray(series.array))
     except TypeError:  # parquet has lists, too
-        places, found = pd.factorize(series.map(str).to_numpy())
+        codes, found = pd.factorize(series.map(str).to_numpy())
     empty, kept = missing_cells(missing), dict[str, int]()
     again = [-1 if (text := str(each).strip()) in empty else kept.setdefault(text, len(kept)) for each in found]
-    return TextColumn(places if len(kept) == len(found) else np.array([*again, -1])[places], list(kept))
+    return TextColumn(codes if len(kept) == len(found) else np.array([*again, -1])[codes], list(kept))
 
 
 def days_since_1970(times: "pd.Series[Any]") -> Floats:
@@ -102,8 +102,8 @@ def as_text_column(cells: ColumnCells) -> TextColumn:
     """Return cells as factorized strings, formatting numbers if necessary."""
     if isinstance(cells, TextColumn):
         return cells
-    places, found = pd.factorize(cells)
-    return TextColumn(places, [repr(each).removesuffix(".0") for each in found.tolist()])
+    codes, found = pd.factorize(cells)
+    return TextColumn(codes, [repr(each).removesuffix(".0") for each in found.tolist()])
 
 
 def is_missing(text: str) -> bool:
@@ -138,7 +138,7 @@ def not_a_number_error(text: str) -> CellError:
     """Return the error for a non-numeric cell in a numeric column."""
     return CellError(
         text,
-        "where a finite number is needed; mend it, list it in data.missing if it means a missing cell, or name the "
+        "where a finite number is needed; fix it, list it in data.missing if it means a missing cell, or name the "
         "column in data.columns.categorical or data.columns.ignore",
     )
 

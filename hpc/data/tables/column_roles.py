@@ -95,8 +95,8 @@ def roles_from_schema(
     if None in outs:
         raise RunError(
             f"{path}: it lacks the target {targets[outs.index(None)]!r}, so that it cannot be scored; its columns are "
-            f"{format_names(names)}. Name the one that holds it as data.target; or give another file as data.root, and this "
-            f"one to structlearn predict"
+            f"{format_names(names)}. Name the one that holds it as data.target; or give another file as data.root, "
+            f"and this one to structlearn predict"
         )
     ins = [i for i in _find_columns(path, names, wanted) if i is not None]
     if len(set(ins)) < len(wanted):
@@ -130,8 +130,8 @@ def _match_by_position(path: str, names: Sequence[str], known: TableSchema) -> S
 
 def _columns_mismatch_error(path: str, names: Sequence[str], wanted: Sequence[str], order: str) -> RunError:
     return RunError(
-        f"{path}: its columns are {format_names(names)}, but the network was trained on {format_names(wanted)}; give it the same "
-        f"columns, {order}"
+        f"{path}: its columns are {format_names(names)}, but the network was trained on {format_names(wanted)}; give "
+        f"it the same columns, {order}"
     )
 
 

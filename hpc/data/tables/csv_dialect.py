@@ -12,7 +12,7 @@ from itertools import chain, islice, takewhile
 from pathlib import Path
 from typing import IO, Final, cast
 
-from structlearn.hpc.data.tables import header_detection as headers
+from structlearn.hpc.data.tables import header_detection
 from structlearn.hpc.data.tables.cells import fold_spelling
 from structlearn.hpc.data.tables.column_roles import TableSchema
 from structlearn.hpc.data.tables.decimal_marks import (
@@ -118,7 +118,7 @@ def detect_dialect(
     comment = [
         cell for row in _split_rows([line.removeprefix("# ") for line in above], separator) for cell in row.cells
     ]
-    top = headers.detect_header(path, found, width, comment, has_header=header, expected=expected)
+    top = header_detection.detect_header(path, found, width, comment, has_header=header, expected=expected)
     skipped = found[top.rows - 1].line if top.rows else int(bool(hint))
 
     def is_spare(line: str) -> bool:

@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from structlearn.hpc.data.tables import csv_dialect as dialects
+from structlearn.hpc.data.tables import csv_dialect
 from structlearn.hpc.data.tables.cells import missing_cells
 from structlearn.hpc.data.tables.column_roles import UNNAMED, format_names
 from structlearn.hpc.data.tables.csv_dialect import BLANKS, COMMENT, Dialect
@@ -31,7 +31,7 @@ class Frame(NamedTuple):
     """The columns that were read, labelled by position."""
     decimal: DecimalMark | None
     """The decimal mark of the file, if it is known."""
-    place: Callable[[int, int], tuple[str, str]]
+    locate: Callable[[int, int], tuple[str, str]]
     """Returns the location of a row, such as "line 7", and the text of its cell in a column."""
     notes: tuple[str, ...] = ()
     """What was guessed, for the user."""
@@ -40,7 +40,9 @@ class Frame(NamedTuple):
 
     def select_rows(self, rows: npt.NDArray[np.intp]) -> "Frame":
         """Return the frame with only these rows."""
-        return self._replace(cells=self.cells.iloc[rows], place=lambda row, column: self.place(int(rows[row]), column))
+        return self._replace(
+            cells=self.cells.iloc[rows], locate=lambda row, column: self.locate(int(rows[row]), column)
+        )
 
     def empty_rows(self) -> npt.NDArray[np.intp]:
         """Return the indices of the rows without any value."""
@@ -83,10 +85,10 @@ def from_dataframe(cells: pd.DataFrame) -> Frame:
     names = tuple(str(name).strip() for name in cells.columns)
     cells = cells.set_axis(range(len(names)), axis=1)
 
-    def place(row: int, column: int) -> tuple[str, str]:
+    def locate(row: int, column: int) -> tuple[str, str]:
         return f"row {row + 1} (index {index[row]})", str(cells.iloc[row, column])
 
-    return Frame(names, cells, None, place)
+    return Frame(names, cells, None, locate)
 
 
 def read_text_table(path: Path, dialect: Dialect, wanted: CellSelection) -> Frame:
@@ -96,7 +98,7 @@ def read_text_table(path: Path, dialect: Dialect, wanted: CellSelection) -> Fram
         cells = None if dialect.every_row and len(dialect.names) == 1 else _read_regular(path, dialect, wanted)
         if cells is None:
             cells = parse_rows(_cleaned_rows(path, dialect), dialect.names, dialect.decimal, wanted)
-            if dialect.every_row and (lines := dialects.comment_lines(path, dialect)):
+            if dialect.every_row and (lines := csv_dialect.comment_lines(path, dialect)):
                 notes += (f"{SKIPPED} the comment in line {format_names([str(line) for line in lines])}",)
     except UnicodeDecodeError as error:  # the first part was plain
         if (later := {"utf-8": "cp1252", "cp1252": "latin-1"}.get(dialect.encoding)) is None:
@@ -104,12 +106,12 @@ def read_text_table(path: Path, dialect: Dialect, wanted: CellSelection) -> Fram
         notes = (*dialect.notes, f"not in UTF-8, read as {later}")
         return read_text_table(path, replace(dialect, encoding=later, notes=notes), wanted)
 
-    def place(row: int, column: int) -> tuple[str, str]:
-        for found in islice(dialects.iter_rows(path, dialect), row, None):
+    def locate(row: int, column: int) -> tuple[str, str]:
+        for found in islice(csv_dialect.iter_rows(path, dialect), row, None):
             return f"line {found.line}", "".join(found.cells[column : column + 1]).strip()
         return f"row {row + 1}", str(cells[column].iloc[row])
 
-    frame = Frame(dialect.names, cells, dialect.decimal, place, notes, dialect.units)
+    frame = Frame(dialect.names, cells, dialect.decimal, locate, notes, dialect.units)
     if dialect.every_row:
         return frame
     if cells.shape[1] < len(dialect.names) and len(frame.empty_rows()):  # the other columns may have values
@@ -130,35 +132,35 @@ def parse_rows(
 def _read_regular(path: Path, dialect: Dialect, wanted: CellSelection) -> pd.DataFrame | None:
     """Parse a file directly with pandas; None if it has comments among its rows, or rows of different widths."""
     width = len(dialect.names)
-    with dialects.open_binary(path) as raw:  # skipping spaces slows pandas down by up to 50 %
+    with csv_dialect.open_binary(path) as raw:  # skipping spaces slows pandas down by up to 50 %
         if dialect.skipped and not raw.readline(1 << 20).endswith(b"\n"):  # those in the names do not count
             raw.seek(0)
         skip = dialect.separator != BLANKS and any(b" " in part for part in _iter_chunks(raw))
     try:
-        cells = _parse_csv(lambda: dialects.open_at_first_row(path, dialect), dialect, wanted, skip=skip)
+        cells = _parse_csv(lambda: csv_dialect.open_at_first_row(path, dialect), dialect, wanted, skip=skip)
     except (pd.errors.ParserError, pd.errors.ParserWarning) as error:
         if "EOF inside string" in str(error):
-            lines = [dialect.skipped, *(row.line for row in dialects.iter_rows(path, dialect))]
-            raise RunError(f"{path}: a quotation mark in line {lines[-2:][0] + 1} is never closed; mend it") from None
+            lines = [dialect.skipped, *(row.line for row in csv_dialect.iter_rows(path, dialect))]
+            raise RunError(f"{path}: a quotation mark in line {lines[-2:][0] + 1} is never closed; fix it") from None
         return None
     if cells[0].dtype.kind == "O" and any(COMMENT.match(str(each)) for each in pd.unique(np.asarray(cells[0]))):
         return None
     if cells.shape[1] == width and not cells[width - 1].hasnans:
         return cells
     # pandas fills short rows up, and with a choice of columns it cuts long ones.
-    with dialects.open_at_first_row(path, dialect) as file:
+    with csv_dialect.open_at_first_row(path, dialect) as file:
         separators = sum(part.count(dialect.separator) for part in _iter_chunks(file))
     whole = separators == len(cells) * (width - 1)
-    return cells if whole or all(len(row.cells) == width for row in dialects.iter_rows(path, dialect)) else None
+    return cells if whole or all(len(row.cells) == width for row in csv_dialect.iter_rows(path, dialect)) else None
 
 
 def _cleaned_rows(path: Path, dialect: Dialect) -> Iterator[list[str]]:
     """Yield the rows without comments and trailing separators. Raises RunError for a row of the wrong width."""
     width = len(dialect.names)
     least = next((i for i in range(width, 0, -1) if not dialect.names[i - 1].startswith(UNNAMED)), width)
-    for line, cells in dialects.iter_rows(path, dialect):
+    for line, cells in csv_dialect.iter_rows(path, dialect):
         if any(map(str.strip, cells if len(cells) < least else cells[width:])):
-            raise RunError(f"{path}: line {line} has {len(cells)} values, but the first line has {width}; mend it")
+            raise RunError(f"{path}: line {line} has {len(cells)} values, but the first line has {width}; fix it")
         yield [*cells[:width], *[""] * (width - len(cells))]
 
 

@@ -74,7 +74,7 @@ def parse_dates(cells: TextColumn, first: str) -> Floats:
         if not is_missing(cells.uniques[i]):
             raise CellError(
                 cells.uniques[i],
-                "where a date like those of the other rows is needed; mend it, list it in data.missing if it means a "
+                "where a date like those of the other rows is needed; fix it, list it in data.missing if it means a "
                 "missing cell, or name the column in data.columns.categorical or data.columns.ignore",
             )
     return np.append(found, np.nan)[cells.codes]

@@ -20,7 +20,7 @@ T = TypeVar("T")
 UNLABELLED: Final = "without a target"
 """The end of the note about rows that `data.unlabelled: drop` skips."""
 _TOTAL: Final = re.compile(r"((grand )?totals?|sum|summe|gesamt|totale|totaal):?", re.IGNORECASE)
-_FINITE: Final = "where a finite number is needed; mend it or remove the row"
+_FINITE: Final = "where a finite number is needed; fix it or remove the row"
 _BLOCK: Final = (4000, 64)
 """Rows and columns that are transposed at once, so that they fit into the CPU's cache."""
 
@@ -105,7 +105,7 @@ class FrameConverter:
         try:
             values = column_encoding.column_values(column, self._cells[number], self._frame.decimal).astype(np.float64)
         except CellError as error:
-            advice = "where a number is needed; mend it, name another data.target, or set data.task: classification"
+            advice = "where a number is needed; fix it, name another data.target, or set data.task: classification"
             self._raise_at_cell(number, self._first_row_with(number, error.text), advice)
         if (bad := np.abs(values) > np.finfo(np.float32).max).any():
             self._raise_at_cell(number, int(bad.argmax()), _FINITE)
@@ -126,11 +126,11 @@ class FrameConverter:
         """Infer the usable input columns, and return them by position."""
         found, left = {}, dict[str, list[str]]()
         for number in self._roles.inputs:
-            name, there = self._frame.names[number], self._cells[number]
+            name, content = self._frame.names[number], self._cells[number]
             column: Column | str
             if number in self._roles.categories:
-                column = column_encoding.categorical_column(name, cells.as_text_column(there).uniques)
-            elif name.startswith(f"{UNNAMED}0") and _is_index(there):
+                column = column_encoding.categorical_column(name, cells.as_text_column(content).uniques)
+            elif name.startswith(f"{UNNAMED}0") and _is_index(content):
                 column = "it numbers the rows"
             else:
                 column = Column(name) if self._options.plain else self._infer_column(number)
@@ -146,16 +146,16 @@ class FrameConverter:
     def _infer_column(self, number: int) -> Column | str:
         name, decimal = self._frame.names[number], self._frame.decimal
         found = self._convert_or_raise(
-            number, lambda there: column_encoding.infer_column(name, there, decimal, self._options.day_first)
+            number, lambda content: column_encoding.infer_column(name, content, decimal, self._options.day_first)
         )
         return Column(name, "date") if isinstance(found, Column) and self._types[number] == "M" else found
 
     def _column_values(self, number: int, column: Column) -> Floats:
-        there = self._cells[number]
+        content = self._cells[number]
         if column.kind == "date" and self._types[number] in "iuf":  # such as a spreadsheet's days
-            self._cells[number] = cells.as_text_column(there)
+            self._cells[number] = cells.as_text_column(content)
         return self._convert_or_raise(
-            number, lambda there: column_encoding.column_values(column, there, self._frame.decimal)
+            number, lambda content: column_encoding.column_values(column, content, self._frame.decimal)
         )
 
     def _convert_or_raise(self, number: int, make: Callable[[ColumnCells], T]) -> T:
@@ -166,17 +166,17 @@ class FrameConverter:
             self._raise_at_cell(number, self._first_row_with(number, error.text), error.advice)
 
     def _first_row_with(self, number: int, text: str) -> int:
-        there = self._cells[number]
-        assert isinstance(there, TextColumn)
-        return int((there.codes == there.uniques.index(text)).argmax())
+        content = self._cells[number]
+        assert isinstance(content, TextColumn)
+        return int((content.codes == content.uniques.index(text)).argmax())
 
     def _raise_at_cell(self, number: int, row: int, advice: str) -> NoReturn:
-        line, text = self._frame.place(row, number)
+        line, text = self._frame.locate(row, number)
         shown = quote_short(text) if text else "a missing value"
         raise RunError(f"{self._path}: {line}, column {self._frame.names[number]!r}: {shown} {advice}")
 
     def _raise_unlabelled(self, number: int, row: int, *, numeric: bool) -> NoReturn:
-        line, text = self._frame.place(row, number)
+        line, text = self._frame.locate(row, number)
         shown = f" ({text!r})" if text else ""
         other = "; if it is a class, set data.missing: []" if text and not numeric else ""
         advice = "set data.unlabelled: drop, which leaves out all such rows"
@@ -202,31 +202,31 @@ def format_count(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
-def _missing_targets(there: ColumnCells, *, numeric: bool, configured: bool) -> npt.NDArray[np.bool_]:
+def _missing_targets(content: ColumnCells, *, numeric: bool, configured: bool) -> npt.NDArray[np.bool_]:
     """Return a mask of missing targets. "None" is a class among words, and if ``data.missing`` is `configured`."""
-    if not isinstance(there, TextColumn):
-        return np.isnan(there)
-    others = [text for text in there.uniques if not cells.is_missing(text)]
+    if not isinstance(content, TextColumn):
+        return np.isnan(content)
+    others = [text for text in content.uniques if not cells.is_missing(text)]
     if numeric or (not configured and len(others) > 1 and all(map(cells.is_amount, others))):
-        return np.array([*map(cells.is_missing, there.uniques), True])[there.codes]
-    return there.codes < 0
+        return np.array([*map(cells.is_missing, content.uniques), True])[content.codes]
+    return content.codes < 0
 
 
-def _is_index(there: ColumnCells) -> bool:
+def _is_index(content: ColumnCells) -> bool:
     """Return whether a column has integers that rarely repeat, like the index of concatenated DataFrames."""
-    if isinstance(there, TextColumn):
+    if isinstance(content, TextColumn):
         return False
-    return _is_row_counter(there) or (
-        bool((there == np.floor(there)).all()) and 4 * len(np.unique(there)) >= len(there)
+    return _is_row_counter(content) or (
+        bool((content == np.floor(content)).all()) and 4 * len(np.unique(content)) >= len(content)
     )
 
 
-def _is_row_counter(there: ColumnCells) -> bool:
+def _is_row_counter(content: ColumnCells) -> bool:
     return (
-        not isinstance(there, TextColumn)
-        and len(there) > 10
-        and there[0] in {0, 1}
-        and bool((np.diff(there) == 1).all())
+        not isinstance(content, TextColumn)
+        and len(content) > 10
+        and content[0] in {0, 1}
+        and bool((np.diff(content) == 1).all())
     )
 
 

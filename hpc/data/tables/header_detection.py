@@ -13,7 +13,7 @@ from structlearn.hpc.data.tables.dates import is_date
 from structlearn.hpc.data.tables.decimal_marks import is_number
 from structlearn.hpc.errors import RunError
 
-SKIPPED: Final = "passed over"
+SKIPPED: Final = "skipped"
 """The start of a note about a part of a file that is not read."""
 NUMBERED: Final = "the first row names the columns by numbers"
 _YEAR: Final = re.compile(r"(19|20)\d\d")
@@ -37,17 +37,17 @@ class Header(NamedTuple):
     """Names of the columns; numbers from 0 where the file has none."""
     rows: int
     """Number of these rows."""
-    passed: Sequence[Row]
+    skipped_rows: Sequence[Row]
     """Those of these rows that are skipped: all but the names."""
     units: bool = False
     """Whether the last of them has units."""
 
     def notes(self, unit: str = "line") -> list[str]:
         """Return what was guessed, for the user; `unit` is what the file's rows are called."""
-        texts = {row.line: " ".join(row.cells).strip() for row in self.passed}
+        texts = {row.line: " ".join(row.cells).strip() for row in self.skipped_rows}
         notes = [f"{SKIPPED} {unit} {line}, {quote_short(text)}" for line, text in texts.items() if text]
         if self.names[0] == "0":
-            notes.append(NUMBERED if self.rows > len(self.passed) else "no header, columns are numbered from 0")
+            notes.append(NUMBERED if self.rows > len(self.skipped_rows) else "no header, columns are numbered from 0")
         return notes
 
 
@@ -83,12 +83,12 @@ def detect_header(
                 return _header_at_row(rows, start, width, expected)
     top = _guess_header(path, rows, width, comment, has_header=has_header)
     start = top.rows
-    if top.rows > len(top.passed):
+    if top.rows > len(top.skipped_rows):
         start -= 1 + top.units
         if not _is_sample(rows[start].cells, width, expected, forced=bool(has_header)):
             top = _header_at_row(rows, start, width, expected)
             doubtful = width == 1 or not _TableBody(rows[start + 1 :], width).numeric
-            return top._replace(passed=rows[: top.rows]) if doubtful and top.names[0] != "0" else top
+            return top._replace(skipped_rows=rows[: top.rows]) if doubtful and top.names[0] != "0" else top
         top = _guess_header(path, rows[start:], width, comment, has_header=False)
     while start and len(cells := rows[start - 1].cells) == width and _is_sample(cells, width, expected, forced=True):
         start -= 1
@@ -228,8 +228,8 @@ def _is_name_row(path: Path, row: Row, body: _TableBody) -> bool:
         return True  # such as 25%, 12:00 or a date
     if over:
         raise RunError(
-            f"{path}: line {row.line} has {quote_short(over[0])} over a column of numbers, but also {numbers[0]}: it is "
-            f"neither names nor values; remove it, or set data.header: true if it has the names, false if values"
+            f"{path}: line {row.line} has {quote_short(over[0])} over a column of numbers, but also {numbers[0]}: it "
+            f"is neither names nor values; remove it, or set data.header: true if it has the names, false if values"
         )
     return False
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import pandas as pd
 
-from structlearn.hpc.data.tables import csv_dialect as dialects
+from structlearn.hpc.data.tables import csv_dialect
 from structlearn.hpc.data.tables.cell_grid import Grid
 from structlearn.hpc.errors import RunError
 
@@ -21,7 +21,7 @@ def is_json(path: Path) -> bool:
     """Return whether a file holds JSON, by its ending or by its content."""
     if Path(path.name.lower().removesuffix(".gz")).suffix in ENDINGS:
         return True
-    start = dialects.first_characters(path)
+    start = csv_dialect.first_characters(path)
     if _START.match(start):
         return True
     try:
@@ -65,7 +65,7 @@ def read_json(path: Path) -> Grid:
 
 def _iter_documents(path: Path) -> Iterator[tuple[int, Any]]:
     """Yield the top-level JSON values with their first lines. Unlike pandas' parser, errors name the line."""
-    text, decoder = dialects.whole_text(path), json.JSONDecoder()
+    text, decoder = csv_dialect.whole_text(path), json.JSONDecoder()
     line, start, end = 1, 0, 0
     while (blanks := _BLANKS.match(text, end)) and blanks.end() < len(text):
         line, start = line + text.count("\n", start, blanks.end()), blanks.end()

@@ -16,12 +16,12 @@ import numpy.typing as npt
 from structlearn.hpc.data.tables import (
     cell_grid,
     column_roles,
+    csv_dialect,
     csv_parquet_reader,
     json_reader,
     npz_reader,
     xlsx_reader,
 )
-from structlearn.hpc.data.tables import csv_dialect as dialects
 from structlearn.hpc.data.tables.cells import TextColumn
 from structlearn.hpc.data.tables.column_encoding import Column
 from structlearn.hpc.data.tables.column_roles import ColumnRoles, TableSchema
@@ -117,7 +117,7 @@ def _read_frame(
         grid = json_reader.read_json(path)
     else:
         usual = known.decimal if known else None
-        dialect = dialects.detect_dialect(path, options.decimal, usual, header=options.header, expected=expected)
+        dialect = csv_dialect.detect_dialect(path, options.decimal, usual, header=options.header, expected=expected)
         return csv_parquet_reader.read_text_table(path, dialect, select_cells(dialect.names))
     top = cell_grid.find_grid_header(path, grid, has_header=options.header, expected=expected)
     return cell_grid.grid_to_frame(grid, top, select_cells(top.names), options.decimal, every_row=options.every_row)

@@ -19,77 +19,52 @@ from structlearn.hpc.config.sections.data import Tabular
 from structlearn.hpc.console import print_line
 from structlearn.hpc.data.dataset import EncodedParts, RawDataset, TensorSamples
 from structlearn.hpc.data.input_conversion import describe_inputs
-from structlearn.hpc.data.tables import target_classes
+from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
 from structlearn.hpc.data.tables.cells import fold_spelling, quote_short
 from structlearn.hpc.data.tables.column_encoding import Column, encode_rows, fit_columns, group_spellings
 from structlearn.hpc.data.tables.column_roles import TableSchema
 from structlearn.hpc.data.tables.frame_converter import TableOptions, UnlabelledError, format_count
 from structlearn.hpc.data.tables.table_file import Table, read_table
+from structlearn.hpc.data.tables.target_classes import check_classes, class_indices, distinct_classes, spell_as_trained
 from structlearn.hpc.errors import ConfigError, RunError
 
 MAX_ONE_HOT_BYTES: Final = 8 << 30
 """Memory limit for the one-hot encoding of one categorical column."""
 
 
-def read_tabular(
-    config: Tabular,
-    files: Mapping[str, Path],
-    about: Mapping[str, Any] | None = None,
-    *,
-    begun: bool = False,
-    earlier: Mapping[str, Any] | None = None,
-) -> RawDataset:
-    """Read one table, or one each for training, test and, if there is one, validation.
+def read_tabular(config: Tabular, files: Mapping[str, Path], prior: PriorTraining = NO_PRIOR_TRAINING) -> RawDataset:
+    """Read one table, or one each for training, test and optionally validation.
 
-    Inputs are float32 (N, C), of which ``Source.finish`` makes those of a network once it is known which samples train
-    it; or from npz files also float32 or uint8 with more axes. Targets of a classification are int64 (N,): places in
-    the sorted distinct values of the training target (numbers by size; 1 and 1.0 are one class). Those of a regression
-    are float64 (N, D).
+    Inputs are float32 (N, C), which ``RawDataset.finish`` encodes once the training samples are known. From npz files
+    they may also be float32 or uint8 with more axes. Classification targets are int64 (N,): indices into the sorted
+    distinct values of the training target (numbers sort by size; 1 and 1.0 are one class). Regression targets are
+    float64 (N, D).
 
     Args:
-        config: the section ``data``.
-        files: as ``structlearn.hpc.config.data_files.locate.locate_data_files`` returns them.
-        about: facts about the data that a network was trained on, if the inputs are to be as it takes them.
-        begun: whether the run has trained on these data already, so that its classes are not asked about.
-        earlier: facts about the data of the weights that a run starts from. If the table has the same input columns,
-            they get the same order, categories and fill values.
+        config: the ``data`` section.
+        files: the path of each part's file.
+        prior: the model's prior training. If the table has the input columns of pretrained weights, they get the same
+            order, categories and fill values.
 
     Raises:
-        ConfigError: there is no such target column, or a file can be read in two ways.
-        RunError: a file is damaged or has unsuitable values, or the files do not go together.
+        ConfigError: the target column does not exist, or a file is ambiguous.
+        RunError: a file is damaged or has unsuitable values, or the files do not match each other.
     """
-    known = TableSchema.from_metadata(about or {})
-    options = TableOptions.from_config(config)._replace(plain=about is not None and known is None)
-    layout = TableSchema.from_metadata(earlier or {})
-    inherited = _read_tables_like(config, files, layout, options) if layout else None
+    known = TableSchema.from_metadata(prior.evaluated or {})
+    options = TableOptions.from_config(config)._replace(plain=prior.evaluated is not None and known is None)
+    pretrained = TableSchema.from_metadata(prior.pretrained_metadata)
+    inherited = _read_tables_like(config, files, pretrained, options) if pretrained else None
     try:
         tables = inherited or _read_tables(config, files, known, options)
     except UnlabelledError:
-        if not begun or config.missing is not None:
+        if not prior.resumed or config.missing is not None:
             raise
-        tables = _read_tables(
-            config, files, known, options._replace(missing=())
-        )  # earlier versions took NA for a class
+        # Earlier versions took NA for a class.
+        tables = _read_tables(config, files, known, options._replace(missing=()))
     first, main = next(iter(tables.items()))
-    targets: dict[str, Any]
-    if config.task == "regression":
-        labels = main.target_names
-        targets = {part: np.ascontiguousarray(table.targets) for part, table in tables.items()}
-    else:
-        scored = tables.values() if about else [main]  # a trained model may know classes that the first file lacks
-        labels = tuple(dict.fromkeys(label for table in scored for label in target_classes.distinct_classes(table)))
-        if about is None:
-            declared = fold_spelling(main.target_names[0]) in map(fold_spelling, config.columns.categorical)
-            target_classes.check_classes(main, labels, sure=begun or declared)
-        targets = {part: target_classes.class_indices(table, labels, main) for part, table in tables.items()}
-        labels = target_classes.spell_as_trained(labels, about["labels"]) if about else labels
-    parts = {
-        part: TensorSamples(
-            torch.from_numpy(encode_table(table) if known else table.inputs), torch.from_numpy(targets[part])
-        )
-        for part, table in tables.items()
-    }
-    for table in tables.values() if about else ():
+    labels, targets = _table_targets(config, tables, prior)
+    inputs = {part: encode_table(table) if known else table.inputs for part, table in tables.items()}
+    for table in tables.values() if prior.evaluated else ():
         if skipped := table.row_notes():
             print_line(f"structlearn: {table.path}: {'; '.join(skipped)}", sys.stderr)
     notes = list(main.notes)
@@ -97,15 +72,31 @@ def read_tabular(
         notes += [f"{table.path.name}: {note}" for note in table.notes if note not in main.notes]
     if inherited:  # encoded before the split, so that rows are recognized as those that the weights have seen
         encodings = {part: encode_rows(table.inputs, table.columns, table.columns) for part, table in tables.items()}
-        parts = {
-            part: TensorSamples(torch.from_numpy(rows), parts[part].targets) for part, (rows, _) in encodings.items()
-        }
+        inputs = {part: rows for part, (rows, _) in encodings.items()}
         if unknown := sum((Counter(each) for _, each in encodings.values()), Counter[str]()):
             notes.append(f"model.weights has no inputs for some categories in {_format_row_counts(unknown)}")
         notes += _unused_columns(main.layout, options)
+    parts = {part: TensorSamples(torch.from_numpy(inputs[part]), torch.from_numpy(targets[part])) for part in tables}
     path = main.path if first == "all" else main.path.parent
     finish = partial(_encode_parts, path, main.layout, labels, notes, learn=not inherited)
     return RawDataset(parts[first], parts.get("valid"), parts.get("test"), labels, config.task, finish=finish)
+
+
+def _table_targets(
+    config: Tabular, tables: Mapping[str, Table], prior: PriorTraining
+) -> tuple[tuple[str, ...], dict[str, npt.NDArray[Any]]]:
+    """Return the names of the outputs, and the targets of each part."""
+    main = next(iter(tables.values()))
+    if config.task == "regression":
+        return main.target_names, {part: np.ascontiguousarray(table.targets) for part, table in tables.items()}
+    # A trained model may know classes that the first file lacks.
+    scored = tables.values() if prior.evaluated else [main]
+    labels = tuple(dict.fromkeys(label for table in scored for label in distinct_classes(table)))
+    if prior.evaluated is None:
+        declared = fold_spelling(main.target_names[0]) in map(fold_spelling, config.columns.categorical)
+        check_classes(main, labels, sure=prior.resumed or declared)
+    targets = {part: class_indices(table, labels, main) for part, table in tables.items()}
+    return spell_as_trained(labels, prior.evaluated["labels"]) if prior.evaluated else labels, targets
 
 
 def _unused_columns(layout: TableSchema, options: TableOptions) -> list[str]:
@@ -192,7 +183,8 @@ def _encode_parts(
         if (size := 4 * len(widest.values) * sum(map(len, parts))) > MAX_ONE_HOT_BYTES:
             raise ConfigError(
                 f"data.columns: an input for each of the {len(widest.values):,} values of {widest.name!r} takes "
-                f"{size / 2**30:.1f} GiB, and at most {MAX_ONE_HOT_BYTES >> 30} are allowed; name it in data.columns.ignore"
+                f"{size / 2**30:.1f} GiB, and at most {MAX_ONE_HOT_BYTES >> 30} are allowed; name it in "
+                f"data.columns.ignore"
             )
         encodings = [encode_rows(part.inputs.numpy(), layout.columns, columns) for part in parts]
         parts = [

@@ -62,9 +62,10 @@ def sample_history(source: Path, about: Mapping[str, Any], old: Config | None, n
     candidates = [] if old is None else [old.data]
     if new.name == about["name"]:
         candidates.append(replace(new, **settings))
+    prior = data.PriorTraining(resumed=True, classes=about["labels"])
     for candidate in candidates:
         try:
-            dataset = data.load_dataset(candidate, split["seed"], look=False, begun=True, known=about["labels"])
+            dataset = data.load_dataset(candidate, split["seed"], prior, check_files=False)
         except (ConfigError, RunError):  # the files have been moved or changed
             continue
         if fingerprints_match(split["checksum"], dataset.fingerprint()):

@@ -67,8 +67,8 @@ def test_what_was_left_out_is_handed_on(folder, tmp_path):
 
 def test_inputs_are_the_images_and_targets_their_classes(folder):
     for batches in (
-        feed(config(folder, normalize="none")).epoch(0),
-        feed(config(folder, normalize="none")).evaluation("test"),
+        feed(config(folder, normalize="none")).epoch_batches(0),
+        feed(config(folder, normalize="none")).evaluation_batches("test"),
     ):
         for inputs, targets in batches:
             assert inputs.dtype == torch.float32
@@ -76,7 +76,9 @@ def test_inputs_are_the_images_and_targets_their_classes(folder):
 
 
 def test_normalised_inputs_have_mean_0_and_deviation_1(folder):
-    inputs = torch.cat([x for x, _ in feed(config(folder, normalize="channel", validation=0.0)).evaluation("test")])
+    inputs = torch.cat(
+        [x for x, _ in feed(config(folder, normalize="channel", validation=0.0)).evaluation_batches("test")]
+    )
     assert inputs.mean((0, 2, 3)).abs().max() < 0.1
     assert (inputs.std((0, 2, 3)) - 1).abs().max() < 0.1
 
@@ -84,9 +86,9 @@ def test_normalised_inputs_have_mean_0_and_deviation_1(folder):
 @pytest.mark.parametrize("augment", [ImageAugment(), EVERYTHING, ImageAugment(crop=1.0, flip=False)])
 def test_an_epoch_goes_on_with_the_same_bits(folder, augment):
     settings = config(folder, augment=augment)
-    whole = list(islice(feed(settings).batches(0), 20))
+    whole = list(islice(feed(settings).training_batches(0), 20))
     for start in (1, 8, 9, 13):
-        assert alike(whole[start:], islice(feed(settings).batches(start), 20 - start))
+        assert alike(whole[start:], islice(feed(settings).training_batches(start), 20 - start))
 
 
 def test_every_epoch_changes_an_image_differently(folder):
@@ -95,16 +97,16 @@ def test_every_epoch_changes_an_image_differently(folder):
 
 
 def _by_number(batches, epoch):
-    order = batches._order(epoch, 0).ravel().tolist()
-    return order, torch.cat([x for x, _ in batches.epoch(epoch)])
+    order = batches._sample_order(epoch, 0).ravel().tolist()
+    return order, torch.cat([x for x, _ in batches.epoch_batches(epoch)])
 
 
 def test_ranks_see_together_what_one_rank_sees(folder):
     one = config(folder, augment=ImageAugment(trivial=True, erase=0.3))
     half = CustomImages(**{**vars(one), "batch_size": 3})
-    ranks = [list(feed(half, rank, 2).epoch(1)) for rank in range(2)]
+    ranks = [list(feed(half, rank, 2).epoch_batches(1)) for rank in range(2)]
     joined = [(torch.cat([x, u]), torch.cat([y, v])) for (x, y), (u, v) in zip(*ranks, strict=True)]
-    assert alike(feed(one).epoch(1), joined)
+    assert alike(feed(one).epoch_batches(1), joined)
 
 
 def test_images_grow():
@@ -118,9 +120,9 @@ def test_images_grow():
 
 def test_the_size_of_an_epoch_is_that_of_its_batches(folder):
     growing = feed(config(folder, grow=Growth(size=16, epochs=1)))
-    assert next(growing.epoch(0))[0].shape == (6, 3, 16, 16)
-    assert next(growing.epoch(1))[0].shape == (6, 3, 32, 32)
-    assert next(growing.evaluation("valid"))[0].shape == (6, 3, 32, 32)
+    assert next(growing.epoch_batches(0))[0].shape == (6, 3, 16, 16)
+    assert next(growing.epoch_batches(1))[0].shape == (6, 3, 32, 32)
+    assert next(growing.evaluation_batches("valid"))[0].shape == (6, 3, 32, 32)
 
 
 @pytest.mark.parametrize("channels_last", [False, True])
@@ -128,7 +130,7 @@ def test_the_memory_format_is_the_one_asked_for(folder, channels_last):
     order = torch.channels_last if channels_last else torch.contiguous_format
     for augment in (ImageAugment(), EVERYTHING):
         batches = feed(config(folder, augment=augment), channels_last=channels_last)
-        assert all(x.is_contiguous(memory_format=order) for x, _ in batches.epoch(0))
+        assert all(x.is_contiguous(memory_format=order) for x, _ in batches.epoch_batches(0))
 
 
 @pytest.fixture
@@ -147,7 +149,7 @@ def damaged(folder, tmp_path):
 def test_an_image_that_cannot_be_decoded_is_named_when_it_is_needed(damaged):
     everything = feed(config(damaged, validation=0.0, test=0.0, batch_size=40))
     with pytest.raises(RunError, match=r"red/0.jpg is .*damaged.* structlearn data verify .*some"):
-        next(everything.epoch(0))
+        next(everything.epoch_batches(0))
 
 
 def test_files_that_are_plainly_no_images_are_named_before_the_run(damaged, monkeypatch):
@@ -158,7 +160,7 @@ def test_files_that_are_plainly_no_images_are_named_before_the_run(damaged, monk
         RunError, match=r"^3 of 43 images cannot be read: .*red/x0.jpg is empty; .*x1.jpg is no image.*; .*x2"
     ):
         load_dataset(config(damaged), 5)
-    load_dataset(config(damaged), 5, look=False)  # as all ranks but one
+    load_dataset(config(damaged), 5, check_files=False)  # as all ranks but one
     for number in range(5):
         (damaged / "blue" / f"x{number}.png").touch()
     with pytest.raises(RunError, match=r"^8 of 48 images .* and 3 more. To see all"):

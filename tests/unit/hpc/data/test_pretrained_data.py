@@ -16,7 +16,8 @@ from torch.utils.data import Dataset, random_split
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import resolve_config
-from structlearn.hpc.data import sample_history as keys
+from structlearn.hpc.data.custom import map_style
+from structlearn.hpc.data.sample_hashing import hash_rows
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.rank import run_rank
@@ -77,7 +78,7 @@ def split_of(run):
     """The first input of each sample, by part."""
     trained = TrainedModel(Path(run))
     dataset = trained.data(trained.config.data)
-    parts = (part if hasattr(part, "inputs") else part.some(10**6) for part in dataset.parts().values())
+    parts = (part if hasattr(part, "inputs") else part.read_evenly_spaced(10**6) for part in dataset.parts().values())
     train, valid, test = (set(part.inputs.flatten(1)[:, 0].tolist()) for part in parts)
     return SimpleNamespace(train=train, valid=valid, test=test, held=valid | test)
 
@@ -291,7 +292,7 @@ class Numbered(Dataset):
 @pytest.mark.parametrize("large", [False, True])
 @pytest.mark.parametrize("function", ["parts", "whole"])
 def test_a_dataset_that_splits_itself_at_random(function, large, fit, monkeypatch):
-    monkeypatch.setattr(keys, "MAX_HASHED_SAMPLES", 10 if large else 1000)
+    monkeypatch.setattr(map_style, "MAX_HASHED_SAMPLES", 10 if large else 1000)
     sys.modules["custom"].parts = lambda: dict(zip(("train", "test"), random_split(Numbered(), [150, 50]), strict=True))
     sys.modules["custom"].whole = Numbered
     fit("first", {"name": "custom:parts"})
@@ -336,11 +337,11 @@ def test_a_run_resumes_with_its_split_when_the_weights_are_gone(fit, tmp_path):
 
 def test_keys_are_fixed_and_tell_rows_apart():
     pixels = torch.randint(2, (20_000, 64), generator=torch.Generator().manual_seed(0), dtype=torch.uint8)
-    found = keys.hash_rows(pixels)
+    found = hash_rows(pixels)
     assert len(np.unique(found)) == len(pixels.unique(dim=0))
-    assert (keys.hash_rows(pixels.double().view(-1, 8, 8)) == found).all()
+    assert (hash_rows(pixels.double().view(-1, 8, 8)) == found).all()
     one, first_splitmix = 0x3F800000 ^ 0x3F80, 0xE220A8397B1DCDAF
-    assert keys.hash_rows(torch.tensor([[1.0, -0.0]])).tolist() == [one * first_splitmix % 2**64]
+    assert hash_rows(torch.tensor([[1.0, -0.0]])).tolist() == [one * first_splitmix % 2**64]
 
 
 # --- scaling and columns -----------------------------------------------------------------------------------

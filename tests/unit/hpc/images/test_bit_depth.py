@@ -43,7 +43,7 @@ def batches(config, *, channels_last=False):
 
 
 def first_image(config, **keys):
-    return next(iter(batches(config, **keys).evaluation("test")))[0][0, 0].numpy()
+    return next(iter(batches(config, **keys).evaluation_batches("test")))[0][0, 0].numpy()
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,12 @@ def test_augmentations_and_statistics_are_those_of_the_same_values_in_8_bits(tmp
     keys = {"normalize": "channel", "augment": ImageAugment(crop=1.0, trivial=True)}
     flat, deep = (
         torch.cat(
-            [x for x, _ in batches(settings(write(tmp_path / kind, values.astype(kind), "png"), **keys)).epoch(0)]
+            [
+                x
+                for x, _ in batches(settings(write(tmp_path / kind, values.astype(kind), "png"), **keys)).epoch_batches(
+                    0
+                )
+            ]
         )
         for kind in ("uint8", "uint16")
     )
@@ -97,7 +102,7 @@ def test_later_images_are_scaled_as_in_training(tmp_path):
     dark = (RAMP * 200).astype(np.uint16)
     root = write(tmp_path / "dark", dark, "png")
     predicted, notes = read_unlabelled_images(root, config, about)
-    for images in (predicted, data.read_dataset(settings(root), 0, about=about).test):
+    for images in (predicted, data.read_dataset(settings(root), 0, data.PriorTraining.for_evaluation(about)).test):
         np.testing.assert_allclose(images.some(1)[0, 0], dark * (255 / 4095), atol=1e-4)
     assert "4095 as white, as in training" in notes[0]
 

@@ -1,8 +1,6 @@
 """Parts of custom data are matched by the names of their classes and columns, and errors name the right sample."""
 
-import sys
 from collections.abc import Callable
-from types import ModuleType
 from typing import Any
 
 import numpy as np
@@ -12,7 +10,7 @@ import torch
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from structlearn.hpc.config.sections.data import CustomData
-from structlearn.hpc.data import DataSet, build_loader, load_dataset
+from structlearn.hpc.data import DataSet, build_loader
 from structlearn.hpc.errors import RunError
 
 Loaded = Callable[..., DataSet]
@@ -57,17 +55,6 @@ def tensors(classes: str) -> TensorDataset:
     return found
 
 
-@pytest.fixture
-def own(monkeypatch: pytest.MonkeyPatch) -> Loaded:
-    def loaded(made: Any, **keys: Any) -> DataSet:
-        module = ModuleType("mine")
-        module.load = lambda: made  # type: ignore[attr-defined]
-        monkeypatch.setitem(sys.modules, "mine", module)
-        return load_dataset(CustomData(name="mine:load", **keys), 0)
-
-    return loaded
-
-
 def samples(dataset: DataSet) -> list[tuple[Any, Any]]:
     feed = build_loader(
         dataset, CustomData(name="mine:load", batch_size=1), torch.device("cpu"), seed=0, rank=0, world_size=1
@@ -92,27 +79,29 @@ PARTS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("case", PARTS)
-def test_every_sample_keeps_the_name_of_its_class(case: str, own: Loaded) -> None:
-    made = own(PARTS[case])
+def test_every_sample_keeps_the_name_of_its_class(case: str, load_custom: Loaded) -> None:
+    made = load_custom(PARTS[case])
     pairs = samples(made)
     assert [made.labels[target] for _, target in pairs] == [chr(int(value)) for (value,), _ in pairs]
 
 
-def test_a_class_that_only_the_test_has_is_refused_by_name(own: Loaded) -> None:
+def test_a_class_that_only_the_test_has_is_refused_by_name(load_custom: Loaded) -> None:
     with pytest.raises(RunError, match="of 'test' have the class 'b', which does not occur in 'train'"):
-        own({"train": Letters("ac"), "test": Letters("ab")})
+        load_custom({"train": Letters("ac"), "test": Letters("ab")})
 
 
-def test_matching_keeps_the_fingerprint_of_earlier_runs(own: Loaded) -> None:
+def test_matching_keeps_the_fingerprint_of_earlier_runs(load_custom: Loaded) -> None:
     unnamed = Letters("bc")
     del unnamed.classes
-    before, after = (own({"train": Letters("abc"), "test": test}).fingerprint() for test in (unnamed, Letters("bc")))
+    before, after = (
+        load_custom({"train": Letters("abc"), "test": test}).fingerprint() for test in (unnamed, Letters("bc"))
+    )
     assert before == after
 
 
-def test_frames_of_the_parts_may_order_their_columns_differently(own: Loaded) -> None:
+def test_frames_of_the_parts_may_order_their_columns_differently(load_custom: Loaded) -> None:
     x, y = pd.DataFrame({"a": [0.5] * 20, "b": [2.0] * 20}), pd.DataFrame({"p": [1.5] * 20, "q": [7.5] * 20})
-    made = own({"train": (x, y), "test": (x[["b", "a"]], y[["q", "p"]])})
+    made = load_custom({"train": (x, y), "test": (x[["b", "a"]], y[["q", "p"]])})
     assert samples(made) == [([0.5, 2.0], [1.5, 7.5])] * 40
 
 
@@ -120,7 +109,7 @@ def test_frames_of_the_parts_may_order_their_columns_differently(own: Loaded) ->
 @pytest.mark.parametrize("part", ["train", "test"])
 @pytest.mark.parametrize(("where", "bad"), [("inputs", np.nan), ("inputs", -np.inf), ("targets", np.nan)])
 def test_a_value_that_is_not_finite_is_named_by_its_sample(
-    own: Loaded, part: str, index: int, where: str, bad: float
+    load_custom: Loaded, part: str, index: int, where: str, bad: float
 ) -> None:
     def changed(position: int | None) -> Wrapper:
         def change(i: int, x: float, y: int) -> Any:
@@ -133,17 +122,17 @@ def test_a_value_that_is_not_finite_is_named_by_its_sample(
     with pytest.raises(
         RunError, match=rf"sample {index} of '{part}': its {where} have {bad} at \[1\].* this sample out"
     ):
-        samples(own(parts))
+        samples(load_custom(parts))
 
 
-def test_a_sample_of_a_subset_is_also_named_by_its_index_in_the_whole(own: Loaded) -> None:
+def test_a_sample_of_a_subset_is_also_named_by_its_index_in_the_whole(load_custom: Loaded) -> None:
     whole: Any = Wrapper(Letters("abc"), lambda i, x, y: (np.nan if i == 30 else x, y))
     with pytest.raises(RunError, match=r"sample 5 of 'train' \(index 30 in the dataset of its Subset\)"):
-        own(Subset(whole, range(35, 0, -1)))
+        load_custom(Subset(whole, range(35, 0, -1)))
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf])
-def test_a_class_that_is_not_finite_is_named_by_its_sample(own: Loaded, bad: float) -> None:
+def test_a_class_that_is_not_finite_is_named_by_its_sample(load_custom: Loaded, bad: float) -> None:
     targets = np.where(np.arange(30) == 17, bad, np.arange(30) % 2)
     with pytest.raises(RunError, match=f"have {bad} at .17.*leave sample 17 out"):
-        own((np.ones((30, 2)), targets), task="classification")
+        load_custom((np.ones((30, 2)), targets), task="classification")

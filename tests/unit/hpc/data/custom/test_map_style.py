@@ -1,10 +1,8 @@
-"""Samples that an object of the user's own gives by index, read by threads."""
+"""A user's map-style datasets, read by threads."""
 
 import random
 import re
-import sys
 from collections.abc import Callable
-from types import ModuleType
 from typing import Any
 
 import numpy as np
@@ -13,7 +11,7 @@ import torch
 from torch.utils.data import Subset, TensorDataset
 
 from structlearn.hpc.config.sections.data import CustomData
-from structlearn.hpc.data import DataSet, build_loader, load_dataset
+from structlearn.hpc.data import DataSet, build_loader
 from structlearn.hpc.data.dataset import TensorSamples
 from structlearn.hpc.errors import RunError
 
@@ -44,27 +42,14 @@ def plain(number: int) -> Any:
     return IMAGES[number].byte(), int(CLASSES[number])
 
 
-@pytest.fixture
-def own(monkeypatch: pytest.MonkeyPatch) -> Loaded:
-    """The data set that is made of an object."""
-
-    def loaded(made: Any, **keys: Any) -> DataSet:
-        module = ModuleType("mine")
-        module.load = lambda: made  # type: ignore[attr-defined]
-        monkeypatch.setitem(sys.modules, "mine", module)
-        return load_dataset(CustomData(name="mine:load", **keys), 0)
-
-    return loaded
-
-
 def batches(dataset: DataSet, epoch: int = 0, **keys: Any) -> list[tuple[torch.Tensor, torch.Tensor]]:
     config = CustomData(name="mine:load", batch_size=8, **keys)
     return list(build_loader(dataset, config, CPU, seed=0, rank=0, world_size=1).epoch_batches(epoch))
 
 
-def test_an_object_gives_the_batches_that_arrays_give(own: Loaded) -> None:
+def test_an_object_gives_the_batches_that_arrays_give(load_custom: Loaded) -> None:
     for keys in ({}, {"normalize": "channel"}, {"train_size": 20, "validation": 0.2, "test": 0.3}):
-        lazy, whole = own(Samples(plain), **keys), own((IMAGES.byte(), CLASSES), **keys)
+        lazy, whole = load_custom(Samples(plain), **keys), load_custom((IMAGES.byte(), CLASSES), **keys)
         assert not isinstance(lazy.train, TensorSamples)
         assert lazy.metadata() == whole.metadata()
         assert [len(part) for part in lazy.parts().values()] == [len(part) for part in whole.parts().values()]
@@ -82,8 +67,8 @@ def test_an_object_gives_the_batches_that_arrays_give(own: Loaded) -> None:
         (lambda i: (np.arange(i, i + 5) % 9, np.arange(i + 1, i + 6) % 9), "sequence", (5,), 9),
     ],
 )
-def test_tasks_and_types(own: Loaded, one: Any, task: str, shape: Any, outputs: int) -> None:
-    made = own(Samples(one))
+def test_tasks_and_types(load_custom: Loaded, one: Any, task: str, shape: Any, outputs: int) -> None:
+    made = load_custom(Samples(one))
     assert (made.task, made.input_shape, made.outputs) == (task, shape, outputs)
     x, y = batches(made)[0]
     assert x.shape == (8, *shape)
@@ -93,37 +78,37 @@ def test_tasks_and_types(own: Loaded, one: Any, task: str, shape: Any, outputs: 
     assert made.target_count == len(made.train) * (5 if task == "sequence" else 1)
 
 
-def test_targets_that_are_known_are_not_read(own: Loaded) -> None:
+def test_targets_that_are_known_are_not_read(load_custom: Loaded) -> None:
     told = Samples(plain, targets=CLASSES.tolist(), classes=["cat", "dog", "bird"])
-    made = own({"train": told, "test": Subset(told, range(5, 50))})  # type: ignore[arg-type]
+    made = load_custom({"train": told, "test": Subset(told, range(5, 50))})  # type: ignore[arg-type]
     assert made.labels == ("cat", "dog", "bird")
     assert made.test.strata.tolist() == CLASSES[5:50].tolist()  # type: ignore[union-attr]
     assert len(told.read) < N / 2
     untrue = Samples(plain, targets=(CLASSES + 1).tolist())
-    assert own(untrue).train.strata is not None  # type: ignore[union-attr]
+    assert load_custom(untrue).train.strata is not None  # type: ignore[union-attr]
     assert len(untrue.read) == N, "the object changes its targets: they are read"
 
 
-def test_samples_by_index_are_not_kept_on_a_device(own: Loaded) -> None:
+def test_samples_by_index_are_not_kept_on_a_device(load_custom: Loaded) -> None:
     with pytest.raises(RunError, match=r"data\.placement: device is for data in memory"):
-        batches(own(Samples(plain)), placement="device")
+        batches(load_custom(Samples(plain)), placement="device")
 
 
-def test_tokens_count_that_are_inputs_alone(own: Loaded) -> None:
+def test_tokens_count_that_are_inputs_alone(load_custom: Loaded) -> None:
     tags = np.repeat(CLASSES[:, None], 4, 1)
-    made = own(Samples(lambda i: (np.arange(i, i + 4), tags[i]), targets=tags))
+    made = load_custom(Samples(lambda i: (np.arange(i, i + 4), tags[i]), targets=tags))
     assert (made.task, made.outputs) == ("sequence", N + 3)
 
 
-def test_tensors_and_lists_of_samples(own: Loaded) -> None:
-    assert isinstance(own(TensorDataset(IMAGES.float(), torch.from_numpy(CLASSES))).train, TensorSamples)
-    assert own([plain(number) for number in range(N)]).outputs == 3
+def test_tensors_and_lists_of_samples(load_custom: Loaded) -> None:
+    assert isinstance(load_custom(TensorDataset(IMAGES.float(), torch.from_numpy(CLASSES))).train, TensorSamples)
+    assert load_custom([plain(number) for number in range(N)]).outputs == 3
 
 
-def test_images_of_pil(own: Loaded) -> None:
+def test_images_of_pil(load_custom: Loaded) -> None:
     image = pytest.importorskip("PIL.Image")
     for mode, channels in (("RGB", 3), ("L", 1), ("P", 3)):
-        made = own(Samples(lambda i, mode=mode: (image.new(mode, (5, 4), i), i % 2)))
+        made = load_custom(Samples(lambda i, mode=mode: (image.new(mode, (5, 4), i), i % 2)))
         assert made.input_shape == (channels, 4, 5)
         assert made.std == 255
 
@@ -134,8 +119,8 @@ def drawing(number: int) -> Any:
     return x + torch.from_numpy(np.random.rand(4)), number % 2  # noqa: NPY002
 
 
-def test_what_an_object_draws_follows_from_seed_epoch_and_sample(own: Loaded) -> None:
-    made = own(Samples(drawing))
+def test_what_an_object_draws_follows_from_seed_epoch_and_sample(load_custom: Loaded) -> None:
+    made = load_custom(Samples(drawing))
     torch.manual_seed(3)
     before = torch.get_rng_state()
     one, again, other = batches(made), batches(made), batches(made, epoch=1)
@@ -144,11 +129,11 @@ def test_what_an_object_draws_follows_from_seed_epoch_and_sample(own: Loaded) ->
     seen = [{tuple(row) for x, _ in epoch for row in x.tolist()} for epoch in (one, other)]
     assert not seen[0] & seen[1]
     assert len(seen[0]) == 8 * len(one)
-    assert made.fingerprint() == own(Samples(drawing)).fingerprint()
+    assert made.fingerprint() == load_custom(Samples(drawing)).fingerprint()
 
 
-def test_torchs_numbers_repeat_with_several_threads(own: Loaded) -> None:
-    made = own(Samples(lambda number: (torch.rand(3), number % 2)))
+def test_torchs_numbers_repeat_with_several_threads(load_custom: Loaded) -> None:
+    made = load_custom(Samples(lambda number: (torch.rand(3), number % 2)))
     for (x, _), (u, _) in zip(batches(made), batches(made, threads=4), strict=True):
         assert torch.equal(x, u)
 
@@ -180,16 +165,18 @@ def broken(number: int) -> Any:
         ),
     ],
 )
-def test_what_cannot_be_used(own: Loaded, made: Any, message: str) -> None:
+def test_what_cannot_be_used(load_custom: Loaded, made: Any, message: str) -> None:
     with pytest.raises(RunError, match=re.escape(message)):
-        own(made)
+        load_custom(made)
 
 
-def test_samples_of_two_sizes_in_a_batch_are_named(own: Loaded) -> None:
-    made = own(Samples(lambda i: (torch.ones(3 + (i == 31)), i / 7)), validation=0.0, test=0.0)
+def test_samples_of_two_sizes_in_a_batch_are_named(load_custom: Loaded) -> None:
+    made = load_custom(Samples(lambda i: (torch.ones(3 + (i == 31)), i / 7)), validation=0.0, test=0.0)
     with pytest.raises(RunError, match=r"sample \d+ has inputs float32 \((3|4),\), but sample \d+ has .* in one batch"):
         batches(made)
-    late = own(Samples(lambda i: (torch.arange(i, i + 4), torch.arange(4) + (i == 3))), task="sequence", test=0.0)
+    late = load_custom(
+        Samples(lambda i: (torch.arange(i, i + 4), torch.arange(4) + (i == 3))), task="sequence", test=0.0
+    )
     late.train.origin.samples.one = lambda _: (torch.arange(4), torch.arange(4) + 99)  # type: ignore[union-attr]
     with pytest.raises(RunError, match="its targets have 102, but before the run the largest was 62"):
         batches(late)

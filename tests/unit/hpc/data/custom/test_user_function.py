@@ -2,17 +2,14 @@
 
 import random
 import re
-import sys
 from collections.abc import Callable
-from types import ModuleType
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
 
-from structlearn.hpc.config.sections.data import CustomData
-from structlearn.hpc.data import DataSet, load_dataset
+from structlearn.hpc.data import DataSet
 from structlearn.hpc.errors import ConfigError
 
 N = 40
@@ -22,19 +19,6 @@ CLASSES = np.arange(N) % 4
 TOKENS = np.arange(N * 6).reshape(N, 6) % 11
 
 Loaded = Callable[..., DataSet]
-
-
-@pytest.fixture
-def own(monkeypatch: pytest.MonkeyPatch) -> Loaded:
-    """The data set that is made of what a function returns."""
-
-    def loaded(made: Any, **keys: Any) -> DataSet:
-        module = ModuleType("mine")
-        module.load = made if callable(made) else lambda: made  # type: ignore[attr-defined]
-        monkeypatch.setitem(sys.modules, "mine", module)
-        return load_dataset(CustomData(name="mine:load", **keys), 0)
-
-    return loaded
 
 
 @pytest.mark.parametrize(
@@ -55,8 +39,10 @@ def own(monkeypatch: pytest.MonkeyPatch) -> Loaded:
         (TOKENS.astype(np.int32), TOKENS, "sequence", (6,), 11, "int64 int64"),
     ],
 )
-def test_what_the_types_say(own: Loaded, x: Any, y: Any, task: str, shape: Any, outputs: int, kinds: str) -> None:
-    made = own((x, y))
+def test_what_the_types_say(
+    load_custom: Loaded, x: Any, y: Any, task: str, shape: Any, outputs: int, kinds: str
+) -> None:
+    made = load_custom((x, y))
     assert (made.task, made.input_shape, made.outputs) == (task, shape, outputs)
     assert [str(each.dtype)[6:] for each in (made.train.inputs, made.train.targets)] == kinds.split()
     assert (len(made.train), len(made.valid), len(made.test)) == (29, 3, 8)
@@ -64,45 +50,45 @@ def test_what_the_types_say(own: Loaded, x: Any, y: Any, task: str, shape: Any, 
     assert made.train.targets.dim() == {"classification": 1, "sequence": 2, "regression": max(2, np.ndim(y))}[task]
 
 
-def test_values_stay_as_they_are_unless_asked(own: Loaded) -> None:
-    plain, pixels = own((IMAGES / 1.0, CLASSES)), own((IMAGES, CLASSES))
+def test_values_stay_as_they_are_unless_asked(load_custom: Loaded) -> None:
+    plain, pixels = load_custom((IMAGES / 1.0, CLASSES)), load_custom((IMAGES, CLASSES))
     assert (plain.mean.item(), plain.std.item(), pixels.mean.item(), pixels.std.item()) == (0, 1, 0, 255)
-    scaled = own((IMAGES, CLASSES), normalize="channel")
+    scaled = load_custom((IMAGES, CLASSES), normalize="channel")
     exact = scaled.train.inputs.double()
     assert scaled.mean.shape == (2, 1, 1)
     assert scaled.mean.flatten().tolist() == pytest.approx(exact.mean((0, 2, 3)).tolist())
-    floats = own((IMAGES / 1.0, CLASSES), normalize="channel")
+    floats = load_custom((IMAGES / 1.0, CLASSES), normalize="channel")
     torch.testing.assert_close((floats.mean, floats.std), (scaled.mean, scaled.std))
-    assert own((ROWS, CLASSES), normalize="channel").mean.shape == (3,)
-    assert own((IMAGES[:, 0], CLASSES), normalize="channel").std.shape == (1, 1)
-    assert own((TOKENS, TOKENS), normalize="channel").std.item() == 1
+    assert load_custom((ROWS, CLASSES), normalize="channel").mean.shape == (3,)
+    assert load_custom((IMAGES[:, 0], CLASSES), normalize="channel").std.shape == (1, 1)
+    assert load_custom((TOKENS, TOKENS), normalize="channel").std.item() == 1
 
 
-def test_classes_are_numbered_in_order_and_keep_their_names(own: Loaded) -> None:
-    made = own({"train": (ROWS, [30, -1, 7, 7] * 10), "test": (ROWS[:2], [7.0, 30.0])}, task="classification")
+def test_classes_are_numbered_in_order_and_keep_their_names(load_custom: Loaded) -> None:
+    made = load_custom({"train": (ROWS, [30, -1, 7, 7] * 10), "test": (ROWS[:2], [7.0, 30.0])}, task="classification")
     assert made.labels == ("-1", "7", "30")
     assert made.test.targets.tolist() == [1, 2]
 
 
 @pytest.mark.parametrize("name", ["valid", "val", "validation"])
-def test_parts_of_its_own(own: Loaded, name: str) -> None:
+def test_parts_of_its_own(load_custom: Loaded, name: str) -> None:
     parts = {"train": (ROWS, CLASSES), name: (ROWS[:9], CLASSES[:9]), "test": None}
-    made = own(parts, test=0.1)
+    made = load_custom(parts, test=0.1)
     assert (len(made.train), len(made.valid), len(made.test)) == (36, 9, 4)
-    assert len(own(parts, validation=0.0).valid) == 0
+    assert len(load_custom(parts, validation=0.0).valid) == 0
 
 
-def test_whole_numbers_may_be_quantities(own: Loaded) -> None:
+def test_whole_numbers_may_be_quantities(load_custom: Loaded) -> None:
     for y in (np.arange(N), CLASSES / 1.0, np.eye(4)[CLASSES], np.eye(4, dtype=int)[CLASSES]):
         with pytest.raises(
             ConfigError, match=r"data.task: the targets of mine:load are whole numbers .* or regression"
         ):
-            own((ROWS, y))
-        assert own((ROWS, y), task="regression").train.targets.dtype == torch.float32
-    assert own((ROWS, CLASSES / 1.0), task="classification").labels == tuple("0123")
+            load_custom((ROWS, y))
+        assert load_custom((ROWS, y), task="regression").train.targets.dtype == torch.float32
+    assert load_custom((ROWS, CLASSES / 1.0), task="classification").labels == tuple("0123")
 
 
-def test_random_numbers_follow_from_the_seed_of_the_run(own: Loaded) -> None:
+def test_random_numbers_follow_from_the_seed_of_the_run(load_custom: Loaded) -> None:
     def drawn() -> Any:
         return np.random.rand(N, 1) + random.random() + torch.rand(N, 1).numpy(), CLASSES  # noqa: NPY002
 
@@ -111,12 +97,12 @@ def test_random_numbers_follow_from_the_seed_of_the_run(own: Loaded) -> None:
     expected = random.random(), torch.rand(1)
     torch.manual_seed(1)
     random.seed(1)
-    assert own(drawn).fingerprint() == own(drawn).fingerprint()
+    assert load_custom(drawn).fingerprint() == load_custom(drawn).fingerprint()
     assert (random.random(), torch.rand(1)) == expected, "the generators themselves go on as before"
 
 
-def test_options_reach_the_function(own: Loaded) -> None:
-    made = own(lambda rows, by: (ROWS[:rows] * by, CLASSES[:rows]), options={"rows": 20, "by": 5})
+def test_options_reach_the_function(load_custom: Loaded) -> None:
+    made = load_custom(lambda rows, by: (ROWS[:rows] * by, CLASSES[:rows]), options={"rows": 20, "by": 5})
     assert len(made.train) + len(made.valid) + len(made.test) == 20
 
 
@@ -136,10 +122,10 @@ def test_options_reach_the_function(own: Loaded) -> None:
         ),
     ],
 )
-def test_functions_that_cannot_be_called(own: Loaded, function: Any, options: Any, message: str) -> None:
+def test_functions_that_cannot_be_called(load_custom: Loaded, function: Any, options: Any, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
-        own(function, options=options)
-    assert len(own(lambda test: (ROWS[:test], CLASSES[:test]), options={"test": 20}, test=0.5).test) == 10
+        load_custom(function, options=options)
+    assert len(load_custom(lambda test: (ROWS[:test], CLASSES[:test]), options={"test": 20}, test=0.5).test) == 10
 
 
 RAGGED = np.empty(2, object)
@@ -178,9 +164,9 @@ HOLED[5, 1] = np.nan
         ({"train": (ROWS, CLASSES), "test": (ROWS, CLASSES.astype(str))}, "are <U21, but those of 'train' int64"),
     ],
 )
-def test_what_no_network_can_be_trained_on(own: Loaded, made: Any, message: str) -> None:
+def test_what_no_network_can_be_trained_on(load_custom: Loaded, made: Any, message: str) -> None:
     with pytest.raises(ConfigError, match=f"^data.name: mine:load.*{re.escape(message)}"):
-        own(made)
+        load_custom(made)
 
 
 @pytest.mark.parametrize(
@@ -197,6 +183,6 @@ def test_what_no_network_can_be_trained_on(own: Loaded, made: Any, message: str)
         ("regression", CLASSES.astype(str), "are text, but a regression needs numbers"),
     ],
 )
-def test_targets_of_another_task(own: Loaded, task: str, y: Any, message: str) -> None:
+def test_targets_of_another_task(load_custom: Loaded, task: str, y: Any, message: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(f"the targets of 'train' {message}")):
-        own((ROWS, y), task=task)
+        load_custom((ROWS, y), task=task)

@@ -1,9 +1,7 @@
 """Whole runs on data of the user's own: which networks take them, and what is exported."""
 
 import json
-import sys
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import numpy as np
@@ -38,15 +36,13 @@ class Embedded(nn.Module):
 
 
 @pytest.fixture
-def trained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+def trained(tmp_path: Path, user_module: Any) -> Any:
     """Train on what a function returns."""
-    module = ModuleType("mine")
-    monkeypatch.setitem(sys.modules, "mine", module)
-    module.embedded = lambda **sizes: Embedded(sizes["outputs"])  # type: ignore[attr-defined]
-    module.linear = lambda input_shape, outputs: nn.Linear(input_shape[-1], outputs)  # type: ignore[attr-defined]
+    user_module.embedded = lambda **sizes: Embedded(sizes["outputs"])
+    user_module.linear = lambda input_shape, outputs: nn.Linear(input_shape[-1], outputs)
 
     def started(x: Any, y: Any, model: str, **more: Any) -> Path:
-        module.load = lambda: (x, y)  # type: ignore[attr-defined]
+        user_module.load = lambda: (x, y)
         values = {"run_dir": str(tmp_path / "run"), "epochs": 1, "compute": {"device": "cpu"}, **more}
         config = validate_config({"data": {"name": "mine:load", "batch_size": 8}, "model": {"name": model}, **values})
         with StopRequest() as stop:

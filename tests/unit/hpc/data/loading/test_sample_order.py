@@ -100,7 +100,7 @@ def test_stretches_go_on_from_batch_to_batch_and_are_the_same_for_ranks_together
     assert (np.diff(apart, axis=0) == 1).all()
     assert len(np.unique(apart)) == apart.size
     assert 0 <= apart.min() <= apart.max() < samples
-    np.testing.assert_array_equal(apart, stretches(batch_size * ranks, 0, 1))
+    assert np.array_equal(apart, stretches(batch_size * ranks, 0, 1))
 
 
 @settings(deadline=None)
@@ -111,9 +111,9 @@ def test_an_evaluation_by_stretches_has_every_sample_once_whatever_the_number_of
     whole = evaluation_stretches(samples, most, 0, 1)
     assert sorted(np.concatenate([[], *whole]).tolist()) == list(range(samples))
     for before, after in pairwise(whole):
-        np.testing.assert_array_equal(after, before[: len(after)] + 1)
+        assert np.array_equal(after, before[: len(after)] + 1)
     assert samples < MIN_STRETCH_SAMPLES or len(whole) >= MIN_STRETCH_SAMPLES
     apart = [evaluation_stretches(samples, most, rank, ranks) for rank in range(ranks)]
     for step, batch in enumerate(whole):
         parts = [each[step] for each in apart if step < len(each)]
-        np.testing.assert_array_equal(np.concatenate(parts), batch)
+        assert np.array_equal(np.concatenate(parts), batch)

@@ -26,7 +26,7 @@ class Numbers:
     def __len__(self):
         return len(self.numbers)
 
-    def at(self, index):
+    def select(self, index):
         return Numbers(self.numbers[index])
 
     def fingerprint(self):
@@ -39,7 +39,7 @@ class Numbers:
         self.read.append(number)
         return [float(number), -1.0 if epoch is None else float(epoch)]
 
-    def begin(self, index, epoch, threads: Executor, to):
+    def start_batch(self, index, epoch, threads: Executor, to):
         assert to.device.type == "cpu"
         numbers = self.numbers[torch.from_numpy(index)].tolist()
         tasks = [threads.submit(self.one, number, epoch) for number in numbers]
@@ -48,7 +48,7 @@ class Numbers:
             lambda: RawBatch(torch.tensor([task.result() for task in tasks]), torch.tensor(numbers), torch.ones(1)),
         )
 
-    def finish(self, read, to, *, training):
+    def finish_batch(self, read, to, *, training):
         return read.inputs * to.mean * (to.std if training else 1), read.targets
 
 
@@ -67,29 +67,29 @@ def test_batches_come_in_the_order_of_samples_in_memory(ahead):
     feed = stream(rank=1, ranks=2, ahead=ahead)
     for epoch in (0, 3):
         order = rank_batches(23, 4, seed=3, epoch=epoch, rank=1, world_size=2)
-        batches = list(feed.epoch(epoch))
+        batches = list(feed.epoch_batches(epoch))
         assert [targets.tolist() for _, targets in batches] == order.tolist()
         assert all((inputs == torch.stack([2 * y, torch.full((4,), 2 * epoch)], 1)).all() for inputs, y in batches)
 
 
 def test_an_epoch_goes_on_from_any_step_and_into_the_next():
-    whole = [y.tolist() for _, y in islice(stream().batches(0), 12)]
-    assert [y.tolist() for _, y in islice(stream().batches(3), 9)] == whole[3:]
+    whole = [y.tolist() for _, y in islice(stream().training_batches(0), 12)]
+    assert [y.tolist() for _, y in islice(stream().training_batches(3), 9)] == whole[3:]
 
 
 def test_every_sample_of_an_evaluation_is_in_one_ranks_share():
-    shares = [list(stream(rank=rank, ranks=3).evaluation("valid")) for rank in range(3)]
+    shares = [list(stream(rank=rank, ranks=3).evaluation_batches("valid")) for rank in range(3)]
     assert torch.cat([y for share in shares for _, y in share]).tolist() == list(range(100, 703))
     assert all((inputs[:, 1] == -1).all() for share in shares for inputs, _ in share)
-    assert sum(len(y) for _, y in stream(rank=2, ranks=3).evaluation("valid", whole=True)) == 603
-    assert [len(y) for _, y in stream().evaluation("valid", whole=True, batch_size=400)] == [400, 203]
-    assert list(stream().evaluation("test")) == []
-    assert list(stream(rank=None, ranks=1).evaluation("valid")) == []
+    assert sum(len(y) for _, y in stream(rank=2, ranks=3).evaluation_batches("valid", whole=True)) == 603
+    assert [len(y) for _, y in stream().evaluation_batches("valid", whole=True, batch_size=400)] == [400, 203]
+    assert list(stream().evaluation_batches("test")) == []
+    assert list(stream(rank=None, ranks=1).evaluation_batches("valid")) == []
 
 
 def test_an_error_in_a_thread_comes_out_in_the_place_of_its_batch():
     order = rank_batches(23, 4, seed=3, epoch=0, rank=0, world_size=1)
-    batches = stream(broken=int(order[2, 1])).epoch(0)
+    batches = stream(broken=int(order[2, 1])).epoch_batches(0)
     assert [next(batches)[1].tolist() for _ in range(2)] == order[:2].tolist()
     with pytest.raises(ValueError, match="is broken"):
         next(batches)
@@ -97,7 +97,7 @@ def test_an_error_in_a_thread_comes_out_in_the_place_of_its_batch():
 
 def test_an_epoch_that_is_left_early_reads_no_further():
     feed = stream(train=range(4000), ahead=100)
-    batches = feed.epoch(0)
+    batches = feed.epoch_batches(0)
     next(batches)
     batches.close()
     items = feed._parts["train"]
@@ -107,15 +107,15 @@ def test_an_epoch_that_is_left_early_reads_no_further():
 
 
 def test_among_other_ranks_it_has_their_share():
-    assert [y.tolist() for _, y in stream().for_rank(1, 2).epoch(0)] == [
-        y.tolist() for _, y in stream(rank=1, ranks=2).epoch(0)
+    assert [y.tolist() for _, y in stream().for_rank(1, 2).epoch_batches(0)] == [
+        y.tolist() for _, y in stream(rank=1, ranks=2).epoch_batches(0)
     ]
 
 
 def test_its_threads_end_with_it():
     before = set(readers())  # of earlier tests, which may end at any time
     feed = stream()
-    list(feed.epoch(0))
+    list(feed.epoch_batches(0))
     own = set(readers()) - before
     assert 1 <= len(own) <= 3  # a pool starts a thread only when none is idle
     del feed

@@ -38,9 +38,9 @@ def column(cells: str, **keys: Any) -> list[float]:
     return data.read_dataset(section(**keys), 0).train.inputs[:, 0].tolist()
 
 
-def labels(cells: list[Any], name: str = "y", *, begun: bool = False, **keys: Any) -> tuple[str, ...]:
+def labels(cells: list[Any], name: str = "y", *, resumed: bool = False, **keys: Any) -> tuple[str, ...]:
     write(x=np.arange(len(cells)) / 2, **{name: cells})
-    return data.read_dataset(section(**keys), 0, begun=begun).labels
+    return data.read_dataset(section(**keys), 0, data.PriorTraining(resumed=resumed)).labels
 
 
 def folder(files: dict[str, str], **keys: Any) -> data.DataSet:
@@ -128,7 +128,7 @@ def test_a_missing_target_is_named_or_left_out(cell: str, task: str) -> None:
 
 
 def test_na_is_a_class_if_the_user_says_so_or_the_run_began_so() -> None:
-    assert labels(["NA", "EU"], missing=[]) == labels(["NA", "EU"], begun=True) == ("EU", "NA")
+    assert labels(["NA", "EU"], missing=[]) == labels(["NA", "EU"], resumed=True) == ("EU", "NA")
 
 
 @pytest.mark.parametrize(
@@ -146,7 +146,7 @@ def test_measurements_are_asked_about_before_a_run_begins(name: str, cells: list
         labels(cells, name)
     assert labels(cells, name, task="regression") == (name,)
     assert len(labels(cells, name, columns={"categorical": [name]})) == len(set(cells))
-    assert len(labels(cells, name, begun=True)) == len(set(cells))
+    assert len(labels(cells, name, resumed=True)) == len(set(cells))
 
 
 def test_many_classes_are_classes_but_names_of_rows_are_not() -> None:
@@ -217,7 +217,7 @@ def test_columns_without_names_keep_their_places_without_the_target() -> None:
 
 def test_a_network_whose_columns_are_not_known_gets_numbers_as_they_are() -> None:
     write(x=[1700000001, 1700000002], y=["01", "01"])
-    source = data.read_dataset(section(), 0, about={"labels": ["1", "2"]})
+    source = data.read_dataset(section(), 0, data.PriorTraining.for_evaluation({"labels": ["1", "2"]}))
     assert (source.train.inputs.tolist(), source.labels) == ([[1.7e9]] * 2, ("1",))
 
 

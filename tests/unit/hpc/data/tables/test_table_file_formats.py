@@ -187,7 +187,7 @@ def test_a_first_row_with_a_word_for_a_number_is_no_header(training: str, given:
 def test_lines_that_get_no_prediction_are_reported(capsys: pytest.CaptureFixture[str]) -> None:
     assert predicted(SHOPS, "shop,amount\n,kg\n# north,1\nsouth,3\n,\nnorth,1\n") == [SOUTH, EMPTY, NORTH]
     said = capsys.readouterr().err
-    assert "passed over line 2, 'kg'; passed over the comment in line 3; 1 row without any value" in said
+    assert "skipped line 2, 'kg'; skipped the comment in line 3; 1 row without any value" in said
 
 
 @pytest.mark.parametrize(("task", "bad"), [("regression", np.nan), ("classification", np.inf)])

@@ -84,7 +84,7 @@ def test_regression_on_several_targets_keeps_their_values(csv: Writer) -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("a,b\n1,2\n3\n", "line 3 has 1 values, but the first line has 2; mend it"),
+        ("a,b\n1,2\n3\n", "line 3 has 1 values, but the first line has 2; fix it"),
         ("a,b\n1,0\nblue,1\n", "line 3, column 'a': 'blue' where a finite number"),
         ("a,b\n1,0\n1e39,1\n", "line 3, column 'a': '1e39'"),
         ("a,b\n-inf,0\n\n1,1\n", "line 2, column 'a': '-inf'"),

@@ -1,0 +1,224 @@
+"""From the ``data`` section to a ``DataSet``: choose the reader, split the samples, and compute their statistics."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.config.data_files.locate import locate_data_files
+from structlearn.hpc.config.data_files.split_sizes import check_padding
+from structlearn.hpc.config.sections.data import (
+    CustomData,
+    DataConfig,
+    Digits,
+    ImageFiles,
+    InMemoryImages,
+    Tabular,
+    TextFiles,
+)
+from structlearn.hpc.config.sections.data_common import IMAGENET_MEAN_STD, MeanStd
+from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.data.custom.map_style import MapStyleSamples
+from structlearn.hpc.data.dataset import DataSet, InputType, RawDataset, Samples, TensorSamples
+from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
+from structlearn.hpc.data.standardization import TargetScaler, configured_mean_std, loss_targets, mean_std
+from structlearn.hpc.data.train_test_split import draw_subset, split_dataset
+from structlearn.hpc.errors import ConfigError
+from structlearn.seeding import make_generator
+
+STATISTICS_SAMPLES: Final = 1000
+"""Samples of a map-style dataset from which its mean and standard deviation are computed."""
+DIGITS_WHITE: Final = 16
+
+
+def load_dataset(
+    config: DataConfig,
+    seed: int,
+    prior: PriorTraining = NO_PRIOR_TRAINING,
+    *,
+    check_files: bool = True,
+    comm: Communicator | None = None,
+    report: Callable[[str], None] = lambda _: None,
+) -> DataSet:
+    """Read, validate and split the dataset that a configuration names.
+
+    The test samples are the published ones, or else a fraction of all samples. Validation samples are held out next,
+    and ``train_size`` is drawn from the rest, so neither depends on ``train_size``. Statistics are computed last.
+
+    Args:
+        config: the ``data`` section.
+        seed: the master seed; the same seed gives the same split on every rank and machine.
+        prior: what the model has already been trained on.
+        check_files: check a folder of images for damaged files. One rank does this for all.
+        comm: ranks that all call this, and share the hashing of image files.
+        report: called with the progress of the hashing.
+
+    Raises:
+        ConfigError: files are missing, or the data have fewer samples than requested.
+        RunError: a file is damaged or has an unexpected format.
+    """
+    pretrained = prior.pretrained
+    data_seed = pretrained.data_seed(config, seed) if pretrained else seed
+    source = read_dataset(config, data_seed, prior, check_files=check_files, comm=comm, report=report)
+    scaler: TargetScaler | None = None
+    content = ""
+    (train, valid, test), split, split_notes = split_dataset(source, config, seed, pretrained)
+    details, notes = source.details, source.notes
+    if source.finish is not None:
+        (train, valid, test), details, notes = source.finish(
+            [p for p in (train, valid, test) if isinstance(p, TensorSamples)]
+        )
+    if isinstance(config, ImageFolders):
+        from structlearn.hpc.data import image_dataset
+
+        shape: tuple[int, ...] = (3, config.size, config.size)
+        measured = mean, std = image_dataset.image_mean_std(train, config)
+        kind: InputType = "float32"
+        content = image_dataset.content_checksum(train, valid, test)
+    else:
+        standardize = source.task == "regression" and _standardizes_targets(config)
+        inputs, targets = _samples_for_statistics(train, config, many=standardize or pretrained is not None)
+        scaler = TargetScaler.fit(targets) if standardize else None
+        shape = tuple(inputs.shape[1:])
+        if isinstance(config, InMemoryImages):
+            check_padding(config, *shape[1:])
+        mean, std = _input_mean_std(inputs, config)
+        measured = mean_std(inputs) if pretrained and inputs.dtype != torch.int64 and not mean.dim() else (mean, std)
+        kind = "int64" if inputs.dtype == torch.int64 else "float32"
+    notes += split_notes
+    if pretrained is not None:
+        mean, std, scaling_notes = pretrained.input_scaling(config, (mean, std), measured, details.get("columns", []))
+        scaler = pretrained.target_scaling(scaler, details.get("target_names", source.labels))
+        notes += scaling_notes
+    if scaler is None:  # only a scaler needs float64, to subtract the mean
+        train, valid, test = (
+            TensorSamples(each.inputs, loss_targets(each.targets)) if isinstance(each, TensorSamples) else each
+            for each in (train, valid, test)
+        )
+    outputs = len(source.labels)
+    if not len(valid) and not len(test):
+        notes += ("data: there is nothing to validate or test with, so that the run has no score",)
+    return DataSet(
+        config.name, source.task, train, valid, test, shape, outputs, mean, std, source.labels, kind, notes,
+        details, scaler, content, split,
+    )  # fmt: skip
+
+
+def read_dataset(
+    config: DataConfig,
+    seed: int,
+    prior: PriorTraining = NO_PRIOR_TRAINING,
+    *,
+    check_files: bool = True,
+    comm: Communicator | None = None,
+    report: Callable[[str], None] = lambda _: None,
+) -> RawDataset:
+    """Read the samples that a configuration names, without splitting them. Arguments are as for `load_dataset`.
+
+    Each reader is imported on demand, together with the libraries that it needs.
+    """
+    files = locate_data_files(config)
+    match config:
+        case Digits():
+            from structlearn.hpc.data.published import digits
+
+            return digits.read_digits()
+        case ImageFolders():
+            from structlearn.hpc.data import image_dataset
+
+            return image_dataset.read_image_dataset(
+                config, seed, prior, check_files=check_files, comm=comm, report=report
+            )
+        case TextFiles():
+            from structlearn.hpc.data.published import character_text
+
+            return character_text.read_character_text(files, config.length, all_characters=bool(prior.evaluated))
+        case Tabular():
+            from structlearn.hpc.data.tables import tabular_dataset
+
+            return tabular_dataset.read_tabular(config, files, prior)
+        case CustomData():
+            from structlearn.hpc.data.custom import user_function
+
+            return user_function.read_custom_data(config, seed, prior)
+        case ImageFiles():
+            return _read_published_images(config.name, files)
+
+
+def _read_published_images(name: str, files: Mapping[str, Path]) -> RawDataset:
+    """Call the reader of a published image dataset."""
+    match name:
+        case "svhn":
+            from structlearn.hpc.data.published import svhn
+
+            return svhn.read_svhn(files)
+        case "cifar10" | "cifar100":
+            from structlearn.hpc.data.published import cifar
+
+            return cifar.read_cifar(name, files)
+        case _:
+            from structlearn.hpc.data.published import mnist
+
+            return mnist.read_mnist(name, files)
+
+
+def limit_evaluation_samples(dataset: DataSet, config: DataConfig, max_samples: int | None, seed: int) -> DataSet:
+    """Limit the validation and the test part to `max_samples` samples each; None: no limit."""
+    notes = list(dataset.notes)
+
+    def limit_part(part: Samples, name: str, key: int) -> Samples:
+        if max_samples is None or len(part) <= max_samples:
+            return part
+        notes.append(f"scores are of {max_samples:,} of the {len(part):,} {name} samples (evaluation.samples)")
+        return draw_subset(part, max_samples, config, dataset.task, make_generator(seed, "subset", key))
+
+    valid, test = limit_part(dataset.valid, "validation", 1), limit_part(dataset.test, "test", 2)
+    return replace(dataset, valid=valid, test=test, notes=tuple(notes))
+
+
+def _standardizes_targets(config: DataConfig) -> bool:
+    """Return whether the configuration asks for standardized regression targets."""
+    return isinstance(config, Tabular | CustomData) and config.standardize_targets
+
+
+def _samples_for_statistics(train: Samples, config: DataConfig, *, many: bool) -> tuple[Tensor, Tensor]:
+    """Return the training inputs and targets from which shape, dtype and statistics are determined.
+
+    These are all samples if they are in memory, and otherwise as few as are needed.
+
+    Args:
+        train: the training samples.
+        config: the ``data`` section.
+        many: whether statistics are needed even if ``data.normalize`` needs none.
+    """
+    if isinstance(train, TensorSamples):
+        return train.inputs, train.targets
+    assert isinstance(train, MapStyleSamples)
+    assert isinstance(config, CustomData)
+    read = train.read_evenly_spaced(1 if config.normalize != "channel" and not many else STATISTICS_SAMPLES)
+    return read.inputs, read.targets
+
+
+def _input_mean_std(inputs: Tensor, config: DataConfig) -> tuple[Tensor, Tensor]:
+    """Return the mean and standard deviation that normalize the inputs; 0 and 1 if they are not normalized.
+
+    Custom uint8 inputs are taken for pixels and divided by 255, because few models learn on values from 0 to 255.
+    """
+    if inputs.dtype == torch.int64:
+        if isinstance(getattr(config, "normalize", None), MeanStd):
+            raise ConfigError("data.normalize: the inputs are int64, which stand for tokens; leave it out")
+        return torch.zeros(()), torch.ones(())
+    if isinstance(config, InMemoryImages | CustomData) and config.normalize not in {"channel", "none"}:
+        numbers = config.normalize if isinstance(config.normalize, MeanStd) else IMAGENET_MEAN_STD
+        white = DIGITS_WHITE if isinstance(config, Digits) else 255 if inputs.dtype == torch.uint8 else 1
+        return configured_mean_std(numbers, tuple(inputs.shape[1:]), white)
+    if isinstance(config, InMemoryImages) and config.normalize == "none":
+        shape = (inputs.shape[1], 1, 1)
+        return torch.zeros(shape), torch.ones(shape)
+    if isinstance(config, CustomData) and config.normalize == "none":
+        return torch.zeros(()), torch.tensor(255.0 if inputs.dtype == torch.uint8 else 1.0)
+    return mean_std(inputs)
