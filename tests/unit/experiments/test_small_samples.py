@@ -35,7 +35,6 @@ def own(monkeypatch, run, count=80, side=16, seed=0):
     """Noise in place of the files of Fashion-MNIST."""
     import torch
 
-    from structlearn.hpc import data
     from structlearn.hpc.data.dataset import RawDataset, TensorSamples
 
     generator = torch.Generator().manual_seed(seed)
@@ -45,7 +44,7 @@ def own(monkeypatch, run, count=80, side=16, seed=0):
         return TensorSamples(pixels, torch.arange(samples) % 10)
 
     source = RawDataset(part(count), None, part(40), tuple("abcdefghij"))
-    monkeypatch.setattr(data, "read_dataset", lambda *_, **_more: source)
+    monkeypatch.setattr(dataset_builder, "read_dataset", lambda *_, **_more: source)
     run.images.cache_clear()
 
 
