@@ -23,6 +23,7 @@ from structlearn.hpc.config.yaml_limits import MAX_BYTES, MAX_DEPTH, MAX_VALUES
 from structlearn.jobs.sweep.expansion import MAX_RUNS, Sweep
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.methods.options import add_field_descriptions
+from structlearn.spellings import ALIASES, KeyAlias
 
 Row = tuple[str, str, str, str]
 """Key, type, default, meaning."""
@@ -65,6 +66,9 @@ exchange: {{name: persyn, tau: 8}}
 {changing}.
   All others make it another experiment, which the same folder refuses.
 
+Defaults come in numbered sets, and this page shows the latest. A run and a sweep store the number of the set that they
+began with (`defaults_version`), and keep that set after an upgrade.
+
 Some defaults depend on other keys (`--print-config` shows them):
 
 - With `pruning.name: scala` or `scalp`, unless a learning rate is given:
@@ -98,6 +102,16 @@ Some keys are checked together, before a rank starts:
 - Two ranks use one CUDA device only with `compute.share_devices`.
 """
 
+_SPELLINGS_HEAD = """\
+## Other spellings
+
+These name the same run as the spelling that they stand for, in a file, on the command line and in a sweep. The frozen
+configuration and reports show the latter. The keys of a custom model are passed to its function as you write them.
+`adamw` has the defaults of `adam`, so give it a `weight_decay`.
+
+| you may write | it stands for |
+|---|---|"""
+
 _FILES_HEAD = """\
 ## Where image files are looked for
 
@@ -111,7 +125,7 @@ package puts it; the first place that holds all files counts. Nothing is ever do
 
 def page() -> str:
     """The whole page as Markdown."""
-    root = config_json_schema()
+    root = config_json_schema(aliases=False)
     free, changing = (
         textwrap.fill(", ".join(f"`{key}`" for key in keys), 110, initial_indent="  ", subsequent_indent="  ")
         for keys in (sorted(NON_IDENTITY_KEYS), CHANGEABLE_KEYS)
@@ -124,7 +138,21 @@ def page() -> str:
     scaled = textwrap.fill(rates, 110, initial_indent="  ", subsequent_indent="  ")
     limits = {"megabytes": MAX_BYTES // 10**6, "levels": MAX_DEPTH, "values": MAX_VALUES, "runs": MAX_RUNS}
     head = _HEAD.format(free=free, changing=changing, scaled=scaled, sigmoid=SIGMOID_LR, **REDUCED_LR, **limits)
-    return "\n".join([head, *_sections(root), *_sweeps(), _FILES_HEAD, *_files()]) + "\n"
+    return (
+        "\n".join([head, _SPELLINGS_HEAD, *_spellings(), *_sections(root), *_sweeps(), _FILES_HEAD, *_files()]) + "\n"
+    )
+
+
+def _spellings() -> Iterator[str]:
+    """The rows of the table of aliases."""
+    for each in ALIASES:
+        section = each.key.rpartition(".")[0]
+        if isinstance(each, KeyAlias):
+            yield f"| `{section}.{each.alias}` | `{each.key}` |"
+        else:
+            implied = "".join(f" with `{section}.{key}: {_value(value)}`" for key, value in each.implies.items())
+            yield f"| `{each.key}: {each.alias}` | `{each.key}: {each.released}`{implied} |"
+    yield ""
 
 
 def _sweeps() -> Iterator[str]:

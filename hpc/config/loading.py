@@ -29,6 +29,7 @@ from structlearn.hpc.config.sections.regularization import CustomMethod
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.errors import ConfigError
 from structlearn.methods.options import add_field_descriptions
+from structlearn.spellings import ALIASES, KeyAlias, ValueAlias
 
 
 @cache
@@ -139,10 +140,29 @@ def config_to_yaml(config: Config) -> str:
     return yaml_io.dump_yaml(config_to_dict(config))
 
 
-def config_json_schema() -> dict[str, Any]:
-    """Return the JSON schema of a configuration file, for editors."""
+def config_json_schema(*, aliases: bool = True) -> dict[str, Any]:
+    """Return the JSON schema of a configuration file, for editors; without ``aliases``, only the released spellings."""
     generated = _config_adapter().json_schema()
     add_field_descriptions(generated)
     for custom in (CustomModel, CustomData, CustomMethod, Loss):  # other keys are options of the custom function
         generated["$defs"][custom.__name__]["additionalProperties"] = True
+    for alias in sorted(ALIASES, key=lambda each: isinstance(each, KeyAlias)) if aliases else ():  # values first
+        _add_alias_to_schema(generated, alias)
     return {"$schema": "https://json-schema.org/draft/2020-12/schema"} | generated
+
+
+def _add_alias_to_schema(schema: dict[str, Any], alias: KeyAlias | ValueAlias) -> None:
+    """Allow another spelling in every choice of its section that has the released one."""
+    section, _, key = alias.key.partition(".")
+    for choice in schema["properties"][section]["oneOf"]:
+        definition = schema["$defs"][choice["$ref"].rpartition("/")[2]]
+        if (spec := definition["properties"].get(key)) is None:
+            continue
+        if isinstance(alias, KeyAlias):
+            definition["properties"][alias.alias] = spec | {"description": f"Another spelling of `{key}`."}
+            if key in definition.get("required", ()):
+                definition["required"].remove(key)
+                definition["anyOf"] = [{"required": [each]} for each in (key, alias.alias)]
+        elif alias.released in (allowed := spec.get("enum", [spec.get("const")])):
+            spec.pop("const", None)
+            spec["enum"] = [*allowed, alias.alias]

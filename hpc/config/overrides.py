@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from structlearn.hpc.config import yaml_io
-from structlearn.hpc.config.user_input import match_spelling
+from structlearn.hpc.config.user_input import find_value_alias, match_spelling, resolve_key_alias
 from structlearn.hpc.errors import ConfigError
 
 
@@ -43,23 +43,29 @@ def set_dotted_key(values: dict[str, Any], dotted: str, value: Any) -> None:
             raise ConfigError(f"--{dotted}: {where} is {inner!r} in the file, which has no keys below it")
         node[key] = dict(inner)  # an alias, or another run of a sweep, may hold the same section
         node = node[key]
-    key = _existing_key(node, last)
-    if key.lower() == "name" and key in node and not _is_same_choice(node[key], value):
-        node.clear()
+    section = ".".join(path).lower()
+    key = _existing_key(node, last, section)
+    if key.lower() == "name" and key in node:
+        if not _is_same_choice(node[key], value, section):
+            node.clear()
+        elif alias := find_value_alias(f"{section}.name", value):
+            for implied in alias.implies:  # `adamw` overrides the file's `decoupled: false`
+                node.pop(_existing_key(node, implied), None)
     node[key] = value
 
 
-def _is_same_choice(name: Any, other: Any) -> bool:
+def _is_same_choice(name: Any, other: Any, section: str) -> bool:
     """Return whether two names select the same section. Names of custom functions are case-sensitive."""
+    name, other = (getattr(find_value_alias(f"{section}.name", each), "released", each) for each in (name, other))
     return name == other or (":" not in str(other) and match_spelling(str(other), [str(name)]) is not None)
 
 
-def _existing_key(node: Mapping[str, Any], word: str) -> str:
+def _existing_key(node: Mapping[str, Any], word: str, section: str = "") -> str:
     """Return the spelling under which a section holds a key. Options of custom functions are case-sensitive."""
     if word in node:
         return word
-    known = [] if ":" in str(node.get("name")) else map(str, node)
-    return match_spelling(word, known) or word.replace("-", "_")
+    known = {} if ":" in str(node.get("name")) else {resolve_key_alias(section, key): key for key in map(str, node)}
+    return known.get(match_spelling(resolve_key_alias(section, word), known) or "") or word.replace("-", "_")
 
 
 def _list_override_message(dotted: str, where: str, rest: Sequence[str], value: Any) -> str:

@@ -1,9 +1,11 @@
 """Normalize what users type to the spelling and types that the sections expect.
 
-Letter case, hyphens and underscores in names do not matter. An unquoted word such as 042, yes or 1:30 is interpreted
-by the type of its key. ``~`` and ``$HOME`` are expanded in paths. A run's frozen configuration is not normalized.
+Letter case, hyphens and underscores in names do not matter, and the aliases in ``structlearn.spellings`` become the
+released spellings. An unquoted word such as 042, yes or 1:30 is interpreted by the type of its key. ``~`` and ``$HOME``
+are expanded in paths. A run's frozen configuration is not normalized.
 """
 
+import json
 import os
 import re
 from collections.abc import Iterable, Mapping
@@ -20,6 +22,7 @@ from structlearn.hpc.config.sections.named_unions import section_names, section_
 from structlearn.hpc.config.yaml_io import UnquotedWord
 from structlearn.hpc.config.yaml_limits import decimal_comma_advice
 from structlearn.methods.options import PATH_MARKER
+from structlearn.spellings import ValueAlias, key_aliases, value_aliases
 
 _BOOLEANS = {"yes": True, "on": True, "no": False, "off": False}
 
@@ -32,20 +35,24 @@ class RejectedValue:
     advice: str
 
 
-def normalize_input(values: Any, hint: Any = Config) -> Any:
+def normalize_input(values: Any, hint: Any = Config, key: str = "") -> Any:
     """Return user input in canonical form. Invalid values are left for validation to report.
 
     Args:
         values: the content of the YAML file or the command line.
         hint: type of the section or key that the values are for.
+        key: its dotted key; empty for a whole file.
     """
     if isinstance(values, Mapping):
-        return _normalize_section(dict(values), hint)
+        return _normalize_section(dict(values), hint, key)
     if isinstance(values, list | tuple):
         kinds = [get_args(kind) for _, kind in union_members(hint) if get_origin(kind) in {tuple, list}]
         items = [kind for kind in kinds[0] if kind is not Ellipsis] if kinds else [hint]
-        return [normalize_input(each, items[min(index, len(items) - 1)]) for index, each in enumerate(values)]
-    return _normalize_text(values, hint) if isinstance(values, str) and hint is not Any else values
+        return [normalize_input(each, items[min(index, len(items) - 1)], key) for index, each in enumerate(values)]
+    if not isinstance(values, str) or hint is Any:
+        return values
+    alias = None if hint is _OPTIONS else find_value_alias(key, values)
+    return _normalize_text(values, hint) if alias is None else alias.released
 
 
 def match_spelling(word: str, known: Iterable[str]) -> str | None:
@@ -62,22 +69,50 @@ def fold_spelling(word: str) -> str:
     return re.sub(r"[-_ ]", "", word).lower()
 
 
-def _normalize_section(values: dict[Any, Any], hint: Any) -> Any:
-    kind = _select_section(values, hint)
+def find_value_alias(key: str, value: Any) -> ValueAlias | None:
+    """Return the alias that a dotted key's value is, in any letter case; None if it is none."""
+    aliases = value_aliases(key)
+    return aliases.get(match_spelling(value, aliases) or "") if isinstance(value, str) else None
+
+
+def resolve_key_alias(section: str, key: str) -> str:
+    """Return the released spelling of a key of a built-in section. A key that is no alias is returned unchanged."""
+    aliases = key_aliases(section)
+    return aliases.get(match_spelling(key, aliases) or "", key)
+
+
+def _normalize_section(values: dict[Any, Any], hint: Any, section: str) -> Any:
+    name = next((value for key, value in values.items() if str(key).lower() == "name"), None)
+    alias = find_value_alias(f"{section}.name", name)
+    kind = _select_section(values, hint, alias)
     if kind is None:
         inner = next((get_args(each)[1] for _, each in union_members(hint) if get_origin(each) is dict), hint)
-        return {key: normalize_input(each, inner) for key, each in values.items()}
-    hints, found, custom = _field_types(kind), {}, issubclass(kind, CustomSection)
+        return {key: normalize_input(each, inner, f"{section}.{key}") for key, each in values.items()}
+    hints, custom = _field_types(kind), issubclass(kind, CustomSection)
+    found: dict[Any, Any] = {}
     for key, value in values.items():
-        name = key
-        if isinstance(key, str) and key not in hints:  # options of a user's own function keep their letter case
-            released = key.replace("-", "_") if custom else match_spelling(key, hints)
-            name = released if released in hints and released not in values else key
-        found[name] = normalize_input(value, hints.get(name, _OPTIONS if custom else Any))
-    return found
+        field = key
+        if isinstance(key, str) and key not in hints:  # the options of a custom function keep their spelling
+            released = key.replace("-", "_") if custom else match_spelling(resolve_key_alias(section, key), hints)
+            if not custom and released != match_spelling(key, hints) and (released in values or released in found):
+                found[key] = RejectedValue(str(value), f"it is another spelling of {released}, also given; keep one")
+                continue
+            field = released if released in hints and released not in values else key
+        dotted = f"{section}.{field}" if section else str(field)
+        found[field] = normalize_input(value, hints.get(field, _OPTIONS if custom else Any), dotted)
+    return found if alias is None else _with_implied_keys(found, alias)
 
 
-def _select_section(values: dict[Any, Any], hint: Any) -> Any:
+def _with_implied_keys(values: dict[Any, Any], alias: ValueAlias) -> dict[Any, Any]:
+    """Add the keys that a section's name implies, and reject values that contradict them."""
+    for key, implied in alias.implies.items():
+        if values.setdefault(key, implied) != implied:
+            advice = f"{alias.alias} is {alias.released} with {key}: {json.dumps(implied)}; leave it out"
+            values[key] = RejectedValue(json.dumps(values[key], default=str), f"{advice}, or take {alias.released}")
+    return values
+
+
+def _select_section(values: dict[Any, Any], hint: Any, alias: ValueAlias | None) -> Any:
     """Return the section type that the values select, or None. Their ``name`` is normalized in place."""
     kinds = section_types(hint)
     chooser = next((each for each in getattr(hint, "__metadata__", ()) if isinstance(each, Discriminator)), None)
@@ -86,7 +121,7 @@ def _select_section(values: dict[Any, Any], hint: Any) -> Any:
     if "name" not in values and (key := next((key for key in values if str(key).lower() == "name"), None)):
         values["name"] = values.pop(key)
     if isinstance(name := values.get("name"), str):
-        values["name"] = match_spelling(name, section_names(hint)) or str(name)
+        values["name"] = alias.released if alias else match_spelling(name, section_names(hint)) or str(name)
     chosen: Any = chooser.discriminator
     return dict(tagged_members(hint)).get(chosen(values))
 

@@ -14,6 +14,7 @@ from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.user_code import call_user_function, load_user_function
 from structlearn.initialisation import STARTS, scale_residuals
 from structlearn.seeding import seed_for
+from structlearn.spellings import released_value
 
 
 class DataSizes(Protocol):
@@ -64,7 +65,7 @@ def init_name(config: ModelConfig) -> str | None:
     Raises:
         ConfigError: there is no such initialization.
     """
-    given: str | None = _run_level_option(config, "initialisation")
+    given: str | None = released_value("model.initialisation", _run_level_option(config, "initialisation"))
     if given is not None and given not in tuple(STARTS):
         raise ConfigError(f"model.initialisation: got {given!r}; use one of: {', '.join(STARTS)}")
     return None if given == "he" and not isinstance(config, CustomModel) else given

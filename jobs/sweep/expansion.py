@@ -26,7 +26,12 @@ from structlearn.hpc.errors import ConfigError
 from structlearn.jobs.sweep import site_preset
 from structlearn.jobs.sweep.defaults import load_defaults_version
 from structlearn.jobs.sweep.halving_rule import Halving, check_trial_count
-from structlearn.jobs.sweep.key_spelling import check_distinct_keys, normalize_exclude_rule, normalize_section_names
+from structlearn.jobs.sweep.key_spelling import (
+    check_distinct_keys,
+    normalize_exclude_rule,
+    normalize_section_names,
+    resolve_aliases,
+)
 from structlearn.jobs.sweep.random_search import flatten_space, iter_leaves, sample_settings
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_labels import make_labels
@@ -117,7 +122,8 @@ def load_sweep(path: Path, overrides: Sequence[str] = ()) -> ExpandedSweep:
     Raises:
         ConfigError: one message for every problem found, with its key and the affected runs.
     """
-    values = normalize_input(normalize_section_names(load_raw_values(path, overrides)))
+    typed = normalize_section_names(load_raw_values(path, overrides))
+    values = normalize_input(typed)
     sections: dict[str, Any] = {key: values.pop(key) for key in SWEEP_SECTIONS if key in values}
     for key in values.keys() - {each.name for each in fields(Config)}:
         if near := difflib.get_close_matches(key, SWEEP_SECTIONS, n=1):
@@ -128,8 +134,11 @@ def load_sweep(path: Path, overrides: Sequence[str] = ()) -> ExpandedSweep:
     sweep, draws = _normalize_and_draw(file.sweep, values)
     _check_sweep(sweep)
     file, combinations = replace(file, sweep=sweep), list(iter_combinations(sweep, draws))
-    expand = partial(_expand_runs, values, sections, file, combinations)
-    expanded, halving = _expand_as_begun(expand, Path(str(values["run_dir"]))), sweep.halving
+    # Runs start from the values as typed, so that `optimizer.name: [adam]` undoes all that the file's `adamw` implies.
+    common = {key: value for key, value in typed.items() if key not in SWEEP_SECTIONS}
+    folder = Path(str(values["run_dir"]))
+    expand = partial(_expand_runs, folder, common, sections, file, combinations)
+    expanded, halving = _expand_as_begun(expand, folder), sweep.halving
     if halving and (problems := list(halving.problems([run.config for run in expanded.runs]))):
         raise ConfigError(problems)
     return replace(expanded, halving=halving)
@@ -198,7 +207,9 @@ def _validate_sections(values: Mapping[str, Any]) -> SweepFile:
 
 def _normalize_and_draw(sweep: Sweep, values: Mapping[str, Any]) -> tuple[Sweep, list[dict[str, Any]]]:
     """Return (the `sweep` section with the spelling of its keys and values normalized, its random settings)."""
-    grid, together, random = map(normalize_section_names, (sweep.grid, sweep.zip, flatten_space(sweep.random)))
+    parts = [normalize_section_names(each) for each in (sweep.grid, sweep.zip, flatten_space(sweep.random))]
+    grid, together, random = (resolve_aliases(each, [values, *parts]) for each in parts)
+    rules = [resolve_aliases(normalize_section_names(rule), [values, *parts]) for rule in sweep.exclude]
     sweep = replace(sweep, grid=grid, zip=together, random=random)
     settings = sample_settings(random, sweep.runs, sweep.seed or 0) if random and sweep.runs else [{}]
     varied = grid | together | {key: [each.get(key) for each in settings] for key in random}
@@ -214,7 +225,7 @@ def _normalize_and_draw(sweep: Sweep, values: Mapping[str, Any]) -> tuple[Sweep,
         raise ConfigError(
             f"sweep: {twice} varies, and is also drawn with {inner[fold_spelling(twice)]}; remove one of them"
         )
-    return replace(sweep, exclude=[normalize_exclude_rule(rule, varied) for rule in sweep.exclude]), settings
+    return replace(sweep, exclude=[normalize_exclude_rule(rule, varied) for rule in rules]), settings
 
 
 def _random_search_problems(sweep: Sweep) -> Iterator[str]:
@@ -280,13 +291,13 @@ def _depth_key(key: str) -> tuple[int, bool]:
 
 
 def _expand_runs(
+    folder: Path,
     values: dict[str, Any],
     sections: dict[str, Any],
     file: SweepFile,
     combinations: Sequence[dict[str, Any]],
     defaults_version: int,
 ) -> ExpandedSweep:
-    folder = Path(str(values["run_dir"]))
     runs: dict[str, SweepRun] = {}
     problems: dict[str, list[str]] = {}
     repeated = 0

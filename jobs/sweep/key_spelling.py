@@ -1,16 +1,24 @@
 """Match keys and values that are spelled differently in different parts of a sweep file (SGD and sgd, 01 and 1)."""
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from typing import Any, Final
 
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.user_input import fold_spelling, match_spelling, normalize_input
+from structlearn.hpc.config.user_input import (
+    find_value_alias,
+    fold_spelling,
+    match_spelling,
+    normalize_input,
+    resolve_key_alias,
+)
 from structlearn.hpc.config.yaml_io import UnquotedWord
 from structlearn.hpc.errors import ConfigError
 
 _SECTIONS: Final = (*(each.name for each in fields(Config)), *SWEEP_SECTIONS)
+_CUSTOM_NAME: Final = re.compile(r"\w:[A-Za-z_]")
 
 
 def normalize_section_names(values: Mapping[Any, Any]) -> dict[str, Any]:
@@ -23,6 +31,43 @@ def normalize_section_names(values: Mapping[Any, Any]) -> dict[str, Any]:
             raise ConfigError(f"{spelled} is given for the second time, as {key}; keep one")
         found[spelled] = value
     return found
+
+
+def resolve_aliases(varied: Mapping[str, Any], everything: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Give dotted keys and their values the released spellings, on which random draws and exclusions depend.
+
+    Args:
+        varied: a grid, zip, random search or rule of `exclude`.
+        everything: all values and variations of the file. Sections in which they name custom code stay as they are.
+
+    Raises:
+        ConfigError: two keys are spellings of one key.
+    """
+    items = (item for each in everything for item in each.items())
+    custom = {key.partition(".")[0] for key, value in items if _CUSTOM_NAME.search(repr(value))}
+    found = {}
+    for key, value in varied.items():
+        section, dot, rest = key.partition(".")
+        released = key if section in custom else section + dot + resolve_key_alias(section, rest)
+        if released in found:
+            raise ConfigError(f"sweep: {released} is given for the second time, as {key}; keep one")
+        found[released] = value if section in custom else _resolve_nested_aliases(released, value)
+    return found
+
+
+def _resolve_nested_aliases(key: str, value: Any) -> Any:
+    if isinstance(value, list):
+        return [_resolve_nested_aliases(key, each) for each in value]
+    if isinstance(value, Mapping):
+        words = {word: resolve_key_alias(key, word) if isinstance(word, str) else word for word in value}
+        if len(set(words.values())) < len(words):  # validation reports the key that is given twice
+            return value
+        return {
+            words[word]: _resolve_nested_aliases(key if word == "choice" else f"{key}.{words[word]}", each)
+            for word, each in value.items()
+        }
+    alias = find_value_alias(key.lower(), value)
+    return value if alias is None or alias.implies else alias.released
 
 
 def check_distinct_keys(varied: Mapping[str, Any], values: Mapping[str, Any]) -> None:

@@ -13,6 +13,7 @@ from structlearn.initialisation.data_dependent import measure_first_input, scale
 from structlearn.initialisation.edge_of_chaos_solver import edge_of_chaos
 from structlearn.initialisation.find_layers import NORM_LAYERS, fan_in, find_activation, find_linear_layers
 from structlearn.initialisation.meanfield import MeanField
+from structlearn.spellings import released_value
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -58,7 +59,7 @@ def initialise(
 
     Args:
         network: Any module, on any device.
-        start: The scheme, one of `STARTS`.
+        start: The scheme, one of `STARTS`; `kaiming` means `he`, and `xavier` means `glorot`.
         batch: Typical inputs, or a tuple or dict of the model's arguments, for `edge` and `lsuv`.
         activation: The function between the layers, for `he`, `edge` and `orthogonal`. By default, the single kind of
             activation module in the model.
@@ -68,6 +69,7 @@ def initialise(
     Raises:
         ValueError: an argument is missing or unused by this scheme, or the scheme does not suit the model.
     """
+    start = released_value("model.initialisation", start)
     check_choice("start", start, STARTS)
     for name, given in (("batch", batch), ("activation", activation), ("bias", bias)):
         if given is not None and name not in STARTS[start]:
