@@ -4,7 +4,7 @@ The options in :mod:`structlearn.methods` serve :func:`structlearn.prepare` and 
 that implement them can be used alone, and cannot import the options, so both read their defaults here. A default that
 only the options have is defined there. This module imports nothing, since configurations are checked without torch.
 
-Changing a value changes new runs: add a set of defaults to :mod:`structlearn.hpc.config.defaults`, so that runs that
+Changing a value changes new runs: add an entry to ``hpc/config/default_sets.py``, so that runs that
 have begun keep the old one.
 """
 

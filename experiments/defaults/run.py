@@ -24,6 +24,8 @@ HERE = Path(__file__).parent
 KEY = ["part", "name", "seed"]
 RESULTS = ["ranks", "failed", "answer_epoch", "valid_accuracy", "test_accuracy", "seconds", "refused"]
 CORES = 2
+DEFAULTS = 4
+"""The set of defaults that made the committed results. In later sets, Alrao-Adam's `lr_max` is 0.1 instead of 10."""
 
 
 def rows(path: Path) -> ResumableCsv:
@@ -41,7 +43,7 @@ def train(values: dict[str, Any], comm: Any, run_dir: Path) -> dict[str, Any]:
 
     began = time.perf_counter()
     try:
-        config = resolve_config({**values, "run_dir": str(run_dir), "checkpoint": {"every_epochs": 1000}})
+        config = resolve_config({**values, "run_dir": str(run_dir), "checkpoint": {"every_epochs": 1000}}, DEFAULTS)
         check_config(config, comm.size, comm.size)
     except ConfigError as error:
         return {"refused": str(error).replace("\n", " ")}

@@ -89,6 +89,11 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Derived("standardize_only_for_scale_free_losses"),
         Derived("stem_of_pretrained_weights"),
     ),
+    5: (
+        Changed("optimizer.lr_max", before=10.0, names=("alrao-adam",)),
+        Derived("lr_max_above_given_lr_min"),
+        Derived("clip_proximal_steps"),
+    ),
 }
 """What each set changed from the one before."""
 

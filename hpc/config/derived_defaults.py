@@ -8,6 +8,7 @@ configuration gives every key, so no rule applies to it.
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
+from structlearn import method_defaults as defaults
 from structlearn import methods
 from structlearn.hpc.config.default_sets import active_rules
 from structlearn.hpc.config.dotted_keys import replace_dotted_key
@@ -15,6 +16,9 @@ from structlearn.hpc.config.pretrained_stem import STEM_KEY, stem_for_weights
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import CustomData, Tabular, TextFiles
 from structlearn.hpc.config.sections.model import Lstm
+from structlearn.hpc.config.sections.optimizer import AlraoAdam
+from structlearn.hpc.config.sections.pruning import uses_proximal_steps
+from structlearn.methods.penalties import KinkedPenalty
 from structlearn.methods.scala import Scaled
 from structlearn.methods.unit_pruning import UnitPruning
 
@@ -22,7 +26,7 @@ STANDARDIZE_KEY: Final = "data.standardize_targets"
 UNTIL_EPOCH_KEY: Final = "pruning.until_epoch"
 
 SCALED_LAYER_LRS: Final[Mapping[str, Mapping[str, float]]] = {
-    "sgd": {"optimizer.lr": 1.0, "optimizer.momentum": 0.0},  # Wolinski 2020, section 3.2
+    "sgd": {"optimizer.lr": defaults.SCALED_SGD_LR, "optimizer.momentum": defaults.SCALED_SGD_MOMENTUM},
     "adam": {"optimizer.lr": 0.01},
     "adagrad": {"optimizer.lr": 0.1},
     "rmsprop": {"optimizer.lr": 0.01},
@@ -100,6 +104,22 @@ def lr_max_for_variational_weights(config: Config, given: Collection[str]) -> Ma
     """Lower Alrao-Adam's learning rates for variational weights, unless the interval's lower end is given."""
     applies = config.optimizer.name == "alrao-adam" and _has_variational(config) and "optimizer.lr_min" not in given
     return {"optimizer.lr_max": VARIATIONAL_LR_MAX} if applies else {}
+
+
+@_rule
+def lr_max_above_given_lr_min(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
+    """Keep Alrao-Adam's earlier upper end where a given `lr_min` leaves no interval below the default one."""
+    applies = isinstance(config.optimizer, AlraoAdam) and config.optimizer.lr_min >= config.optimizer.lr_max
+    return {"optimizer.lr_max": defaults.ALRAO_LR_MAX} if applies else {}
+
+
+@_rule
+def clip_proximal_steps(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
+    """Clip proximal steps with the gradient, as `methods.clip` does. Other runs keep their identity."""
+    prunes = isinstance(config.pruning, UnitPruning) and uses_proximal_steps(config.pruning, config.optimizer)
+    penalizes = any(isinstance(each, KinkedPenalty) and each.proximal for each in config.penalties)
+    applies = config.optimizer.clip_norm is not None and (prunes or penalizes)
+    return {"optimizer.clip_proximal": True} if applies else {}
 
 
 @_rule

@@ -35,7 +35,9 @@ def configured_methods(config: Config) -> dict[str, Method]:
         found[f"regularizers.{number}.name"] = _custom_method(number, each) if isinstance(each, CustomMethod) else each
     found |= {f"penalties.{number}": each for number, each in enumerate(config.penalties)}
     if config.optimizer.clip_norm is not None:
-        found["optimizer.clip_norm"] = methods.clip(norm=config.optimizer.clip_norm, shorten=False)
+        found["optimizer.clip_norm"] = methods.clip(
+            norm=config.optimizer.clip_norm, shorten=config.optimizer.clip_proximal
+        )
     if config.ema is not None:
         found["ema"] = methods.ema(decay=config.ema.decay)
     if config.swa is not None:

@@ -181,7 +181,10 @@ def test_what_makes_no_sense_is_refused(options: dict[str, object]) -> None:
 def _best_for(switch: Switch, steps: int, gap: float, best: int = 0) -> None:
     said = torch.full((switch.count,), -gap, dtype=torch.float64)
     said[best] = 0.0
-    for _ in range(steps):
+    arrays = said.numpy(), 1.0, False
+    for _ in range(steps - 1):  # update() without its conversions of tensors, which take half of its time
+        switch._update_from_arrays(*arrays)
+    if steps:
         switch.update(said, ONE)
 
 

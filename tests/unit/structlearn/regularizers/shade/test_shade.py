@@ -267,10 +267,11 @@ def test_a_unit_that_never_finds_its_pattern_stays_finite():
     net = nn.Sequential(nn.Linear(2, 3), nn.ReLU())
     shade = Shade(net, torch.zeros(2, 2), strength=1.0)
     nn.init.constant_(net[0].bias, -50.0)
-    for _ in range(4000):
+    for _ in range(600):
         net(torch.zeros(2, 2))
         assert shade.loss().isfinite()
     site = shade.sites["1"][0]
+    assert site.present.max() < 1e-44  # it has underflowed, and changes no more
     assert all(value.isfinite().all() for value in (site.present, site.mean0, site.mean1))
 
 

@@ -1,0 +1,111 @@
+"""Each method has one set of options and defaults: in `prepare`, in a run, and in the class that implements it."""
+
+import inspect
+from dataclasses import fields
+
+import pytest
+from torch import nn
+
+import structlearn
+from structlearn import alrao, maxmin, penalties, pruning, regularizers, scala, shrinknets, sparse
+from structlearn import methods as m
+from structlearn.hpc.config.identity import compute_run_id
+from structlearn.hpc.config.loading import resolve_config, resolve_for_resume
+from structlearn.hpc.methods.build_training import configured_methods
+from structlearn.methods.method import Method
+
+METHODS = {name: each for name, each in vars(m).items() if isinstance(each, type) and issubclass(each, Method)}
+OWN_KEYS = {"ema", "swa", "clip", "maxmin"}
+"""Methods that a run does not choose by name in a section."""
+
+
+def options(method) -> dict:
+    return {each.name: getattr(method, each.name) for each in fields(method) if each.name != "name"}
+
+
+def test_every_method_is_compared():
+    assert {name for name, each in METHODS.items() if not each.key} == OWN_KEYS
+
+
+@pytest.mark.parametrize("name", sorted(METHODS.keys() - OWN_KEYS))
+def test_a_run_has_the_options_and_defaults_of_prepare(name):
+    method = METHODS[name]()
+    in_list = method.key in {"regularizers", "penalties"}
+    section = {"name": method.name}
+    # Without a patience, a run derives until_epoch from its number of epochs, which prepare does not know.
+    section |= {"patience": method.patience} if hasattr(method, "patience") else {}
+    found = getattr(resolve_config({method.key: [section] if in_list else section}), method.key)
+    found = found[0] if in_list else found
+    assert isinstance(found, type(method))
+    assert {key: getattr(found, key) for key in options(method)} == options(method)
+    if type(found) is not type(method):  # a run may add keys, but defines none of the method's again
+        assert not vars(type(found)).get("__annotations__", {}).keys() & options(method).keys()
+
+
+def test_a_run_averages_as_prepare_does():
+    assert configured_methods(resolve_config({"ema": {}}))["ema"] == m.ema()
+    assert options(resolve_config({"ema": {}}).ema) == options(m.ema())
+    assert resolve_config({"swa": {}}).swa.start == m.swa(steps=1).start
+    assert options(m.swa(steps=1)).keys() == {"start", "steps"}  # a run counts the steps itself
+
+
+@pytest.mark.parametrize("proximal", [{"pruning": {"name": "norm"}}, {"penalties": [{"name": "l1", "proximal": True}]}])
+def test_a_run_clips_as_prepare_does(proximal):
+    config = resolve_config({"optimizer": {"clip_norm": 2.0}, **proximal})
+    assert configured_methods(config)["optimizer.clip_norm"] == m.clip(norm=2.0)
+
+
+@pytest.mark.parametrize(("methods", "values"), [((), {}), ((m.scala(),), {"pruning": {"name": "scala"}})])
+def test_the_default_optimizer_is_that_of_a_run(methods, values):
+    group = structlearn.prepare(nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 2)), *methods).optimizer().param_groups[0]
+    section = resolve_config(values).optimizer
+    assert (group["lr"], group["momentum"]) == (section.lr, section.momentum)
+
+
+IMPLEMENTATIONS = [
+    ("alrao", alrao.SGD), ("alrao", alrao.Alrao), ("alrao", alrao.Switch), ("alrao_adam", alrao.Adam),
+    ("bn_lasso", pruning.BnLasso), ("norm", pruning.Norm), ("scalp", pruning.ScaLP), ("scala", scala.adopt),
+    ("shrinknets", shrinknets.ShrinkNets), ("shrinknets", shrinknets.adopt), ("maxmin", maxmin.convert),
+    ("snip", sparse.Scored), ("ticket", sparse.Ticket), ("l1_penalty", penalties.penalise),
+    ("dropout", regularizers.Dropout), ("dropconnect", regularizers.DropConnect),
+    ("label_smoothing", regularizers.LabelSmoothing), ("norm_noise", regularizers.NormNoise),
+    ("weight_noise", regularizers.WeightNoise), ("reve", regularizers.Reve), ("shade", regularizers.Shade),
+    ("targeted_dropout", regularizers.TargetedDropout), ("variational", regularizers.Variational),
+]  # fmt: skip
+ARGUMENTS = {"first_layer": "first", "power": "p", "gamma": "memory"}
+"""Options whose argument has another name."""
+AS_PUBLISHED = {
+    alrao.SGD: {"clip_units": None},
+    alrao.Adam: {"clip_units": None, "lr_max": 10.0},
+    regularizers.DropConnect: {"first_layer": True},
+    scala.adopt: {"batch_norm": False},
+}
+"""Released defaults of the building blocks that differ from the method's, so that programs keep their results."""
+
+
+@pytest.mark.parametrize(("name", "implementation"), IMPLEMENTATIONS, ids=lambda each: getattr(each, "__name__", each))
+def test_an_implementation_has_the_defaults_of_its_method(name, implementation):
+    parameters, differing = inspect.signature(implementation).parameters, {}
+    for option, value in options(METHODS[name]()).items():
+        parameter = parameters.get(ARGUMENTS.get(option, option))
+        if value is not None and parameter is not None and parameter.default not in (parameter.empty, value):
+            differing[option] = parameter.default  # None is left out: the method then decides by the training
+    assert differing == AS_PUBLISHED.get(implementation, {})
+
+
+def test_runs_that_began_with_earlier_defaults_keep_them():
+    values = {"optimizer": {"name": "alrao-adam"}}
+    assert resolve_for_resume(values, resolve_config(values, 4)).optimizer.lr_max == 10.0
+    values = {"optimizer": {"clip_norm": 2.0}, "pruning": {"name": "norm"}}
+    resumed = resolve_for_resume(values, resolve_config(values, 4))
+    assert configured_methods(resumed)["optimizer.clip_norm"] == m.clip(norm=2.0, shorten=False)
+
+
+def test_clipping_without_proximal_steps_keeps_its_identity():
+    values = {"optimizer": {"clip_norm": 2.0}}
+    assert compute_run_id(resolve_config(values)) == compute_run_id(resolve_config(values, 4))
+
+
+@pytest.mark.parametrize(("lr_min", "lr_max"), [(0.01, 0.1), (0.1, 10.0), (0.5, 10.0)])
+def test_a_high_lr_min_alone_stays_valid_for_alrao_adam(lr_min, lr_max):
+    assert resolve_config({"optimizer": {"name": "alrao-adam", "lr_min": lr_min}}).optimizer.lr_max == lr_max
