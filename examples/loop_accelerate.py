@@ -36,4 +36,4 @@ for epoch in range(1, 11):
     if run.end_epoch(tell(f"epoch {epoch}", run.model, test)).changed:
         model = accelerator.prepare(run.model)
 
-tell("plain network", run.plain(), test)
+tell("plain network", run.export_model(), test)

@@ -45,4 +45,4 @@ for epoch in range(1, 11):
             optimizer.zero_grad()
     run.end_epoch(tell(f"epoch {epoch}", run.model, test))
 
-tell("plain network", run.plain(), test)
+tell("plain network", run.export_model(), test)

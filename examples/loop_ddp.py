@@ -34,5 +34,5 @@ for epoch in range(1, 11):
     if run.end_epoch(tell(f"epoch {epoch}", run.model, test)).changed:
         model = DistributedDataParallel(run.model)
 
-tell("plain network", run.plain(), test)
+tell("plain network", run.export_model(), test)
 distributed.destroy_process_group()

@@ -52,4 +52,4 @@ if __name__ == "__main__":
     digits = Digits(network(), example=training.tensors[0][:2])
     trainer = lightning.Trainer(max_epochs=10, devices=1, logger=False, enable_checkpointing=False)
     trainer.fit(digits, DataLoader(training, batch_size=28, shuffle=True), DataLoader(test, batch_size=397))
-    tell("plain network", digits.run.plain(), test)
+    tell("plain network", digits.run.export_model(), test)
