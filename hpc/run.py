@@ -345,7 +345,7 @@ def _build_rank_components(
             "run_id": identity,
             "config": config_to_yaml(config),
             "added_keys": json.dumps(added_key_defaults(config), separators=(",", ":")),
-            "versions": json.dumps(software_versions(comm.vendor)),
+            "versions": _versions_json(comm.vendor),
         }
 
     def attributes(record: Record, state: str, ended_by: str) -> dict[str, Any]:
@@ -372,6 +372,12 @@ def _build_rank_components(
         "heartbeat": Heartbeat(run_dir, comm.rank, comm.size, {"run_id": identity, "epochs": config.total_epochs}),
         "record_file": RecordWriter(run_dir / RECORD_FILE if comm.rank == 0 else None, attributes, deadline_s),
     }
+
+
+@cache
+def _versions_json(mpi_vendor: str) -> str:
+    """Return the software versions for the record. Reading package metadata is slow, so it is done once."""
+    return json.dumps(software_versions(mpi_vendor))
 
 
 def _check_configs_equal(config: Config, comm: Communicator) -> None:

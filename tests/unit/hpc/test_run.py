@@ -172,7 +172,7 @@ def test_a_restored_engine_steps_as_the_one_that_went_on(name, channels_last, tm
     """Also where the memory's order is not the file's: fused kernels go by memory."""
     config = validate_config({
         **DIGITS, "run_dir": str(tmp_path), "model": {"name": "cnn", "width": 0.25}, "optimizer": {"name": name},
-        "compute": {"channels_last": channels_last},
+        "compute": {"channels_last": channels_last}, "data": {"name": "digits", "train_size": 192},
     })  # fmt: skip
     freeze_config(config)
     went_on, restored = (

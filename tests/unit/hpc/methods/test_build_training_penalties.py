@@ -39,6 +39,7 @@ RUNS = {
     "scales": {
         "penalties": [{"name": "bn_lasso", "proximal": True, "strength": 0.1}, {"name": "l1"}],
         "model": {"name": "resnet18", "width": 0.0625},
+        "data": {"name": "digits", "train_size": 192, "batch_size": 8},
         "epochs": 1,
     },
 }

@@ -1,6 +1,6 @@
 """Whole runs with regularisers, in this process: against a loop by hand, resumed, cut, exported, refused."""
 
-import shutil
+from functools import partial
 
 import pytest
 import torch
@@ -29,6 +29,7 @@ DIGITS = {
     "data": {"name": "digits"},
     "record": {"every_steps": 1},
 }
+FEW = {"name": "digits", "train_size": 320}
 CPU = torch.device("cpu")
 WARM_UP = """
 from structlearn.step_hook import Acting
@@ -102,6 +103,7 @@ RUNS = {each["name"]: {"regularizers": [each]} for each in ALL} | {
     "norm_noise with all, and swa": {"regularizers": [*ALL, {"name": "norm_noise"}], "model": NORMED, "swa": {}},
     "a method of one's own, with state": {"regularizers": [{"name": "own_warm_up:WarmUp"}]},
 }
+RUNS = {name: each if "pruning" in each else {"data": FEW, **each} for name, each in RUNS.items()}  # cuts need steps
 
 
 @pytest.fixture(autouse=True)
@@ -186,7 +188,7 @@ def test_a_stopped_and_resumed_run_ends_bit_identical(name, whole, tmp_path):
 
         def after_step(step, before=before, stop=stop, steps=steps):
             before(step)
-            stop.requested = step >= steps + 17
+            stop.requested = step >= steps + (17 if "pruning" in RUNS[name] else 7)
 
         engine.components.callbacks.after_step = after_step
         state, steps = engine.run(SilentDisplay()), engine.state.progress.step
@@ -281,11 +283,12 @@ def test_what_does_not_suit_a_network_is_refused_in_one_sentence(regularizer, me
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(shutil.which("g++") is None, reason="torch.compile needs a C++ compiler, and there is no g++")
 @pytest.mark.filterwarnings("default")  # torch's compiler warns of its own doings
 @pytest.mark.timeout(600)
-def test_a_compiled_network_is_regularised_as_the_plain_one(tmp_path):
-    sections = {"regularizers": ALL[:2], "epochs": 1}
+def test_a_compiled_network_is_regularised_as_the_plain_one(tmp_path, monkeypatch):
+    """What matters is that both passes are traced; test_run.py and SHADE's tests also generate code."""
+    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="aot_eager"))
+    sections = {"regularizers": ALL[:2], "epochs": 1, "data": FEW}
     plain = engine_of(tmp_path / "plain", **sections)
     compiled = engine_of(tmp_path / "compiled", **sections, compute={"compile": True})
     assert plain.run(SilentDisplay()) == compiled.run(SilentDisplay()) == "done"

@@ -158,6 +158,8 @@ def test_each_level_of_a_ticket_is_a_fresh_run_with_its_mask(tmp_path, capsys):
     ids=["rewound", "alrao", "one head", "snip"],
 )
 def test_a_run_that_is_stopped_again_and_again_ends_with_the_same_bits(sections, tmp_path):
+    if "model" not in sections:
+        sections = {"data": {**DIGITS["data"], "train_size": 640}, **sections}  # ten steps an epoch
     assert engine_of(tmp_path / "whole", StopRequest(), **sections).run(SilentDisplay()) == "done"
     starts = 1
     while engine_of(tmp_path / "parts", After(7), **sections).run(SilentDisplay()) == "stopped":

@@ -50,8 +50,9 @@ METHODS = {
     "norm, absorbed": {"pruning": {"name": "norm", "threshold": 0.7, "strength": 0.02, "absorb": True}},
     "reversed": {"pruning": {"name": "norm", "penalty": "reversed_group_lasso", "threshold": 0.4, "strength": 0.02}},
     "bn_lasso": {
-        "pruning": {"name": "bn_lasso", "strength": 0.1, "threshold": 0.7},
+        "pruning": {"name": "bn_lasso", "strength": 0.5, "threshold": 0.7},
         "model": {"name": "resnet18", "width": 0.0625},
+        "data": {"name": "digits", "train_size": 320},
     },
     "bn_lasso, scaled": {
         "pruning": {"name": "bn_lasso", "strength": 0.1, "threshold": 0.7, "scaling": "uniform"},
@@ -146,7 +147,7 @@ def test_a_run_that_is_stopped_and_resumed_at_each_epoch_ends_bit_identical(name
 
         def after_step(step, before=before, stop=stop, steps=steps):
             before(step)
-            stop.requested = step >= steps + 27
+            stop.requested = step >= steps + 27 * whole.state.steps_per_epoch // 40
 
         engine.components.callbacks.after_step = after_step
         state, steps = engine.run(SilentDisplay()), engine.state.progress.step

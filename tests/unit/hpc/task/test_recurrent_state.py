@@ -81,6 +81,7 @@ def test_the_score_is_that_of_long_passes(tmp_path):
     ids=["plain", "bfloat16", "Alrao", "cut"],
 )
 def test_a_stopped_and_resumed_run_ends_bit_identical(sections, tmp_path):
+    sections = {"data": values(tmp_path)["data"] | {"train_size": 120}, **sections}  # 24 batches an epoch
     whole = engine_of(values(tmp_path / "whole", **sections))
     assert whole.run(SilentDisplay()) == "done"
     state, steps = "stopped", 0
@@ -92,7 +93,7 @@ def test_a_stopped_and_resumed_run_ends_bit_identical(sections, tmp_path):
 
         def after_step(step, before=before, stop=stop, steps=steps):
             before(step)
-            stop.requested = step >= steps + 31
+            stop.requested = step >= steps + 9
 
         engine.components.callbacks.after_step = after_step
         state, steps = engine.run(SilentDisplay()), engine.state.progress.step

@@ -16,14 +16,18 @@ import torch
 from torch import nn
 
 from structlearn.alrao import Alrao
+from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import load_frozen_config
+from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.files.checkpoints.manager import CheckpointManager
+from structlearn.hpc.methods import final_model
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.hpc.trained.export_formats import EXPORT_FORMATS
 from structlearn.hpc.trained.export_model import ExportResult, export_run, layer_widths, load_exportable
-from structlearn.models import build
+from structlearn.models import build, wideresnet
 from structlearn.scala import Scaled
 from structlearn.scala import adopt as scale
 from structlearn.shrinknets import Switch
@@ -113,6 +117,14 @@ except ModuleNotFoundError:
 """
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _shallow_wide_resnets() -> Iterator[None]:
+    """Export time grows with depth. Two blocks per group still have both kinds of shortcut."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(wideresnet, "_BLOCKS_PER_GROUP", 2)
+        yield
+
+
 @pytest.fixture(scope="module")
 def run_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
     """The folder of a finished run; each is trained once."""
@@ -164,26 +176,21 @@ def trained(folder: Path, sections: dict[str, object]) -> Path:
 
 def inputs(run: Path, batch: int) -> torch.Tensor:
     """A batch as the run's network takes it."""
-    example, chance = load_exportable(run).example, torch.Generator().manual_seed(0)
-    if example.dtype == torch.int64:
-        return torch.randint(
-            0, load_exportable(run).metadata["data"]["outputs"], (batch, *example.shape[1:]), generator=chance
-        )
-    return torch.randn(batch, *example.shape[1:], generator=chance)
+    finished, generator = final_model.load_finished_run(run, plain=False), torch.Generator().manual_seed(0)
+    shape = (batch, *finished.example.shape[1:])
+    if finished.example.dtype == torch.int64:
+        return torch.randint(0, finished.data["outputs"], shape, generator=generator)
+    return torch.randn(shape, generator=generator)
 
 
 def original(run: Path, x: torch.Tensor) -> torch.Tensor:
     """What the network of the checkpoint answers, as it was trained, with all that is ours in it; of Alrao its best."""
-    from structlearn.hpc.methods import final_model as module
-
     config = load_frozen_config(run)
     assert config is not None
-    found = module.CheckpointManager(
-        run / "checkpoints", module.SingleProcess(), module.compute_run_id(config), 1, print
-    ).read_shared()
+    found = CheckpointManager(run / "checkpoints", SingleProcess(), compute_run_id(config), 1, print).read_shared()
     assert found is not None
     shared, _ = found
-    model = module.build_final_model(config, shared).eval()
+    model = final_model.build_final_model(config, shared).eval()
     with torch.no_grad():
         return (model.best() if isinstance(model, Alrao) else model)(x)
 
@@ -228,9 +235,9 @@ def test_files_compute_what_the_run_ended_with(name, run_of, file_of, in_a_fresh
     batches = {str(size): inputs(run, size) for size in (1, 7)}
     answers = in_a_fresh_interpreter("".join(LOADERS.values()), batches, folder)
     assert len(answers) == 4
+    expected = {size: original(run, batch) for size, batch in batches.items()}
     for key, answer in answers.items():
-        expected = original(run, batches[key.split()[1]])
-        np.testing.assert_allclose(answer, expected.numpy(), rtol=1e-5, atol=1e-5, err_msg=key)
+        np.testing.assert_allclose(answer, expected[key.split()[1]].numpy(), rtol=1e-5, atol=1e-5, err_msg=key)
 
 
 @pytest.mark.parametrize("name", ["mlp", "pruned", "pruned, switches"])
