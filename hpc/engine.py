@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from structlearn.hpc.checkpoint_schedule import CheckpointSchedule
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.components import Components
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG
@@ -35,6 +36,7 @@ class Engine:
         self.state = RunState.new(components)
         self.reporter = Reporter(components, self.state)
         self._timer = PhaseTimer(components.device)
+        self._checkpoint_schedule = CheckpointSchedule(components.config.checkpoint)
         self._base_lrs = [group["lr"] for group in components.optimizer.param_groups]
         self._keep_eval = eval_modules(components.model)
         set_train_mode(components.model, self._keep_eval)
@@ -234,8 +236,10 @@ class Engine:
         self.reporter.record_exchange()
         self.reporter.record_measured()
         state.record["profile"].append(**self._timer.take())
-        if progress.ended_by or progress.epoch % config.checkpoint.every_epochs == 0:
-            self._save_checkpoint(wait=bool(progress.ended_by))
+        schedule = self._checkpoint_schedule
+        if progress.ended_by or schedule.is_due(progress.epoch, components.checkpoints, components.comm):
+            with schedule.saving():
+                self._save_checkpoint(wait=bool(progress.ended_by))
             state.record["profile"].columns["checkpoint"][-1] += self._timer.take()["checkpoint"]
         if not progress.ended_by:
             components.record_file.write_if_due(state.record)

@@ -39,6 +39,7 @@ NON_IDENTITY_KEYS: Final = frozenset(
         "checkpoint.every_epochs",
         "checkpoint.every_steps",
         "checkpoint.keep",
+        "checkpoint.min_interval_s",
         # Which rank computes where, and how long it waits for the others.
         "compute.share_devices",
         "compute.deadline_s",

@@ -5,6 +5,7 @@ A process would need its own core to gain anything, and might outlive a killed r
 
 import signal
 import threading
+import time
 import weakref
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -35,6 +36,8 @@ class WriterThread:
         """Whether a job has raised an error, which :meth:`wait` raises again."""
         self.timed_out = False
         """Whether a wait has timed out. Later waits then fail at once."""
+        self.cpu_s = 0.0
+        """CPU seconds of the jobs since this attribute was last reset."""
         self._jobs: _Jobs = SimpleQueue()
         self._thread: threading.Thread | None = None
         weakref.finalize(self, self._jobs.put, None)
@@ -43,11 +46,14 @@ class WriterThread:
         """Queue a job, and return its future."""
 
         def watched() -> T:
+            began = time.thread_time()
             try:
                 return job()
             except BaseException:
                 self.failed = True
                 raise
+            finally:
+                self.cpu_s += time.thread_time() - began
 
         if self._thread is None:
             self._thread = threading.Thread(

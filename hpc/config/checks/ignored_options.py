@@ -1,4 +1,4 @@
-"""Detect method options that would be ignored. Each method reports its own."""
+"""Detect options that would be ignored. Each method reports its own."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,6 +25,10 @@ def ignored_option_warnings(config: Config) -> Iterator[str]:
     for key, method in _method_sections(config):
         for option, reason in (*method.overridden_options(), *method.unused_options(lambda: trained)):
             yield f"{key}.{option}: {reason}"
+    checkpoint = config.checkpoint
+    if not checkpoint.is_timed and checkpoint.min_interval_s not in {0, type(checkpoint)().min_interval_s}:
+        key = "every_epochs" if checkpoint.every_epochs else "every_steps"
+        yield f"checkpoint.min_interval_s: has no effect, because checkpoint.{key} is set; set that to null"
 
 
 def _method_sections(config: Config) -> list[tuple[str, Method]]:

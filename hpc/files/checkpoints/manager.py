@@ -116,6 +116,16 @@ class CheckpointManager:
         """Whether this rank's pending write has failed, so that :meth:`wait_for_save` will raise. Not collective."""
         return self._pending is not None and self._writer.failed
 
+    @property
+    def is_writing(self) -> bool:
+        """Whether this rank's files of the pending checkpoint are still being written. Not collective."""
+        return self._pending is not None and not self._pending.written.done()
+
+    @property
+    def writer_cpu_s(self) -> float:
+        """CPU seconds that this rank's writer thread has spent on the latest checkpoint. Not collective."""
+        return self._writer.cpu_s
+
     def save(self, step: int, epoch: int, shared: Any, own: Any, resized: int = 0) -> None:
         """Write a checkpoint, and block until it is committed.
 
@@ -243,7 +253,7 @@ class CheckpointManager:
     def _submit(self, step: int, epoch: int, resized: int, states: dict[str, Snapshot]) -> None:
         prefix = f"r{resized:05d}-" if resized else ""
         folder, stop_waiting = self._folder / f"step-{prefix}{step:09d}-epoch-{epoch:05d}", threading.Event()
-        self._writer.failed = False
+        self._writer.failed, self._writer.cpu_s = False, 0.0
         written = self._writer.submit(partial(self._write_shard, folder, states))
 
         def complete() -> bool:

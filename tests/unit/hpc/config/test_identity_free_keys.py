@@ -24,6 +24,7 @@ FREE = {
     "checkpoint.every_epochs": 3,
     "checkpoint.every_steps": 3,
     "checkpoint.keep": 4,
+    "checkpoint.min_interval_s": 0,
     "compute.share_devices": True,
     "compute.deadline_s": 60,
     "compute.device_pointers": "never",

@@ -185,6 +185,7 @@ FREE = {
     "checkpoint.every_steps": 7,
     "checkpoint.keep": 9,
     "defaults_version": 1,
+    "checkpoint.min_interval_s": 60.0,
     "compute.share_devices": True,
     "compute.deadline_s": 5.0,
     "compute.device_pointers": "never",

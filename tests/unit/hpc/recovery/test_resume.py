@@ -209,11 +209,12 @@ def test_early_stopping_and_a_plateau_may_be_new(tmp_path):
     assert columns(tmp_path / "run")["lr"] == [0.02, 0.02, 0.02, 0.02, 0.01]
 
 
-def test_a_run_that_has_diverged_goes_on_from_before(tmp_path):
+@pytest.mark.parametrize("interval_s", [0, 3600])
+def test_a_run_that_has_diverged_goes_on_from_before(interval_s, tmp_path):
     """A rate that grows from epoch to epoch becomes too large."""
     run_dir = tmp_path / "run"
     rising = {"name": "step", "milestones": [2], "factor": 1e30}
-    train(run_dir, epochs=4, schedule=rising)
+    train(run_dir, epochs=4, schedule=rising, checkpoint={"min_interval_s": interval_s})
     assert [math.isfinite(loss) for loss in columns(run_dir)["train_loss"]] == [True, True, False]
     train(run_dir, epochs=4)
     assert all(map(math.isfinite, columns(run_dir)["train_loss"]))

@@ -85,6 +85,7 @@ CONFIG = {
     "data": {"name": "digits"},
     "model": {"name": "mlp", "widths": [16]},
     "exchange": {"name": "gossip", "rho": 0.5},
+    "checkpoint": {"min_interval_s": 0},
     "compute": {"fault_tolerance": "shrink"},
 }
 
