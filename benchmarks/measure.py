@@ -16,6 +16,7 @@ from typing import Any
 import torch
 
 from structlearn.hpc.process_setup import keep_freed_memory
+from structlearn.hpc.trained.latency import processor_name
 from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command, rank_environment
 
 RESULTS = Path(__file__).parent / "results"
@@ -93,7 +94,7 @@ def publish_table(name: str, title: str, lines: Sequence[str]) -> None:
     """Print a table and write it to ``results/NAME-DATE.md`` with the machine it was measured on."""
     gpu = torch.cuda.get_device_name() if torch.cuda.is_available() else "no GPU"
     machine = (
-        f"{_processor()}, {len(os.sched_getaffinity(0))} cores, {torch.get_num_threads()} thread(s), {gpu}; "
+        f"{processor_name()}, {len(os.sched_getaffinity(0))} cores, {torch.get_num_threads()} thread(s), {gpu}; "
         f"torch {torch.__version__}, Python {platform.python_version()}"
     )
     text = "\n".join([f"# {title}", "", machine, "", *lines, ""])
@@ -101,10 +102,3 @@ def publish_table(name: str, title: str, lines: Sequence[str]) -> None:
     RESULTS.mkdir(exist_ok=True)
     today = dt.datetime.now(tz=dt.UTC).date().isoformat()
     (RESULTS / f"{name}-{today}.md").write_text(text)
-
-
-def _processor() -> str:
-    for line in Path("/proc/cpuinfo").read_text().splitlines():
-        if line.startswith("model name"):
-            return line.partition(":")[2].strip()
-    return platform.machine()

@@ -1,11 +1,13 @@
 """What a run spends beside its steps: on its files, on evaluations, and after a thousand epochs.
 
-    python -m benchmarks.training.pauses [--rounds 5] [--only files evaluation growth] [--ranks 2]
+    python -m benchmarks.training.pauses [--rounds 5] [--only files minute evaluation growth] [--ranks 2]
 
 files: the wall clock of a whole run, from its first step until its last file is on the disk, with a checkpoint after
 each epoch, against the same run that writes no checkpoint, no record and no heartbeat. So all that a writer takes
 from the training counts. The wait is the record's /profile/checkpoint: its median, and its share of the run. The peer
 is that run without files, with torch.save of network and optimiser, fsync and a rename after each epoch.
+minute: a run that is stopped after a minute, with the default spacing of checkpoints. Their cost is the time for which
+they block training, plus the CPU time of the writer thread.
 evaluation: one evaluation on the test set, against the forward passes alone on batches that are ready.
 growth: one checkpoint and one record, written to the end, with the rows of many epochs.
 """
@@ -14,6 +16,7 @@ import json
 import os
 import statistics
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -96,7 +99,7 @@ def files(rounds: int, comm: Communicator) -> Iterator[str]:
     waits: list[float] = []
 
     def run(values: dict[str, Any], side: str) -> float:
-        with engine_of(values, comm) as engine:
+        with engine_of({**values, "checkpoint": {"min_interval_s": 0}}, comm) as engine:
             if side != "ours":
                 engine._save_checkpoint = partial(torch_save, engine) if side == "torch" else lambda **_: None
                 engine.components.record_file = RecordWriter(None, lambda *_: {}, 0.0)
@@ -115,6 +118,31 @@ def files(rounds: int, comm: Communicator) -> Iterator[str]:
         )
         wait, share = 1e3 * statistics.median(waits), 1e5 * statistics.mean(waits) / statistics.mean(found["ours"])
         yield f"| {name} | {format_median(found['none'])} | {ours} | {theirs} | {wait:.2f} | {share:.1f} |"
+
+
+def minute() -> Iterator[str]:
+    """Yield the table of runs that take a minute."""
+    yield "| run | epochs | checkpoints | their share of the run, % |"
+    yield "|---|---|---|---|"
+    for name, model in {"digits, MLP": {}, "digits, MLP of 17 M": {"widths": [4096, 4096]}}.items():
+        with engine_of({"epochs": 10**6, "model": {"name": "mlp", **model}}, SingleProcess()) as engine:
+            costs_ms = _track_checkpoint_costs(engine)
+            threading.Timer(60.0, setattr, (engine.components.stop, "requested", True)).start()
+            run_ms = timed(partial(engine.run, SilentDisplay()))
+            yield f"| {name} | {engine.state.progress.epoch:,} | {len(costs_ms)} | {100 * sum(costs_ms) / run_ms:.2f} |"
+
+
+def _track_checkpoint_costs(engine: Engine) -> list[float]:
+    """Return a list that gets the milliseconds of each checkpoint of an engine."""
+    save, checkpoints, costs_ms = engine._save_checkpoint, engine.components.checkpoints, list[float]()
+
+    def tracked(*, wait: bool = True) -> None:
+        if costs_ms:  # the previous one was written in the background
+            costs_ms[-1] += 1e3 * checkpoints.writer_cpu_s
+        costs_ms.append(timed(partial(save, wait=wait)))
+
+    engine._save_checkpoint = tracked
+    return costs_ms
 
 
 @torch.no_grad()
@@ -168,7 +196,7 @@ def growth(rounds: int) -> Iterator[str]:
 
 
 def main() -> None:
-    options, names = make_parser(__doc__, 5), ("files", "evaluation", "growth")
+    options, names = make_parser(__doc__, 5), ("files", "minute", "evaluation", "growth")
     options.add_argument("--only", nargs="+", choices=names, default=names)
     options.add_argument("--ranks", type=int, default=1, help="of the table on files")
     arguments = options.parse_args()
@@ -183,6 +211,7 @@ def main() -> None:
     several = partial(run_on_ranks, ranks, ["-m", __spec__.name, "--rounds", str(rounds)], limit_s=120.0 * rounds)
     tables = {
         "files": several if ranks > 1 else partial(files, rounds, SingleProcess()),
+        "minute": minute,
         "evaluation": partial(evaluation, rounds),
         "growth": partial(growth, rounds),
     }

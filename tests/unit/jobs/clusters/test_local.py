@@ -489,7 +489,9 @@ def test_a_sweep_on_this_machine(sweep, tmp_path, capsys) -> None:
 def test_a_sweep_goes_on_after_a_kill_and_a_cancel(sweep, tmp_path) -> None:
     """The first run's job is killed, the second's is cancelled while it trains; retry goes on with them."""
     folder = SweepFolder(tmp_path / "s")
-    submit_command(sweep, ["--epochs", "100000"], "local", dry_run=False, as_json=False)
+    submit_command(
+        sweep, ["--epochs", "100000", "--checkpoint.min_interval_s", "0"], "local", dry_run=False, as_json=False
+    )
     first, second = folder.runs()
     until(lambda: read_status(folder.run_dir(first)).get("epoch", 0) > 2)  # the second checkpoint waits for the first
     (job,) = [each for each in psutil.process_iter()
