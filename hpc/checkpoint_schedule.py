@@ -9,7 +9,7 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.sections.checkpoint import Checkpoint
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 
-MAX_COST_FRACTION: Final = 0.02
+MAX_COST_FRACTION: Final = 0.01
 """Fraction of the training time that timed checkpoints may cost. The rest of 3 % is left for the first and last one."""
 
 

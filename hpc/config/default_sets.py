@@ -91,6 +91,7 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
     ),
     5: (
         Changed("optimizer.lr_max", before=10.0, names=("alrao-adam",)),
+        Changed("checkpoint.every_epochs", before=1),
         Derived("lr_max_above_given_lr_min"),
         Derived("clip_proximal_steps"),
     ),

@@ -21,7 +21,7 @@ class Checkpoint:
     """Number of the newest good checkpoints that are kept (at least two)."""
     min_interval_s: Annotated[NonNegative, IN_SECONDS] = 10.0
     """Minimum seconds between two checkpoints at epoch ends, unless ``every_epochs`` or ``every_steps`` is set. The
-    interval grows to 50 times the cost of a checkpoint. 0: a checkpoint after every epoch."""
+    interval grows to 100 times the cost of a checkpoint. 0: a checkpoint after every epoch."""
 
     @property
     def is_timed(self) -> bool:

@@ -58,7 +58,7 @@ class FakeRank:
     ],
 )
 def test_checkpoints_are_timed_unless_the_user_has_said_how_often(keys, epoch_s, expected) -> None:
-    assert FakeRank(Checkpoint(**keys), blocked_s=0.0625).train(12, epoch_s) == list(expected)
+    assert FakeRank(Checkpoint(**keys), blocked_s=0.03125).train(12, epoch_s) == list(expected)
 
 
 @pytest.mark.parametrize("epoch_s", [0.026, 0.27, 3.0, 20.0])
