@@ -1,6 +1,6 @@
 """Address the nested keys of a configuration by dotted names such as ``optimizer.lr``."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import fields, is_dataclass, replace
 from typing import Any, NamedTuple
 
@@ -12,16 +12,25 @@ def flatten_keys(values: Mapping[str, Any], prefix: str = "", *, into_lists: boo
 
     So do lists, except that ``into_lists`` flattens lists of sections to keys such as ``penalties.0.name``.
     """
-    flat: dict[str, Any] = {}
+    return dict(iter_dotted_items(values, prefix, into_lists=into_lists))
+
+
+def iter_dotted_items(
+    values: Mapping[str, Any],
+    prefix: str = "",
+    *,
+    into_lists: bool = False,
+    is_leaf: Callable[[Any], object] = lambda _: False,
+) -> Iterator[tuple[str, Any]]:
+    """Yield the items of :func:`flatten_keys`, including repeated keys. Mappings that satisfy `is_leaf` stay whole."""
     for key, value in values.items():
         inner = value
         if into_lists and isinstance(value, list | tuple) and any(isinstance(each, Mapping) for each in value):
             inner = {str(index): each for index, each in enumerate(value)}
-        if isinstance(inner, Mapping) and inner:
-            flat |= flatten_keys(inner, f"{prefix}{key}.", into_lists=into_lists)
+        if isinstance(inner, Mapping) and inner and not is_leaf(inner):
+            yield from iter_dotted_items(inner, f"{prefix}{key}.", into_lists=into_lists, is_leaf=is_leaf)
         else:
-            flat[f"{prefix}{key}"] = value
-    return flat
+            yield f"{prefix}{key}", value
 
 
 def replace_dotted_key(section: Any, key: str, value: Any) -> Any:

@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
+from structlearn.hpc.config.dotted_keys import iter_dotted_items
 from structlearn.hpc.config.user_input import fold_spelling, match_spelling, normalize_input
 from structlearn.hpc.errors import ConfigError
 
@@ -65,11 +66,7 @@ def flatten_space(space: Mapping[str, Any]) -> dict[str, Any]:
 
 def iter_leaves(key: str, value: Any) -> Iterator[tuple[str, Any]]:
     """Yield the values and distributions in a section by their dotted keys; any other value as it is."""
-    if isinstance(value, Mapping) and value and not _parse_distribution(value):
-        for word, inner in value.items():
-            yield from iter_leaves(f"{key}.{word}", inner)
-    else:
-        yield key, value
+    return iter_dotted_items({key: value}, is_leaf=_parse_distribution)
 
 
 def sample_settings(space: Mapping[str, Any], runs: int, seed: int) -> list[dict[str, Any]]:
