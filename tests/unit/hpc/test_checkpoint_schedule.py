@@ -3,6 +3,7 @@
 import threading
 import time
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -68,7 +69,8 @@ def test_checkpoints_are_timed_unless_the_user_has_said_how_often(keys, epoch_s,
 def test_checkpoints_cost_under_three_percent(blocked_s, writer_cpu_s, run_s, epoch_s) -> None:
     saved = FakeRank(Checkpoint(), blocked_s, writer_cpu_s).train(round(run_s / epoch_s), epoch_s)
     assert (len(saved) + 1) * (blocked_s + writer_cpu_s) < 0.03 * run_s  # with the final one
-    assert len(saved) > 1
+    longest_s = max(10, 100 * (blocked_s + writer_cpu_s)) + epoch_s
+    assert all((b - a) * epoch_s <= longest_s for a, b in pairwise([*saved, round(run_s / epoch_s)]))
 
 
 def test_no_checkpoint_is_due_while_the_previous_one_is_written() -> None:
