@@ -1,6 +1,7 @@
 """Results of ``structlearn landscape``, and their figures.
 
-from structlearn.analysis.plots import landscapes; from structlearn.analysis import style
+from structlearn.analysis import style
+from structlearn.analysis.plots import landscapes
 
 figure = landscapes.draw({"with shortcuts": landscapes.read("a"), "without": landscapes.read("b")})
 style.save(figure, Path("paper"), "landscapes")
@@ -183,7 +184,8 @@ def _draw_surface(axes: Axes, result: Landscape, scale: Normalize) -> None:
     if heights.count():
         axes.contourf(*result.axes, heights, levels, cmap="viridis", vmin=0, vmax=1).set_edgecolor("face")
         if inner := [level for level in levels if heights.min() < level < heights.max()]:
-            axes.contour(*result.axes, heights, inner, colors="black", linewidths=0.25, alpha=0.5)
+            # The default algorithm closes a loop only if its ends are equal to the last bit, which depends on the CPU.
+            axes.contour(*result.axes, heights, inner, colors="black", linewidths=0.25, alpha=0.5, algorithm="serial")
     axes.plot(*result.places.T, "o", color="white", markeredgecolor="black", markeredgewidth=0.5, clip_on=False)
     axes.grid(visible=False)
     axes.set(aspect="equal", xlim=result.axes[0][[0, -1]], ylim=result.axes[1][[0, -1]])
@@ -192,13 +194,8 @@ def _draw_surface(axes: Axes, result: Landscape, scale: Normalize) -> None:
     if len(result.runs) > 1:
         outline, middle = [withStroke(linewidth=1.5, foreground="white")], result.axes[0].mean()
         for name, position, rise in zip(_run_labels(result.runs), result.places, (-9, -9, 5), strict=True):
-            side = (
-                "center"
-                if rise > 0 and abs(position[0] - middle) < 0.25
-                else "left"
-                if position[0] < middle
-                else "right"
-            )
+            x = position[0]
+            side = "center" if rise > 0 and abs(x - middle) < 0.25 else "left" if x < middle else "right"
             shift = ({"left": -12, "center": 0, "right": 12}[side], rise)
             text: dict[str, Any] = {"ha": side, "fontsize": 6, "path_effects": outline, "parse_math": False}
             axes.annotate(name, tuple(position), shift, textcoords="offset points", **text)
