@@ -134,7 +134,7 @@ _REPORT_COLUMN_FORMATS = {
     "measurements": ColumnFormat("measurements", format_count),
     "global_batch": ColumnFormat("global batch", format_count),
     "noise_scale": ColumnFormat("noise scale (samples)", format_number),
-    "paying_ranks": ColumnFormat("ranks that pay", format_number),
+    "paying_ranks": ColumnFormat("useful ranks", format_number),
     "pairs": ColumnFormat("paired seeds", format_count),
     "paired": ColumnFormat("difference", format_number),
     "explained": ColumnFormat("share (%)", format_number),

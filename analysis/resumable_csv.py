@@ -47,7 +47,7 @@ class ResumableCsv:
         for values in reader:
             if len(values) != len(self._columns):
                 got = f"{len(values)} values in line {reader.line_num}"
-                raise RecordError(path, got, f"{len(self._columns)}, one a column", "mend that line, or delete it")
+                raise RecordError(path, got, f"{len(self._columns)}, one a column", "fix that line, or delete it")
             self._add_if_new(values)
 
     def __iter__(self) -> Iterator[dict[str, str]]:

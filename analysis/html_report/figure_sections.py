@@ -298,12 +298,17 @@ def _noise_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section
     if len(table := noise_scale.noise_table(study.records.noise, task.runs[~grouping.has_failed(task.runs)])):
         caption = (
             "The noise scale of the gradient over the whole training, with a nominal 95 % interval."
-            " Below it, twice the ranks"
-            " nearly halve the steps, if the learning rate follows the batch; at it, they save a quarter in theory."
-            " Ranks that pay: the noise scale over the batch of one rank. It is a cautious estimate: with momentum,"
-            " several times as many may pay."
+            " Below it, twice the ranks nearly halve the steps, if the learning rate follows the batch; at it, they"
+            " save a quarter in theory. Useful ranks: the noise scale over the batch of one rank. It is a cautious"
+            " estimate: with momentum, several times as many may still speed training up."
         )
-        yield Section(f"{task.name}: how many ranks pay", caption, None, table, noise_scale.format_noise_table(table))
+        yield Section(
+            f"{task.name}: how many ranks speed training up",
+            caption,
+            None,
+            table,
+            noise_scale.format_noise_table(table),
+        )
 
 
 def _profile_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:

@@ -211,7 +211,7 @@ def summary_line(records: Records, names: SettingLabels | None = None) -> str:
     others = records.changes[records.changes["key"] != "epochs"]
     changed = others["run"].nunique()
     if changed:
-        text += f" {changed} run{'s' * (changed != 1)} went on with other settings on the way; the last ones are shown."
+        text += f" {changed} run{'s' * (changed != 1)} resumed with other settings; the last ones are shown."
     found = split_by_task(runs, names)
     scored = [task for task in found if len(task.ranked)]
     if len(set(loss_identities(runs))) > 1 and not all(task.high for task in scored):

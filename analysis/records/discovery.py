@@ -108,7 +108,7 @@ class CollectionLocation:
                 self.file,
                 f"left out when it was collected: {to_python_value(group.attrs['reason'])}",
                 "a complete record written by a run",
-                "collect the sweep again once that is mended, or leave this run out",
+                "collect the sweep again once that is fixed, or leave this run out",
             )
 
 

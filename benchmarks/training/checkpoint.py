@@ -36,7 +36,7 @@ def state() -> dict[str, Any]:
 
 
 def sides(folder: Path, everything: dict[str, Any]) -> tuple[dict[str, Callable[[], float]], ...]:
-    """(writers, readers): each returns seconds."""
+    """Return the writers and the readers; each returns its seconds."""
     ours = CheckpointManager(folder / "ours", SingleProcess(), "benchmark", keep=2, notify=print)
     theirs = folder / "theirs.pt"
     steps = iter(range(1, 1_000_000))

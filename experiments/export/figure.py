@@ -14,7 +14,7 @@ FORMATS = {"pt2": "pt2", "onnx": "ONNX", "safetensors": "safetensors"}
 
 
 def size(count: float) -> str:
-    """Bytes, short."""
+    """Format a size in bytes."""
     return f"{count / 1e6:.2f} MB" if count >= 1e6 else f"{count / 1e3:.1f} KB"
 
 

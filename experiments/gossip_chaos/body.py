@@ -170,7 +170,7 @@ class Life:
         self.longest = max(self.longest, time.monotonic() - begun)
 
     def requested(self) -> bool:
-        """Is this rank asked to stop? Once in a world."""
+        """Return whether this rank is asked to stop, which happens once per world."""
         at = self.world["stop_at"]
         mine = self.comm.rank == self.world["stop_rank"] and not self.seen["stop"]
         return at is not None and mine and self.taken >= at

@@ -49,7 +49,7 @@ def environment(transport: str) -> dict[str, str]:
 
 
 def probe(transport: str) -> tuple[str, float]:
-    """(the library; how many bytes went over the loopback device for each byte that rank 0 sent to rank 1)."""
+    """Return the MPI library, and the bytes on the loopback device per byte that rank 0 sent to rank 1."""
     line = mpiexec_command(find_mpiexec(), 2, [sys.executable, str(TALK)])
     done = subprocess.run(line, env=environment(transport), capture_output=True, text=True, check=True, timeout=120)
     library, ratio = done.stdout.split()

@@ -54,7 +54,7 @@ def sides(records: analysis.Records) -> pd.DataFrame:
 
 
 def phases(file: Path) -> tuple[int, list[str]]:
-    """(epochs that a run pruned, the digest of all cuts after each of its epochs)."""
+    """Return the number of epochs in which a run pruned, and its pruning digest after each epoch."""
     with h5py.File(file) as record:
         pruned = int((record["structure/phase"][()] == b"pruning").sum())
         return pruned, [each.decode() for each in record["structure/digest"][()]]

@@ -28,7 +28,7 @@ class Setting(NamedTuple):
     rate: float
     """The learning rate at the start, over the inverse of the objective's largest curvature."""
     removal: bool
-    """Are switches killed, and their columns cut at each epoch's end?"""
+    """Whether switches are killed, and their columns pruned at the end of each epoch."""
 
 
 class Descent(NamedTuple):

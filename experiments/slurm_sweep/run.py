@@ -71,7 +71,7 @@ class Commands:
 
 
 def sweep_file(source: Path, folder: Path, name: str, **changes: Any) -> tuple[Path, Path]:
-    """(a sweep's file, its folder): that of the experiment, with another folder."""
+    """Return a copy of the experiment's sweep file with another folder, and that folder."""
     values = yaml_io.load_yaml(source) | changes | {"run_dir": str(folder / name)}
     path = folder / f"{name}.yaml"
     path.write_text(yaml_io.dump_yaml(values))

@@ -95,7 +95,7 @@ def test_a_file_with_other_columns_is_refused(path):
 
 def test_a_row_that_is_not_whole_is_told_with_its_line(path):
     filled(path).write_text("seed,side,state,loss\n0,sgd\n0,adam,not finite,\n")
-    with pytest.raises(RecordError, match=r"runs.csv: 2 values in line 2; allowed: 4, one a column; mend that line"):
+    with pytest.raises(RecordError, match=r"runs.csv: 2 values in line 2; allowed: 4, one a column; fix that line"):
         ResumableCsv(path, COLUMNS, KEY)
 
 

@@ -63,6 +63,6 @@ def test_the_report_has_a_line_for_each_setting_and_the_figure(write_run, config
     assert found.noise_scale_low < 100 < found.noise_scale_high < 110
     assert found.paying_ranks == pytest.approx(found.noise_scale / 16)
     assert lost.noise_scale_high == math.inf
-    assert "how many ranks pay" in page
+    assert "how many ranks speed training up" in page
     assert "above " in page
     assert (tmp_path / "out" / "smoothness.png").exists()
