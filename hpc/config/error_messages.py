@@ -3,7 +3,7 @@
 import difflib
 import re
 from dataclasses import fields, is_dataclass
-from typing import Any, Final, get_args, get_origin, get_type_hints
+from typing import Any, Final, get_args, get_origin
 
 from pydantic import ValidationError
 
@@ -11,6 +11,7 @@ from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.named_unions import (
     CUSTOM_TAG,
+    field_types,
     section_names,
     section_types,
     tagged_members,
@@ -150,7 +151,7 @@ def _resolve_location(loc: tuple[Any, ...], root: Any) -> tuple[str, Any, str]:
             here = owner = get_args(here)[0]
             continue
         sections = [kind for kind in section_types(here) if hasattr(kind, "__dataclass_fields__")]
-        hints = get_type_hints(sections[0], include_extras=True) if len(sections) == 1 else {}
+        hints = field_types(sections[0]) if len(sections) == 1 else {}
         owner, here = (sections[0] if len(sections) == 1 else here), hints.get(str(part))
         if here is None:
             break

@@ -73,7 +73,7 @@ def check_run_folder(config: Config) -> None:
     if not nearest.is_dir():
         raise ConfigError(f"run_dir: {nearest} is a file, but a folder is needed; choose another run_dir")
     if not os.access(nearest, os.W_OK | os.X_OK):
-        raise ConfigError(f"run_dir: {nearest} cannot be written to; choose another run_dir or mend its permissions")
+        raise ConfigError(f"run_dir: {nearest} cannot be written to; choose another run_dir or fix its permissions")
     before = load_frozen_config(run_dir)
     if before is not None and _has_started(run_dir):
         check_same_experiment(config)

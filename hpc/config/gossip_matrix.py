@@ -30,7 +30,7 @@ def read_gossip_matrix(path: str, size: int) -> Matrix:
         raise ConfigError(f"{_KEY}: {path} has {shape}, but {size} ranks need {size} rows of {size}")
     for rank, row in enumerate(rows):
         if not all(math.isfinite(probability) and probability >= 0 for probability in row) or abs(sum(row) - 1) > 1e-6:
-            raise ConfigError(f"{_KEY}: {path}, row {rank}: {row} are no chances that add up to 1; mend the row")
+            raise ConfigError(f"{_KEY}: {path}, row {rank}: {row} are not probabilities that add up to 1; fix it")
         if row[rank]:
             raise ConfigError(f"{_KEY}: {path}, row {rank}: rank {rank} would push to itself; put 0 on the diagonal")
     for graph, way in ((rows, "from"), (tuple(zip(*rows, strict=True)), "to")):
@@ -47,7 +47,7 @@ def _reachable_ranks(graph: Matrix) -> set[int]:
     reached, fresh = {0}, [0]
     while fresh:
         rank = fresh.pop()
-        new = {peer for peer, chance in enumerate(graph[rank]) if chance} - reached
+        new = {peer for peer, probability in enumerate(graph[rank]) if probability} - reached
         reached |= new
         fresh += new
     return reached

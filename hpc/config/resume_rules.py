@@ -95,7 +95,7 @@ def resume_objection(ended_by: str, epochs_done: int, before: Config, now: Confi
     }
     if now.total_epochs > epochs_done and (now.epochs > before.epochs or fixed.get(ended_by, False)):
         return ""
-    remedy = f"to go on, raise epochs: --epochs {max(epochs_done, before.epochs) + 1} or more"
+    remedy = f"to continue, raise epochs: --epochs {max(epochs_done, before.epochs) + 1} or more"
     return (
         f"run_dir: {now.run_dir} is done ({ended_by}, after {epochs_done} epochs), and nothing is left to train with "
         f"{describe_changes(changed)}; {'give another run_dir' if now.total_epochs > now.epochs else remedy}"

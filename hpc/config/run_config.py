@@ -1,4 +1,4 @@
-"""The whole configuration of one run."""
+"""The top-level configuration of one run. Its sections are defined in ``sections/``."""
 
 from typing import Annotated, Literal
 
@@ -35,10 +35,11 @@ class Config:
     data: DataConfig = Digits()
     """The data set."""
     model: ModelConfig = Mlp()
-    """The network."""
+    """The model."""
     loss: Loss | None = None
-    """The loss that is minimised, and that the record has of all evaluations; null: the task's own, which is
-    cross-entropy or the mean squared error."""
+    """The loss that is minimized and recorded in all evaluations; null: the task's own, which is cross-entropy or the
+    mean squared error.
+    """
     optimizer: OptimizerConfig = Sgd()
     """The update rule."""
     schedule: ScheduleConfig = ConstantSchedule()
@@ -47,42 +48,48 @@ class Config:
     """Rule for ending the run before its last epoch; null: none. If ``pruning`` removes units, it applies only in
     fine-tuning."""
     answer: Literal["best", "last"] = "best"
-    """Network that the run ends with and exports. ``best``: of all epochs that are evaluated, that with the highest
-    validation accuracy (of equal ones, the lowest validation loss; in a regression, the lowest loss). Where
-    ``pruning`` has fine-tuning, only the epochs of that count; a run that ends before it has its last network. Without
-    validation samples it is the last, too. ``last``: that of the last epoch.
+    """Which model the run keeps and exports. ``best``: among the evaluated epochs, the one with the highest validation
+    accuracy (ties go to the lowest validation loss; in a regression, the lowest loss). If ``pruning`` has a fine-tuning
+    phase, only its epochs count, and a run that ends before it keeps its last model. So does a run without validation
+    samples. ``last``: the model of the last epoch.
     """
     penalties: tuple[PenaltyConfig, ...] = ()
-    """Penalties on weights, all of which are added to the loss. They are on the weights of linear layers, convolutions,
-    recurrent layers and embeddings, or on the scales of BatchNorms, and continue while a network is pruned and
-    fine-tuned. The losses in the record are those of the task alone."""
+    """Penalties that are all added to the loss. They apply to the weights of linear layers, convolutions, recurrent
+    layers and embeddings, or to the scales of BatchNorms, and stay on during pruning and fine-tuning. The recorded
+    losses do not include them.
+    """
     regularizers: tuple[RegularizerConfig, ...] = ()
-    """Regularisers, all of which act on the network, its inputs or its targets during training. In evaluation only
-    ``variational`` acts. They can be combined with every exchange, optimiser and pruning method. Weights are drawn by
-    ``variational`` before the others change them, wherever it is in the list. The losses in the record are those of the
-    task alone (``train_loss`` with ``label_noise`` and ``label_smoothing`` on the targets that these make)."""
+    """Regularizers that all act on the model, its inputs or its targets during training. Only ``variational`` also acts
+    in evaluation. They work with every exchange, optimizer and pruning method. ``variational`` samples the weights
+    before the others modify them, wherever it is in the list. The recorded losses are those of the task alone (with
+    ``label_noise`` and ``label_smoothing``, ``train_loss`` uses the modified targets).
+    """
     pruning: PruningConfig = NoPruning()
-    """Changes to the network's structure. Units are removed at the ends of epochs, alike on all ranks. Once neither
-    their number nor the best validation accuracy (in a regression, the loss) has improved for ``patience`` epochs,
-    fine-tuning begins, without the method's penalty. After ``patience`` epochs without a better accuracy the learning
-    rate is divided by 10, twice; the third time the run ends, as ``pruned``, if ``epochs`` has not ended it before. The
-    result is the network of fine-tuning with the best validation accuracy. With ``fine_tuning: false`` units are
-    removed to the end."""
+    """Structured pruning. Units are removed at the ends of epochs, identically on all ranks. Once neither their number
+    nor the best validation accuracy (in a regression, the loss) has improved for ``patience`` epochs, fine-tuning
+    begins, without the method's penalty. After ``patience`` epochs without a better accuracy the learning rate is
+    divided by 10, twice; the third time the run ends as ``pruned``, unless ``epochs`` ends it first. The result is the
+    fine-tuned model with the best validation accuracy. With ``fine_tuning: false``, pruning continues until training
+    ends.
+    """
     sparsity: SparsityConfig | None = None
-    """Pruning of single weights of linear layers and convolutions, alike on all ranks; null: none. Pruned weights stay
-    0, and units that are left without connections are removed. Every layer keeps a path from inputs to outputs."""
+    """Unstructured pruning of the weights of linear layers and convolutions, identically on all ranks; null: none.
+    Pruned weights stay 0, and units that are left without connections are removed. Every layer keeps a path from inputs
+    to outputs.
+    """
     accumulate: Count = 1
-    """Number of mini-batches of each rank whose gradients are averaged for one step: as a batch that many times as
-    large, in the memory of one. All steps that are counted or configured are those of the optimiser. Only BatchNorm
-    sees the single batches."""
+    """Gradient accumulation: the number of mini-batches per rank whose gradients are averaged for one step. This acts
+    like a batch that many times as large, in the memory of one; only BatchNorm sees the individual batches. All steps
+    that are counted or configured are optimizer steps.
+    """
     ema: Ema | None = None
     """null: no average."""
     swa: Swa | None = None
     """null: no mean."""
     evaluation: Evaluation = Evaluation()
-    """When the network is evaluated, and on what."""
+    """When the model is evaluated, and on what."""
     exchange: ExchangeConfig = Sync()
-    """Exchange of gradients or weights between ranks."""
+    """The distributed strategy: how ranks exchange gradients or weights."""
     checkpoint: Checkpoint = Checkpoint()
     """Checkpoints: when they are written, and how many are kept."""
     record: RecordConfig = RecordConfig()
@@ -95,7 +102,7 @@ class Config:
 
     @property
     def uses_custom_code(self) -> bool:
-        """Whether a step calls a network, a loss or a regulariser of the user's own."""
+        """Whether a training step calls a custom model, loss or regularizer."""
         return any(isinstance(each, CustomSection) for each in (self.model, self.loss, *self.regularizers))
 
     @property

@@ -10,15 +10,20 @@ import os
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from functools import cache
 from types import NoneType
-from typing import Any, Literal, get_args, get_origin, get_type_hints
+from typing import Any, Literal, get_args, get_origin
 
 from pydantic import Discriminator
 
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.custom_code import CustomSection
-from structlearn.hpc.config.sections.named_unions import section_names, section_types, tagged_members, union_members
+from structlearn.hpc.config.sections.named_unions import (
+    field_types,
+    section_names,
+    section_types,
+    tagged_members,
+    union_members,
+)
 from structlearn.hpc.config.yaml_io import UnquotedWord
 from structlearn.hpc.config.yaml_limits import decimal_comma_advice
 from structlearn.methods.options import PATH_MARKER
@@ -88,7 +93,7 @@ def _normalize_section(values: dict[Any, Any], hint: Any, section: str) -> Any:
     if kind is None:
         inner = next((get_args(each)[1] for _, each in union_members(hint) if get_origin(each) is dict), hint)
         return {key: normalize_input(each, inner, f"{section}.{key}") for key, each in values.items()}
-    hints, custom = _field_types(kind), issubclass(kind, CustomSection)
+    hints, custom = _input_types(kind), issubclass(kind, CustomSection)
     found: dict[Any, Any] = {}
     for key, value in values.items():
         field = key
@@ -130,10 +135,8 @@ _OPTIONS: Any = "options"
 """Stands for the type of values that are passed to a custom function."""
 
 
-@cache
-def _field_types(kind: Any) -> dict[str, Any]:
-    hints = get_type_hints(kind, include_extras=True)
-    return {key: _OPTIONS if key == "options" else hint for key, hint in hints.items()}
+def _input_types(kind: Any) -> dict[str, Any]:
+    return {key: _OPTIONS if key == "options" else hint for key, hint in field_types(kind).items()}
 
 
 def _normalize_text(value: str, hint: Any) -> Any:

@@ -108,6 +108,6 @@ def world_size_mismatch(launch: LaunchInfo, found: int) -> WorldSizeMismatchErro
     }
     return WorldSizeMismatchError(
         f"{launch.variable}={launch.ranks}: the launcher promised {launch.ranks} rank(s), but MPI found {found}; "
-        f"each would train alone and overwrite the others. To mend it, {remedies[launch.variable]} "
+        f"each would train alone and overwrite the others. To fix it, {remedies[launch.variable]} "
         f"(structlearn doctor shows the pairing)"
     )

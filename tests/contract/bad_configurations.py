@@ -207,7 +207,7 @@ COMBINATIONS: Final = [
     config(
         "proximal steps as long as what has no one length",
         "pruning: {name: norm, proximal: true}\noptimizer: {name: adam}",
-        "pruning.proximal: true takes steps as long as the optimiser's",
+        "pruning.proximal: true takes steps as long as the optimizer's",
         "optimizer.name: adam",
         "use sgd",
         "set it false",

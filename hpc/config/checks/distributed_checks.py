@@ -31,7 +31,7 @@ def persyn_problems(config: Config) -> Iterator[str]:
     if exchange.tau is None:
         yield (
             "exchange.tau: missing; persyn needs it, or exchange.rate: give the steps between two averagings, or the "
-            "share of the steps after which weights are averaged"
+            "fraction of the steps after which weights are averaged"
         )
     else:
         yield (
@@ -79,6 +79,6 @@ def parameter_server_problems(config: Config, world_size: int) -> Iterator[str]:
             yield f"exchange.{key}: {value} is for a master, but exchange.mode: sync has none; leave it out"
     if exchange.alpha is not None and world_size > 1 and exchange.alpha * world_size > 1:
         yield (
-            f"exchange.alpha: got {exchange.alpha}, but {world_size} ranks draw the centre at once, and would draw it "
+            f"exchange.alpha: got {exchange.alpha}, but {world_size} ranks pull the center at once, and would pull it "
             f"past them all; use 1 / {world_size} or less, or null for 0.9 / {world_size}"
         )

@@ -53,7 +53,7 @@ def _norm_problems(config: Config, model: BuiltinModel) -> Iterator[str]:
         )
     if model.norm == "layer" and isinstance(config.pruning, UnitPruning):
         yield (
-            f"pruning.name: {config.pruning.name} removes units, but model.norm: layer normalises a layer's units "
+            f"pruning.name: {config.pruning.name} removes units, but model.norm: layer normalizes a layer's units "
             f"together, so that none can go; take another norm, or prune single weights with the key sparsity"
         )
 

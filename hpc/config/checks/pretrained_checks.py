@@ -30,7 +30,7 @@ def check_pretrained_weights(given: str) -> None:
         if (state := read_status(path).get("state", "not known")) != "done":
             raise ConfigError(
                 f"model.weights: the run in {given} has not ended (its state is {state}); let it end first: the same "
-                f"structlearn train goes on with it"
+                f"structlearn train resumes it"
             )
     elif not path.is_file():
         raise ConfigError(

@@ -63,7 +63,7 @@ def _pruning_option_problems(config: Config, pruning: UnitPruning) -> Iterator[s
         )
     if asked and not isinstance(config.optimizer, Sgd):
         yield (
-            f"pruning.proximal: true takes steps as long as the optimiser's, but those of optimizer.name: "
+            f"pruning.proximal: true takes steps as long as the optimizer's, but those of optimizer.name: "
             f"{config.optimizer.name} have another length for each unit or parameter; use sgd, or set it false"
         )
     if isinstance(pruning, methods.norm) and pruning.mix is not None and pruning.penalty != "sparse_group_lasso":

@@ -37,7 +37,7 @@ def penalty_problems(config: Config) -> Iterator[str]:
         key = f"penalties.{number}.proximal: true"
         if not isinstance(config.optimizer, Sgd):
             yield (
-                f"{key} takes steps as long as the optimiser's, but those of optimizer.name: {config.optimizer.name} "
+                f"{key} takes steps as long as the optimizer's, but those of optimizer.name: {config.optimizer.name} "
                 f"have another length for each unit or parameter; use sgd, or set it false"
             )
         scales = isinstance(penalty, methods.bn_lasso_penalty)

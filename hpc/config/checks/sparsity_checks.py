@@ -48,5 +48,5 @@ def _ticket_problems(config: Config, sparsity: ticket) -> Iterator[str]:
     if config.compute.fault_tolerance == "shrink":
         yield (
             "compute.fault_tolerance: shrink cannot follow the levels of sparsity.name: ticket; set it to none, and "
-            "the run goes on from its last checkpoint when a rank is lost"
+            "the run resumes from its last checkpoint when a rank is lost"
         )

@@ -25,7 +25,7 @@ def combination_problems(config: Config) -> Iterator[str]:
         if config.loss is not None:
             yield (
                 f"loss: optimizer.name: {optimizer.name} mixes the likelihoods of its output layers, so it has its own "
-                f"loss; take another optimiser, or leave loss out"
+                f"loss; take another optimizer, or leave loss out"
             )
     if isinstance(schedule, StepSchedule) and list(schedule.milestones) != sorted(set(schedule.milestones)):
         yield f"schedule.milestones: got {list(schedule.milestones)}; give increasing epochs, for example [30, 60]"

@@ -79,5 +79,5 @@ def _init_warnings(config: Config) -> Iterator[str]:
     if drawn and layers >= DEEP_LAYER_COUNT and model.activation in HE_GRADIENT_BEHAVIOR:
         yield (
             f"model.initialisation: he lets gradients {HE_GRADIENT_BEHAVIOR[model.activation]} through {layers} "
-            f"layers of {model.activation} without normalisation; edge keeps their size (structlearn signal shows both)"
+            f"layers of {model.activation} without normalization; edge keeps their size (structlearn signal shows both)"
         )

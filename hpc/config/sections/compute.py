@@ -15,10 +15,10 @@ class Compute:
     share_devices: Flag = False
     """Let several ranks use one CUDA device."""
     precision: Literal["float32", "bfloat16"] = "float32"
-    """Number format of the computation. bfloat16: forward and backward run under autocast; weights and optimiser stay
+    """Number format of the computation. bfloat16: forward and backward run under autocast; weights and optimizer stay
     in float32."""
     channels_last: Flag = False
-    """Keep images and convolutions in memory with the channels last."""
+    """Use the channels-last memory format for images and convolutions."""
     compile: Flag = False
     """Compile the model with torch.compile."""
     deterministic: Flag = False
@@ -27,13 +27,16 @@ class Compute:
     """Number of CPU threads of each rank; null: OMP_NUM_THREADS where it is set, else the cores divided by the
     ranks."""
     deadline_s: Annotated[Positive, IN_SECONDS] = 600.0
-    """Longest wait for another rank, in seconds or as a time, mm:ss. After it the run ends, and says which rank waited
-    for which."""
+    """Timeout for waiting on another rank, in seconds or as mm:ss. When it expires, the run ends and reports which rank
+    waited for which.
+    """
     device_pointers: Literal["auto", "never"] = "auto"
-    """Direct transfer of values between MPI and the memory of CUDA devices (sync, persyn, synchronous easgd). auto:
-    used if the MPI library says that it supports this, and a trial before the first step gives the right result; never:
-    values go through the host, for a library that says so and crashes."""
+    """Pass CUDA device memory directly to MPI (sync, persyn, synchronous easgd). auto: if the MPI library reports
+    support for it, and a trial before the first step gives the right result; never: values go through the host, for a
+    library that reports support and then crashes.
+    """
     fault_tolerance: Literal["none", "shrink"] = "none"
-    """Reaction to the loss of a rank. none: the run ends, and goes on from its last checkpoint when it is started
-    again; shrink: the others go on without it, for gossip under Open MPI (its mpiexec with --with-ft ulfm; --ranks does
-    that by itself)."""
+    """What happens when a rank dies. none: the run ends, and resumes from its last checkpoint when it is started again;
+    shrink: the other ranks continue without it. That needs gossip under Open MPI (its mpiexec with --with-ft ulfm,
+    which --ranks adds automatically).
+    """

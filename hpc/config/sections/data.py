@@ -16,7 +16,7 @@ class Augment:
     """Random changes to training images, drawn for a whole batch at once on its device."""
 
     pad: Natural = 0
-    """Pad by this many pixels of zeros on each side, then crop back at a random place (4 is usual on CIFAR)."""
+    """Pad by this many pixels of zeros on each side, then crop back at a random position (4 is usual on CIFAR)."""
     flip: Flag = False
     """Mirror left and right with probability 1/2."""
 
@@ -59,13 +59,14 @@ class TextFiles(DataSection):
     name: Literal["text"] = "text"
     root: PathText
     """Folder with three .txt files, which have `train`, `valid` and `test` in their names. Of the Penn Treebank's
-    published folder these are `ptb.*`; `ptb.char.*`, with a blank after every character, are passed over."""
+    published folder these are `ptb.*`; `ptb.char.*`, with a blank after every character, are skipped."""
     length: Count = 50
     """Characters in a sample."""
     carry: Flag = False
-    """Carry the network's state from each sample to the one that follows in the text (truncated backpropagation through
-    time). A batch is then at `batch_size` places of the text, which go on from batch to batch. false: samples are in
-    random order, and each starts with a state of zeros. For `lstm`, where the default is true."""
+    """Carry the model's state from each sample to the next one in the text (truncated backpropagation through time). A
+    batch then reads at `batch_size` positions of the text, which advance from batch to batch. false: samples are in
+    random order, and each starts with a zero state. For `lstm`, where the default is true.
+    """
 
 
 def _as_text(value: Any) -> Any:
@@ -79,7 +80,7 @@ Cell = Annotated[str, BeforeValidator(_as_text)]
 
 @section
 class Columns:
-    """What the columns of a table are, where their contents do not tell."""
+    """The roles of a table's columns, where they cannot be inferred from the contents."""
 
     ignore: tuple[ColumnName, ...] = ()
     """Names of columns to leave out."""
@@ -112,14 +113,15 @@ class Tabular(DataSection):
     unlabelled: Literal["refuse", "drop"] = "refuse"
     """Rows whose target is missing. refuse: the run does not start, and says which line it is; drop: leave them out."""
     test: Fraction = 0.2
-    """Share of the rows held out for the test when `root` is a single file."""
+    """Fraction of the rows held out for the test when `root` is a single file."""
     columns: Columns = Columns()
     """Columns to leave out or to take for categories."""
     header: Flag | None = None
     """Whether the first row of the table has the names of the columns; null: found in the file."""
     missing: tuple[Cell, ...] | None = None
-    """Cells that hold nothing besides empty ones, such as [-999]; null: NA, N/A, NaN, null and ?. Among numbers and
-    dates these always do, and so do None, a dash and the errors of spreadsheets."""
+    """Cells that count as missing besides empty ones, such as [-999]; null: NA, N/A, NaN, null and ?. In columns of
+    numbers and dates these always count as missing, and so do None, a dash and spreadsheet errors.
+    """
     decimal: Literal[".", ","] | None = None
     """Decimal mark of the numbers; null: found in the file."""
     day_first: Flag | None = None
@@ -140,15 +142,15 @@ class CustomData(CustomSection, DataSection):
     """
 
     task: Literal["auto", "classification", "regression", "sequence"] = "auto"
-    """classification: a class for each sample; regression: numbers for each sample; sequence: a class at each place of
-    each sample; auto: by the types of inputs and targets, where they leave no doubt."""
+    """classification: a class for each sample; regression: numbers for each sample; sequence: a class at each position
+    of each sample; auto: by the types of inputs and targets, where they leave no doubt."""
     normalize: Normalize = "none"
     """channel: subtract the mean and divide by the standard deviation, both from training samples, of each column
     (samples of one axis), of each channel (the first of three axes or more), or of all values (two axes); none: leave
     the values as they are, but divide uint8 by 255; imagenet: by the numbers of ImageNet, for pixels that are uint8 or
     from 0 to 1; or your numbers, such as {mean: 0.5, std: 0.5}, in the samples' own units unless these are uint8."""
     test: Fraction = 0.2
-    """Share of the samples held out for the test when the function returns none for it."""
+    """Fraction of the samples held out for the test when the function returns none for it."""
     standardize_targets: Flag = False
     """Train on targets with mean 0 and standard deviation 1 in each column, so that their size does not matter; in a
     regression the default is true, except with a custom `loss` other than torch's MSE and L1. Predictions and the

@@ -15,7 +15,7 @@ class ImageAugment:
     """Random changes to training images. They follow from the seed, the epoch and the image, wherever it is read."""
 
     crop: Share = 0.08
-    """Smallest share of an image's area that a random crop keeps; 1: the crop in the middle, as in evaluation."""
+    """Smallest fraction of an image's area that a random crop keeps; 1: the crop in the middle, as in evaluation."""
     flip: Flag = True
     """Mirror left and right with probability 1/2."""
     trivial: Flag = False
@@ -29,7 +29,7 @@ class ImageAugment:
     this parameter; 0: never."""
     cutmix: NonNegative = 0.0
     """Put a rectangle of another image of the batch into each, with its share of the label; the parameter is that of
-    mixup. If both are given, chance decides for each image; 0: never."""
+    mixup. If both are given, one is chosen at random for each image; 0: never."""
 
 
 @section
@@ -51,7 +51,7 @@ class ImageFolders(DataSection):
     size: Count = 224
     """Side of the images that the network gets, in pixels."""
     centre: Share = 0.875
-    """Share of an image's shorter side that the crop in the middle keeps in evaluation."""
+    """Fraction of an image's shorter side that the crop in the middle keeps in evaluation."""
     normalize: Normalize = "imagenet"
     """Subtract a mean from each channel and divide by a standard deviation. imagenet: those of ImageNet, as published
     weights expect; channel: those of a thousand training images; none: values stay as they are, from 0 to 255; or the
@@ -61,7 +61,7 @@ class ImageFolders(DataSection):
     grow: Growth | None = None
     """Smaller images in the first epochs; null: all epochs have the full size."""
     test: Fraction | None = None
-    """Share of the images held out for the test where there is no folder `test`; null: 0.2, or none where there is a
+    """Fraction of the images held out for the test where there is no folder `test`; null: 0.2, or none where there is a
     folder for validation."""
     threads: Count | None = None
     """Number of threads of each rank that read and decode images; null: its share of the cores."""
@@ -85,4 +85,4 @@ class ImageNet(ImageFolders):
 
     name: Literal["imagenet"] = "imagenet"
     validation: Fraction = 0.01
-    """Share of the training images held out for validation, drawn from the seed. 0: no validation."""
+    """Fraction of the training images held out for validation, drawn from the seed. 0: no validation."""

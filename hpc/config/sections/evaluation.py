@@ -9,21 +9,24 @@ class Evaluation:
 
     every_epochs: Count = 1
     """Number of epochs between two evaluations. There is always one after the last epoch. `early_stopping`,
-    `schedule.name: plateau` and `pruning` that cuts need one after each epoch: `samples` makes theirs cheaper."""
+    `schedule.name: plateau` and `pruning` that removes units need one after each epoch; `samples` makes it cheaper.
+    """
     samples: Count | None = None
-    """Largest number of validation samples, and of test samples, that the run uses; null: all. They are drawn once from
-    the seed, with the classes in their shares. All scores of the run are of these, the last ones too, so that epochs
-    can be compared. `structlearn evaluate` scores the trained network on all samples."""
+    """Maximum number of validation samples, and of test samples, that the run uses; null: all. They are drawn once from
+    the seed, stratified by class. All scores of the run use them, including the final ones, so that epochs are
+    comparable. `structlearn evaluate` scores the trained model on all samples.
+    """
     batch_size: Count | None = None
-    """Samples in a batch of one rank; null: `data.batch_size`, for samples in memory 256 at least. It changes scores by
-    rounding. With `data.carry` it is the largest number of stretches that a text is read in (null: 256)."""
+    """Samples in a batch of one rank; null: `data.batch_size`, but at least 256 for samples in memory. It affects
+    scores only by rounding. With `data.carry` it is the maximum number of segments that a text is read in (null: 256).
+    """
 
 
 @section
 class EarlyStopping:
     """End the run when the validation loss has stopped improving.
 
-    While a network is pruned, the method's penalty and the removal of units disturb that loss. Early stopping therefore
+    While a model is pruned, the method's penalty and the removal of units disturb that loss, so early stopping only
     begins with fine-tuning.
     """
 

@@ -1,4 +1,4 @@
-"""The section ``model``: the network that a run trains. The builders are in ``structlearn.models``."""
+"""The section ``model``: the model that a run trains. The builders are in ``structlearn.models``."""
 
 from collections.abc import Mapping
 from typing import Annotated, Any, Final, Literal, get_args
@@ -31,18 +31,20 @@ class BuiltinModel:
     dropout: Fraction = 0.0
     """Dropout probability, before the last layer and between hidden linear layers."""
     norm: Norm | None = None
-    """Normalisation of the hidden layers. batch: each unit over the batch; layer: each sample over the layer's units,
+    """Normalization of the hidden layers. batch: each unit over the batch; layer: each sample over the layer's units,
     and over all positions of a map; none. null: none for `mlp`, `cnn`, `cvnn`, `lenet` and `alexnet`, batch for the
     other networks for images. Not for `lstm`; layer not with `pruning` that removes units."""
     weights: PathText | None = None
-    """Trained weights to start from: the folder of a run that has ended, or a file in the format safetensors, of
-    ``structlearn export``, torchvision or timm. The output layer for other classes gets new weights. The split,
-    input scaling, columns and class names of an earlier run are kept. null: all weights are drawn."""
+    """Pretrained weights to start from: a finished run's folder, or a safetensors file of ``structlearn export``,
+    torchvision or timm. If the classes differ, the output layer is reinitialized. The split, input scaling, columns and
+    class names of an earlier run are kept. null: all weights are initialized at random.
+    """
     initialisation: InitScheme = "he"
-    """How hidden linear layers and convolutions are drawn. he: so that the activation keeps the variance; edge: at the
-    edge of chaos, where gradients keep their size, too; glorot: uniform, by the numbers of inputs and outputs;
-    orthogonal: orthogonal, as large as he; normal: with the deviation 0.01; lsuv: orthogonal, then scaled to outputs of
-    variance 1 on some training samples. Not with `weights`, `lstm`, or the scaled layers of `pruning`."""
+    """Initialization of hidden linear layers and convolutions. he (Kaiming): the activation preserves the variance;
+    edge: at the edge of chaos, where gradients keep their size, too; glorot (Xavier): uniform, by fan-in and fan-out;
+    orthogonal: orthogonal, scaled like he; normal: with standard deviation 0.01; lsuv: orthogonal, then scaled to
+    outputs of variance 1 on some training samples. Not with `weights`, `lstm`, or the scaled layers of `pruning`.
+    """
     residual_scale: ResidualScale = "none"
     """Constant factor on the branch of each residual block. stable: 1 / sqrt(L) for L blocks; decreasing:
     1 / (sqrt(l) log(l + 1)) for block l. For `resnet18`, `resnet50`, `wideresnet28_10` and `mobilenet_v2`."""
@@ -61,7 +63,7 @@ class Mlp(BuiltinModel):
     """Width of each layer. When the last one equals the number of outputs it is the output layer; otherwise
     an output layer is added."""
     batch_norm: Flag = False
-    """Batch normalisation before each non-linearity: true is another way to say `norm: batch`."""
+    """Batch normalization before each non-linearity: true is another way to say `norm: batch`."""
 
     @model_validator(mode="before")
     @classmethod
@@ -107,7 +109,7 @@ class AlexNet(BuiltinModel):
 
 @section
 class Vgg(BuiltinModel):
-    """VGG with batch normalisation."""
+    """VGG with batch normalization."""
 
     name: Literal["vgg11", "vgg16", "vgg19"]
     stem: Stem = "auto"
@@ -180,9 +182,9 @@ _FAMILIES = {
 MODEL_SUMMARIES: Final[Mapping[str, str]] = {
     "cvnn": "Two convolutions and two hidden linear layers",
     "lenet": "LeNet-5 in its modern form",
-    "vgg11": "VGG with 8 convolutions and batch normalisation",
-    "vgg16": "VGG with 13 convolutions and batch normalisation",
-    "vgg19": "VGG with 16 convolutions and batch normalisation",
+    "vgg11": "VGG with 8 convolutions and batch normalization",
+    "vgg16": "VGG with 13 convolutions and batch normalization",
+    "vgg19": "VGG with 16 convolutions and batch normalization",
     "googlenet": "GoogLeNet: convolutions of several sizes side by side",
     "mobilenet_v1": "MobileNet: depthwise convolutions, for small devices",
     "mobilenet_v2": "MobileNetV2: the same with residual connections",

@@ -83,10 +83,11 @@ def section_types(hint: Any) -> list[Any]:
 def section_names(hint: Any) -> Iterator[str]:
     """Yield every value of ``name`` that the sections of a union allow."""
     for kind in section_types(hint):
-        yield from _literal_names(kind)
+        name = field_types(kind).get("name")
+        yield from get_args(name) if get_origin(name) is Literal else ()
 
 
 @cache
-def _literal_names(kind: Any) -> tuple[str, ...]:
-    name = get_type_hints(kind).get("name")
-    return get_args(name) if get_origin(name) is Literal else ()
+def field_types(kind: Any) -> Mapping[str, Any]:
+    """Return the annotated type of each key of a section. It is cached: a sweep asks for it in every run."""
+    return get_type_hints(kind, include_extras=True)

@@ -24,7 +24,7 @@ else:
 
 
 def uses_proximal_steps(pruning: UnitPruning, optimizer: OptimizerConfig) -> bool:
-    """Return whether the method takes proximal steps; by default, if the optimiser allows them and they make zeros."""
+    """Return whether the method takes proximal steps; by default, if the optimizer allows them and they make zeros."""
     return pruning.shrinks(sgd=isinstance(optimizer, Sgd))
 
 

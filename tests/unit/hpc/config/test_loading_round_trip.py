@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from dataclasses import fields, is_dataclass
+from string import ascii_lowercase
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 
@@ -12,6 +13,7 @@ from hypothesis import strategies as st
 from pydantic.fields import FieldInfo
 
 from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.default_sets import DEFAULT_SETS
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.identity import compute_run_id, identity_differences, run_identity
 from structlearn.hpc.config.loading import config_to_dict, config_to_yaml, validate_config
@@ -25,7 +27,8 @@ PLAIN = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) |
 JSON = st.recursive(
     PLAIN, lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(), inner, max_size=3), max_leaves=5
 )
-WORDS = st.from_regex(r"[a-z]{1,8}", fullmatch=True)
+WORDS = st.text(ascii_lowercase, min_size=1, max_size=8)
+CUSTOM_NAMES = st.builds("{}.{}:{}".format, *[st.text(ascii_lowercase, min_size=1, max_size=5)] * 3)
 
 
 def values_of(hint: Any, limits: tuple[Any, ...] = ()) -> st.SearchStrategy[Any]:
@@ -74,7 +77,7 @@ def scalar(kind: Any, limits: list[Any]) -> st.SearchStrategy[Any]:
         )
     if kind is str:
         pattern = next((limit.pattern for limit in limits if hasattr(limit, "pattern")), None)
-        return st.from_regex(r"[a-z]{1,5}\.[a-z]{1,5}:[a-z]{1,5}", fullmatch=True) if pattern else st.text()
+        return CUSTOM_NAMES if pattern else st.text()
     return {bool: st.booleans(), NoneType: st.none()}[kind]
 
 
@@ -83,6 +86,8 @@ def section(kind: Any) -> st.SearchStrategy[Any]:
     made = {field.name: values_of(hints[field.name]) for field in fields(kind) if field.name != "options"}
     if kind in {CustomModel, CustomData}:
         made["options"] = st.dictionaries(WORDS.filter(lambda word: word not in {"name", "options"}), JSON, max_size=3)
+    if kind is Config:
+        made["defaults_version"] = st.sampled_from(list(DEFAULT_SETS))
     chosen = st.fixed_dictionaries(made)
     if kind is MeanStd:  # as many means as deviations
         chosen = chosen.map(

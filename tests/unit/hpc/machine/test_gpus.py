@@ -19,7 +19,7 @@ def install(tmp_path, monkeypatch):
         monkeypatch.setenv("PYTHONPATH", str(tmp_path))
 
     monkeypatch.setattr(gpus, "Path", lambda path: Path(path) if path.endswith(".py") else tmp_path / path[1:])
-    for name in ("built_for", "_ask_torch"):
+    for name in ("torch_gpu_platform", "_count_with_torch"):
         monkeypatch.setattr(gpus, name, getattr(gpus, name).__wrapped__)
     return made
 

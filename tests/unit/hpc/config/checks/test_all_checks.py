@@ -260,7 +260,7 @@ def test_a_model_of_ones_own_may_lie_here_or_be_installed(name: str) -> None:
 @pytest.mark.parametrize("norm", [False, True])
 def test_networks_that_are_said_to_have_no_batch_norm_have_none(name: str, norm: bool) -> None:
     more = {"batch_norm": norm} if name == "mlp" else {}
-    net = build(name, (64,) if name == "mlp" else (1, 64, 64), 10, **more)
+    net = build(name, (64,) if name == "mlp" else (1, 64, 64), 10, width=0.1, **more)
     has = any(isinstance(each, nn.modules.batchnorm._BatchNorm) for each in net.modules())
     told = problems({"model": {"name": name, **more}, "penalties": [{"name": "bn_lasso"}]})
     assert any("penalties.0.name" in each for each in told) is not has

@@ -24,14 +24,14 @@ CASES: list[tuple[str, dict[str, Any]]] = [
 
 
 def works(name: str, options: dict[str, Any], height: int, width: int) -> bool:
-    """Can the network be built for images of this size, and does it answer?"""
-    with torch.device("meta"):
-        try:
-            network = build(name, (3, height, width), 4, **options)
-        except ValueError as error:
-            assert "the smallest is" in str(error)  # noqa: PT017
-            return False
-    return network(torch.empty(2, 3, height, width, device="meta")).shape == (2, 4)
+    """Return whether the model can be built for images of this size, and runs on them. The width does not matter."""
+    try:
+        network = build(name, (3, height, width), 4, width=1 / 32, **options)
+    except ValueError as error:
+        assert "the smallest is" in str(error)  # noqa: PT017
+        return False
+    with torch.no_grad():
+        return network(torch.zeros(2, 3, height, width)).shape == (2, 4)
 
 
 @pytest.mark.parametrize(("name", "options"), CASES)
