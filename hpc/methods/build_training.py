@@ -76,9 +76,9 @@ def _check_model_fits_data(model: ModelConfig, example: torch.Tensor, task: Task
         )
         why = f"takes {takes}, but the inputs are {given}; convert them"
     else:
-        places = "at each place" if isinstance(model, Lstm) else "for each sample"
-        why = f"answers {places}, but this is a {task}; give other targets"
-    raise ConfigError(f"model.name: {model.name} {why}, or use a network of your own")
+        positions = "at each position" if isinstance(model, Lstm) else "for each sample"
+        why = f"has outputs {positions}, but this is a {task}; give other targets"
+    raise ConfigError(f"model.name: {model.name} {why}, or use a custom model")
 
 
 def build_training(
@@ -87,7 +87,7 @@ def build_training(
     data: DataSizes,
     example: torch.Tensor,
     task: Task,
-    answers: int,
+    num_targets: int,
     load: Callable[[nn.Module], None] = lambda _: None,
     deviation: torch.Tensor | None = None,
 ) -> Training:
@@ -99,7 +99,7 @@ def build_training(
         data: sizes of inputs and outputs.
         example: inputs of two samples; only their shape and dtype matter.
         task: what the model is trained for.
-        answers: number of targets in the mean training loss: one for each sample (text: for each character).
+        num_targets: number of targets in the mean training loss: one for each sample (text: for each character).
         load: loads the initial weights into the model, before methods change it.
         deviation: standard deviation by which regression targets were divided, if they were.
     """
@@ -114,5 +114,5 @@ def build_training(
         trained = None if isinstance(config.model, CustomModel) else False  # a function of the user's may load weights
     else:
         trained = True  # also where a checkpoint follows: its tensors have names and shapes by what methods do here
-    setting = Setting(task, answers, example, trained, deviation)
+    setting = Setting(task, num_targets, example, trained, deviation)
     return Training(model, list(methods.values()), setting, seed=config.seed)

@@ -75,7 +75,7 @@ def load_finished_run(
         if read_status(run_dir).get("state") == "done":
             raise RunError(
                 f"{run_dir}: the run is done, but its last checkpoint was removed, and the network with it; train it "
-                f"anew in another run_dir"
+                f"again in another run_dir"
             )
         raise RunError(f"{run_dir}: the run has not begun (it has no checkpoint); train it first")
     shared, passed_over = found
@@ -84,18 +84,18 @@ def load_finished_run(
         raise RunError(
             f"{run_dir}: the run has not ended (its checkpoint is of epoch {shared['place']['epoch']} of "
             f"{config.total_epochs}), so there is no network that it ended with; run the same structlearn train again "
-            f"to go on{damaged}"
+            f"to resume{damaged}"
         )
     data = {**shared["data"], "split": _split_settings(config, shared)}
 
-    def look(model: nn.Module) -> None:
+    def check_code(model: nn.Module) -> None:
         if probes_differ(shared.get("probe"), probe_model(config.model, model, _example_input(data))):
             on_code_change(
-                f"{run_dir}: {config.model.name} computes something else than when the run was trained, with the same "
+                f"{run_dir}: {config.model.name} gives different outputs than when the run was trained, with the same "
                 f"weights: its code has changed"
             )
 
-    model = build_final_model(config, shared, look)
+    model = build_final_model(config, shared, check_code)
     keep_eval = eval_modules(model.model if isinstance(model, Alrao) else model)
     model.eval()
     model = _fold_to_plain(model, _example_input(data), run_dir) if plain else model
@@ -123,19 +123,19 @@ def _fold_to_plain(model: nn.Module, example: Tensor, run_dir: Path) -> nn.Modul
 
 
 def build_final_model(
-    config: Config, shared: Mapping[str, Any], look: Callable[[nn.Module], None] = lambda _: None
+    config: Config, shared: Mapping[str, Any], on_build: Callable[[nn.Module], None] = lambda _: None
 ) -> nn.Module:
     """Build a run's final model, with the layers that were trained, and load its weights.
 
     Args:
         config: the run's configuration.
         shared: the state shared by all ranks, from the run's last checkpoint.
-        look: called with the new model, before methods change it.
+        on_build: called with the new model, before methods change it.
     """
     data = shared["data"]
     sizes = SimpleNamespace(input_shape=tuple(data["input_shape"]), outputs=data["outputs"])
     training = build_training(
-        config, configured_methods(config), sizes, _example_input(data), data["task"], answers=1, load=look
+        config, configured_methods(config), sizes, _example_input(data), data["task"], num_targets=1, load=on_build
     )
     model = training.model
     if plan := selected_plan_of(shared):

@@ -17,7 +17,7 @@ from structlearn.torch_utils.model_copy import copy_model
 
 _LEADING_AXES: Final[Mapping[Task, tuple[str, ...]]] = {
     "classification": ("samples",),
-    "sequence": ("samples", "places"),
+    "sequence": ("samples", "positions"),
     "regression": ("samples",),
 }
 """Axes of the outputs before the last one; a regression may have more, if its targets do."""
@@ -47,7 +47,7 @@ def check_model(config: Config, model: nn.Module, example: Tensor, task: Task, o
         if is_custom and (wrong := _describe_bad_output(output, size, task, outputs, free=config.loss is not None)):
             shape = ", ".join([*_LEADING_AXES[task], str(outputs)])
             raise ConfigError(
-                f"model.name: {config.model.name} answers with {wrong}, but one tensor of the shape ({shape}) is "
+                f"model.name: {config.model.name} returns {wrong}, but one tensor of the shape ({shape}) is "
                 f"needed; return that alone from its forward"
             )
 

@@ -83,7 +83,7 @@ def abort_command(error: BaseException, comm: Communicator, folder: Path) -> int
         message += f"\n{_format_traceback(error)}"
     if comm.rank:
         time.sleep(2.0)  # an error of all ranks is reported by rank 0, which ends this one meanwhile
-    remedy = "; run the same command again to go on" if code == EXIT_STOPPED else ""
+    remedy = "; run the same command again to resume" if code == EXIT_STOPPED else ""
     print_line(f"structlearn: rank {comm.rank}: {message}{remedy}", sys.stderr)
     comm.abort(code)
     return code
@@ -124,7 +124,7 @@ def _describe_other_ranks(config: Config, comm: Communicator, *, lost: bool, hol
     late = [] if lost else find_unresponsive_ranks(run_dir, comm.rank, comm.size, deadline_s)
     named = ", ".join(f"rank {rank}" for rank in late[:MAX_RANKS_LISTED]) + ", ..." * (len(late) > MAX_RANKS_LISTED)
     seen = _describe_heartbeats(run_dir, deadline_s, lost=lost)
-    return (f". No response from {named}" if late else "") + (f". Last signs of life:\n  {seen}" if seen else "")
+    return (f". No response from {named}" if late else "") + (f". Last heartbeats:\n  {seen}" if seen else "")
 
 
 def _describe_heartbeats(run_dir: Path, deadline_s: float, *, lost: bool) -> str:

@@ -71,7 +71,7 @@ class FaultTolerantRun:
         decided = None
         while decided is None:
             decided = self._try_to_agree(comm)
-            if not comm.agree("go on without a lost rank", fine=decided is not None):
+            if not comm.agree("continue without a lost rank", fine=decided is not None):
                 decided = None
         components, agreement = decided
         continue_with_survivors(engine, components, agreement, began)
@@ -121,5 +121,5 @@ def _describe_loss(engine: Engine, agreement: SurvivorAgreement) -> str:
     progress = engine.state.progress
     return (
         f"{lost} lost, and {100 * agreement.mass:.1f} % of the mass; "
-        f"{engine.components.comm.size} rank(s) go on at epoch {progress.epoch}, step {progress.step}"
+        f"{engine.components.comm.size} rank(s) continue at epoch {progress.epoch}, step {progress.step}"
     )

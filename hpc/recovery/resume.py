@@ -35,14 +35,14 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
     state, components, shared = engine.state, engine.components, loaded.shared
     _check_samples(components, loaded)
     if probes_differ(shared.get("probe"), components.probe):
-        learnt = (
+        hint = (
             f" (model.weights: {components.config.run_dir} gives it these weights)"
             if shared["place"]["ended_by"]
             else ""
         )
         raise ConfigError(
-            f"model.name: {components.config.model.name} computes something else than when this run was trained, "
-            f"with the same weights: its code has changed. Restore it, or start in a new run_dir{learnt}"
+            f"model.name: {components.config.model.name} gives different outputs than when this run was trained, "
+            f"with the same weights: its code has changed. Restore it, or start in a new run_dir{hint}"
         )
     before, progress = checkpoint_config(components.config, loaded), RunProgress(**shared["place"])
     changed = config_changes(before, components.config)
@@ -129,7 +129,7 @@ def _end_shortened_run(state: RunState) -> None:
     made = state.progress.epoch
     if not state.record.selected_epoch:
         raise ConfigError(
-            f"epochs: {made} are done, but the run has gone on since, and none of their networks was kept (see the key "
+            f"epochs: {made} are done, but the run has continued since, and none of their networks was kept (see the key "
             f"answer); give {made + 1} or more"
         )
     state.progress.ended_by, state.last_saved = "epochs", (-1, -1)

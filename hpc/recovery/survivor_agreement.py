@@ -54,7 +54,7 @@ def agree_among_survivors(
         pruning.version,
         pruning.last_decision.as_dict(),
     ]
-    everyone = comm.all_gather(local, "agree on how to go on without a lost rank")
+    everyone = comm.all_gather(local, "agree on how to continue without a lost rank")
     epochs, steps, states, errors, versions, cuts = zip(*everyone, strict=True)
     newest = max(versions)
     state, mass = exchange.state_after_rank_loss(states, comm.rank, before.size)

@@ -18,8 +18,8 @@ _END_REASONS: Final = {
     "early_stopping": ", the validation loss stopped improving",
     "diverged": ", the training loss was not finite any more",
     "pruned": ", pruned",
-    "rung": " at a rung; it goes on if it is among the best there",
-    "signal": " by a signal; run the same command again to go on",
+    "rung": " at a rung; it resumes if it is among the best there",
+    "signal": " by a signal; run the same command again to resume",
 }
 _FAILED: Final = {"chance": ", but no better than chance"}
 _PHASES: Final = {"pruning": "pruning", "fine_tuning": "fine-tuning"}
@@ -50,7 +50,7 @@ def build_final_table(summary: dict[str, Any]) -> "Table":
         "state": f"{summary['state']}{reason}{failed}",
         "epochs": f"{summary['epochs']} ({summary['steps']:,} steps in {format_duration(summary['seconds'])})",
         "phase": _PHASES.get(summary.get("phase", "")),
-        "answer": f"the network of epoch {summary['answer_epoch']}" if "answer_epoch" in summary else None,
+        "selected": f"the network of epoch {summary['answer_epoch']}" if "answer_epoch" in summary else None,
         "ranks": f"{summary['world_size']}",
         "parameters": f"{summary['parameters']:,}",
         "weights kept": f"{summary['weights_kept']:,} of {summary['weights']:,}" if "weights" in summary else None,

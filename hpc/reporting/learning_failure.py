@@ -77,12 +77,12 @@ def learning_failure_advice(failed: LearningFailure, epochs: int, optimizer: Opt
         return f"The run has diverged: a loss was not finite any more. Try {calmer} or optimizer.clip_norm."
     if failed == "chance" and epochs == 1:
         return (
-            f"After one epoch the network is no better than the same answer for every sample. Perhaps the run is just "
-            f"short: it goes on with more epochs. If that does not help, try {calmer}."
+            f"After one epoch the network is no better than a constant prediction. Perhaps the run is just "
+            f"short: resume it with more epochs. If that does not help, try {calmer}."
         )
     if failed == "chance":
         return (
-            f"The run has learnt nothing: its network is no better than the same answer for every sample. Try {calmer} "
+            f"The run has learned nothing: its network is no better than a constant prediction. Try {calmer} "
             f"or more epochs. If the training loss did fall, the inputs may say nothing of the targets."
         )
     return ""

@@ -46,7 +46,7 @@ class CustomLoss:
         except Exception as error:
             if isinstance(error, RuntimeError) and type(error) is not RuntimeError:  # a device that is full, say
                 raise
-            shapes = f"answers {tuple(outputs.shape)} and {targets.dtype} targets {tuple(targets.shape)}"
+            shapes = f"outputs {tuple(outputs.shape)} and {targets.dtype} targets {tuple(targets.shape)}"
             padded = not targets.is_floating_point() and targets.is_cpu and bool((targets == IGNORE_INDEX).any())
             advice = f"; targets of {IGNORE_INDEX} mark padding or a missing label: mask them out in the loss" * padded
             raise RunError(
@@ -61,7 +61,7 @@ class CustomLoss:
             )
         if torch.is_grad_enabled() and not loss.requires_grad:
             raise RunError(
-                f"loss.name: {self._name} returned a loss without gradients; compute it from the answers by operations "
+                f"loss.name: {self._name} returned a loss without gradients; compute it from the outputs by operations "
                 f"of torch that have them (not detach, argmax, comparisons or numpy)"
             )
         return loss

@@ -123,8 +123,8 @@ class Objective:
                 outputs = model(inputs).float()
         if outputs.dim() < 2 or outputs.shape[-1] < self.outputs:
             raise RunError(
-                f"model: it answers with the shape {tuple(outputs.shape)}, but the last dimension must hold "
-                f"{self.outputs} output(s) for each sample; mend the network"
+                f"model: its outputs have the shape {tuple(outputs.shape)}, but the last dimension must hold "
+                f"{self.outputs} output(s) for each sample; fix the model"
             )
         return outputs
 
@@ -137,7 +137,7 @@ class Objective:
             return self.criterion(outputs, targets)
         if self.task != "regression" and targets.is_floating_point() and outputs.shape[-1] != targets.shape[-1]:
             raise RunError(
-                f"model: it answers with {outputs.shape[-1]} outputs, but the targets are probabilities of "
+                f"model: it has {outputs.shape[-1]} outputs, but the targets are probabilities of "
                 f"{targets.shape[-1]} classes; give the network an output for each class, and no more"
             )
         if self.mixture is not None and self.mixture.training:
@@ -150,7 +150,7 @@ class Objective:
             case "regression":
                 if outputs.shape != targets.shape:  # torch would repeat the smaller one
                     raise RunError(
-                        f"model: it answers with the shape {tuple(outputs.shape)}, but the targets are "
+                        f"model: its outputs have the shape {tuple(outputs.shape)}, but the targets are "
                         f"{tuple(targets.shape)}; change one of them"
                     )
                 return mse_loss(outputs, targets)

@@ -146,7 +146,7 @@ def _output_indices(
     if source.task == "regression":
         if len(source.labels) != len(known) or (source.labels != tuple(known) and not getattr(config, "target", None)):
             raise ConfigError(
-                f"data.target: the targets are {', '.join(source.labels)}, but the network answers with "
+                f"data.target: the targets are {', '.join(source.labels)}, but the model predicts "
                 f"{', '.join(known)}; name the columns that hold these"
             )
         columns = match_labels(known, [canonical_label(label) for label in source.labels])

@@ -36,7 +36,7 @@ def model(tmp_path):
     ("trouble", "message"),
     [
         ("kill", "rank 1 (HOST, pid PID), last seen training at step STEP, was ended by a signal (mpiexec returned"),
-        ("freeze", "Last signs of life:\n  rank 1 (HOST, pid PID): training at step STEP, "),
+        ("freeze", "Last heartbeats:\n  rank 1 (HOST, pid PID): training at step STEP, "),
     ],
 )
 def test_a_rank_that_is_lost_is_named_with_what_it_was_doing(trouble, message, train, tmp_path):

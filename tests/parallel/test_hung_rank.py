@@ -19,9 +19,7 @@ def test_only_the_rank_that_hangs_is_named(place, rank, activity, train, tmp_pat
         env={"MISBEHAVE": f"hang {place} {rank}"},
     )
     assert done.returncode == 1
-    first, second, third = done.stderr.partition(f"No response from rank {rank}. Last signs of life:\n")[2].split("\n")[
-        :3
-    ]
+    first, second, third = done.stderr.partition(f"No response from rank {rank}. Last heartbeats:\n")[2].split("\n")[:3]
     assert first.startswith(f"  rank {rank} ")
     assert f"now {activity} (misbehaving.py, line " in first
     assert second.endswith("now waiting for other ranks")

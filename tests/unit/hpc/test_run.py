@@ -123,7 +123,7 @@ def test_a_run_that_learns_nothing_is_done_and_says_so(tmp_path, capsys):
     said = capsys.readouterr()
     summary = json.loads(said.out.splitlines()[-1])
     assert (summary["state"], summary["failed"]) == ("done", "chance")
-    assert "The run has learnt nothing" in said.err
+    assert "The run has learned nothing" in said.err
     assert failed_in(tmp_path / "still") == "chance"
     learnt, _ = train(tmp_path, capsys)
     assert "failed" not in learnt

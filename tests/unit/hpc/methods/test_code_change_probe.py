@@ -145,8 +145,8 @@ def test_a_run_whose_network_has_changed_is_refused(edit, capsys):
     edit(".relu()", ".tanh()")
     with pytest.raises(AssertionError):
         train(2)
-    assert "model.name: net:build computes something else than when this run was trained" in capsys.readouterr().err
-    with pytest.raises(ConfigError, match="run: net:build computes something else"):
+    assert "model.name: net:build gives different outputs than when this run was trained" in capsys.readouterr().err
+    with pytest.raises(ConfigError, match="run: net:build gives different outputs"):
         load_finished_run(_path("run"))
     train(1, "other", weights="run")
     assert "its code has changed. Its weights are taken all the same" in capsys.readouterr().err

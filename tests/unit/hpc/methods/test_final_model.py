@@ -102,7 +102,7 @@ def test_the_best_network_is_the_answer_with_its_own_score(name, tmp_path, capsy
     assert answer == summary["answer_epoch"] == epochs["epoch"][best] < summary["epochs"]
     for key in ("valid_accuracy", "test_accuracy", "test_loss"):
         assert summary[key] == epochs[key][best]
-    (row,) = [line for line in said.splitlines() if line.split()[:1] == ["answer"]]
+    (row,) = [line for line in said.splitlines() if line.split()[:1] == ["selected"]]
     assert row.split()[1:] == f"the network of epoch {answer}".split()
     status = json.loads((tmp_path / "run" / "status.json").read_text())
     assert (status["answer_epoch"], status["test_accuracy"]) == (answer, summary["test_accuracy"])

@@ -1,4 +1,4 @@
-"""What is said about a network before the first step: what it answers with, and a BatchNorm without a variance."""
+"""What is said about a network before the first step: what it returns, and a BatchNorm without a variance."""
 
 import copy
 
@@ -56,7 +56,7 @@ class Named:
     ],
 )
 def test_another_answer_than_one_tensor_of_outputs_is_told(how, said, looks):
-    with pytest.raises(ConfigError, match=rf"mine:build answers with {said}.*of the shape \(samples, 4\) is needed"):
+    with pytest.raises(ConfigError, match=rf"mine:build returns {said}.*of the shape \(samples, 4\) is needed"):
         check(Answering(how, looks=looks))
 
 

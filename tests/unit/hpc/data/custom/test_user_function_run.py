@@ -84,9 +84,9 @@ def test_networks_are_trained_and_exported(trained: Any, x: Any, y: Any, model: 
             "model.name: mlp takes numbers, but the inputs are int64, which stands for tokens",
         ),
         (IMAGES, CLASSES, "lstm", {}, "model.name: lstm takes int64 tokens, but the inputs are numbers"),
-        (TOKENS, CLASSES, "lstm", {}, "model.name: lstm answers at each place, but this is a classification"),
+        (TOKENS, CLASSES, "lstm", {}, "model.name: lstm has outputs at each position, but this is a classification"),
         (LINES[:, 0], CLASSES, "cnn", {}, r"model: cnn takes inputs of shape \(channels, height, width\), got \(5,\)"),
-        (LINES, LINES, "mlp", {}, r"answers with the shape \(8, 5\), but the targets are \(8, 4, 5\)"),
+        (LINES, LINES, "mlp", {}, r"its outputs have the shape \(8, 5\), but the targets are \(8, 4, 5\)"),
         (
             LINES,
             CLASSES,
