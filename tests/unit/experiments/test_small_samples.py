@@ -35,6 +35,7 @@ def own(monkeypatch, run, count=80, side=16, seed=0):
     """Noise in place of the files of Fashion-MNIST."""
     import torch
 
+    from structlearn.hpc.data import dataset_builder
     from structlearn.hpc.data.dataset import RawDataset, TensorSamples
 
     generator = torch.Generator().manual_seed(seed)

@@ -103,7 +103,7 @@ def test_later_images_are_scaled_as_in_training(tmp_path):
     root = write(tmp_path / "dark", dark, "png")
     predicted, notes = read_unlabelled_images(root, config, about)
     for images in (predicted, data.read_dataset(settings(root), 0, data.PriorTraining.for_evaluation(about)).test):
-        np.testing.assert_allclose(images.some(1)[0, 0], dark * (255 / 4095), atol=1e-4)
+        np.testing.assert_allclose(images.read_evenly_spaced(1)[0, 0], dark * (255 / 4095), atol=1e-4)
     assert "4095 as white, as in training" in notes[0]
 
 

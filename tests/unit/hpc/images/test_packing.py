@@ -232,7 +232,7 @@ def test_a_full_disk_is_told_and_packing_goes_on_later(
         return write(descriptor, data, place)
 
     monkeypatch.setattr(pack_writer.os, "pwrite", full)
-    with pytest.raises(RunError, match=r"No space left on device after .* bytes; make room"):
+    with pytest.raises(RunError, match=r"No space left on device after .* bytes; free some space"):
         packed(images, tmp_path / "x.h5")
     monkeypatch.undo()
     said: list[str] = []

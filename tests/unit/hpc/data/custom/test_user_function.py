@@ -178,7 +178,7 @@ def test_what_no_network_can_be_trained_on(load_custom: Loaded, made: Any, messa
             np.eye(4)[CLASSES],
             "are (40, 4), but a classification has one class for each sample, (40,)",
         ),
-        ("sequence", CLASSES, "are int64 (40,), but a sequence has whole numbers (samples, places)"),
+        ("sequence", CLASSES, "are int64 (40,), but a sequence has whole numbers (samples, positions)"),
         ("sequence", TOKENS - 1, "have -1, but the classes of a sequence are numbers from 0 on"),
         ("regression", CLASSES.astype(str), "are text, but a regression needs numbers"),
     ],
