@@ -288,7 +288,7 @@ def _load_data_and_weights(
         else data_inheritance.inherit_data_settings(pretrained, staged)
     )
     earlier_version = resumes and not (run_dir / SAMPLES_FILE).exists()  # those took a target of -100 for a class
-    classes = [str(IGNORE_INDEX)] if earlier_version else []
+    classes = (str(IGNORE_INDEX),) if earlier_version else ()
     prior = data.PriorTraining(inherited, resumed=has_results(run_dir), classes=classes)
     dataset = data.load_dataset(staged, config.seed, prior, check_files=comm.rank == 0, comm=comm, report=notify)
     if comm.rank == 0 and not resumes:

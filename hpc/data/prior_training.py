@@ -7,7 +7,7 @@ from typing import Any, Final, Self
 from structlearn.hpc.data.pretrained_data import PretrainedData
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(frozen=True)
 class PriorTraining:
     """The training that a model has had before its data are read.
 
