@@ -25,9 +25,6 @@ support = runpy.run_path(str(Path(__file__).parents[3] / "support" / "surgery.py
 stir, assert_equal, cut_and_compare = (support[name] for name in ("stir", "assert_equal", "cut_and_compare"))
 
 PLANS = 100
-DEEP_PLANS = 15
-"""For deep models. One plan prunes nine in ten of their many sets, so this still tries each kind of block often."""
-SHALLOW = {"mlp", "lenet", "lstm"}
 NETS = {
     "mlp": ((1, 6, 6), {"widths": (9, 7)}),
     "lenet": ((1, 12, 12), {}),
@@ -69,7 +66,7 @@ def test_cutting_silent_units_changes_nothing(name: str, variant: str) -> None:
             recurrent.register_forward_hook(switched)  # by hand: a cell's output also goes back into it
     elif variant == "switches":
         shrinknets.adopt(model, example)
-    cut_and_compare(model, example, PLANS if name in SHALLOW else DEEP_PLANS)
+    cut_and_compare(model, example, PLANS)
 
 
 @pytest.mark.parametrize("name", NETS)
