@@ -190,7 +190,7 @@ EXPORT: Final = [
     command("a run that has not begun", "export run --format pt2 --out net.pt2", "run: the run has not begun",
             "train it", code=1, trained=True, prepare=make.not_begun, given="run with its configuration alone"),
     command("a run without its last checkpoint", "export run --format pt2 --out net.pt2", "its last checkpoint was",
-            "train it anew", code=1, trained=True, prepare=make.no_checkpoint(2), given="run without checkpoints"),
+            "train it again", code=1, trained=True, prepare=make.no_checkpoint(2), given="run without checkpoints"),
     command("a run that has not ended", "export run --format pt2 --out net.pt2", "the run has not ended",
             "epoch 1 of 2", "run the same structlearn train again", code=1, trained=True, prepare=make.no_checkpoint(1),
             given="run with the checkpoint of its first epoch"),
