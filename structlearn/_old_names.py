@@ -1089,7 +1089,7 @@ RENAMED_ATTRIBUTES: Final = {
     "structlearn.training.compatibility": {
         "UnfitError": "IncompatibleMethodError",
         "blaming": "attribute_errors_to",
-        "refuse_others": "structlearn.training.bypass_guard:reserve_for_optimizer",
+        "refuse_others": "structlearn.training.bypass_guard:refuse_others",
     },
     "structlearn.training.model_copies": {"Copies": "ModelCopies"},
     "structlearn.training.optimizer_hooks": {"Steps": "OptimizerHooks"},

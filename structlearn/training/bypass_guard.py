@@ -41,6 +41,7 @@ class _Reservation:
 
 _RESERVED: Final[Any] = WeakIdKeyDictionary()
 """Reservations by module and parameter name. They outlive a Training, of which a program may keep only the model."""
+_STAND_INS: Final[weakref.WeakKeyDictionary[Optimizer, nn.Module]] = weakref.WeakKeyDictionary()
 _CHECKED: Final[weakref.WeakKeyDictionary[Optimizer, int]] = weakref.WeakKeyDictionary()
 """Optimizers that may step, with their number of parameter groups at the time."""
 
@@ -53,6 +54,12 @@ def reserve_until_optimizer(model: nn.Module, methods: str) -> None:
 def reserve_for_optimizer(model: nn.Module, owner: Optimizer) -> None:
     """Reject steps of other optimizers on this one's parameters, while it exists: they would bypass the methods."""
     _reserve_parameters(model, _optimizer_parameters(owner), _Reservation(optimizer=weakref.ref(owner)))
+
+
+def refuse_others(mine: Optimizer) -> None:
+    """Do as :func:`reserve_for_optimizer` without a model: a module that lives as long as the optimizer stands in."""
+    _STAND_INS[mine] = nn.ParameterList(_optimizer_parameters(mine))
+    reserve_for_optimizer(_STAND_INS[mine], mine)
 
 
 def _reserve_parameters(model: nn.Module, parameters: Iterable[Tensor], reservation: _Reservation) -> None:
@@ -181,8 +188,8 @@ class ManualUpdateDetector:
         for module in self._model.modules():
             if any(each is self._snapshot[0] for each in module.parameters(recurse=False)):
                 _DETECTORS[module] = weakref.ref(self)
-                self._load_hooks.append(module.register_load_state_dict_pre_hook(_before_load))  # type: ignore[no-untyped-call]
-                self._load_hooks.append(module.register_load_state_dict_post_hook(_after_load))  # type: ignore[no-untyped-call]
+                self._load_hooks.append(module.register_load_state_dict_pre_hook(_before_load))
+                self._load_hooks.append(module.register_load_state_dict_post_hook(_after_load))
 
 
 _DETECTORS: Final[Any] = WeakIdKeyDictionary()

@@ -36,7 +36,7 @@ class IncompatibleMethodError(ValueError):
     """
 
     def __init__(self, method: Method, reason: str) -> None:
-        super().__init__(f"{method.name} does not suit this network: {reason}")
+        super().__init__(f"{method.name} does not suit this model: {reason}")
         self.method, self.reason = method, reason
 
 

@@ -61,7 +61,7 @@ def export_verified(model: nn.Module, example: Example | None) -> nn.Module:
             return folded
         if not reference.matches(folded):
             raise ValueError(
-                "folding switches and scales into the weights changes this network's outputs: a layer has a hook, a "
+                "folding switches and scales into the weights changes this model's outputs: a layer has a hook, a "
                 "parametrization or a forward pass that is not linear in its weights, or these are used elsewhere"
             )
     return folded

@@ -14,7 +14,7 @@ def _sequence_loss(outputs: Tensor, targets: Tensor) -> Tensor:
 
 
 def _regression_loss(outputs: Tensor, targets: Tensor) -> Tensor:
-    if outputs.shape != targets.shape:  # torch would compare every answer with every target
+    if outputs.shape != targets.shape:  # torch would compare every output with every target
         raise ValueError(
             f"the model's outputs have the shape {tuple(outputs.shape)}, and the targets have {tuple(targets.shape)}; "
             f"give both one shape: for example targets[:, None]"

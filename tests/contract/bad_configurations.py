@@ -80,7 +80,7 @@ CONFIGURATION: Final = [
     config(
         "factors of a layer that is not there",
         "penalties: [{name: l1, factors: {haed: 1}}]",
-        "penalties.0: l1 does not suit this network",
+        "penalties.0: l1 does not suit this model",
         "'haed' (did you mean 'head'?)",
         late=True,
     ),

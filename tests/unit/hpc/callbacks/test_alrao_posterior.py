@@ -117,7 +117,7 @@ def test_a_network_without_a_linear_output_layer_is_refused_in_one_sentence(tmp_
     config = validate_config({**DIGITS, "model": {"name": "odd_net:build"}, "optimizer": {"name": "alrao"}})
     dataset = data.load_dataset(config.data, 0)
     methods = build_training.configured_methods(config)
-    said = r"optimizer\.name: alrao does not suit this network: the output layer"
+    said = r"optimizer\.name: alrao does not suit this model: the output layer"
     with pytest.raises(ConfigError, match=said), build_training.as_config_errors(methods):
         build_training.build_training(config, methods, dataset, torch.zeros(2, *dataset.input_shape), dataset.task, 10)
 

@@ -193,7 +193,7 @@ def test_switches_that_cannot_be_folded_are_exported_as_they_are(run, tmp_path):
 def test_plain_keeps_switches_that_cannot_be_folded():
     x = torch.randn(9, 1, 8, 8)
     training = structlearn.prepare(layers(None, 10, "hooked"), structlearn.methods.shrinknets(), example=x)
-    with pytest.warns(UserWarning, match="changes this network's outputs"):
+    with pytest.warns(UserWarning, match="changes this model's outputs"):
         plain = training.plain()
     torch.testing.assert_close(plain(x), training.model.eval()(x))
 

@@ -223,7 +223,7 @@ def test_layers_of_alrao_have_the_names_that_they_have_without(tmp_path):
 @pytest.mark.parametrize(
     ("penalty", "says"),
     [
-        ({"name": "bn_lasso"}, r"penalties\.1: bn_lasso does not suit this network: .* BatchNorm"),
+        ({"name": "bn_lasso"}, r"penalties\.1: bn_lasso does not suit this model: .* BatchNorm"),
         ({"name": "l1", "factors": {"haed": 1}}, r"penalties\.1: l1 does not .* 'haed' \(did you mean 'head'\?\)"),
     ],
 )

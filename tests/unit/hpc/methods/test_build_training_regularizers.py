@@ -256,9 +256,9 @@ def test_a_regression_takes_what_suits_it(regularizer, regression, tmp_path):
 @pytest.mark.parametrize(
     ("regularizer", "message"),
     [
-        ({"name": "reve"}, "regularizers.0.name: reve does not suit this network: it is for classes"),
+        ({"name": "reve"}, "regularizers.0.name: reve does not suit this model: it is for classes"),
         ({"name": "label_noise", "rate": 0.1}, "takes deviation and no rate"),
-        ({"name": "label_smoothing"}, "regularizers.0.name: label_smoothing does not suit this network: it is for cl"),
+        ({"name": "label_smoothing"}, "regularizers.0.name: label_smoothing does not suit this model: it is for cl"),
     ],
     ids=str,
 )

@@ -389,11 +389,9 @@ def test_what_a_constant_unit_said_is_absorbed_if_that_is_asked_for(absorb, tmp_
 
 
 def test_a_network_that_a_method_does_not_suit_is_refused_in_one_sentence(tmp_path):
-    with pytest.raises(ConfigError, match=r"pruning\.name: bn_lasso does not suit this network: .* BatchNorm"):
+    with pytest.raises(ConfigError, match=r"pruning\.name: bn_lasso does not suit this model: .* BatchNorm"):
         engine_of(tmp_path / "run", pruning={"name": "bn_lasso"})
-    with pytest.raises(
-        ConfigError, match=r"pruning\.name: norm does not suit this network: .* no unit that can be cut"
-    ):
+    with pytest.raises(ConfigError, match=r"pruning\.name: norm does not suit this model: .* no unit that can be cut"):
         engine_of(tmp_path / "other", pruning={"name": "norm"}, model={"name": "mlp", "widths": []})
 
 
@@ -410,7 +408,7 @@ def test_a_network_with_a_size_written_down_in_it_is_refused_before_it_is_traine
         "    return Rigid()\n"
     )
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(ConfigError, match=r"pruning\.name: norm does not suit this network: .* hard-coded size"):
+    with pytest.raises(ConfigError, match=r"pruning\.name: norm does not suit this model: .* hard-coded size"):
         engine_of(tmp_path / "run", pruning={"name": "norm"}, model={"name": "rigid:build"})
 
 
@@ -450,7 +448,7 @@ def test_a_network_that_cannot_be_cut_is_found_before_it_is_trained(tmp_path):
         }
     )  # fmt: skip
     freeze_config(config)
-    with pytest.raises(ConfigError, match=r"pruning.name: norm does not suit this network: .* take sizes from tensors"):
+    with pytest.raises(ConfigError, match=r"pruning.name: norm does not suit this model: .* take sizes from tensors"):
         build_components(config, SingleProcess(), StopRequest(), lambda _: None)
 
 

@@ -97,7 +97,7 @@ def test_evaluation_has_the_right_labels() -> None:
 
 
 def test_what_has_no_classes_is_refused() -> None:
-    with pytest.raises(ValueError, match="label_smoothing does not suit this network: it is for classes"):
+    with pytest.raises(ValueError, match="label_smoothing does not suit this model: it is for classes"):
         structlearn.prepare(network(), m.label_smoothing(), task="regression")
     with pytest.raises(ValueError, match="at least 2 classes, got 1"):
         LabelSmoothing(nn.Sequential(nn.Linear(3, 1)))

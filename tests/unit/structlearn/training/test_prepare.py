@@ -324,7 +324,7 @@ def test_two_losses_of_one_answer_are_told():
         ([m.norm(), m.scalp()], {}, "each of norm, scalp decides which units go, .*; take one of them"),
         ([m.dropout(), m.dropout(rate=0.1)], {}, "dropout is there twice; give it once"),
         ([m.alrao()], {"criterion": cross_entropy}, "it has its own loss; give task instead"),
-        ([m.reve()], {"task": "regression"}, "reve does not suit this network: it is for classes"),
+        ([m.reve()], {"task": "regression"}, "reve does not suit this model: it is for classes"),
         ([], {"task": "clasification"}, "did you mean 'classification'"),
         ([m.dropconnect(layers=["9"]), m.alrao()], {}, "'9' is not in this model"),
     ],
