@@ -129,8 +129,8 @@ def _end_shortened_run(state: RunState) -> None:
     made = state.progress.epoch
     if not state.record.selected_epoch:
         raise ConfigError(
-            f"epochs: {made} are done, but the run has continued since, and none of their networks was kept (see the key "
-            f"answer); give {made + 1} or more"
+            f"epochs: {made} are done, but the run has continued since, and none of their networks was kept "
+            f"(see the key answer); give {made + 1} or more"
         )
     state.progress.ended_by, state.last_saved = "epochs", (-1, -1)
 

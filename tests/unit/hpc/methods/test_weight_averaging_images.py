@@ -46,7 +46,7 @@ def test_the_statistics_are_those_of_whole_unmixed_images(tmp_path, monkeypatch,
         "normalize": "none",
         "batch_size": 4,
     }
-    model = {"name": "test_average_images:network"}
+    model = {"name": "test_weight_averaging_images:network"}
     config = validate_config(
         {
             "run_dir": str(tmp_path / "run"),
