@@ -65,7 +65,7 @@ def live(folder):
         if comm.rank == 0:
             assert_constants(engine.state.selected_weights)
             assert_normalized(engine.state.selected_weights)
-            alone = restored(SingleProcess(), folder / name, sections | {"exchange": {"name": "sync"}}, 2).parts
+            alone = restored(SingleProcess(), folder / name, sections | {"exchange": {"name": "sync"}}, 2).components
             assert_constants(alone.model.state_dict())
             with use_evaluation_weights(alone.training, alone.exchange):
                 assert_constants(alone.model.state_dict())

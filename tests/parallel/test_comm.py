@@ -59,8 +59,8 @@ from structlearn.hpc.comm.connect import connect_ranks
 mpi_communicator._MIN_EXIT_DEADLINE_S = 2
 comm = connect_ranks(60.0)
 comm._deadline_s = 1.0
-first, me = comm.gather(os.getpid(), "end the run")
-comm.leave()
+first, me = comm.all_gather(os.getpid(), "end the run")
+comm.set_exit_deadline()
 print("done\\n", end="", flush=True)
 if comm.rank == 1:
     if os.fork() == 0:  # mpiexec waits for the rank that has stopped, once the other is free
