@@ -39,7 +39,7 @@ class KeyAlias:
     alias: str
 
 
-ALIASES: Final = (
+ALIASES: Final[tuple[ValueAlias | KeyAlias, ...]] = (
     ValueAlias("exchange.name", "local_sgd", "persyn"),
     KeyAlias("exchange.tau", "sync_every"),
     KeyAlias("model.initialisation", "init"),
