@@ -76,6 +76,13 @@ def test_relative_links_lead_somewhere(page: Path) -> None:
         assert not anchor or anchor in anchors(file), f"{link}: {file.name} has no such heading"
 
 
+@pytest.mark.parametrize("page", [page for page in OURS if page.name != "CHANGELOG.md"], ids=name)
+def test_source_paths_exist(page: Path) -> None:
+    ours = re.compile(r"(structlearn|hpc|jobs|analysis|tests|benchmarks|experiments|examples)/[a-z_0-9/]*(\.py|/)")
+    paths = [span for span in SPAN.findall(prose(page)) if ours.fullmatch(span)]
+    assert not [path for path in paths if not (ROOT / path).exists()]
+
+
 # --- configurations ------------------------------------------------------------------------------------
 
 
