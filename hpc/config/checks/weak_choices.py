@@ -13,6 +13,8 @@ from structlearn.hpc.config.sections.optimizer import AlraoAdam, Sgd
 from structlearn.methods.scala import Scaled
 from structlearn.methods.unit_pruning import UnitPruning
 
+ALRAO_ADAM_HIGH_LR: Final = 10.0
+"""The published upper end of Alrao-Adam's rates, at which it trains worse than Alrao (``experiments/defaults``)."""
 FEW_STEPS: Final = 1000
 """With fewer steps than this, SGD trains scaled layers less far than plain ones (``experiments/defaults``)."""
 DEEP_LAYER_COUNT: Final = 6
@@ -28,8 +30,11 @@ def weak_choice_warnings(config: Config, ranks: int, steps: int) -> Iterator[str
     optimizer, exchange, training = config.optimizer, config.exchange, count_workers(config.exchange, ranks)
     yield from _init_warnings(config)
     yield from ignored_option_warnings(config)
-    if isinstance(optimizer, AlraoAdam):
-        yield "optimizer.name: alrao-adam is less reliable than alrao, and mostly less accurate"
+    if isinstance(optimizer, AlraoAdam) and optimizer.lr_max >= ALRAO_ADAM_HIGH_LR:
+        yield (
+            f"optimizer.name: alrao-adam with lr_max: {optimizer.lr_max:g} is less reliable than alrao, and mostly "
+            f"less accurate; the default is {AlraoAdam().lr_max:g}"
+        )
     if isinstance(config.pruning, Scaled) and isinstance(optimizer, Sgd):
         usual = SCALED_LAYER_LRS["sgd"]["optimizer.lr"]
         if optimizer.lr < usual / 10:

@@ -14,7 +14,7 @@ DEEP = {"activation": "tanh", "widths": [8] * 6}
 @pytest.mark.parametrize(
     ("values", "ranks", "words"),
     [
-        ({"optimizer": {"name": "alrao-adam"}}, 1, "optimizer.name: alrao-adam"),
+        ({"optimizer": {"name": "alrao-adam", "lr_max": 10}}, 1, "optimizer.name: alrao-adam"),
         ({"pruning": {"name": "scalp"}, "optimizer": {"lr": 0.02}}, 1, "optimizer.lr: 0.02 is low"),
         ({"pruning": {"name": "norm"}, "penalties": [{"name": "l2"}]}, 1, "penalties add to"),
         ({"exchange": SUM}, 4, "steps of 4 ranks"),
@@ -43,6 +43,7 @@ def test_weak_choices_are_told(values: dict[str, Any], ranks: int, words: str) -
         ({"pruning": {"name": "scala"}}, 1),
         ({"pruning": {"name": "scalp"}, "optimizer": {"name": "adam"}}, 1),
         ({"optimizer": {"name": "alrao"}}, 2),
+        ({"optimizer": {"name": "alrao-adam"}}, 1),
         ({"exchange": {"name": "downpour", "tau": 10}}, 4),
         ({"exchange": SUM}, 1),
         ({"exchange": SUM, "optimizer": {"momentum": 0.0}}, 4),
