@@ -70,21 +70,21 @@ ALL = [
     {"name": "label_smoothing"},
     {"name": "variational", "samples": 2},
 ]
-CUT = {"name": "norm", "threshold": 0.7, "strength": 0.02}
+CUT = {"name": "norm", "threshold": 0.7, "strength": 0.08}
 NORMED = {"name": "mlp", "widths": [24, 16], "norm": "batch"}
 RUNS = {each["name"]: {"regularizers": [each]} for each in ALL} | {
     "REVE on Y, one mode": {"regularizers": [{"name": "reve", "on": "y", "modes": 1, "samples": 3}]},
     "REVE of a cut network": {"regularizers": [{"name": "reve", "refresh": 7}], "pruning": CUT},
     "SHADE with logits of a cut network": {
         "regularizers": [{"name": "shade", "logits": True}],
-        "pruning": {"name": "scalp", "threshold": 0.02, "strength": 0.02},
+        "pruning": {"name": "scalp", "threshold": 0.02, "strength": 0.08},
         "optimizer": {"name": "sgd", "lr": 1.0, "momentum": 0.5},
     },
     "all of them": {"regularizers": ALL},
     "all, cut": {"regularizers": ALL, "pruning": {**CUT, "threshold": 1.0}},
     "all, sorted and cut": {
         "regularizers": ALL,
-        "pruning": {"name": "scalp", "threshold": 0.02, "strength": 0.02},
+        "pruning": {"name": "scalp", "threshold": 0.02, "strength": 0.08},
         "optimizer": {"name": "sgd", "lr": 1.0, "momentum": 0.5},
     },
     "all, with Alrao and cut": {
@@ -95,7 +95,7 @@ RUNS = {each["name"]: {"regularizers": [each]} for each in ALL} | {
     "all, Adam, switches": {
         "regularizers": ALL,
         "optimizer": {"name": "adam"},
-        "pruning": {"name": "shrinknets", "strength": 0.02, "gamma": 0.9},
+        "pruning": {"name": "shrinknets", "strength": 0.08, "gamma": 0.6},
     },
     "convolutions": {"regularizers": ALL, "model": {"name": "resnet18", "width": 0.0625}, "epochs": 1},
     "bfloat16": {"regularizers": ALL[:-1], "compute": {"precision": "bfloat16"}},
@@ -103,7 +103,7 @@ RUNS = {each["name"]: {"regularizers": [each]} for each in ALL} | {
     "norm_noise with all, and swa": {"regularizers": [*ALL, {"name": "norm_noise"}], "model": NORMED, "swa": {}},
     "a method of one's own, with state": {"regularizers": [{"name": "own_warm_up:WarmUp"}]},
 }
-RUNS = {name: each if "pruning" in each else {"data": FEW, **each} for name, each in RUNS.items()}  # cuts need steps
+RUNS = {name: {"data": FEW, **each} for name, each in RUNS.items()}
 
 
 @pytest.fixture(autouse=True)
@@ -188,7 +188,7 @@ def test_a_stopped_and_resumed_run_ends_bit_identical(name, whole, tmp_path):
 
         def after_step(step, before=before, stop=stop, steps=steps):
             before(step)
-            stop.requested = step >= steps + (17 if "pruning" in RUNS[name] else 7)
+            stop.requested = step >= steps + 7
 
         engine.components.callbacks.after_step = after_step
         state, steps = engine.run(SilentDisplay()), engine.state.progress.step

@@ -94,7 +94,7 @@ PRUNED = {
 
 
 def test_it_follows_cuts_and_a_resumed_run_has_the_same_bits(tmp_path):
-    went_on = engine(tmp_path / "run", epochs=6, **PRUNED)
+    went_on = engine(tmp_path / "run", epochs=6, checkpoint={"min_interval_s": 0}, **PRUNED)
     for _ in range(3):
         went_on._train_epoch()
         went_on._end_epoch()

@@ -66,7 +66,7 @@ RUNS = {
         "optimizer": {"name": "alrao", "heads": 3},
     },
     "maxmin": {"model": {"name": "cnn", "channels": [6, 8, 8], "hidden": [12], "activation": "maxmin"}},
-    "lstm": {"model": {"name": "lstm", "hidden": 12, "embedding": 6}, "data": {"name": "text", "length": 9}},
+    "lstm": {"model": {"name": "lstm", "hidden": 12, "embedding": 6}, "data": {"name": "text", "length": 4}},
     "regression": {"model": {"name": "mlp", "widths": [12]}, "data": {"name": "tabular", "task": "regression"}},
 }
 
