@@ -27,6 +27,7 @@ from structlearn.analysis.experiment import save_measurements
 from structlearn.analysis.plots.sparsity_levels import levels
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.loading import flatten_keys
+from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.run_folder import read_status
 from structlearn.jobs.clusters.backends import query_run_states
 from structlearn.jobs.sweep.expansion import Sweep, SweepRun, iter_combinations, load_sweep
@@ -134,4 +135,7 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except ConfigError as error:
+        sys.exit(str(error))

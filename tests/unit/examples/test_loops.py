@@ -3,8 +3,10 @@
 import importlib.util
 import re
 import runpy
+import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -16,7 +18,6 @@ import structlearn
 from structlearn import methods as m
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
-TORCHRUN = ("-m", "torch.distributed.run", "--nproc-per-node", "2")
 INPUTS = torch.randn(8, 14, 4, generator=torch.Generator().manual_seed(0))
 LABELS = INPUTS[..., :3].argmax(-1)
 EXACTLY = {"rtol": 1e-5, "atol": 1e-6}
@@ -63,7 +64,13 @@ def test_processes_of_ddp_end_with_the_same_network(tmp_path, environment):
         "run = runpy.run_path(f'{sys.argv[1]}/loop_ddp.py')['run']\n"
         "torch.save(run.plain().state_dict(), f'{sys.argv[2]}/{os.environ[\"RANK\"]}.pt')\n"
     )
-    learnt(started(environment, *TORCHRUN, body, EXAMPLES, tmp_path))
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    # The variables that torchrun sets. Under torchrun itself, three processes would each import torch.
+    world = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "WORLD_SIZE": "2"}
+    ranks = [environment | world | {"RANK": rank, "LOCAL_RANK": rank} for rank in "01"]
+    with ThreadPoolExecutor(2) as pool:
+        learnt("".join(pool.map(lambda env: started(env, body, EXAMPLES, tmp_path), ranks)))
     first, second = (torch.load(tmp_path / f"{rank}.pt") for rank in range(2))
     assert first.keys() == second.keys()
     assert all(torch.equal(first[name], second[name]) for name in first)
