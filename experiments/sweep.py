@@ -26,7 +26,7 @@ from structlearn.analysis import load
 from structlearn.analysis.experiment import save_measurements
 from structlearn.analysis.plots.sparsity_levels import levels
 from structlearn.hpc.config import yaml_io
-from structlearn.hpc.config.loading import flatten_keys
+from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.run_folder import read_status
 from structlearn.jobs.clusters.backends import query_run_states

@@ -70,7 +70,7 @@ def epoch(engine: Engine) -> float:
 
 def idle(engine: Engine) -> float:
     """Return the seconds of a watch's calls in a step that it does not measure."""
-    watch, nothing = engine.components.watch.each[-1], None
+    watch, nothing = engine.components.callbacks.each[-1], None
     return timeit.timeit(
         lambda: (watch.before_step(1, nothing, nothing, nothing), watch.after_backward(1), watch.after_step(1)),
         number=1000,

@@ -160,7 +160,7 @@ def evaluation(rounds: int) -> Iterator[str]:
         for keys in ({}, {"batch_size": 1024}, {"samples": 1000}) if "data" in values else ({},):
             with engine_of({**values, "evaluation": keys}, SingleProcess()) as engine:
                 ready = [
-                    x for x, _ in engine.components.feed.evaluation_batches("test", batch_size=keys.get("batch_size"))
+                    x for x, _ in engine.components.loader.evaluation_batches("test", batch_size=keys.get("batch_size"))
                 ]
                 sides = {
                     "ours": partial(timed, partial(engine._evaluate, "test")),
