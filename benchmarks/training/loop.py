@@ -52,7 +52,7 @@ def sides(model: dict[str, object], batch: int, folder: Path) -> Iterator[dict[s
 
     theirs = build_components(config, SingleProcess(), NoStop(), print)
     net, optimizer = theirs.model, theirs.optimizer
-    batches = list(theirs.feed.epoch_batches(0))
+    batches = list(theirs.loader.epoch_batches(0))
     images = torch.cat([inputs for inputs, _ in batches])
     labels = torch.cat([targets for _, targets in batches])
 
