@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -211,7 +212,7 @@ def test_a_rank_keeps_a_copy_where_it_writes_it_or_may_have_to(rank, tolerance, 
 def test_a_run_that_an_earlier_version_began_ends_with_its_last_network(tmp_path):
     """Its folder does not name the key, and its checkpoint has no network yet."""
     values = {**WORSE, "run_dir": str(tmp_path / "run")}
-    run = engine(tmp_path / "run", answer="last")
+    run = engine(tmp_path / "run", answer="last", checkpoint={"every_epochs": 1})
     for _ in range(4):
         run._train_epoch()
         run._end_epoch()
@@ -219,18 +220,16 @@ def test_a_run_that_an_earlier_version_began_ends_with_its_last_network(tmp_path
     run.components.record_file.flush_quietly()
     assert shared(tmp_path / "run")["answer"] is None
     text = (tmp_path / "run" / "config.yaml").read_text()
-    (tmp_path / "run" / "config.yaml").write_text(text.replace("answer: last\n", ""))
+    (tmp_path / "run" / "config.yaml").write_text(re.sub(r"(?m)^(answer|defaults_version): .*\n", "", text))
     config = resolve_run_config(values)
     assert config.answer == "last"
     assert run_rank(config, StopRequest(), progress="none") == 0
     assert load_finished_run(tmp_path / "run").config.answer == "last"
     with h5py.File(tmp_path / "run" / "record.h5") as file:
         assert file.attrs["answer_epoch"] == 6
-    assert (
-        resolve_run_config({**values, "answer": "best"}).answer == "best"
-    )  # whoever asks for it gets the best from there on
+    assert resolve_run_config({**values, "answer": "best"}).answer == "best"  # if asked for, from there on
     pruned = config_to_dict(validate_config({"pruning": {"name": "norm"}}))
-    del pruned["answer"]
+    del pruned["answer"], pruned["defaults_version"]
     assert config_from_stored(pruned).answer == "best"
 
 
