@@ -139,6 +139,8 @@ def _add_old_names(module: ModuleType) -> None:
             attributes.setdefault(old, attributes[new])
 
     def get_moved(name: str) -> object:
+        if name == "__all__" and renamed:  # for `import *`, which would miss the names in other modules
+            return [each for each in {**attributes, **renamed} if not each.startswith("_")]
         if name in renamed:
             home, new = renamed[name].split(":")
             return getattr(import_module(home), new)

@@ -52,7 +52,8 @@ class CheckpointSchedule:
     def _is_due_here(self, checkpoints: CheckpointManager) -> bool:
         if self._saved_at is None:
             return True
-        if checkpoints.is_writing:  # the next one would block until it is on the disk
-            return False
+        elapsed_s = self._clock() - self._saved_at
+        if checkpoints.is_writing:  # the next one would block until it is on the disk, and report a write that hangs
+            return elapsed_s >= checkpoints.deadline_s
         cost_s = self._blocked_s + checkpoints.writer_cpu_s
-        return self._clock() - self._saved_at >= max(self._config.min_interval_s, cost_s / MAX_COST_FRACTION)
+        return elapsed_s >= max(self._config.min_interval_s, cost_s / MAX_COST_FRACTION)

@@ -37,7 +37,6 @@ from structlearn.hpc.config.source_checksums import custom_source_checksums
 from structlearn.hpc.console import message_stream, print_line
 from structlearn.hpc.data import BatchLoader, DataSet
 from structlearn.hpc.data.calibration_batch import FixedBatches, saliency_batch_indices
-from structlearn.hpc.data.ignored_targets import labelled_fraction
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.errors import EXIT_STOPPED, ConfigError
 from structlearn.hpc.exchange import PauseSchedule
@@ -66,7 +65,7 @@ from structlearn.hpc.run_folder import CHECKPOINTS_DIR, RECORD_FILE, SAMPLES_FIL
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.hpc.task.objective import Objective
-from structlearn.hpc.task.objective_setup import adapt_objective, constant_scores, loss_notes
+from structlearn.hpc.task.objective_setup import adapt_objective, constant_scores, labelled_fraction, loss_notes
 from structlearn.methods.sparsity import ticket
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.seeding import seed_for

@@ -1,7 +1,7 @@
 """Module paths and public names of released versions, and what they are called today.
 
 Add a row when you move a released module, or rename a released public name outside ``hpc`` and ``jobs``.
-``_structlearn_aliases.py`` uses the tables.
+Private names are listed if ``torch.save(model)`` stores them. ``_structlearn_aliases.py`` uses the tables.
 """
 
 from typing import Final
@@ -72,8 +72,8 @@ MOVED_MODULES: Final = {
     "structlearn.hpc.config.cautions": "structlearn.hpc.config.checks.weak_choices",
     "structlearn.hpc.config.changes": "structlearn.hpc.config.resume_rules",
     "structlearn.hpc.config.check": "structlearn.hpc.config.checks.all_checks",
-    "structlearn.hpc.config.check_record": "structlearn.hpc.config.checks.record_checks",
-    "structlearn.hpc.config.check_sparsity": "structlearn.hpc.config.checks.sparsity_checks",
+    "structlearn.hpc.config.check_record": "structlearn.hpc.config.checks.training_checks",
+    "structlearn.hpc.config.check_sparsity": "structlearn.hpc.config.checks.pruning_checks",
     "structlearn.hpc.config.choices": "structlearn.hpc.config.catalog",
     "structlearn.hpc.config.data": "structlearn.hpc.config.sections.data",
     "structlearn.hpc.config.devices": "structlearn.hpc.machine.cores_and_mpi",
@@ -137,7 +137,7 @@ MOVED_MODULES: Final = {
     "structlearn.hpc.data.objects": "structlearn.hpc.data.custom.map_style",
     "structlearn.hpc.data.order": "structlearn.hpc.data.loading.sample_order",
     "structlearn.hpc.data.own": "structlearn.hpc.data.custom.user_function",
-    "structlearn.hpc.data.prefetch": "structlearn.hpc.data.loading.prefetch",
+    "structlearn.hpc.data.prefetch": "structlearn.hpc.data.loading.in_memory",
     "structlearn.hpc.data.scaling": "structlearn.hpc.data.standardization",
     "structlearn.hpc.data.splits": "structlearn.hpc.data.stratified_sampling",
     "structlearn.hpc.data.stream": "structlearn.hpc.data.loading.streaming",
@@ -258,7 +258,7 @@ MOVED_MODULES: Final = {
     "structlearn.initialisation.residual": "structlearn.initialisation.residual_scaling",
     "structlearn.initialisation.starts": "structlearn.initialisation.schemes",
     "structlearn.jobs.cli.datasets": "structlearn.jobs.cli.data_commands",
-    "structlearn.jobs.cli.pictures": "structlearn.jobs.cli.figure_output",
+    "structlearn.jobs.cli.pictures": "structlearn.jobs.cli.analysis_commands",
     "structlearn.jobs.cli.results": "structlearn.jobs.cli.analysis_commands",
     "structlearn.jobs.cli.runs": "structlearn.jobs.cli.run_commands",
     "structlearn.jobs.cli.shared": "structlearn.jobs.cli.shared_options",
@@ -309,6 +309,7 @@ MOVED_MODULES: Final = {
     "structlearn.kernel.arguments": "structlearn.kernel.input_checks",
     "structlearn.kernel.dynamics": "structlearn.kernel.sgd_dynamics",
     "structlearn.kernel.function": "structlearn.kernel.per_sample_function",
+    "structlearn.kernel.lanczos": "structlearn.kernel.matrixfree",
     "structlearn.kernel.linear": "structlearn.kernel.linear_fast_path",
     "structlearn.kernel.modes": "structlearn.kernel.eigenmodes",
     "structlearn.kernel.pairs": "structlearn.kernel.dual_activation",
@@ -320,7 +321,7 @@ MOVED_MODULES: Final = {
     "structlearn.landscape.weights": "structlearn.landscape.named_tensors",
     "structlearn.learnt": "structlearn.is_pretrained",
     "structlearn.maxmin.conversion": "structlearn.maxmin.relu_conversion",
-    "structlearn.maxmin.draw": "structlearn.maxmin.reinitialization",
+    "structlearn.maxmin.draw": "structlearn.maxmin.relu_conversion",
     "structlearn.maxmin.follow": "structlearn.maxmin.new_channel_tracing",
     "structlearn.maxmin.functions": "structlearn.maxmin.functional_activations",
     "structlearn.maxmin.match": "structlearn.maxmin.parameter_matching",
@@ -380,7 +381,7 @@ MOVED_MODULES: Final = {
     "structlearn.sparse.alone": "structlearn.sparse.standalone",
     "structlearn.sparse.layers": "structlearn.sparse.prunable_layers",
     "structlearn.sparse.once": "structlearn.sparse.prune_at_init",
-    "structlearn.sparse.optimizers": "structlearn.sparse.optimizer_state",
+    "structlearn.sparse.optimizers": "structlearn.sparse.sparsifier",
     "structlearn.sparse.removal": "structlearn.sparse.dead_unit_removal",
     "structlearn.sparse.scores": "structlearn.sparse.weight_scores",
     "structlearn.sparse.selection": "structlearn.sparse.mask_selection",
@@ -396,7 +397,7 @@ MOVED_MODULES: Final = {
     "structlearn.structure.copies": "structlearn.structure.cut_copies",
     "structlearn.structure.coupling": "structlearn.structure.coupled_sets",
     "structlearn.structure.example": "structlearn.torch_utils.example_inputs",
-    "structlearn.structure.factors": "structlearn.structure.scalar_factors",
+    "structlearn.structure.factors": "structlearn.structure.verify",
     "structlearn.structure.labels": "structlearn.structure.label_union_find",
     "structlearn.structure.layers": "structlearn.structure.operator_rules.layer_ops",
     "structlearn.structure.meta": "structlearn.structure.meta_device_shortcuts",
@@ -411,7 +412,7 @@ MOVED_MODULES: Final = {
     "structlearn.structure.trial": "structlearn.torch_utils.model_copy",
     "structlearn.structure.wide": "structlearn.torch_utils.reductions",
     "structlearn.structure.writes": "structlearn.structure.operator_rules.inplace_writes",
-    "structlearn.training.agreement": "structlearn.training.alrao_sync",
+    "structlearn.training.agreement": "structlearn.training.method_setup",
     "structlearn.training.copies": "structlearn.training.model_copies",
     "structlearn.training.fit": "structlearn.training.compatibility",
     "structlearn.training.losses": "structlearn.training.task_losses",
@@ -510,7 +511,6 @@ MOVED_MODULES: Final = {
 """Today's path by old path. Old paths without ``structlearn.`` are those of the first release."""
 
 RENAMED_ATTRIBUTES: Final = {
-    "structlearn.analysis.load": {"flatten": "structlearn.analysis.records.config_columns:flatten_config"},
     "structlearn.alrao": {"draw": "draw_rates", "grid": "rate_grid"},
     "structlearn.alrao.array_backend": {
         "at_hand": "to_backend_array",
@@ -585,10 +585,10 @@ RENAMED_ATTRIBUTES: Final = {
         "ARRANGED": "ARRANGED_COLUMN",
         "SEED": "SEED_COLUMN",
         "SUBJECT": "MODEL_AND_DATA_COLUMNS",
-        "diverged": "has_diverged",
         "broken": "has_failed",
         "compact": "compact_labels",
         "differing": "differing_columns",
+        "diverged": "has_diverged",
         "dropped": "is_excluded",
         "finished": "is_averaged",
         "grouped": "group_runs",
@@ -630,6 +630,7 @@ RENAMED_ATTRIBUTES: Final = {
         "matching": "match_conditions",
         "selected": "select_records",
     },
+    "structlearn.analysis.load": {"flatten": "structlearn.analysis.records.config_columns:flatten_config"},
     "structlearn.analysis.plots.drawing": {
         "ACCURACIES": "ACCURACY_TITLES",
         "LETTERS": "CHARS_PER_INCH",
@@ -773,6 +774,11 @@ RENAMED_ATTRIBUTES: Final = {
         "FAR": "MAX_GROWTH",
         "FAR_NORMALISED": "MAX_GROWTH_NORMALIZED",
     },
+    "structlearn.is_pretrained": {
+        "MARGIN": "NORM_MARGIN",
+        "STEPS": "POWER_ITERATIONS",
+        "has_learnt": "looks_pretrained",
+    },
     "structlearn.kernel.dual_activation": {"Pairs": "DualActivation"},
     "structlearn.kernel.eigenmodes": {"MOST_ROWS": "MAX_ROWS", "Modes": "Eigenmodes", "matrix_of": "as_kernel_matrix"},
     "structlearn.kernel.empirical": {"MEMORY": "DEFAULT_BLOCK_BYTES"},
@@ -819,12 +825,7 @@ RENAMED_ATTRIBUTES: Final = {
         "HALVINGS": "BISECTION_STEPS",
         "matched": "match_parameter_count",
     },
-    "structlearn.maxmin.reinitialization": {"ANSWER": "OUTPUT_REASON", "draw": "reinitialize_weights"},
-    "structlearn.is_pretrained": {
-        "MARGIN": "NORM_MARGIN",
-        "STEPS": "POWER_ITERATIONS",
-        "has_learnt": "looks_pretrained",
-    },
+    "structlearn.maxmin.relu_conversion": {"ANSWER": "OUTPUT_REASON", "draw": "reinitialize_weights"},
     "structlearn.methods.ema": {"Average": "MovingAverage"},
     "structlearn.methods.method": {
         "MissingError": "MissingArgumentError",
@@ -911,8 +912,11 @@ RENAMED_ATTRIBUTES: Final = {
     },
     "structlearn.pruning.rescale_after_cut": {"renew": "rescale_cut_layers"},
     "structlearn.pruning.unit_weight_groups": {"groups_of": "group_by_unit", "weights_of": "penalized_weights"},
-    "structlearn.regularizers.dropout": {"behind_others": "hidden_linear_layers"},
+    "structlearn.regularizers.dropconnect": {"_Mask": "_DropConnectHooks"},
+    "structlearn.regularizers.dropout": {"_Drop": "_DropoutHook", "behind_others": "hidden_linear_layers"},
     "structlearn.regularizers.label_smoothing": {"IGNORED": "IGNORE_INDEX"},
+    "structlearn.regularizers.noise": {"_Added": "_InputNoiseHook", "_Jitter": "_WeightNoiseHooks"},
+    "structlearn.regularizers.norm_noise": {"_Shifted": "_NormNoiseHook"},
     "structlearn.regularizers.output_layer": {"Output": "OutputLayer", "output_layer": "find_output_layer"},
     "structlearn.regularizers.regularizer": {"unhook": "remove_hooks"},
     "structlearn.regularizers.reve": {"NAME": "SUBMODULE_NAME", "Part": "ReveState", "Seen": "InputRecorder"},
@@ -938,10 +942,20 @@ RENAMED_ATTRIBUTES: Final = {
         "Functions": "RectifierFunctionMode",
         "calls": "find_rectifier_calls",
     },
-    "structlearn.regularizers.shade.shade": {"MEMORY": "EMA_DECAY"},
+    "structlearn.regularizers.shade.shade": {
+        "MEMORY": "EMA_DECAY",
+        "_Watch": "_ForwardHooks",
+        "_look": "_input_hook",
+        "_look_at_logits": "_logits_hook",
+    },
     "structlearn.regularizers.shade.variance": {"CACHED": "CPU_CHUNK_SIZE", "Seen": "LatentVarianceResult"},
     "structlearn.regularizers.shadow": {"WEIGHED": "WEIGHT_LAYERS"},
-    "structlearn.regularizers.variational": {"KINDS": "VARIATIONAL_LAYERS", "NAME": "PARAMETER_NAME"},
+    "structlearn.regularizers.targeted_dropout": {"_Smallest": "_TargetedDropoutHooks"},
+    "structlearn.regularizers.variational": {
+        "KINDS": "VARIATIONAL_LAYERS",
+        "NAME": "PARAMETER_NAME",
+        "_Draws": "_WeightSampler",
+    },
     "structlearn.scala.scaled_layers": {"check_state": "check_optimizer_state"},
     "structlearn.scala.target_variance": {
         "ELEMENTWISE": "ELEMENTWISE_ACTIVATIONS",
@@ -967,7 +981,6 @@ RENAMED_ATTRIBUTES: Final = {
         "select": "select_masks",
         "wanted": "keep_counts",
     },
-    "structlearn.sparse.optimizer_state": {"forget": "reset_optimizer_state"},
     "structlearn.sparse.prunable_layers": {
         "KINDS": "PRUNABLE_TYPES",
         "Layer": "PrunableLayer",
@@ -1003,8 +1016,8 @@ RENAMED_ATTRIBUTES: Final = {
         "cleaned": "clean_eigenvalues",
         "levelled": "average_null_space",
     },
-    "structlearn.spectrum.estimation_errors": {"Errors": "EstimationErrors", "Truth": "PopulationCovariance"},
     "structlearn.spectrum.model_features": {"Rows": "FeatureRows"},
+    "structlearn.spectrum.estimation_errors": {"Errors": "EstimationErrors", "Truth": "PopulationCovariance"},
     "structlearn.spectrum.sample_covariance": {
         "MOST": "MAX_MATRIX_SIDE",
         "Sample": "SampleCovariance",
@@ -1014,6 +1027,7 @@ RENAMED_ATTRIBUTES: Final = {
         "population": "draw_population_spectrum",
         "sampled": "draw_sample_spectrum",
     },
+    "structlearn.step_hook": {"Acting": "StepHook"},
     "structlearn.structure.bias_absorption": {
         "Absorbed": "AbsorptionReport",
         "TOLERANCE": "CONSTANT_TOLERANCE",
@@ -1049,7 +1063,6 @@ RENAMED_ATTRIBUTES: Final = {
     "structlearn.structure.operator_rules.rule_registry": {"RULES": "OPERATOR_RULES", "handles": "register_rule"},
     "structlearn.structure.operator_rules.shape_ops": {"regroup": "reshape_labels"},
     "structlearn.structure.plan": {"further": "plan_between"},
-    "structlearn.structure.scalar_factors": {"Factors": "ScalarFactorMode"},
     "structlearn.structure.surgery": {
         "States": "OptimizerStates",
         "operate": "cut_tensors",
@@ -1078,18 +1091,17 @@ RENAMED_ATTRIBUTES: Final = {
         "wide": "upcast",
         "wide_type": "accumulation_dtype",
     },
-    "structlearn.step_hook": {"Acting": "StepHook"},
-    "structlearn.training": {"UnfitError": "IncompatibleMethodError"},
-    "structlearn.training.alrao_sync": {
-        "Evidence": "EvidenceAllReduce",
-        "agree": "structlearn.process_group:broadcast_value",
-    },
     "structlearn.torch_utils.restore_state": {"undisturbed": "trial_pass"},
     "structlearn.torch_utils.train_eval_modes": {"exact": "structlearn.torch_utils.backend_precision:full_precision"},
+    "structlearn.training": {"UnfitError": "IncompatibleMethodError"},
     "structlearn.training.compatibility": {
         "UnfitError": "IncompatibleMethodError",
         "blaming": "attribute_errors_to",
         "refuse_others": "structlearn.training.bypass_guard:refuse_others",
+    },
+    "structlearn.training.method_setup": {
+        "Evidence": "EvidenceAllReduce",
+        "agree": "structlearn.process_group:broadcast_value",
     },
     "structlearn.training.model_copies": {"Copies": "ModelCopies"},
     "structlearn.training.optimizer_hooks": {"Steps": "OptimizerHooks"},

@@ -18,6 +18,7 @@ from structlearn.analysis import formatting, grouping, tables
 from structlearn.analysis.grouping import column_title, sorted_unique, value_text
 from structlearn.analysis.html_report.report_options import OptionError, unknown_value_error
 from structlearn.analysis.setting_labels import SettingLabels
+from structlearn.spellings import ALIASES, KeyAlias, value_aliases
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -54,7 +55,8 @@ def match_conditions(runs: pd.DataFrame, conditions: Sequence[str], flag: str) -
         column = grouping.run_outcomes(runs) if key == "state" else runs[_resolve_column(runs, key, flag)]
         if sign not in _COMPARISONS:
             # A state may be asked for that no run is in just now.
-            positions = _match_positions(column, text, f"{flag} {key}", grouping.OUTCOMES if key == "state" else ())
+            also = grouping.OUTCOMES if key == "state" else ()
+            positions = _match_positions(column, text, f"{flag} {key}", also, runs)
             mask &= np.isfinite(positions) != (sign == "!=")
         elif math.isnan(bound := _to_number(text)):
             raise OptionError(f"{flag}: got {condition!r}; give a number after {sign}, such as 0.01")
@@ -156,7 +158,7 @@ def _parse_order(runs: pd.DataFrame, order: Sequence[str]) -> dict[str, dict[str
 
 def _sort_positions(runs: pd.DataFrame, name: str, first: str | None = None) -> dict[str, int]:
     """Return each run's position by one column: the values listed in `first`, then the others in ascending order."""
-    values = pd.Series(sorted_unique(runs[name]), dtype=object)
+    values = pd.Series(sorted_unique(runs[name]), dtype=object, name=name)
     if first is not None:
         values = values.iloc[
             np.argsort(_match_positions(values, first, f"--order {column_title(name)}"), kind="stable")
@@ -167,6 +169,9 @@ def _sort_positions(runs: pd.DataFrame, name: str, first: str | None = None) -> 
 
 def _resolve_column(runs: pd.DataFrame, key: str, flag: str) -> str:
     """Return the column of `runs` that a key names. A section stands for its name, `lr` for `optimizer.lr`."""
+    for alias in ALIASES:
+        if isinstance(alias, KeyAlias) and key in {alias.alias, f"{alias.key.rpartition('.')[0]}.{alias.alias}"}:
+            key = alias.key
     ranks = ["world_size"] if key in ("ranks", "world", "resources.ranks") else []
     for name in (f"config.{key}.name", f"config.{key}", key, *ranks):
         if name in runs:
@@ -183,20 +188,28 @@ def _resolve_column(runs: pd.DataFrame, key: str, flag: str) -> str:
     )
 
 
-def _match_positions(column: pd.Series[Any], text: str, what: str, also: Sequence[str] = ()) -> np.ndarray:
+def _match_positions(
+    column: pd.Series[Any], text: str, what: str, also: Sequence[str] = (), runs: pd.DataFrame | None = None
+) -> np.ndarray:
     """Return for each value the position of the first item of "A,B" that matches it; infinity if none does.
 
     An item that matches no value is an error, unless it is in `also`. Commas within brackets do not separate items.
+    If the column is one of `runs`, a spelling that implies other keys (`adamw`) matches only the runs that have them.
     """
     values = [_normalize_text(value_text(value)) for value in column.tolist()]
     whole = [each for each in (text, f"[{text}]") if _normalize_text(each) in values]
     positions = np.full(len(values), np.inf)
     for position, word in enumerate(whole[:1] or re.split(r",(?![^\[]*\])", text)):
-        pattern, number = _normalize_text(word).replace("[", "[[]"), _to_number(word)
+        alias = value_aliases(str(column.name).removeprefix("config.")).get(_normalize_text(word))
+        pattern, number = _normalize_text(alias.released if alias else word).replace("[", "[[]"), _to_number(word)
         near = (number, _to_number(f"{number:g}")) if not word.strip().isdecimal() else (number,)  # as tables round
         found = np.array(
             [fnmatchcase(value, pattern) or any(_to_number(value) == each for each in near) for value in values]
         )
+        if alias and runs is not None:
+            for key, value in alias.implies.items():
+                name = f"{str(column.name).rpartition('.')[0]}.{key}"
+                found &= name in runs and runs[name].isin([value]).to_numpy()
         if not found.any() and word.strip() not in also:
             raise unknown_value_error(what, word.strip(), also or map(value_text, sorted_unique(column)))
         positions[found] = np.minimum(positions[found], position)

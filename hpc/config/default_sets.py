@@ -64,6 +64,10 @@ def _has_layers(section: Any) -> bool:
     return section.layers is not None
 
 
+def _has_min_interval(section: Any) -> bool:
+    return bool(section.min_interval_s != type(section)().min_interval_s)
+
+
 _PENALTIES: Final = ("l1", "l2", "group_lasso", "reversed_group_lasso", "sparse_group_lasso", "bn_lasso")
 
 DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
@@ -91,7 +95,7 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
     ),
     5: (
         Changed("optimizer.lr_max", before=10.0, names=("alrao-adam",)),
-        Changed("checkpoint.every_epochs", before=1),
+        Changed("checkpoint.every_epochs", before=1, unless=_has_min_interval),
         Derived("lr_max_above_given_lr_min"),
         Derived("clip_proximal_steps"),
     ),

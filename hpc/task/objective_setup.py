@@ -1,4 +1,4 @@
-"""Adapt a run's objective to its custom loss and to ignored targets."""
+"""Adapt a run's objective to its custom loss and to ignored targets (-100, as in torch: padding, missing labels)."""
 
 import math
 from collections.abc import Iterator, Mapping
@@ -15,7 +15,8 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Sync
 from structlearn.hpc.data import BatchLoader, DataSet, TensorSamples, constant_baseline
-from structlearn.hpc.data.ignored_targets import labelled_fraction
+from structlearn.hpc.data.custom.map_style import MapStyleSamples
+from structlearn.hpc.data.dataset import Samples
 from structlearn.hpc.data.standardization import loss_targets
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.run_folder import SAMPLES_FILE, is_resumable
@@ -23,6 +24,19 @@ from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.hpc.task.loss_reduction import Reduction, detect_reduction, preserve_loss_state, trial_targets
 from structlearn.hpc.task.objective import Objective
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+
+
+def labelled_fraction(samples: Samples) -> float:
+    """Return the fraction of the targets that are not ignored."""
+    if not len(samples):
+        return 1.0
+    if isinstance(samples, TensorSamples):
+        targets = samples.targets
+        return 1.0 if targets.is_floating_point() else 1 - int((targets == IGNORE_INDEX).sum()) / targets.numel()
+    if isinstance(samples, MapStyleSamples) and samples.origin.labelled is not None:
+        return float(samples.origin.labelled[samples.indices].mean())
+    return 1.0 if samples.strata is None else float((samples.strata != IGNORE_INDEX).mean())
+
 
 _MAX_SAMPLES_READ: Final = 128
 """Number of samples to read for their targets, if targets are not in memory."""

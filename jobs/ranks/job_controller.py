@@ -163,6 +163,7 @@ class JobController:
             newest_checkpoint_name(run_dir),
             self._code_version,
             socket.gethostname(),
+            read_status(run_dir).get("step"),
         )
 
 

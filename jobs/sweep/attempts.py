@@ -40,6 +40,7 @@ class Attempt:
         place: the name of the newest checkpoint afterwards; empty if there was none.
         code_version: structlearn's version (:func:`structlearn.jobs.sweep.provenance.code_version`).
         host: the machine that the job started on, which reveals failures specific to one machine.
+        step: the last training step that the run reported; None if unknown.
     """
 
     job: str
@@ -51,6 +52,7 @@ class Attempt:
     place: str = ""
     code_version: str = ""
     host: str = ""
+    step: int | None = None
 
 
 def append_attempt(run_dir: Path, attempt: Attempt) -> None:
@@ -107,7 +109,7 @@ def allow_restart(run_dir: Path) -> None:
 
 
 def failed_repeatedly(attempts: list[Attempt]) -> bool:
-    """Return whether the last attempts failed with the same error at the same checkpoint.
+    """Return whether the last attempts failed with the same error, without progress.
 
     Numbers in the error, such as process ids, may differ.
     """
@@ -115,5 +117,17 @@ def failed_repeatedly(attempts: list[Attempt]) -> bool:
     return (
         len(last) == MAX_REPEATED_FAILURES
         and all(each.how == "failed" for each in last)
-        and len({(re.sub(r"\d+", "", each.reason), each.place) for each in last}) == 1
+        and len({re.sub(r"\d+", "", each.reason) for each in last}) == 1
+        and not _made_progress(last)
     )
+
+
+def _made_progress(attempts: list[Attempt]) -> bool:
+    """Return whether a later attempt wrote a new checkpoint and got further than the first one.
+
+    A new checkpoint alone is no progress: timed checkpoints creep up on a failure that always comes at the same step.
+    """
+    if len({each.place for each in attempts}) == 1:
+        return False
+    steps = [each.step for each in attempts if isinstance(each.step, int)]
+    return len(steps) < len(attempts) or max(steps) > steps[0]

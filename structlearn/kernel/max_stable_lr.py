@@ -9,7 +9,7 @@ from structlearn.checks import check_count, check_share
 from structlearn.kernel.eigenmodes import MAX_ROWS, Eigenmodes, noise_factor
 from structlearn.kernel.empirical import DEFAULT_BLOCK_BYTES, compute_kernel
 from structlearn.kernel.input_checks import Values, as_finite_tensor, count_samples
-from structlearn.kernel.lanczos import largest_eigenvalue
+from structlearn.kernel.matrixfree import largest_eigenvalue
 from structlearn.kernel.per_sample_function import PerSampleFunction
 from structlearn.seeding import make_generator
 

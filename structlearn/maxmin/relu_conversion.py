@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from math import prod
 from typing import TYPE_CHECKING, Any, Literal
 
+import torch
 from torch import Tensor, nn
+from torch.nn.modules.conv import _ConvNd
 
 from structlearn import method_defaults as defaults
 from structlearn.checks import check_choice
+from structlearn.fx_graph import last_layer
 from structlearn.maxmin.functional_activations import forward_rejecting_functionals
 from structlearn.maxmin.new_channel_tracing import widen_for_maxmin
 from structlearn.maxmin.parameter_matching import match_parameter_count
-from structlearn.maxmin.reinitialization import reinitialize_weights
-from structlearn.models.activations import MaxMin
+from structlearn.models.activations import MaxMin, gain_of
 from structlearn.structure import Structure
+from structlearn.structure.channel_tracing import OUTPUT_REASON
 from structlearn.structure.label_tracker import find_tensors
 from structlearn.structure.verify import describe_difference
 from structlearn.torch_utils.example_inputs import Example, example_arguments
@@ -23,6 +27,33 @@ from structlearn.torch_utils.restore_state import preserve_rng_state, restore_mo
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
+
+
+@torch.no_grad()
+def reinitialize_weights(model: nn.Module, structure: Structure) -> None:
+    """Give all layers new initial weights, as :mod:`structlearn.models` does, from torch's global generator.
+
+    The weights of linear layers and convolutions are normal with deviation gain / sqrt(fan_in), and their biases are
+    zero. The gain is that of MaxMin, which equals ReLU's: each of its two parts has half of the second moment, and
+    there are twice as many channels. Output layers and all other layers of torch's start as torch initializes them.
+    Parameters without a layer stay as they are.
+    """
+    output_layers = {name for name, why in structure.fixed.items() if why == OUTPUT_REASON}
+    output_layers.add(last_layer(model, (nn.Linear, _ConvNd)) or "")
+    factor = gain_of(MaxMin())
+    for name, module in model.named_modules():
+        parameter_names = {key for key, _ in module.named_parameters(recurse=False)}
+        if isinstance(module, nn.Linear | _ConvNd) and "weight" in parameter_names and name not in output_layers:
+            fan_in = module.weight[0].numel()
+            if isinstance(module, _ConvNd) and module.transposed:
+                fan_in = module.in_channels // module.groups * prod(module.kernel_size)
+            nn.init.normal_(module.weight, std=factor / fan_in**0.5)
+            if module.bias is not None:
+                nn.init.zeros_(module.bias)
+        elif parameter_names and (
+            reset := getattr(module, "reset_parameters", getattr(module, "_reset_parameters", None))
+        ):
+            reset()
 
 
 @dataclass(frozen=True)
@@ -76,7 +107,7 @@ def convert(
         hold: For "parameters": layers that keep their widths. Blot varies the numbers of convolutional filters, and
             keeps the numbers of units in hidden linear layers.
         draw: Whether all layers get new initial weights
-            (:func:`structlearn.maxmin.reinitialization.reinitialize_weights`); by default only if the function cannot
+            (:func:`structlearn.maxmin.relu_conversion.reinitialize_weights`); by default only if the function cannot
             stay the same.
 
     Raises:

@@ -101,12 +101,13 @@ class alrao(AllRates):
 
 @section
 class alrao_adam(AllRates):
-    """Alrao-Adam: Adam with a random learning rate for every unit. Less reliable than Alrao-SGD (Wolinski 2020)."""
+    """Alrao-Adam: Adam with a random learning rate for every unit (Wolinski 2020)."""
 
     name: Literal["alrao-adam"] = "alrao-adam"
     lr_max: MaxRate = 0.1
     """Upper end of the interval. Adam's steps are about as long as the rate, however small the gradient is, so it is
-    lower than for Alrao-SGD. In a run with the regularizer `variational`, and no `lr_min`, the default is 0.01."""
+    lower than for Alrao-SGD. In a run with the regularizer `variational`, and no `lr_min`, the default is 0.01; in one
+    with an `lr_min` of 0.1 or more it is 10."""
     clip_units: Positive | None = 0.3
     """As for ``alrao``."""
     betas: tuple[Fraction, Fraction] = defaults.ADAM_BETAS

@@ -217,6 +217,8 @@ class _WeightSampler:
             self._generator = None
         return self._average_outputs(torch.stack(outputs))
 
+    cast, answer = sample_before_forward, average_after_forward  # as models that were saved whole name their hooks
+
     def _average_outputs(self, outputs: Tensor) -> Tensor:
         if self._regression:
             return outputs.mean(0)

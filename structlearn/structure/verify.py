@@ -1,16 +1,19 @@
-"""Check on a copy that a model can be pruned: removing units without effect must not change its output."""
+"""Check on a copy that a model can be pruned: removing units without effect must not change its output.
+
+Scalars that the forward pass multiplies or divides by, such as the root of a layer's width, are recorded and replayed.
+"""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from structlearn.structure.label_tracker import find_tensors
 from structlearn.structure.plan import Plan
-from structlearn.structure.scalar_factors import ScalarFactorMode
 from structlearn.structure.structure import Structure
 from structlearn.torch_utils.backend_precision import full_precision
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
@@ -18,6 +21,35 @@ from structlearn.torch_utils.model_copy import copy_model
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+_SCALING_OPS: Final = frozenset({"aten.mul", "aten.mul_", "aten.div", "aten.div_"})
+
+
+class ScalarFactorMode(TorchDispatchMode):
+    """A dispatch mode that records scalar factors and divisors, or replaces them by those of an earlier pass.
+
+    Args:
+        earlier: The mode that recorded the earlier pass. If None, nothing is replaced.
+    """
+
+    def __init__(self, earlier: ScalarFactorMode | None = None) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.seen: list[dict[int, Any]] = []
+        """For each multiplication or division, its scalar arguments by position."""
+        self._earlier = iter(earlier.seen if earlier else ())
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if str(func.overloadpacket) in _SCALING_OPS:
+            scalars = {position: each for position, each in enumerate(args) if _is_scalar(each)}
+            self.seen.append(scalars if len(scalars) < len(args) else {})  # else it only computes a factor
+            held = next(self._earlier, {})
+            args = [held.get(position, each) if position in scalars else each for position, each in enumerate(args)]
+        return func(*args, **(kwargs or {}))
+
+
+def _is_scalar(value: Any) -> bool:
+    return not isinstance(value, Tensor) or value.shape in {(), (1,)}
+
 
 OUTPUT_TOLERANCE = 1e-3
 """Largest change, relative to the largest output; float32 rounding in a deep model is a hundred times smaller."""

@@ -1,4 +1,4 @@
-"""Application of methods to a model: each function calls one hook of :class:`~structlearn.methods.method.Method`."""
+"""Application of methods to a model, through the hooks of :class:`~structlearn.methods.method.Method`."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 import torch
+from torch import distributed
 
 from structlearn.alrao import Alrao
+from structlearn.process_group import is_distributed
 from structlearn.regularizers import Regularizers
 from structlearn.seeding import seed_for
+from structlearn.step_hook import StepHook
 from structlearn.torch_utils.restore_state import preserve_rng_state
-from structlearn.training.alrao_sync import EvidenceAllReduce
 from structlearn.training.compatibility import attribute_errors_to
 
 if TYPE_CHECKING:
@@ -22,7 +24,25 @@ if TYPE_CHECKING:
     from structlearn.methods.method import Method, Setting
     from structlearn.process_group import Collectives
     from structlearn.sparse import Sparsifier
-    from structlearn.step_hook import StepHook
+
+
+class EvidenceAllReduce(StepHook):
+    """A step hook that all-reduces :attr:`structlearn.alrao.Alrao.evidence` before each step.
+
+    DistributedDataParallel only averages gradients. Without this hook each rank would weight the heads by its own
+    batches, and the replicas would diverge, permanently once a single rank disables a unit.
+
+    Args:
+        model: The model, wrapped in Alrao.
+    """
+
+    def __init__(self, model: Alrao) -> None:
+        self._model = model
+
+    def regularise(self) -> None:
+        """Sum the evidence over all ranks."""
+        if is_distributed():
+            distributed.all_reduce(self._model.evidence)
 
 
 def convert_model(model: nn.Module, methods: Sequence[Method], setting: Setting, seed: int | None) -> nn.Module:

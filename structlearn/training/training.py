@@ -18,7 +18,7 @@ from structlearn.methods.sparsity import Sparsity
 from structlearn.methods.unit_pruning import UnitPruning
 from structlearn.process_group import Collectives, broadcast_value
 from structlearn.pruning.cut_decision import Decision
-from structlearn.sparse.optimizer_state import reset_optimizer_state
+from structlearn.sparse.sparsifier import reset_optimizer_state
 from structlearn.structure import Plan, Structure, verify
 from structlearn.structure.cut_copies import deep_copy
 from structlearn.structure.plan import plan_between

@@ -11,10 +11,11 @@ torch = pytest.importorskip("torch", reason="torch is not installed")
 # ruff: noqa: E402 - what follows needs torch
 from structlearn.hpc.config.data_files import locate
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.config.sections import data, model, optimizer
+from structlearn.hpc.config.sections import data, lr_schedule, model, optimizer
 from structlearn.hpc.config.sections import pruning as pruning_config
 from structlearn.hpc.config.sections import regularization as penalties_config
 from structlearn.hpc.config.sections import regularization as regularizers_config
+from structlearn.hpc.config.sections.exchange import ExchangeConfig
 from structlearn.methods.unit_pruning import UnitPruning
 from structlearn.models import ACTIVATIONS, MODELS, Norm, build
 from structlearn.models.input_shapes import Stem
@@ -75,7 +76,7 @@ def test_every_optimizer_can_be_built(name: str) -> None:
     assert all(group[key] == getattr(chosen, key) for key in same)
 
 
-@pytest.mark.parametrize("name", sorted(sections(optimizer.ExchangeConfig)))
+@pytest.mark.parametrize("name", sorted(sections(ExchangeConfig)))
 def test_every_exchange_can_be_built(name: str) -> None:
     from structlearn.hpc import exchange
     from structlearn.hpc.comm.single_process import SingleProcess
@@ -90,7 +91,7 @@ def test_every_exchange_can_be_built(name: str) -> None:
     )
 
 
-@pytest.mark.parametrize("name", sorted(sections(optimizer.ScheduleConfig)))
+@pytest.mark.parametrize("name", sorted(sections(lr_schedule.ScheduleConfig)))
 def test_every_schedule_gives_a_rate(name: str) -> None:
     from structlearn.hpc.methods.lr_scheduler import LRSchedule
 

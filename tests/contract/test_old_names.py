@@ -151,6 +151,8 @@ import structlearn.alrao
 assert structlearn.alrao.network.Alrao is structlearn.alrao.Alrao
 assert structlearn.units is structlearn.unit_table
 assert not hasattr(structlearn.alrao, "nothing")
+from structlearn.training.training import *
+assert prepare is structlearn.prepare and Training is structlearn.Training
 """
     python("-c", program)
 

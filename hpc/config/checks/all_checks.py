@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
-from structlearn.hpc.config.checks import ignored_options, record_checks, sparsity_checks
+from structlearn.hpc.config.checks import ignored_options, pruning_checks, training_checks
 from structlearn.hpc.config.checks.data_checks import dataset_problems, model_data_problems, unused_data_key_problems
 from structlearn.hpc.config.checks.distributed_checks import (
     device_problems,
@@ -50,9 +50,9 @@ def check_config(config: Config, local_ranks: int | None, world_size: int) -> No
         *fault_tolerance_problems(config),
         *parameter_server_problems(config, world_size),
         *unit_pruning_problems(config, world_size),
-        *sparsity_checks.sparsity_problems(config),
+        *pruning_checks.sparsity_problems(config),
         *ignored_options.overridden_option_problems(config),
-        *record_checks.record_problems(config, world_size),
+        *training_checks.record_problems(config, world_size),
         *penalty_problems(config),
         *regularizer_problems(config),
         *collect_problems(lambda: check_run_folder(config)),

@@ -1,11 +1,13 @@
 """The loader for datasets that fit into memory.
 
-Samples are kept either on the device, so that a step only selects rows, or on the host, where a thread selects them
+Samples are kept either on the device, so that a step only selects rows, or on the host, where a thread prefetches them
 ahead of the step. Both give bit-identical batches.
 """
 
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections import deque
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 from itertools import repeat
 from typing import Literal
@@ -19,10 +21,46 @@ from structlearn.hpc.config.sections.data import Augment, DataConfig, InMemoryIm
 from structlearn.hpc.data.dataset import DataSet, PartName, TensorSamples
 from structlearn.hpc.data.loading.batch_loader import EVALUATION_BATCH, Batch, BatchLoader
 from structlearn.hpc.data.loading.crop_and_flip import crop_and_flip, draw_crops_and_flips
-from structlearn.hpc.data.loading.prefetch import prefetch_batches
 from structlearn.hpc.data.loading.sample_order import evaluation_stretches, rank_shard, rank_stretches
 from structlearn.hpc.data.standardization import loss_targets
 from structlearn.seeding import make_generator
+
+
+def prefetch_batches(
+    samples: TensorSamples, batches: Iterable[Tensor], ahead: int, device: torch.device
+) -> Generator[Batch, None, None]:
+    """Yield batches by their indices. A thread prepares the next ones while the caller works.
+
+    An error in the thread is raised here, when its batch is due. When the generator ends or is closed, the thread
+    finishes its current batch and is joined.
+
+    Args:
+        samples: the samples; only that one thread accesses them.
+        batches: 1-D int64 indices for each batch.
+        ahead: number of batches that may be ready or in preparation beyond the current one.
+        device: the batches' next destination. For a CUDA device they are put into pinned memory, so that the caller
+            need not wait for the copies.
+    """
+
+    def gather_batch(index: Tensor) -> Batch:
+        inputs, targets = samples[index]
+        if device.type != "cuda":
+            return inputs, targets
+        with torch.cuda.device(device):  # a new thread starts on device 0: keep off a device of another rank
+            return inputs.pin_memory(), targets.pin_memory()
+
+    waiting: deque[Future[Batch]] = deque()
+    with ThreadPoolExecutor(1, thread_name_prefix="structlearn-data") as thread:
+        try:
+            for index in batches:
+                waiting.append(thread.submit(gather_batch, index))
+                if len(waiting) > ahead:
+                    yield waiting.popleft().result()
+            while waiting:
+                yield waiting.popleft().result()
+        finally:
+            for future in waiting:
+                future.cancel()
 
 
 class InMemoryLoader(BatchLoader):

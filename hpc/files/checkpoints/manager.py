@@ -122,6 +122,11 @@ class CheckpointManager:
         return self._pending is not None and not self._pending.written.done()
 
     @property
+    def deadline_s(self) -> float:
+        """The longest wait for the disk."""
+        return self._writer.deadline_s
+
+    @property
     def writer_cpu_s(self) -> float:
         """CPU seconds that this rank's writer thread has spent on the latest checkpoint. Not collective."""
         return self._writer.cpu_s

@@ -29,7 +29,7 @@ class FakeRank:
     def __init__(self, config: Checkpoint, blocked_s: float = 0.0, writer_cpu_s: float = 0.0) -> None:
         self.now, self.blocked_s = 0.0, blocked_s
         self.schedule = CheckpointSchedule(config, lambda: self.now)
-        self.checkpoints = SimpleNamespace(is_writing=False, writer_cpu_s=writer_cpu_s)
+        self.checkpoints = SimpleNamespace(is_writing=False, writer_cpu_s=writer_cpu_s, deadline_s=600.0)
 
     def save(self) -> None:
         with self.schedule.saving():
@@ -164,3 +164,11 @@ def test_a_stop_writes_a_checkpoint(tmp_path, monkeypatch) -> None:
 
     monkeypatch.setattr(engine.Engine, "_end_epoch", stop_after_three)
     assert train(tmp_path, stop, code=75) == [1, 3]
+
+
+def test_a_write_that_hangs_makes_a_checkpoint_due_at_the_deadline() -> None:
+    """Saving waits for the previous write, and so reports it."""
+    rank = FakeRank(Checkpoint())
+    rank.save()
+    rank.checkpoints.is_writing = True
+    assert rank.train(6, 100.0) == [6]

@@ -19,7 +19,7 @@ from structlearn.analysis.html_report.report_options import (
     ReportOptions,
     read_options,
 )
-from structlearn.analysis.html_report.run_selection import arrange_records
+from structlearn.analysis.html_report.run_selection import arrange_records, match_conditions
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
 from structlearn.analysis.report import report
 from structlearn.analysis.setting_labels import SettingLabels
@@ -305,3 +305,26 @@ def test_a_grid_has_no_holes(count, lengths) -> None:
 
 def test_a_row_of_tex_may_begin_with_a_bracket(tmp_path) -> None:
     assert "\n{}[1, 2]" in write_table(pd.DataFrame({"key": ["[1, 2]"]}), tmp_path, "a")[2].read_text()
+
+
+@pytest.mark.parametrize(
+    ("condition", "expected"),
+    [
+        ("exchange=local_sgd", [True, False, False]),
+        ("model.init=kaiming", [True, True, False]),
+        ("init!=xavier", [True, True, False]),
+        ("optimizer=adamw", [False, True, False]),
+        ("optimizer=adamw,sgd", [False, True, True]),
+        ("optimizer=adam", [True, True, False]),
+    ],
+)
+def test_conditions_take_the_usual_spellings(condition, expected) -> None:
+    runs = pd.DataFrame(
+        {
+            "config.exchange.name": ["persyn", "sync", "sync"],
+            "config.model.initialisation": ["he", "he", "glorot"],
+            "config.optimizer.name": ["adam", "adam", "sgd"],
+            "config.optimizer.decoupled": [False, True, None],
+        }
+    )
+    assert match_conditions(runs, [condition], "--only").tolist() == expected

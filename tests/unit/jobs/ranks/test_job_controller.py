@@ -172,6 +172,12 @@ def test_a_run_that_gets_further_each_time_may_fail_often(run_of) -> None:
     assert [each.place for each in read_attempts(folder)] == [*places, places[-1]]
 
 
+@pytest.mark.parametrize(("steps", "gives_up"), [((90, 90, 90), True), ((90, 80, 85), True), ((90, 80, 95), False)])
+def test_new_checkpoints_are_no_progress_if_the_run_gets_no_further(steps, gives_up) -> None:
+    attempts = [Attempt("1", 0, 0, 1, "failed", "bad", f"step-{n}", step=step) for n, step in enumerate(steps)]
+    assert failed_repeatedly(attempts) is gives_up
+
+
 def test_a_mistake_in_the_configuration_is_not_tried_again(run_of) -> None:
     folder = run_of("usage", "done")
     assert made(folder) == 1

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from structlearn.hpc.data.loading.prefetch import prefetch_batches
+from structlearn.hpc.data.loading.in_memory import prefetch_batches
 
 
 class Slow:
