@@ -209,6 +209,8 @@ def of_runs(folder: Path) -> Iterator[Row]:
         "noise and smoothness measured": {"record": {"noise_every": 5, "smoothness_every": 5}},
         "deterministic": {"compute": {"deterministic": True}},
     }
+    if not torch.cuda.is_available():  # the stand-in: a CPU takes a minute to compile convolutions
+        forms["compiled, with noise measured"]["model"] = {"name": "mlp", "widths": [16]}
     for name, sections in forms.items():
         yield attempt(
             f"run, {name}",

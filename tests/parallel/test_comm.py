@@ -86,7 +86,7 @@ def test_a_rank_that_stops_in_the_end_of_mpi_does_not_hold_the_others(ranks, tmp
 @pytest.mark.parallel
 def test_messages_go_the_way_that_was_asked_for(ranks, request):
     """Else all tests under --transport tcp would show nothing."""
-    done = ranks(2, str(HERE.parent / "support" / "transports.py"))
+    done = ranks(2, str(HERE.parents[1] / "support" / "transports.py"))
     assert done.returncode == 0, done.stderr
     over_loopback = float(done.stdout.split()[1])
     assert over_loopback > 0.9 if request.config.getoption("--transport") == "tcp" else over_loopback < 0.1

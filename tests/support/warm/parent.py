@@ -31,7 +31,7 @@ from pathlib import Path
 from between import stand_between
 from shown import COMMAND, ENVIRONMENT, TAKEN, address, show
 
-LIBRARIES = ("torch._dynamo", "torch.export", "sklearn.datasets", "mpi4py")
+LIBRARIES = ("torch._dynamo", "torch.export", "torch.profiler", "sklearn.datasets", "mpi4py")
 OURS = ("structlearn.jobs.cli", "structlearn.jobs.ranks.start_training", "structlearn.hpc.run")
 _READ = ("HDF5_", "KMP_", "MKL_", "OMP_", "OPENBLAS_", "PYTHON", "TORCH")
 """How variables begin that Python and its libraries read when they are loaded."""
@@ -240,6 +240,12 @@ def end(code, number=None):
     libc.exit(code)  # what C libraries do at the end, MPI's last word to its launcher among it
 
 
+def warm_up():
+    """Build what every command and rank would build for itself: the validator of configurations."""
+    loading = importlib.import_module("structlearn.hpc.config.loading")
+    loading.config_to_yaml(loading.resolve_config({}))
+
+
 def main():
     parent = Parent(sys.argv[1], int(sys.argv[2]))
     if os.fork():  # whoever has started it need not wait: it can be asked
@@ -249,6 +255,7 @@ def main():
     ).set_up_process()  # as a rank does, which here finds torch loaded
     for name in (*LIBRARIES, *OURS):
         importlib.import_module(name)
+    warm_up()
     for each in weakref.finalize._registry:  # what is loaded here is not taken down in each child
         each.atexit = False
     gc.collect()

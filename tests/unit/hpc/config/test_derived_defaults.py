@@ -1,5 +1,6 @@
 """Defaults that depend on other keys, and runs that began when defaults were others."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -64,7 +65,8 @@ def test_the_command_line_counts_as_given() -> None:
 
 def test_a_run_goes_on_with_the_defaults_that_it_began_with(tmp_path: Path) -> None:
     values = {"pruning": {"name": "scala"}, "run_dir": str(tmp_path)}
-    earlier = validate_config(values | {"defaults_version": LAST_UNNUMBERED})  # what an earlier version understood
+    # What an earlier version understood.
+    earlier = validate_config(values | {"defaults_version": LAST_UNNUMBERED, "checkpoint": {"every_epochs": 1}})
     (tmp_path / CONFIG_FILE).write_text(yaml_without(earlier), encoding="utf-8")
     assert resolve_run_config(values).optimizer.lr == 1.0  # nothing has been trained in the folder
     (tmp_path / RECORD_FILE).touch()
@@ -109,6 +111,7 @@ def test_sections_in_lists_keep_what_they_meant_when_a_run_began(tmp_path: Path)
 
 def yaml_without(config, *keys: str) -> str:
     """Return what a version would have frozen that had neither these keys nor numbered defaults."""
+    config = replace(config, checkpoint=replace(config.checkpoint, every_epochs=1))  # its default then
     lines = config_to_yaml(config).splitlines(keepends=True)
     return "".join(line for line in lines if line.split(":")[0].strip(" -") not in {*keys, "defaults_version"})
 

@@ -156,7 +156,8 @@ def test_the_full_disk_of_one_rank_is_the_error_of_all(victim, tmp_path, monkeyp
 
 @pytest.fixture
 def engine(tmp_path):
-    config = validate_config({"epochs": 4, "model": {"name": "mlp", "widths": [8]}, "run_dir": str(tmp_path)})
+    values = {"epochs": 4, "model": {"name": "mlp", "widths": [8]}, "checkpoint": {"every_epochs": 1}}
+    config = validate_config({**values, "run_dir": str(tmp_path)})
     freeze_config(config)
     threads, before = torch.get_num_threads(), set(threading.enumerate())
     yield Engine(build_components(config, SingleProcess(), StopRequest(), print))
