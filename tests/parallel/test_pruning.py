@@ -69,7 +69,7 @@ def live(name, method, run_dir):
     pruning, seen = engine.components.pruning, []
     follow = pruning.apply_decision
 
-    inputs = engine.components.feed.example_inputs()
+    inputs = engine.components.loader.example_inputs()
 
     def stood_for(exchange):
         with exchange.consensus(), torch.no_grad():

@@ -112,7 +112,7 @@ def live(name, run_dir, steps):
         for key, value in expected.items():
             torch.testing.assert_close(network[key], value.to(network[key].dtype), rtol=2e-7, atol=1e-12)
     began = comm.all_gather(engine.state.local_steps, "tell")
-    each = engine.components.feed.steps_per_epoch
+    each = engine.components.loader.steps_per_epoch
     at = engine.state.progress
     place = {"taken": began, "epoch": at.epoch, "step": at.step, "steps_per_epoch": each}
     state = engine.run(SilentDisplay())

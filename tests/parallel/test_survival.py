@@ -167,7 +167,7 @@ def test_the_best_network_outlives_the_rank_that_writes_it(ranks, tmp_path):
     assert tables["lost"]["rank"] == [0]
     assert summary["answer_epoch"] <= 3 < summary["epochs"]
     alone = {"data": {"name": "digits", "batch_size": 32}, "run_dir": str(tmp_path)}
-    feed = build_components(validate_config(alone), SingleProcess(), StopRequest(), print).feed
+    feed = build_components(validate_config(alone), SingleProcess(), StopRequest(), print).loader
     batches = list(feed.evaluation_batches("test"))
     model = final_model.load_finished_run(run_dir).model
     hits = sum(int((model(inputs).argmax(1) == targets).sum()) for inputs, targets in batches)
