@@ -9,21 +9,36 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor, as_completed
+from functools import cache
 
-AT_ONCE = 4
-"""Twice as many as the cores that the gate is made for: tests of SLURM mostly wait, and ranks do at times."""
+AT_ONCE = 5
+"""For two cores: the SLURM tests mostly wait, ranks do at times, and the three steps of unit tests should end together."""
 YIELDING = ("methods", "hpc", "others", "types")
 """They take what the others leave: ranks that are held up hold up those that wait for them."""
+STATIC = ("lint", "imports", "types")
+"""Steps that import none of the code."""
+FIRST_IMPORT = threading.Lock()
 SLOWEST = 20
 DURATION = re.compile(r"^(\d+\.\d+)s (?:call|setup|teardown) +(\S.*)\n", re.MULTILINE)
 STARTED: list[subprocess.Popen[str]] = []
 HEADING = re.compile(r"^=+ slowest .*=\n", re.MULTILINE)
 
 
+@cache
+def compile_libraries() -> None:
+    """Import torch once, or in a new environment all steps would compile it to bytecode at the same time."""
+    line = [sys.executable, "-c", "import structlearn.hpc.run, torch._dynamo, pytest"]
+    subprocess.run(line, capture_output=True, timeout=600, check=False)  # the tests report what is wrong
+
+
 def run(step: str, warm: str) -> tuple[str, int, float, str]:
     """A step, what it returns, its seconds and what it says. Steps share the warm processes: see support/warm."""
+    if step not in STATIC:
+        with FIRST_IMPORT:
+            compile_libraries()
     shown = f"{os.environ.get('PYTEST_ADDOPTS', '')} --durations={SLOWEST}"
     start = time.monotonic()
     with subprocess.Popen(

@@ -81,6 +81,12 @@ def model(tmp_path):
     shutil.copy(SUPPORT / "troubled.py", tmp_path)
 
 
+@pytest.fixture(scope="module")
+def uninterrupted():
+    """The folders of runs that were never interrupted, by their options. Each is trained once."""
+    return {}
+
+
 def alive(run_dir):
     """Processes whose command line names the folder: the ranks, mpiexec and its helpers."""
     return [
@@ -102,10 +108,12 @@ def assert_nobody_left(run_dir):
     ("exchange", "number"),
     [("none", 1), ("none", 2), ("sync, ScaLP", 1), *((name, 2) for name in EXCHANGES if name != "none")],
 )
-def test_an_interrupted_run_ends_bit_identical(exchange, number, trouble, train, tmp_path):
+def test_an_interrupted_run_ends_bit_identical(exchange, number, trouble, train, tmp_path, uninterrupted):
     options = (*COMMON, *EXCHANGES[exchange], "--ranks", str(number))
-    whole, broken = tmp_path / "whole", tmp_path / "broken"
-    assert train(*options, "--run_dir", str(whole)).returncode == 0
+    if options not in uninterrupted:
+        assert train(*options, "--run_dir", str(tmp_path / "whole")).returncode == 0
+        uninterrupted[options] = tmp_path / "whole"
+    whole, broken = uninterrupted[options], tmp_path / "broken"
 
     first = train(*options, "--run_dir", str(broken), env={"TROUBLE": f"{trouble} {number - 1} 27"})
     killed_alone = trouble == "kill" and number == 1
