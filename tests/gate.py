@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from functools import cache
 
 AT_ONCE = 5
-"""For two cores: the SLURM tests mostly wait, ranks do at times, and the three steps of unit tests should end together."""
+"""For two cores: SLURM tests mostly wait, ranks do at times, and the three steps of unit tests should end together."""
 YIELDING = ("methods", "hpc", "others", "types")
 """They take what the others leave: ranks that are held up hold up those that wait for them."""
 STATIC = ("lint", "imports", "types")

@@ -181,6 +181,7 @@ def test_a_run_of_an_earlier_version_goes_on_with_the_targets_as_they_are(tmp_pa
     path = tmp_path / "old" / "run" / "config.yaml"
     before = yaml_io.load_yaml(path)
     assert before["data"].pop("standardize_targets") is False
+    del before["defaults_version"]
     path.write_text(yaml_io.dump_yaml(before))
     again = engine_of(values(tmp_path / "old", optimizer=given["optimizer"]))
     assert again.state.progress.step == engine.state.progress.step > 0
