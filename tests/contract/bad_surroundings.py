@@ -208,5 +208,6 @@ EXPORT: Final = [
             given="the folder is read-only"),
     command("a format without its packages", "export run --format onnx --out net.onnx", "needs onnx and onnxscript",
             "pip install 'structlearn[export]'", code=1, trained=True, given="neither onnx nor onnxscript is installed",
-            patched={"structlearn.jobs.commands.trained_run.find_spec": lambda name: name if name[:4] != "onnx" else None}),
+            patched={"structlearn.jobs.commands.trained_run.find_spec":
+                     lambda name: name if name[:4] != "onnx" else None}),
 ]  # fmt: skip

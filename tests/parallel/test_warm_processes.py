@@ -70,12 +70,12 @@ def test_of_ranks_that_hang_it_is_said_who_waits_for_what(environment, tmp_path)
     before = psutil.pids()
     with subprocess.Popen(line, env=environment, stdout=subprocess.PIPE, text=True) as started:
         assert started.stdout.readline() == "here\n"
-        while "Mpi.barrier(" not in (said := hanging["where_all_stand"]()):
+        while "MpiCommunicator.barrier(" not in (said := hanging["where_all_stand"]()):
             time.sleep(0.1)
         hanging["end_all"](before)
         started.wait(60)
     first, second = (said.index(f", rank {rank}: ") for rank in (0, 1))
-    waits = said.index('Mpi.barrier(what="the last word")')
+    waits = said.index('MpiCommunicator.barrier(label="the last word")')
     assert first < waits
     assert (waits < second) == (first < second)  # it is rank 0 that waits
     assert f"{program}:7 <module>" in said[second:]

@@ -2,8 +2,9 @@
 
 import threading
 import time
+from collections import defaultdict
 from functools import partial
-from itertools import pairwise
+from itertools import count, pairwise
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -92,9 +93,9 @@ def test_a_checkpoint_is_due_only_if_it_is_on_all_ranks(elapsed_s, theirs, due) 
 
 
 def test_the_manager_reports_the_last_write_and_its_cpu_time(tmp_path, monkeypatch) -> None:
-    release, write, ticks = threading.Event(), CheckpointManager._write_shard, iter(range(100))
+    release, write, ticks = threading.Event(), CheckpointManager._write_shard, defaultdict(count)
     monkeypatch.setattr(CheckpointManager, "_write_shard", lambda *given: release.wait(60) and write(*given))
-    monkeypatch.setattr(time, "thread_time", lambda: next(ticks))
+    monkeypatch.setattr(time, "thread_time", lambda: next(ticks[threading.get_ident()]))
     manager = CheckpointManager(tmp_path, SingleProcess(), "run", 2, print)
     assert not manager.is_writing
     for step in (1, 2):

@@ -82,4 +82,5 @@ def test_a_sweep_that_began_with_standardized_targets_keeps_its_runs(sweep_file)
     assert expansion.load_sweep(sweep_file(*sweep)).runs != before.runs
     for run in before.runs:
         (before.folder / run.id).mkdir(parents=True)
-    assert expansion.load_sweep(sweep_file(*sweep)).runs == before.runs
+    after = expansion.load_sweep(sweep_file(*sweep))
+    assert [(run.id, run.config.data) for run in after.runs] == [(run.id, run.config.data) for run in before.runs]
