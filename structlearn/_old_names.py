@@ -1122,4 +1122,4 @@ RENAMED_ATTRIBUTES: Final = {
         "spared": "no_decay_parameters",
     },
 }
-"""By today's module: today's name by old name, or ``module:name`` if it is in another module now."""
+"""Today's name by module and old name; ``module:name`` if it is in another module now."""

@@ -77,7 +77,7 @@ class GossipStrategy(AsynchronousExchange):
         self._slice_ends = tensor_aligned_ends(weights_and_buffers(model), config.slices) if shrinks else config.slices
         self._quiescent = True
         self._old_structures: dict[int, tuple[list[FlatLayout], CutTransform, list[SliceLayout]]] = {}
-        """By structure version: the layouts to read its messages, and the transform to the next version."""
+        """The message layouts and the transform to the next version, by structure version."""
         self._flat_layouts: list[FlatLayout] = []
         self._inboxes: list[Message] = []
         self._deferred: list[Message] = []

@@ -112,7 +112,7 @@ def _removed_inputs(structure: Structure, plan: Plan) -> dict[str, Tensor]:
 
 @dataclass
 class _InputRanges:
-    """By layer name: the range of each of its inputs, [inputs], and the BatchNorm that receives its output."""
+    """The range of each input of a layer, [inputs], and the BatchNorm that receives its output, by layer name."""
 
     low: dict[str, Tensor] = field(default_factory=dict)
     high: dict[str, Tensor] = field(default_factory=dict)

@@ -38,7 +38,7 @@ class Header(NamedTuple):
     rows: int
     """Number of these rows."""
     skipped_rows: Sequence[Row]
-    """Those of these rows that are skipped: all but the names."""
+    """The header rows that are skipped: all but that of the names."""
     units: bool = False
     """Whether the last of them has units."""
 
