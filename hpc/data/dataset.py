@@ -3,7 +3,7 @@
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, Protocol, runtime_checkable
 
 import torch
 from torch import Tensor
@@ -13,7 +13,7 @@ from structlearn.hpc.data.lazy_samples import LazySamples
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.data.stratified_sampling import Split
 
-Task = Literal["classification", "regression", "sequence"]
+Task = Literal["classification", "regression", "sequence", "multilabel", "segmentation"]
 PartName = Literal["train", "valid", "test"]
 InputType = Literal["float32", "int64"]
 
@@ -25,7 +25,7 @@ class TensorSamples:
     Attributes:
         inputs: (N, ...), such as images uint8 (N, C, H, W), rows float32 (N, F) or text int64 (N, T).
         targets: classes int64 (N,); for regression float (N, D) or with more axes; for text int64 (N, T), the next
-            character at each position.
+            character at each position; multi-label float32 (N, K); masks int64 (N, H, W) or with other axes.
     """
 
     inputs: Tensor
@@ -56,6 +56,19 @@ class TensorSamples:
 
 Samples = TensorSamples | LazySamples
 """Samples in memory, or read lazily."""
+
+
+@runtime_checkable
+class ScannedTargets(Protocol):
+    """Lazy samples of a multi-label classification or a segmentation, whose targets were read once before the run."""
+
+    def target_count(self) -> int:
+        """Return the number of labels or pixels of all samples, the ignored ones included."""
+        ...
+
+    def baseline_scores(self) -> dict[str, Any]:
+        """Return the scores of the best constant prediction."""
+        ...
 
 
 class EncodedParts(NamedTuple):
@@ -144,9 +157,11 @@ class DataSet:
 
     @property
     def target_count(self) -> int:
-        """Number of terms in the mean training loss: one per sample, or one per token in a sequence task."""
-        if self.task == "sequence" and isinstance(self.train, TensorSamples):
+        """Number of terms in the mean training loss: one for each sample, token, label or pixel."""
+        if self.task in {"sequence", "multilabel", "segmentation"} and isinstance(self.train, TensorSamples):
             return self.train.targets.numel()
+        if self.task in {"multilabel", "segmentation"} and isinstance(self.train, ScannedTargets):
+            return self.train.target_count()
         return len(self.train) * (self.input_shape[0] if self.task == "sequence" else 1)
 
     def metadata(self) -> dict[str, Any]:
@@ -175,7 +190,11 @@ class DataSet:
         for name, part in (("valid", self.valid), ("test", self.test)):
             if not len(part):
                 continue
-            if self.task != "regression":
+            if self.task in {"multilabel", "segmentation"} and isinstance(part, ScannedTargets):
+                found[name] = part.baseline_scores()
+            elif self.task == "multilabel" and isinstance(part, TensorSamples):
+                found[name] = constant_baseline.label_frequency_scores(part.targets)
+            elif self.task != "regression":
                 classes = part.targets.numpy() if isinstance(part, TensorSamples) else part.strata
                 if classes is not None:
                     found[name] = constant_baseline.majority_class_scores(classes)

@@ -26,11 +26,7 @@ from structlearn.hpc.errors import ConfigError
 def unused_data_key_problems(config: Config) -> Iterator[str]:
     """Check for data keys that belong to another task or model."""
     data = config.data
-    if (
-        isinstance(data, Tabular | CustomData)
-        and data.standardize_targets
-        and data.task in {"classification", "sequence"}
-    ):
+    if isinstance(data, Tabular | CustomData) and data.standardize_targets and data.task not in {"regression", "auto"}:
         yield f"data.standardize_targets: true is for a regression, but data.task is {data.task}; leave it out"
     if isinstance(data, TextFiles) and data.carry and not isinstance(config.model, Lstm):
         yield f"data.carry: true is for the state of model.name: lstm, but it is {config.model.name}; leave it out"

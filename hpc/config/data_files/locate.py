@@ -186,7 +186,7 @@ def _locate_tables(config: Tabular) -> dict[str, Path]:
     if config.task == "classification" and isinstance(config.target, tuple) and len(config.target) != 1:
         raise ConfigError(
             f"data.target: got {list(config.target)}, but a classification has one target; "
-            f"name one column, or set data.task: regression"
+            f"name one column, or set data.task: regression or multilabel"
         )
     root = Path(config.root).expanduser()
     if root.is_file():

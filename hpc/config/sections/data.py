@@ -104,12 +104,13 @@ class Tabular(DataSection):
     root: PathText
     """A file, which is split by the seed; or a folder of files with `train`, `test` and, if there is one, `valid`,
     `val` or `dev` in their names."""
-    task: Literal["classification", "regression"] = "classification"
+    task: Literal["classification", "regression", "multilabel"] = "classification"
     """classification: the distinct values of the target are the classes; regression: predict the values of the
-    targets."""
+    targets; multilabel: each target column is a label that applies or not (1 or 0, true or false, yes or no; -100:
+    unknown)."""
     target: Annotated[Text | tuple[ColumnName, ...] | None, BeforeValidator(_as_text)] = None
-    """Name of the target column, or several for regression; null: the last column (npz: its array y). Columns without
-    names are numbered from 0."""
+    """Name of the target column, or several for regression and multilabel; null: the last column (npz: its array y).
+    Columns without names are numbered from 0."""
     unlabelled: Literal["refuse", "drop"] = "refuse"
     """Rows whose target is missing. refuse: the run does not start, and says which line it is; drop: leave them out."""
     test: Fraction = 0.2
@@ -141,9 +142,10 @@ class CustomData(CustomSection, DataSection):
     ``options`` holds.
     """
 
-    task: Literal["auto", "classification", "regression", "sequence"] = "auto"
+    task: Literal["auto", "classification", "regression", "sequence", "multilabel", "segmentation"] = "auto"
     """classification: a class for each sample; regression: numbers for each sample; sequence: a class at each position
-    of each sample; auto: by the types of inputs and targets, where they leave no doubt."""
+    of each sample; multilabel: 0 or 1 for each sample and label; segmentation: a mask with a class for each pixel;
+    auto: by the types of inputs and targets, where they leave no doubt."""
     normalize: Normalize = "none"
     """channel: subtract the mean and divide by the standard deviation, both from training samples, of each column
     (samples of one axis), of each channel (the first of three axes or more), or of all values (two axes); none: leave

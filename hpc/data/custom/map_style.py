@@ -1,7 +1,7 @@
 """A user's map-style datasets, whose samples are read by index when a batch needs them."""
 
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol, Self
@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.config.sections.data import CustomData
+from structlearn.hpc.data import constant_baseline
 from structlearn.hpc.data.custom.arrays import (
     Array,
     check_parts_match,
@@ -21,11 +22,13 @@ from structlearn.hpc.data.custom.arrays import (
     to_tensor,
 )
 from structlearn.hpc.data.custom.class_names import encode_classes, is_subset, stored_targets
+from structlearn.hpc.data.custom.masks import MaskCounts, MaskEncoding, fit_mask_encoding, to_masks
 from structlearn.hpc.data.custom.rng import ThreadLocalRng, seeded_global_rngs
 from structlearn.hpc.data.custom.target_encoding import encode_targets, infer_task, regression_targets, sequence_targets
 from structlearn.hpc.data.dataset import PartName, RawDataset, Task
 from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.lazy_samples import BatchFormat, PendingBatch, RawBatch
+from structlearn.hpc.data.multilabel_targets import multilabel_targets
 from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.data.sample_hashing import Keys, hash_rows, splitmix64
 from structlearn.hpc.data.standardization import loss_targets
@@ -67,7 +70,9 @@ class UserDataset:
         task: the kind of task.
         outputs: number of model outputs.
         classes: int64 (N,) in a classification; else None.
-        labelled: for sequences, the fraction of each sample's targets that are not ignored, (N,); else None.
+        labelled: the fraction of each sample's tokens, labels or pixels that are not ignored, (N,); else None.
+        scanned: the multi-label targets (N, K), or the classes in each mask, as read before the run; else None.
+        mask_encoding: the encoding of a segmentation's masks; else None.
         unmatched: the classes before they were matched by name, which the fingerprint covers; None: `classes`.
         convert: converts inputs to the form that a trained model takes; None: no conversion.
     """
@@ -80,6 +85,8 @@ class UserDataset:
     outputs: int = 0
     classes: Tensor | None = None
     labelled: npt.NDArray[np.float64] | None = None
+    scanned: Tensor | MaskCounts | None = None
+    mask_encoding: MaskEncoding | None = None
     unmatched: Tensor | None = None
     convert: Callable[[Tensor], Tensor] | None = None
 
@@ -117,19 +124,34 @@ class UserDataset:
         found = to_input_tensor(_add_batch_axis(sample[0]), f"{what}: its inputs", single=True)[0]
         return found if self.convert is None else self.convert(found), sample[1]
 
+    def read_mask(self, number: int, draw: int = 0) -> tuple[Tensor, Array]:
+        """Return a sample's input, and its mask with the values that the dataset gives."""
+        found, given = self.read_raw(number, draw)
+        if hasattr(given, "getbands"):  # the palette indices of a PIL image are the classes
+            given = np.asarray(given)
+        what = f"{self.describe(number)}: the values of its mask"
+        return found, to_masks(_add_batch_axis(given), found.dim() + 1, what)[0]
+
     def read_sample(self, number: int, draw: int) -> tuple[Tensor, Tensor]:
         """Return a sample, with its target in the form that the loss takes."""
+        what = f"{self.describe(number)}: its targets" if self.classes is None else ""
+        if self.mask_encoding is not None:
+            found, mask = self.read_mask(number, draw)
+            return found, self._check_classes(self.mask_encoding.encode(mask), what)
         found, given = self.read_raw(number, draw)
         if self.classes is not None:
             return found, self.classes[number]
-        what = f"{self.describe(number)}: its targets"
         values = to_array(_add_batch_axis(given), what)
         if self.task == "regression":
             return found, regression_targets(values, what, single=True)[0].double()  # samples may differ in type
-        target = sequence_targets(values, what)[0]
+        if self.task == "multilabel":
+            return found, multilabel_targets(values, what)[0]
+        return found, self._check_classes(sequence_targets(values, what)[0], what)
+
+    def _check_classes(self, target: Tensor, what: str) -> Tensor:
         if (largest := int(target.max())) >= self.outputs:
             raise RunError(f"{what} have {largest}, but before the run the largest was {self.outputs - 1}")
-        return found, target
+        return target
 
 
 class MapStyleSamples:
@@ -175,6 +197,21 @@ class MapStyleSamples:
             pieces = np.array_split(self.indices, -(-len(self) // 256))
             inputs = ([origin.read_raw(each)[0] for each in piece.tolist()] for piece in pieces)
             return np.concatenate(list(map(_hash_each, inputs)))
+
+    def target_count(self) -> int:
+        """Return the number of labels or pixels of all samples, the ignored ones included."""
+        scanned = self.origin.scanned
+        if isinstance(scanned, MaskCounts):
+            return int(scanned.select(self.indices).pixels.sum())
+        return len(self) * self.origin.outputs
+
+    def baseline_scores(self) -> dict[str, Any]:
+        """Return the scores of the best constant prediction in a multi-label classification or a segmentation."""
+        scanned = self.origin.scanned
+        assert scanned is not None
+        if isinstance(scanned, MaskCounts):
+            return constant_baseline.class_count_scores(scanned.select(self.indices).class_counts())
+        return constant_baseline.label_frequency_scores(scanned[self.indices])
 
     def with_converter(self, convert: Callable[[Tensor], Tensor]) -> Self:
         """Return the same samples with a function applied to each input."""
@@ -239,8 +276,8 @@ def read_map_style(
 ) -> RawDataset:
     """Wrap a user's map-style datasets as lazy samples.
 
-    For a classification or a sequence task all samples are read once, to find the classes. A classification avoids
-    this if the dataset has a ``targets`` attribute.
+    Except in a regression all samples are read once, to find the classes. A single-label or multi-label classification
+    avoids this if the dataset has a ``targets`` attribute. Of a mask, only the number of pixels of each class is kept.
 
     Args:
         config: the ``data`` section.
@@ -258,6 +295,9 @@ def read_map_style(
     with seeded_global_rngs(0):
         first = [origins["train"].read_raw(number) for number in range(min(FINGERPRINT_SAMPLES, len(parts["train"])))]
         check_parts_match({part: origin.read_raw(0)[0][None] for part, origin in origins.items()}, name)
+        details = describe_inputs(torch.cat([values.flatten() for values, _ in first]))
+        if config.task == "segmentation":
+            return _read_segmentation(origins, config.threads, prior, details)
         example, few = first[0][0], to_array([np.asarray(target) for _, target in first], f"{name}: the first targets")
         if config.task == "regression" or (config.task == "auto" and few.dtype.kind == "f"):
             for number in range(len(few)) if few.dtype.kind == "f" else ():
@@ -275,7 +315,11 @@ def read_map_style(
     if task == "classification":
         (encoded, labels), notes = encode_classes(parts, found, name, prior)
     else:
-        (encoded, labels), notes = encode_targets(task, found, {"train": torch.tensor([largest])}, name), ()
+        tokens: dict[PartName, Tensor] = {"train": torch.tensor([largest])}
+        (encoded, labels), notes = encode_targets(task, found, tokens, name, scoring=bool(prior.evaluated)), ()
+    if task == "multilabel":
+        labels = _label_names(parts["train"], len(labels)) or labels
+    counted = task in {"sequence", "multilabel"}
     items = {
         part: MapStyleSamples(
             replace(
@@ -283,15 +327,52 @@ def read_map_style(
                 task=task,
                 outputs=len(labels),
                 classes=encoded[part] if task == "classification" else None,
-                labelled=(found[part] != IGNORE_INDEX).mean(1) if task == "sequence" else None,
+                labelled=(encoded[part].numpy() != IGNORE_INDEX).mean(1) if counted else None,
+                scanned=encoded[part] if task == "multilabel" else None,
                 unmatched=_legacy_classes(found, part, encoded[part]) if task == "classification" else None,
             ),
             np.arange(len(origin.samples)),
         )
         for part, origin in origins.items()
     }
-    details = describe_inputs(torch.cat([values.flatten() for values, _ in first]))
     return RawDataset(items["train"], items.get("valid"), items.get("test"), labels, task, notes, details)
+
+
+def _read_segmentation(
+    origins: Mapping[PartName, UserDataset], threads: int, prior: PriorTraining, details: Mapping[str, Any]
+) -> RawDataset:
+    """Count the classes in all masks, one mask at a time, and return the lazy samples of a segmentation."""
+
+    def count_classes(origin: UserDataset) -> MaskCounts:
+        def count(number: int) -> MaskCounts:
+            return MaskCounts.of_mask(origin.read_mask(number)[1], number)
+
+        with ThreadPoolExecutor(threads) as pool:
+            return MaskCounts.join(list(pool.map(count, range(len(origin.samples)))))
+
+    counts = {part: count_classes(origin) for part, origin in origins.items()}
+    encoding = fit_mask_encoding(counts, origins["train"].name, prior.evaluated)
+    items = {}
+    for part, origin in origins.items():
+        scanned = counts[part]._replace(values=encoding.encode(counts[part].values).numpy())
+        known = replace(
+            origin, task="segmentation", outputs=encoding.classes, labelled=scanned.labelled_fractions(),
+            scanned=scanned, mask_encoding=encoding,
+        )  # fmt: skip
+        items[part] = MapStyleSamples(known, np.arange(len(origin.samples)))
+    return RawDataset(
+        items["train"], items.get("valid"), items.get("test"), encoding.labels, "segmentation", encoding.notes,
+        {**details, **encoding.to_metadata()},
+    )  # fmt: skip
+
+
+def _label_names(dataset: Any, count: int) -> tuple[str, ...]:
+    """Return a dataset's ``classes`` attribute if it has a distinct name for each of `count` labels; else nothing."""
+    while is_subset(dataset):
+        dataset = dataset.dataset
+    classes = getattr(dataset, "classes", None)
+    names = tuple(map(str, classes)) if isinstance(classes, Iterable) else ()
+    return names if len(names) == len(set(names)) == count else ()
 
 
 def _legacy_classes(targets: Mapping[PartName, Array], part: PartName, classes: Tensor) -> Tensor | None:

@@ -9,13 +9,15 @@ from torch import Tensor
 
 from structlearn.hpc.data.custom.arrays import Array, to_finite_float32, to_tensor
 from structlearn.hpc.data.dataset import PartName, Task
+from structlearn.hpc.data.multilabel_targets import check_labels_vary, multilabel_targets
 from structlearn.hpc.errors import ConfigError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 
 _MULTI_LABEL: Final = (
-    "for multi-label targets set data.task: regression and loss.name: torch.nn:BCEWithLogitsLoss; if a single 1 marks "
-    "the class, take argmax(1)"
+    "for multi-label targets set data.task: multilabel, whose loss is BCEWithLogitsLoss; if a single 1 marks the "
+    "class, take argmax(1)"
 )
+_MASKS: Final = "for masks with a class for each pixel set data.task: segmentation"
 
 
 class EncodedTargets(NamedTuple):
@@ -48,7 +50,8 @@ def infer_task(asked: Literal["auto"] | Task, targets: Array, inputs: Tensor, wh
         return "classification"
     if targets.dtype.kind != "f" and inputs.dtype == torch.int64 and tuple(targets.shape) == tuple(inputs.shape):
         return "sequence"
-    advice = f"; {_MULTI_LABEL}" if not single and np.isin(targets, (0, 1)).all() else ""
+    flags = not single and np.isin(targets, (0, 1, IGNORE_INDEX)).all()
+    advice = f"; {_MASKS}" if targets.ndim > 2 else f"; {_MULTI_LABEL}" if flags else ""
     raise ConfigError(
         f"data.task: {what} are whole numbers ({targets.dtype} {_format_shape(targets)}), which may be classes or "
         f"quantities; set data.task: {'classification' if single else 'sequence'}, or regression{advice}"
@@ -68,12 +71,13 @@ def encode_targets(
 
     - classification: int64 (N,), indices into the sorted distinct values of the training targets;
     - sequence: int64 (N, T), unchanged; the outputs are all numbers up to the largest target or input token;
+    - multilabel: float32 (N, K), from 0 to 1;
     - regression: float64 of any shape (float32 if given as float32); scalars become (N, 1).
 
     The class -100 marks padding or an unlabelled sample, and is kept.
 
     Args:
-        task: the task.
+        task: the task. The masks of a segmentation are encoded in ``masks.py``.
         targets: the targets of each part.
         inputs: the inputs of each part.
         name: name of the user's function, for errors.
@@ -96,7 +100,18 @@ def encode_targets(
                 )
             found = [*sequences.values(), *(values for values in inputs.values() if values.dtype == torch.int64)]
             return EncodedTargets(sequences, tuple(map(str, range(1 + max(int(values.max()) for values in found)))))
-        case "regression":
+        case "multilabel":
+            flags = {part: multilabel_targets(given, what[part]) for part, given in targets.items()}
+            count = flags["train"].shape[1]
+            if odd := next((part for part, each in flags.items() if each.shape[1] != count), None):
+                raise ConfigError(
+                    f"{what[odd]} have {flags[odd].shape[1]} labels, but those of 'train' {count}; make them alike"
+                )
+            if not scoring:
+                check_labels_vary(flags["train"], what["train"])
+            return EncodedTargets(flags, tuple(map(str, range(count))))
+        case _:
+            assert task == "regression", task
             values = {part: regression_targets(given, what[part]) for part, given in targets.items()}
             return EncodedTargets(values, tuple(map(str, range(values["train"].shape[-1]))))
 
@@ -106,7 +121,7 @@ def _class_column(values: Array, what: str) -> Array:
     if values.ndim > 1 and values.shape[1:] != (1,):
         raise ConfigError(
             f"{what} are {_format_shape(values)}, but a classification has one class for each sample, "
-            f"({len(values)},); {_MULTI_LABEL}"
+            f"({len(values)},); {_MASKS if values.ndim > 2 else _MULTI_LABEL}"
         )
     if values.dtype.kind == "f":
         to_finite_float32(to_tensor(values), what)

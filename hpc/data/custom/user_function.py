@@ -19,6 +19,7 @@ from structlearn.hpc.data.custom.arrays import (
 )
 from structlearn.hpc.data.custom.class_names import encode_classes
 from structlearn.hpc.data.custom.map_style import MapStyleDataset, read_map_style
+from structlearn.hpc.data.custom.masks import MaskCounts, MaskEncoding, fit_mask_encoding, to_masks
 from structlearn.hpc.data.custom.rng import seeded_global_rngs
 from structlearn.hpc.data.custom.target_encoding import encode_targets, infer_task
 from structlearn.hpc.data.dataset import PartName, RawDataset, TensorSamples
@@ -70,12 +71,35 @@ def read_custom_data(config: CustomData, seed: int, prior: PriorTraining = NO_PR
     task = infer_task(config.task, targets["train"], found["train"], f"the targets of {config.name}")
     if task == "classification":
         (encoded, labels), notes = encode_classes(parts, targets, name, prior)
+    elif task == "segmentation":
+        encoded, encoding = _encode_masks(targets, found["train"].dim(), name, prior)
+        labels, notes, details = encoding.labels, encoding.notes, details | encoding.to_metadata()
     else:
-        (encoded, labels), notes = encode_targets(task, targets, found, name), ()
+        (encoded, labels), notes = encode_targets(task, targets, found, name, scoring=bool(prior.evaluated)), ()
+    if task == "multilabel":
+        labels = tuple(details.get("target_names", labels))
     samples = {part: TensorSamples(found[part], encoded[part]) for part in found}
     return RawDataset(
         samples["train"], samples.get("valid"), samples.get("test"), labels, task, notes + order_notes, details
     )
+
+
+def _encode_masks(
+    targets: Mapping[PartName, Array], input_axes: int, name: str, prior: PriorTraining
+) -> tuple[dict[PartName, Tensor], MaskEncoding]:
+    """Return the masks of each part as the loss takes them, and their encoding."""
+    masks = {part: to_masks(each, input_axes, f"{name}: the masks of {part!r}") for part, each in targets.items()}
+    for part, each in masks.items():
+        if each.shape[1:] != (size := masks["train"].shape[1:]):
+            raise ConfigError(
+                f"{name} returned masks of {each.shape[1:]} for {part!r}, but {size} for 'train'; make them alike"
+            )
+    counts = {
+        part: MaskCounts.join([MaskCounts.of_mask(mask, number) for number, mask in enumerate(each)])
+        for part, each in masks.items()
+    }
+    encoding = fit_mask_encoding(counts, name, prior.evaluated)
+    return {part: encoding.encode(each) for part, each in masks.items()}, encoding
 
 
 def _inherited_order(names: list[str], metadata: Mapping[str, Any]) -> tuple[list[str], tuple[str, ...]]:

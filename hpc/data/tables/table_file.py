@@ -201,7 +201,7 @@ def _npz_classes(path: Path, arrays: npz_reader.NpzArrays) -> TextColumn:
     if len(arrays.names) > 1:
         raise RunError(
             f"{path}: a classification has one target, but {len(arrays.names)} columns were found "
-            f"({', '.join(arrays.names)}); give the classes as one column, or set data.task: regression"
+            f"({', '.join(arrays.names)}); give the classes as one column, or set data.task: regression or multilabel"
         )
     column, name = arrays.targets[:, 0], arrays.names[0]
     if column.dtype.kind not in "biufU":

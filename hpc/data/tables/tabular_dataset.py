@@ -1,4 +1,4 @@
-"""Tables as datasets: classification into the distinct values of a target column, or regression on target columns.
+"""Tables as datasets: classification into the distinct values of a target column, or prediction of target columns.
 
 Classes are found before the split (``target_classes``). Categories and medians are fitted after it, on the training
 samples (``column_encoding``). Regression targets keep the file's values here; ``load_dataset`` standardizes them.
@@ -19,10 +19,11 @@ from structlearn.hpc.config.sections.data import Tabular
 from structlearn.hpc.console import print_line
 from structlearn.hpc.data.dataset import EncodedParts, RawDataset, TensorSamples
 from structlearn.hpc.data.input_conversion import describe_inputs
+from structlearn.hpc.data.multilabel_targets import check_labels_vary, multilabel_targets
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
 from structlearn.hpc.data.tables.cells import fold_spelling, quote_short
 from structlearn.hpc.data.tables.column_encoding import Column, encode_rows, fit_columns, group_spellings
-from structlearn.hpc.data.tables.column_roles import TableSchema
+from structlearn.hpc.data.tables.column_roles import TableSchema, format_names
 from structlearn.hpc.data.tables.frame_converter import TableOptions, UnlabelledError, format_count
 from structlearn.hpc.data.tables.table_file import Table, read_table
 from structlearn.hpc.data.tables.target_classes import check_classes, class_indices, distinct_classes, spell_as_trained
@@ -38,7 +39,7 @@ def read_tabular(config: Tabular, files: Mapping[str, Path], prior: PriorTrainin
     Inputs are float32 (N, C), which ``RawDataset.finish`` encodes once the training samples are known. From npz files
     they may also be float32 or uint8 with more axes. Classification targets are int64 (N,): indices into the sorted
     distinct values of the training target (numbers sort by size; 1 and 1.0 are one class). Regression targets are
-    float64 (N, D).
+    float64 (N, D), and multi-label targets float32 (N, K).
 
     Args:
         config: the ``data`` section.
@@ -89,6 +90,8 @@ def _table_targets(
     main = next(iter(tables.values()))
     if config.task == "regression":
         return main.target_names, {part: np.ascontiguousarray(table.targets) for part, table in tables.items()}
+    if config.task == "multilabel":
+        return main.target_names, _label_columns(config, tables, scoring=prior.evaluated is not None)
     # A trained model may know classes that the first file lacks.
     scored = tables.values() if prior.evaluated else [main]
     labels = tuple(dict.fromkeys(label for table in scored for label in distinct_classes(table)))
@@ -97,6 +100,23 @@ def _table_targets(
         check_classes(main, labels, sure=prior.resumed or declared)
     targets = {part: class_indices(table, labels, main) for part, table in tables.items()}
     return spell_as_trained(labels, prior.evaluated["labels"]) if prior.evaluated else labels, targets
+
+
+def _label_columns(config: Tabular, tables: Mapping[str, Table], *, scoring: bool) -> dict[str, npt.NDArray[Any]]:
+    """Return the multi-label targets of each part."""
+    found = {}
+    for part, table in tables.items():
+        if config.target is None and not scoring and table.path.suffix.lower() != ".npz":
+            raise ConfigError(  # by default all labels but the last would be inputs
+                f"data.target: data.task: multilabel needs the names of the label columns, as a list; those of "
+                f"{table.path} are {format_names(table.layout.names)}"
+            )
+        assert isinstance(table.targets, np.ndarray)
+        flags = multilabel_targets(table.targets, f"{table.path}: the targets", table.target_names)
+        if not found and not scoring:
+            check_labels_vary(flags, f"{table.path}: the targets")
+        found[part] = flags.numpy()
+    return found
 
 
 def _unused_columns(layout: TableSchema, options: TableOptions) -> list[str]:
@@ -121,7 +141,7 @@ def _read_tables(
 ) -> dict[str, Table]:
     """Read the table of each part, the training table first."""
     targets = (config.target,) if isinstance(config.target, str) else config.target or None
-    one = partial(read_table, targets=targets, numeric=config.task == "regression", options=options)
+    one = partial(read_table, targets=targets, numeric=config.task != "classification", options=options)
     first = "train" if "train" in files else "all"
     main = one(files[first], known=known)
     tables = {first: main}
@@ -226,7 +246,9 @@ def _summarize_table(layout: TableSchema, labels: Sequence[str], parts: Sequence
     shape = tuple(parts[0].inputs.shape[1:])
     inputs = format_count(shape[0], "input") if len(shape) == 1 else f"inputs {shape}"
     names = [f"column {name}" if name.isdecimal() else _format_first([name]) for name in layout.targets]
-    if parts[0].targets.is_floating_point():
+    if parts[0].targets.dtype == torch.float32:  # those of a regression are float64
+        learns = f"predicts {format_count(len(labels), 'label')} ({_format_first(names)})"
+    elif parts[0].targets.is_floating_point():
         values = torch.cat([part.targets for part in parts]).T
         ranges = [f"{name} from {each.min():g} to {each.max():g}" for name, each in zip(names, values, strict=True)]
         learns = f"predicts {_format_first(ranges, 100)}"
