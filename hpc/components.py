@@ -16,7 +16,7 @@ from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.files.heartbeat import Heartbeat
 from structlearn.hpc.files.record_writer import RecordWriter
 from structlearn.hpc.methods.restructuring import Restructuring
-from structlearn.hpc.task.objective import Objective
+from structlearn.hpc.task.task import Task
 from structlearn.training import Training
 
 
@@ -38,7 +38,7 @@ class Components:
     model: nn.Module
     optimizer: Optimizer
     exchange: Exchange
-    objective: Objective
+    task: Task
     callbacks: Callback
     pruning: Restructuring
     loader: BatchLoader
@@ -58,6 +58,8 @@ class Components:
     record_file: RecordWriter
     rung: int = 0
     """Number of epochs after which this attempt pauses, in a sweep with successive halving; 0: no pause."""
+    example_batch: Any = None
+    """``DataSet.example_batch``. Like `data`, it is stored in every checkpoint."""
 
     def at_rung(self, epoch: int) -> bool:
         """Return whether the run must pause after ``epoch`` finished epochs."""

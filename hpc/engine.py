@@ -22,9 +22,10 @@ from structlearn.hpc.reporting.phase_timer import PhaseTimer
 from structlearn.hpc.reporting.progress_display import ProgressDisplay
 from structlearn.hpc.reporting.reporter import Reporter
 from structlearn.hpc.run_state import RunState
-from structlearn.hpc.task.evaluation import UNKNOWN_SCORE, Score, evaluate_model
+from structlearn.hpc.task.evaluation import evaluate_model
 from structlearn.hpc.task.gradient_accumulation import GradientAccumulator
-from structlearn.hpc.task.objective import ForwardFn
+from structlearn.hpc.task.model_call import ForwardFn
+from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
 from structlearn.torch_utils.train_eval_modes import eval_modules, set_train_mode
 
 
@@ -162,18 +163,18 @@ class Engine:
         """Run the forward and backward passes of one step, over all accumulated batches, and return its loss."""
         components, timer, count = self.components, self._timer, self.components.config.accumulate
         comm = components.comm if components.exchange.replicated else SingleProcess()
-        step = GradientAccumulator(components.objective, components.model, count, comm)
+        step = GradientAccumulator(components.task, components.model, count, comm)
         if self.state.local_steps % components.loader.steps_per_epoch == 0:
             self.state.recurrent_state.reset()
         forward = self.state.recurrent_state.wrap(self._forward)
         for number in range(1, count + 1):
             timer.enter("data")
-            inputs, targets = next(batches)
+            batch = next(batches)
             timer.enter("forward")
             if number == 1:
                 trial = self.state.recurrent_state.wrap(self._forward, keep=False)
-                components.callbacks.before_step(self.state.local_steps + 1, trial, inputs, targets)
-            scaled_loss = step.add(forward, inputs, targets)
+                components.callbacks.before_step(self.state.local_steps + 1, trial, batch)
+            scaled_loss = step.add(forward, batch)
             timer.enter("backward")
             components.exchange.before_backward(last=number == count)
             scaled_loss.backward()
@@ -205,7 +206,7 @@ class Engine:
         if components.pruning.cut(progress.epoch + 1, components.exchange, components.optimizer):
             self._forward = self._compile_model()
             state.recurrent_state.reset()  # it has pruned cells; an asynchronous rank may be in mid-text
-        inputs = batch_norm_inputs(config, components.loader, components.exchange)
+        inputs = batch_norm_inputs(config, components.loader, components.exchange, components.task.call)
         with (
             use_evaluation_weights(components.training, components.exchange, inputs),
             components.callbacks.consensus(components.comm),
@@ -269,18 +270,18 @@ class Engine:
 
     def _evaluate(self, part: Any, *, alone: bool = False) -> Score:
         components = self.components
-        whole = alone or components.objective.is_joint
+        whole = alone or components.task.is_joint
         batches = components.loader.evaluation_batches(
             part, whole=whole, batch_size=components.config.evaluation.batch_size
         )
         return evaluate_model(
-            self._forward, batches, components.objective, SingleProcess() if alone else components.comm, part
+            self._forward, batches, components.task, SingleProcess() if alone else components.comm, part
         )
 
     def _evaluate_each_rank(self) -> None:
         """Evaluate each rank's own final model, in addition to the consensus model."""
         components = self.components
-        inputs = batch_norm_inputs(components.config, components.loader, components.exchange)
+        inputs = batch_norm_inputs(components.config, components.loader, components.exchange, components.task.call)
         with use_evaluation_weights(components.training, components.exchange, inputs, local=True):
             scores = [self._evaluate(part, alone=True) for part in ("valid", "test") if components.exchange.is_worker]
         numbers = [number for score in scores for number in score[:2]] or [math.nan] * 4  # a server has no model

@@ -8,11 +8,9 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
 
-import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from structlearn.alrao import Alrao
 from structlearn.hpc import data, exchange
 from structlearn.hpc.accelerator import device_setup
 from structlearn.hpc.accelerator.cuda_aware_mpi import configure_device_pointers
@@ -36,7 +34,6 @@ from structlearn.hpc.config.sections.exchange import Gossip, count_workers
 from structlearn.hpc.config.source_checksums import custom_source_checksums
 from structlearn.hpc.console import message_stream, print_line
 from structlearn.hpc.data import BatchLoader, DataSet
-from structlearn.hpc.data.calibration_batch import FixedBatches, saliency_batch_indices
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.errors import EXIT_STOPPED, ConfigError
 from structlearn.hpc.exchange import PauseSchedule
@@ -47,15 +44,8 @@ from structlearn.hpc.files.heartbeat import Heartbeat, remove_heartbeats_from
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.files.record_writer import RecordWriter
 from structlearn.hpc.files.software_versions import software_versions
-from structlearn.hpc.methods.build_optimizer import build_optimizer
-from structlearn.hpc.methods.build_training import as_config_errors, build_training, configured_methods
-from structlearn.hpc.methods.code_change_probe import probe_model
-from structlearn.hpc.methods.model_check import check_model, example_output
-from structlearn.hpc.methods.module_modes import describe_modes
 from structlearn.hpc.methods.pretrained import data_inheritance, load_weights
-from structlearn.hpc.methods.sparsity_levels import SparsityLevels
-from structlearn.hpc.methods.structured_pruning import build_pruning
-from structlearn.hpc.methods.weight_init import init_weights
+from structlearn.hpc.methods.run_model import build_run_model
 from structlearn.hpc.recovery.fault_tolerance import FaultTolerantRun
 from structlearn.hpc.recovery.resume import reason_not_resumable, restore_checkpoint
 from structlearn.hpc.reporting.final_table import print_final_report
@@ -63,12 +53,8 @@ from structlearn.hpc.reporting.learning_failure import detect_learning_failure
 from structlearn.hpc.reporting.progress_display import ProgressDisplay, SilentDisplay, open_display
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, RECORD_FILE, SAMPLES_FILE, has_results, is_resumable
 from structlearn.hpc.stop_signals import StopRequest
-from structlearn.hpc.task.custom_loss import build_custom_loss
-from structlearn.hpc.task.objective import Objective
-from structlearn.hpc.task.objective_setup import adapt_objective, constant_scores, labelled_fraction, loss_notes
 from structlearn.methods.sparsity import ticket
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
-from structlearn.seeding import seed_for
 
 EXIT_DONE: Final = 0
 
@@ -174,7 +160,6 @@ def build_components(config: Config, comm: Communicator, stop: StopFlag, notify:
     for note in dataset.notes:
         notify(note)
     _check_data_equal(fingerprint, comm)
-    channels_last = config.compute.channels_last
     workers = count_workers(config.exchange, comm.size)
     worker_rank = comm.rank - (comm.size - workers)  # below 0: a dedicated parameter server, which is rank 0
     loader = data.build_loader(
@@ -184,74 +169,23 @@ def build_components(config: Config, comm: Communicator, stop: StopFlag, notify:
         seed=config.seed,
         rank=worker_rank if worker_rank >= 0 else None,
         world_size=workers,
-        channels_last=channels_last,
+        channels_last=config.compute.channels_last,
         sharing=device_setup.ranks_per_device(device, comm),
         cores=device_setup.cores_per_rank(comm),
         keep=not config.uses_custom_code,
     ).with_accumulation(config.accumulate)
-    example = torch.zeros(2, *dataset.input_shape, dtype=getattr(torch, dataset.input_type))
-    methods = configured_methods(config)
-    probes: list[torch.Tensor | None] = []
-    outputs: list[torch.Tensor | None] = []
-
-    def init_model(network: nn.Module) -> None:
-        check_model(config, network, example, dataset.task, dataset.outputs)
-        for line in describe_modes(network):
-            notify(line)
-        probes.append(probe_model(config.model, network, example) if comm.rank == 0 else None)
-        outputs.append(None if config.loss is None else example_output(network, example))
-        load(network)
-        init_weights(config, network, dataset, loader, comm)
-
-    with as_config_errors(methods):
-        load = load_weights.make_weight_loader(config, comm, pretrained, dataset, notify)
-        deviation = None if dataset.scaler is None else dataset.scaler.std
-        num_targets = max(1, round(dataset.target_count * labelled_fraction(dataset.train)))
-        training = build_training(config, methods, dataset, example, dataset.task, num_targets, init_model, deviation)
-        model = training.model.to(device)
-        device_setup.check_deterministic(config.compute, model, device)
-        if channels_last:
-            model = model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
-        torch.manual_seed(seed_for(config.seed, "forward", comm.rank))  # dropout differs from rank to rank
-        optimizer = training.begin(
-            build_optimizer(config.optimizer, model, config.seed, comm.rank), loader.example_inputs
-        )
-    mixture = model if isinstance(model, Alrao) else None
-    objective = Objective(
-        dataset.task,
-        device,
-        getattr(torch, config.compute.precision),
-        dataset.outputs,
-        mixture,
-        training.regularizers,
-        None if deviation is None else deviation.to(device),
-        build_custom_loss(config.loss, device, dataset.task),
-    )
-    objective = adapt_objective(objective, config, dataset, loader, outputs[0], comm)
-    for note in loss_notes(objective, config, dataset, comm.size):
-        notify(note)
-    about = dataset.metadata()
-    about["constant"] = constant_scores(objective, config, dataset, about["constant"])
-    pruning = build_pruning(training, loader.example_inputs)
-    if config.sparsity is not None:
-        samples = FixedBatches(loader, saliency_batch_indices(dataset, config.data.batch_size, config.seed))
-        pruning = SparsityLevels(config, training, samples, objective.loss)
+    built = build_run_model(config, dataset, loader, pretrained, device, comm, notify)
     components = Components(
         config=config,
         device=device,
-        training=training,
-        model=model,
-        optimizer=optimizer,
-        objective=objective,
-        callbacks=build_alrao_callback(config.optimizer, model, optimizer),
-        pruning=pruning,
+        callbacks=build_alrao_callback(config.optimizer, built.model, built.optimizer),
         fingerprint=fingerprint,
-        data=about,
-        probe=probes[0],
+        example_batch=dataset.example_batch,
         sources=comm.all_gather(custom_source_checksums([config]), "hear which code rank 0 has")[0],
         stop=stop,
         rung=requested_rung(),
-        **_build_rank_components(config, comm, loader, model, optimizer, about, notify),
+        **built._asdict(),
+        **_build_rank_components(config, comm, loader, built.model, built.optimizer, built.data, notify),
     )
     return _add_recording_callbacks(components, notify)
 
@@ -261,15 +195,11 @@ def _add_recording_callbacks(components: Components, notify: Callable[[str], Non
     callbacks, wanted = [components.callbacks], components.config.record
     if wanted.noise_every is not None and isinstance(components.exchange, SyncStrategy):
         callbacks.append(
-            GradientNoiseCallback(
-                components.config, components.model, components.objective, components.exchange, notify
-            )
+            GradientNoiseCallback(components.config, components.model, components.task, components.exchange, notify)
         )
     if (every := wanted.smoothness_every) is not None:
         callbacks.append(
-            SmoothnessCallback(
-                every, components.model, components.objective, components.exchange, lambda: components.lr
-            )
+            SmoothnessCallback(every, components.model, components.task, components.exchange, lambda: components.lr)
         )
     return replace(components, callbacks=CallbackList(callbacks))
 

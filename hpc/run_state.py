@@ -12,9 +12,9 @@ from structlearn.hpc.methods.final_model import selected_plan_of
 from structlearn.hpc.methods.lr_scheduler import LRSchedule, Patience, build_early_stopping
 from structlearn.hpc.methods.torch_state import copy_to_host, get_rng_states, split_state_dict
 from structlearn.hpc.methods.weight_averaging import RunSwaAverage, find_weight_average, split_average_state
-from structlearn.hpc.task.evaluation import UNKNOWN_SCORE, Score
 from structlearn.hpc.task.loss_buffer import LossBuffer
 from structlearn.hpc.task.recurrent_state import RecurrentState
+from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
 from structlearn.methods.swa import steps_before_averaging
 from structlearn.seeding import seed_for
 from structlearn.structure import Plan
@@ -156,6 +156,10 @@ class RunState:
             "taken": self.local_steps,
             "random": get_rng_states(components.device),
         }
+        if components.example_batch is not None:
+            shared["example_batch"] = components.example_batch
+        if task_state := components.task.state_dict():
+            shared["task"] = per_rank["task"] = task_state
         if carried := self.recurrent_state.state_dict():
             per_rank["carried"] = carried
         average = find_weight_average(components.training)

@@ -3,18 +3,17 @@
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
-from torch import Tensor
-
 from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.data.batch_tree import Batch
 from structlearn.hpc.files.record import Record
-from structlearn.hpc.task.objective import ForwardFn
+from structlearn.hpc.task.model_call import ForwardFn
 from structlearn.pruning.cut_decision import Decision
 
 
 class Callback:
     """Base class whose hooks do nothing. Hooks within a step must not synchronize with the device."""
 
-    def before_step(self, step: int, forward: ForwardFn, inputs: Tensor, targets: Tensor) -> None:
+    def before_step(self, step: int, forward: ForwardFn, batch: Batch) -> None:
         """Observe the first batch of step ``step`` (from 1). ``forward`` calls the model as the step will."""
 
     def after_backward(self, step: int) -> None:
@@ -45,10 +44,10 @@ class CallbackList(Callback):
     def __init__(self, each: Sequence[Callback]) -> None:
         self.each = list(each)
 
-    def before_step(self, step: int, forward: ForwardFn, inputs: Tensor, targets: Tensor) -> None:
+    def before_step(self, step: int, forward: ForwardFn, batch: Batch) -> None:
         """Call each callback."""
         for each in self.each:
-            each.before_step(step, forward, inputs, targets)
+            each.before_step(step, forward, batch)
 
     def after_backward(self, step: int) -> None:
         """Call each callback."""

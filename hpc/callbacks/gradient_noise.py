@@ -12,13 +12,16 @@ from typing import Final
 import torch
 from torch import Tensor, nn
 
+from structlearn.alrao import Alrao
 from structlearn.gradients import Trained, sample_variance
 from structlearn.gradients.trainable_parameters import squared_norm
 from structlearn.hpc.callbacks.callback import Callback
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.data.batch_tree import Batch, map_tensors
 from structlearn.hpc.exchange.sync_ddp import SyncStrategy
 from structlearn.hpc.files.record import Record
-from structlearn.hpc.task.objective import ForwardFn, Objective
+from structlearn.hpc.task.model_call import ForwardFn
+from structlearn.hpc.task.task import Task
 
 MULTI_RANK_INTERVAL: Final = 100
 SINGLE_RANK_INTERVAL: Final = 500
@@ -31,7 +34,7 @@ class GradientNoiseCallback(Callback):
     Args:
         config: the run.
         model: the model.
-        objective: its loss.
+        task: its task.
         exchange: the strategy that averages its gradients.
         notify: called with a message for the user.
     """
@@ -40,11 +43,11 @@ class GradientNoiseCallback(Callback):
         self,
         config: Config,
         model: nn.Module,
-        objective: Objective,
+        task: Task,
         exchange: SyncStrategy,
         notify: Callable[[str], None],
     ) -> None:
-        self._model, self._objective, self._exchange, self._notify = model, objective, exchange, notify
+        self._model, self._task, self._exchange, self._notify = model, task, exchange, notify
         self._ranks, every = exchange.comm.size, config.record.noise_every
         self._every = (MULTI_RANK_INTERVAL if self._ranks > 1 else SINGLE_RANK_INTERVAL) if every == "auto" else every
         self._batch = config.data.batch_size * config.accumulate * self._ranks
@@ -57,7 +60,7 @@ class GradientNoiseCallback(Callback):
         """In such a step: squared norms of the buckets of this rank's gradient; for a single rank, the variance."""
         self._pending: list[tuple[int, Tensor]] = []
 
-    def before_step(self, step: int, forward: ForwardFn, inputs: Tensor, targets: Tensor) -> None:
+    def before_step(self, step: int, forward: ForwardFn, batch: Batch) -> None:
         """Start a measurement if one is due."""
         if self._every is None or step % self._every:
             return
@@ -67,11 +70,13 @@ class GradientNoiseCallback(Callback):
             return
 
         def compute() -> tuple[Tensor, Tensor]:
-            outputs = self._objective.compute_outputs(forward, inputs.clone())
-            return self._objective.loss(outputs, self._objective.regularizers.targets(targets.clone())), outputs
+            found = self._task.batch_loss(forward, map_tensors(torch.clone, batch))
+            if found.outputs is None:
+                raise RuntimeError("its output has no logits")
+            return found.loss, found.outputs
 
         try:
-            self._parts.append(sample_variance(self._model, compute, axis=2 if self._objective.mixture else 0))
+            self._parts.append(sample_variance(self._model, compute, axis=2 if isinstance(self._model, Alrao) else 0))
         except RuntimeError as error:  # reentrant checkpoints, say; an error of the training comes again in the step
             self._trained = self._every = None
             reason = str(error).partition("\n")[0]

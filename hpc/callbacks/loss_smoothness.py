@@ -7,9 +7,11 @@ from torch import Tensor, nn
 
 from structlearn.gradients import Smoothness, smoothness
 from structlearn.hpc.callbacks.callback import Callback
+from structlearn.hpc.data.batch_tree import Batch, map_tensors
 from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.files.record import Record
-from structlearn.hpc.task.objective import ForwardFn, Objective
+from structlearn.hpc.task.model_call import ForwardFn
+from structlearn.hpc.task.task import Task
 
 
 class SmoothnessCallback(Callback):
@@ -21,25 +23,23 @@ class SmoothnessCallback(Callback):
     Args:
         every: steps between two measurements.
         model: the model.
-        objective: its loss.
+        task: its task.
         exchange: the distributed strategy.
         rate: returns the current learning rate.
     """
 
-    def __init__(
-        self, every: int, model: nn.Module, objective: Objective, exchange: Exchange, rate: Callable[[], float]
-    ) -> None:
-        self._every, self._model, self._objective, self._rate = every, model, objective, rate
+    def __init__(self, every: int, model: nn.Module, task: Task, exchange: Exchange, rate: Callable[[], float]) -> None:
+        self._every, self._model, self._task, self._rate = every, model, task, rate
         self._mean = exchange.merge_weight_averages if exchange.replicated and exchange.comm.size > 1 else None
         self._pending: list[tuple[int, float, Tensor]] = []
 
-    def before_step(self, step: int, forward: ForwardFn, inputs: Tensor, targets: Tensor) -> None:
+    def before_step(self, step: int, forward: ForwardFn, batch: Batch) -> None:
         """Take a measurement if one is due; the result stays on the device."""
         if step % self._every:
             return
         lr = self._rate()
         found = smoothness(
-            self._model, lambda: self._objective(forward, inputs.clone(), targets.clone())[0], lr, mean=self._mean
+            self._model, lambda: self._task.total_loss(forward, map_tensors(torch.clone, batch))[0], lr, mean=self._mean
         )
         self._pending.append((step, lr, torch.stack(found)))
 

@@ -98,6 +98,7 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Changed("checkpoint.every_epochs", before=1, unless=_has_min_interval),
         Derived("lr_max_above_given_lr_min"),
         Derived("clip_proximal_steps"),
+        Derived("batches_as_given_for_custom_task"),
     ),
 }
 """What each set changed from the one before."""

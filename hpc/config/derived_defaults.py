@@ -145,6 +145,13 @@ def standardize_only_for_scale_free_losses(config: Config, _given: Collection[st
 
 
 @_rule
+def batches_as_given_for_custom_task(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
+    """Pass custom data to a custom task as they are: without renumbering classes or standardizing targets."""
+    applies = config.task is not None and isinstance(config.data, CustomData) and config.data.task == "auto"
+    return {"data.task": "custom", STANDARDIZE_KEY: False} if applies else {}
+
+
+@_rule
 def carry_lstm_state(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
     """Carry an LSTM's state along the text."""
     return {"data.carry": True} if isinstance(config.data, TextFiles) and isinstance(config.model, Lstm) else {}

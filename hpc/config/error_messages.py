@@ -71,7 +71,8 @@ def _format_problem(problem: Any, key: str, owner: Any, leaf: str) -> str:
         case "string_type" if isinstance(problem["input"], bool | int | float):
             message = f"got {given}, but this is text; put it in quotes"
         case "string_pattern_mismatch" if leaf == "name":
-            kind = {"model.name": "a model", "data.name": "data", "loss.name": "a loss"}.get(key, "a method")
+            kinds = {"model.name": "a model", "data.name": "data", "loss.name": "a loss", "task.name": "a task"}
+            kind = kinds.get(key, "a method")
             message = (
                 f"got {given}; {kind} of your own {'are' if kind == 'data' else 'is'} written package.module:function"
             )

@@ -22,10 +22,7 @@ from structlearn.hpc.config.error_messages import explain_validation_error
 from structlearn.hpc.config.overrides import parse_overrides, set_dotted_key
 from structlearn.hpc.config.pretrained_stem import STEM_KEY
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.data import CustomData
-from structlearn.hpc.config.sections.loss import Loss
-from structlearn.hpc.config.sections.model import CustomModel
-from structlearn.hpc.config.sections.regularization import CustomMethod
+from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.errors import ConfigError
 from structlearn.methods.options import add_field_descriptions
@@ -144,8 +141,8 @@ def config_json_schema(*, aliases: bool = True) -> dict[str, Any]:
     """Return the JSON schema of a configuration file, for editors; without ``aliases``, only the released spellings."""
     generated = _config_adapter().json_schema()
     add_field_descriptions(generated)
-    for custom in (CustomModel, CustomData, CustomMethod, Loss):  # other keys are options of the custom function
-        generated["$defs"][custom.__name__]["additionalProperties"] = True
+    for custom in CustomSection.__subclasses__():  # other keys are options of the custom function
+        generated["$defs"].get(custom.__name__, {})["additionalProperties"] = True
     for alias in sorted(ALIASES, key=lambda each: isinstance(each, KeyAlias)) if aliases else ():  # values first
         _add_alias_to_schema(generated, alias)
     return {"$schema": "https://json-schema.org/draft/2020-12/schema"} | generated

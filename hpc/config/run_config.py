@@ -18,6 +18,7 @@ from structlearn.hpc.config.sections.optimizer import OptimizerConfig, Sgd
 from structlearn.hpc.config.sections.pruning import NoPruning, PruningConfig, SparsityConfig, count_levels
 from structlearn.hpc.config.sections.record import RecordConfig
 from structlearn.hpc.config.sections.regularization import PenaltyConfig, RegularizerConfig
+from structlearn.hpc.config.sections.task import TaskSection
 from structlearn.hpc.config.sections.weight_averaging import Ema, Swa
 from structlearn.methods.options import Count, Natural, PathText, section
 
@@ -36,6 +37,10 @@ class Config:
     """The data set."""
     model: ModelConfig = Mlp()
     """The model."""
+    task: TaskSection | None = None
+    """A task of your own, which computes the loss from the model and a batch; null: the model's own loss if it returns
+    one, else that of `data.task`.
+    """
     loss: Loss | None = None
     """The loss that is minimized and recorded in all evaluations; null: the task's own, which is cross-entropy or the
     mean squared error.
@@ -101,9 +106,17 @@ class Config:
     sweep keep the one that they began with. Give an earlier number to repeat an earlier version's experiment."""
 
     @property
+    def custom_sections(self) -> dict[str, CustomSection]:
+        """The sections that name a function or class by its import path, by their dotted keys."""
+        sections = {"data": self.data, "model": self.model, "task": self.task, "loss": self.loss} | {
+            f"regularizers.{number}": each for number, each in enumerate(self.regularizers)
+        }
+        return {key: each for key, each in sections.items() if isinstance(each, CustomSection)}
+
+    @property
     def uses_custom_code(self) -> bool:
-        """Whether a training step calls a custom model, loss or regularizer."""
-        return any(isinstance(each, CustomSection) for each in (self.model, self.loss, *self.regularizers))
+        """Whether a training step calls custom code."""
+        return bool(self.custom_sections.keys() - {"data"})
 
     @property
     def total_epochs(self) -> int:

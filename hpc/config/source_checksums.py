@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.custom_code import CustomSection
 
 _INSTALLED: Final = ("site-packages", "dist-packages")
 _IGNORED_TOKENS: Final = frozenset({tokenize.COMMENT, tokenize.NL})
@@ -22,12 +21,7 @@ def custom_source_checksums(configs: Iterable[Config]) -> dict[str, str]:
 
     Installed packages and modules that cannot be found are skipped.
     """
-    named = {
-        section.name.partition(":")[0]: None
-        for config in configs
-        for section in (config.data, config.model, config.loss, *config.regularizers)
-        if isinstance(section, CustomSection)
-    }
+    named = {each.name.partition(":")[0]: None for config in configs for each in config.custom_sections.values()}
     files = {module: _find_source_file(module) for module in named}
     return {module: _source_checksum(path) for module, path in files.items() if path is not None}
 

@@ -1,16 +1,19 @@
 """Small representative samples of the training data, to calibrate a model and to compute its weights' saliency."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from math import prod
-from typing import Final
+from operator import itemgetter
+from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
 from torch import Tensor
 
+from structlearn.hpc.data.batch_tree import describe_tree, iter_tensors, split_batch
 from structlearn.hpc.data.dataset import DataSet, TensorSamples
 from structlearn.hpc.data.loading.batch_loader import Batch, BatchLoader
+from structlearn.hpc.errors import ConfigError
 from structlearn.seeding import make_generator
 
 SAMPLE_BOUNDS: Final = (8, 256)
@@ -26,9 +29,15 @@ SAMPLES_WITHOUT_CLASSES: Final = 100
 def calibration_inputs(dataset: DataSet, loader: BatchLoader, seed: int) -> Tensor:
     """Return the inputs of a few training samples on the host. They depend on neither world size nor batch size."""
     count = min(max(SAMPLE_BOUNDS[0], MAX_VALUES // prod(dataset.input_shape)), SAMPLE_BOUNDS[1], len(dataset.train))
-    ((inputs, _),) = loader.indexed_batches(
+    (batch,) = loader.indexed_batches(
         [make_generator(seed, "init", 1).choice(len(dataset.train), count, replace=False)]
     )
+    inputs, *others = iter_tensors(split_batch(batch)[0])
+    if others:
+        raise ConfigError(
+            f"data: the model is measured here on inputs that are one tensor, but a batch is {describe_tree(batch)}; "
+            f"take a model.initialisation that needs no data"
+        )
     return inputs.cpu().contiguous()
 
 
@@ -56,6 +65,8 @@ class FixedBatches:
 
     loader: BatchLoader
     indices: list[npt.NDArray[np.int64]]
+    inputs: Callable[[Batch], Any] = itemgetter(0)
+    """Returns the model's inputs of a batch."""
 
-    def __iter__(self) -> Iterator[Batch]:
-        return self.loader.indexed_batches(self.indices)
+    def __iter__(self) -> Iterator[tuple[Any, Any]]:
+        return ((self.inputs(batch), split_batch(batch)[1]) for batch in self.loader.indexed_batches(self.indices))

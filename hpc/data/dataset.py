@@ -9,11 +9,12 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.data import constant_baseline
+from structlearn.hpc.data.batch_tree import Batch
 from structlearn.hpc.data.lazy_samples import LazySamples
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.data.stratified_sampling import Split
 
-Task = Literal["classification", "regression", "sequence", "multilabel", "segmentation"]
+Task = Literal["classification", "regression", "sequence", "multilabel", "segmentation", "custom"]
 PartName = Literal["train", "valid", "test"]
 InputType = Literal["float32", "int64"]
 
@@ -132,6 +133,7 @@ class DataSet:
             standardized.
         content: checksum of the files' content, for samples whose fingerprint covers only their names; else empty.
         split: the origin of each part; None if the parts were not split from a ``RawDataset``.
+        example_batch: if batches are trees that reach the task as they are, one of two training samples, on the host.
     """
 
     name: str
@@ -150,6 +152,14 @@ class DataSet:
     scaler: TargetScaler | None = None
     content: str = ""
     split: Split | None = None
+    example_batch: Batch | None = None
+
+    @property
+    def example(self) -> Batch:
+        """What a model is traced and tried with: `example_batch`, or else zeros for the inputs of two samples."""
+        if self.example_batch is not None:
+            return self.example_batch
+        return torch.zeros(2, *self.input_shape, dtype=getattr(torch, self.input_type))
 
     def parts(self) -> dict[PartName, Samples]:
         """Return the samples of each part."""

@@ -17,7 +17,6 @@ from typing import Final
 from structlearn.hpc.config.data_files.locate import locate_data_files
 from structlearn.hpc.config.loading import config_to_dict
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.locks.atomic_write import write_atomically
@@ -30,7 +29,7 @@ MAX_FILES: Final = 1000
 
 def fingerprint_inputs(config: Config) -> str:
     """Return a fingerprint of what a run would read now; empty if that cannot be known."""
-    if any(isinstance(each, CustomSection) for each in (config.data, config.model, config.loss, *config.regularizers)):
+    if config.custom_sections:
         return ""
     data = config.data
     try:

@@ -90,8 +90,8 @@ def _run_level_option(config: ModelConfig, key: str) -> Any:
 
 
 def _accepts_argument(config: CustomModel, key: str) -> bool:
-    """Return whether a user's function has an argument for a key. Those of torchvision and timm pass any key on."""
-    if _top_level_package(config) in {"torchvision", "timm"}:
+    """Return whether a user's function has an argument for a key. Those of the model libraries pass any key on."""
+    if _top_level_package(config) in {"torchvision", "timm", "transformers"}:
         return False
     taken = signature(load_user_function("model", config)).parameters.values()
     return any(each.name == key or each.kind is Parameter.VAR_KEYWORD for each in taken)
@@ -113,8 +113,8 @@ def _top_level_package(config: CustomModel) -> str:
 def _build_custom(config: CustomModel, data: DataSizes) -> nn.Module:
     """Call ``package.module:function``.
 
-    The function gets ``input_shape``, ``outputs`` and the options. The builders of torchvision and timm know neither
-    name; they get the number of classes (timm: also of channels) under their own names.
+    The function gets the options, and ``input_shape`` and ``outputs`` if it takes them. The builders of torchvision,
+    timm and transformers get the number of classes (timm: also of channels) under their own names.
     """
     given: dict[str, Any]
     ours = {key for key in NON_BUILDER_KEYS if key in config.options and not _accepts_argument(config, key)}
@@ -126,8 +126,12 @@ def _build_custom(config: CustomModel, data: DataSizes) -> nn.Module:
             given = {"num_classes": data.outputs}
         case "timm":
             given = {"num_classes": data.outputs, "in_chans": data.input_shape[0]}
+        case "transformers":
+            has_head = "Classification" in config.name or "Segmentation" in config.name
+            given = {"num_labels": data.outputs} if has_head and data.outputs else {}
         case _:
-            given = {"input_shape": data.input_shape, "outputs": data.outputs}
+            sizes = {"input_shape": data.input_shape, "outputs": data.outputs}
+            given = {key: value for key, value in sizes.items() if _accepts_argument(config, key)}
     model = call_user_function("model", config, given)
     if not isinstance(model, nn.Module):
         raise ConfigError(f"model.name: {config.name} returned {type(model).__name__}, but a torch.nn.Module is needed")

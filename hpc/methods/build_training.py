@@ -12,12 +12,14 @@ from structlearn.hpc.config.sections.data import TextFiles
 from structlearn.hpc.config.sections.model import CustomModel, Lstm, ModelConfig
 from structlearn.hpc.config.sections.pruning import MaskFile
 from structlearn.hpc.config.sections.regularization import CustomMethod
+from structlearn.hpc.data.batch_tree import Batch, describe_tree, iter_tensors, split_batch
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods import build_model
 from structlearn.hpc.methods.build_model import DataSizes
 from structlearn.hpc.methods.module_modes import enter_training_mode
 from structlearn.hpc.methods.sparsity_levels import MaskFromFile
 from structlearn.hpc.methods.weight_averaging import RunSwa
+from structlearn.hpc.task.model_call import ModelCall
 from structlearn.hpc.user_code import call_user_function
 from structlearn.methods.method import Method, Setting, Task
 from structlearn.models.lstm import Recurrent
@@ -65,10 +67,18 @@ def as_config_errors(methods: Mapping[str, Method]) -> Iterator[None]:
         raise ConfigError(f"{key}: {error}") from error
 
 
-def _check_model_fits_data(model: ModelConfig, example: torch.Tensor, task: Task) -> None:
+def _check_model_fits_data(model: ModelConfig, example: Batch, data: DataSizes, task: Task) -> None:
     """Reject a built-in model that does not take this kind of input, or whose outputs do not fit the task."""
-    tokens = not example.is_floating_point()
-    if isinstance(model, CustomModel) or isinstance(model, Lstm) == tokens == (task == "sequence"):
+    if isinstance(model, CustomModel):
+        return
+    inputs = list(iter_tensors(split_batch(example)[0]))
+    if len(inputs) != 1 or not data.input_shape or not data.outputs or task == "segmentation":
+        raise ConfigError(
+            f"model.name: {model.name} takes one tensor, and predicts classes or numbers for each sample, but this is "
+            f"a task of the kind {task} with batches of {describe_tree(example)}; use a custom model"
+        )
+    tokens = not inputs[0].is_floating_point()
+    if isinstance(model, Lstm) == tokens and (task == "custom" or tokens == (task == "sequence")):
         return
     if isinstance(model, Lstm) != tokens:
         takes, given = (
@@ -85,7 +95,7 @@ def build_training(
     config: Config,
     methods: Mapping[str, Method],
     data: DataSizes,
-    example: torch.Tensor,
+    example: Batch,
     task: Task,
     num_targets: int,
     load: Callable[[nn.Module], None] = lambda _: None,
@@ -97,13 +107,13 @@ def build_training(
         config: the run.
         methods: the result of :func:`configured_methods`.
         data: sizes of inputs and outputs.
-        example: inputs of two samples; only their shape and dtype matter.
+        example: a batch of two samples, or its inputs if they are one tensor.
         task: what the model is trained for.
         num_targets: number of targets in the mean training loss: one for each sample (text: for each character).
         load: loads the initial weights into the model, before methods change it.
         deviation: standard deviation by which regression targets were divided, if they were.
     """
-    _check_model_fits_data(config.model, example, task)
+    _check_model_fits_data(config.model, example, data, task)
     model = build_model.build_model(config.model, data, config.seed)
     for layer in model.modules():
         if isinstance(layer, Recurrent):
@@ -114,5 +124,6 @@ def build_training(
         trained = None if isinstance(config.model, CustomModel) else False  # a function of the user's may load weights
     else:
         trained = True  # also where a checkpoint follows: its tensors have names and shapes by what methods do here
-    setting = Setting(task, num_targets, example, trained, deviation)
+    inputs = ModelCall.from_signature(model, example).inputs(example)
+    setting = Setting("custom" if config.task else task, num_targets, inputs, trained, deviation)
     return Training(model, list(methods.values()), setting, seed=config.seed)

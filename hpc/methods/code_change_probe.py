@@ -7,15 +7,16 @@ show ``forward``.
 
 import copy
 import math
-from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
 from structlearn.hpc.config.sections.model import CustomModel, ModelConfig
+from structlearn.hpc.data.batch_tree import Batch, iter_tensors, map_tensors
 from structlearn.hpc.data.custom.rng import seeded_global_rngs
+from structlearn.hpc.task.model_call import ModelCall
 from structlearn.seeding import make_generator
 
 _MAX_OUTPUTS: Final = 64
@@ -25,7 +26,7 @@ _TOLERANCE: Final = 1e-4
 convolutions it was 1.2e-6 at most, over nine networks of up to 121 layers."""
 
 
-def probe_model(config: ModelConfig, model: nn.Module, example: Tensor) -> Tensor | None:
+def probe_model(config: ModelConfig, model: nn.Module, example: Batch) -> Tensor | None:
     """Return some outputs of a new model for fixed inputs and fixed weights.
 
     The model is not modified, and its initial weights do not matter.
@@ -33,7 +34,7 @@ def probe_model(config: ModelConfig, model: nn.Module, example: Tensor) -> Tenso
     Args:
         config: the section ``model``.
         model: the model, on the host, before methods change it.
-        example: inputs of two samples; only their shape and dtype matter.
+        example: inputs of two samples; only their shape and dtype matter. Or a batch, if it is a tree.
 
     Returns:
         The outputs; None for a built-in model, for a 16-bit model, whose rounding errors are too large, and for a model
@@ -47,9 +48,9 @@ def probe_model(config: ModelConfig, model: nn.Module, example: Tensor) -> Tenso
             copied.eval()
             for number, each in enumerate(copied.parameters(), 1):
                 each.copy_(_fixed_weights(number, each))
-            tensors = list(
-                _iter_tensors(copied(_fixed_uniform(0, example) if example.is_floating_point() else example))
-            )
+            is_numbers = isinstance(example, Tensor) and example.is_floating_point()
+            batch = _fixed_uniform(0, example) if is_numbers else map_tensors(torch.clone, example)
+            tensors = list(iter_tensors(ModelCall.from_signature(copied, batch)(copied, batch)))
             outputs = torch.cat([each.detach().double().flatten() for each in tensors])
     except Exception:  # noqa: BLE001 - it is the user's code: perhaps it runs on another device only
         return None
@@ -68,15 +69,6 @@ def _fixed_weights(number: int, like: Tensor) -> Tensor:
 def _fixed_uniform(number: int, like: Tensor) -> Tensor:
     """Return numbers between -1 and 1 that depend only on ``number`` and their index."""
     return torch.from_numpy(np.asarray(make_generator(0, "probe", number).uniform(-1, 1, tuple(like.shape)))).to(like)
-
-
-def _iter_tensors(outputs: Any) -> Iterator[Tensor]:
-    """Yield all tensors in the outputs of a network."""
-    if isinstance(outputs, Tensor):
-        yield outputs
-    elif isinstance(outputs, Mapping | tuple | list):
-        for each in outputs.values() if isinstance(outputs, Mapping) else outputs:
-            yield from _iter_tensors(each)
 
 
 def probes_differ(before: Tensor | None, now: Tensor | None) -> bool:

@@ -8,9 +8,12 @@ from torch import Tensor, nn
 
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.model import CustomModel
+from structlearn.hpc.data.batch_tree import Batch
 from structlearn.hpc.data.custom.rng import seeded_global_rngs
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.files.checkpoints.snapshot import flatten_storable
+from structlearn.hpc.task.model_call import ModelCall, find_logits
+from structlearn.hpc.task.task_setup import needs_trial_batch
 from structlearn.methods.method import Task
 from structlearn.torch_utils.example_inputs import arguments_to_device
 from structlearn.torch_utils.model_copy import copy_model
@@ -23,7 +26,7 @@ _LEADING_AXES: Final[Mapping[Task, tuple[str, ...]]] = {
 """Axes of the outputs before the last one; a regression may have more, if its targets do."""
 
 
-def check_model(config: Config, model: nn.Module, example: Tensor, task: Task, outputs: int) -> None:
+def check_model(config: Config, model: nn.Module, example: Batch, task: Task, outputs: int) -> None:
     """Check a model's outputs on an example batch. The model is not modified; a meta-device copy is tried first.
 
     What cannot be tried on this host (a model that needs a GPU, say) is left to the first step. So is any error that is
@@ -32,7 +35,8 @@ def check_model(config: Config, model: nn.Module, example: Tensor, task: Task, o
     Args:
         config: the run.
         model: the model, on the host, before methods change it.
-        example: inputs of two samples; only their shape and dtype matter.
+        example: inputs of two samples, of which only shape and dtype matter; or a batch, if it is a tree. Then only the
+            signature is checked here, and the task tries the model later.
         task: what the model is trained for.
         outputs: number of outputs that the task needs.
 
@@ -40,6 +44,10 @@ def check_model(config: Config, model: nn.Module, example: Tensor, task: Task, o
         ConfigError: the model cannot be trained as configured.
     """
     _check_state_storable(config, model)
+    if needs_trial_batch(config, task, is_tree=not isinstance(example, Tensor)):
+        if config.task is None:
+            ModelCall.from_signature(model, example).check_signature(config.model.name, model, example)
+        return
     is_custom, size = isinstance(config.model, CustomModel), min(config.data.batch_size, len(example))
     if not is_custom and size > 1:
         return
@@ -48,7 +56,7 @@ def check_model(config: Config, model: nn.Module, example: Tensor, task: Task, o
             shape = ", ".join([*_LEADING_AXES[task], str(outputs)])
             raise ConfigError(
                 f"model.name: {config.model.name} returns {wrong}, but one tensor of the shape ({shape}) is "
-                f"needed; return that alone from its forward"
+                f"needed; return that from its forward, alone or under `logits`"
             )
 
 
@@ -86,7 +94,7 @@ def _trial_outputs(model: nn.Module, inputs: Tensor) -> Iterator[Any]:
                         "by; set data.batch_size to 2 or more, or take a network without BatchNorm"
                     ) from error
             else:
-                yield output
+                yield output if (logits := find_logits(output)) is None else logits
                 break
 
 

@@ -7,7 +7,7 @@ from torch.optim import Optimizer
 from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.files.record import Record
-from structlearn.hpc.task.evaluation import Score
+from structlearn.hpc.task.score import Score
 from structlearn.pruning.cut_decision import Decision
 from structlearn.structure import Plan
 from structlearn.training import Training

@@ -38,7 +38,7 @@ def measure_propagation(config: Config, notify: Callable[[str], None]) -> Report
     prior = data.PriorTraining(inherit_data_settings(pretrained, config.data))
     dataset = data.load_dataset(config.data, config.seed, prior, check_files=False)
     loader = data.build_loader(dataset, config.data, torch.device("cpu"), seed=config.seed, rank=0, world_size=1)
-    example = torch.zeros(2, *dataset.input_shape, dtype=getattr(torch, dataset.input_type))
+    example = dataset.example
     load = load_weights.make_weight_loader(config, alone, pretrained, dataset, notify)
 
     def begin(network: nn.Module) -> None:

@@ -1,6 +1,7 @@
 """Unstructured sparsity in a run: all ranks mask the same weights before the first step and each ticket level."""
 
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -89,7 +90,7 @@ class SparsityLevels(Restructuring):
         if not due:
             return False
         comm, ranks = exchange.comm, RankProcesses(exchange.comm, "choose the weights to keep")
-        local_samples = FixedBatches(self._samples.loader, self._samples.indices[comm.rank :: comm.size])
+        local_samples = replace(self._samples, indices=self._samples.indices[comm.rank :: comm.size])
         with exchange.consensus() if level else nullcontext():
             choice = choose_masks(sparsifier, local_samples, self._criterion, ranks)
         example, _ = next(iter(self._samples))

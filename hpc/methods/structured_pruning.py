@@ -12,7 +12,7 @@ from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.methods.restructuring import Restructuring
-from structlearn.hpc.task.evaluation import Score
+from structlearn.hpc.task.score import Score
 from structlearn.methods.unit_pruning import UnitPruning
 from structlearn.pruning import Pruner
 from structlearn.pruning.cut_decision import Decision, decide_cut

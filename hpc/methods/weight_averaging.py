@@ -20,6 +20,7 @@ from structlearn.hpc.config.sections.weight_averaging import Swa
 from structlearn.hpc.data.loading.batch_loader import BatchLoader
 from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.methods.torch_state import split_state_dict
+from structlearn.hpc.task.model_call import ModelCall
 from structlearn.methods.ema import MovingAverage
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.swa import UniformAverage
@@ -53,7 +54,9 @@ class RunSwa(Method):
         return RunSwaAverage(model, 0)
 
 
-def batch_norm_inputs(config: Config, loader: BatchLoader, exchange: Exchange) -> Iterator[Tensor] | None:
+def batch_norm_inputs(
+    config: Config, loader: BatchLoader, exchange: Exchange, call: ModelCall | None = None
+) -> Iterator[Any] | None:
     """Return this rank's inputs for recomputing the average's BatchNorm statistics; None if these are averaged.
 
     They are recomputed for ``swa``, and for ``ema`` under ``data.grow``, whose average remembers smaller images. The
@@ -64,14 +67,14 @@ def batch_norm_inputs(config: Config, loader: BatchLoader, exchange: Exchange) -
         return None
     count = -(-(config.swa or Swa()).samples // (data.batch_size * exchange.num_workers))
 
-    def inputs() -> Iterator[Tensor]:
+    def inputs() -> Iterator[Any]:
         if exchange.is_worker:
             batches = (
                 loader.unaugmented_batches(count)
                 if isinstance(data, ImageFolders)
                 else islice(loader.epoch_batches(0), count)
             )
-            yield from (each for each, _ in batches)
+            yield from map((call or ModelCall()).inputs, batches)
 
     return inputs()
 

@@ -51,6 +51,7 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
     saved_exchange = _checkpoint_exchange(before, components)
     state.load_shared_state(shared)
     components.pruning.restore(shared["pruning"], components.exchange, components.optimizer)
+    components.task.load_state_dict((loaded.rank_state or shared).get("task", {}))  # with other ranks: that of rank 0
     if changed and progress.ended_by:
         _reopen_finished_run(state, components)
     if loaded.rank_state is not None and saved_exchange is components.exchange:

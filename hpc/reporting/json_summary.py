@@ -9,7 +9,7 @@ from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG
 from structlearn.hpc.reporting.final_table import build_final_table as build_final_table  # noqa: PLC0414 - offered here, too
 from structlearn.hpc.reporting.learning_failure import detect_learning_failure
 from structlearn.hpc.run_state import RunState
-from structlearn.hpc.task.objective import Objective
+from structlearn.hpc.task.task import Task
 
 TOP5_KEYS: Final = ("valid_top5_accuracy", "test_top5_accuracy")
 
@@ -17,9 +17,9 @@ _MIN_CLASSES_FOR_TOP5: Final = 20
 """Number of classes up to which top-5 accuracy is uninformative: five random guesses are often right."""
 
 
-def shows_top5(objective: Objective) -> bool:
+def shows_top5(task: Task) -> bool:
     """Return whether the top-5 accuracy is informative for a run, and is therefore shown."""
-    return objective.has_top5 and objective.outputs > _MIN_CLASSES_FOR_TOP5
+    return task.has_top5 and task.outputs > _MIN_CLASSES_FOR_TOP5
 
 
 def summarize_run(components: Components, state: RunState, final_state: str) -> dict[str, Any]:
@@ -43,7 +43,7 @@ def summarize_run(components: Components, state: RunState, final_state: str) -> 
         "parameters": selected.get("parameters", sum(parameter.numel() for parameter in components.model.parameters())),
         **({"weights": sum(sparse.weights.values()), "weights_kept": sparse.kept} if len(sparse) else {}),
         **{key: _finite_or_none(selected.get(key)) for key in ("test_accuracy", "test_loss", "valid_accuracy")},
-        **{key: _finite_or_none(selected.get(key)) for key in TOP5_KEYS if shows_top5(components.objective)},
+        **{key: _finite_or_none(selected.get(key)) for key in TOP5_KEYS if shows_top5(components.task)},
         **({"answer_epoch": epoch} if (epoch := selected.get("epoch", 0)) < progress.epoch else {}),
         **({"rank_accuracies": [_finite_or_none(accuracy) for accuracy in single]} if single else {}),
         "seconds": round(progress.seconds, 3),

@@ -7,7 +7,7 @@ from structlearn.hpc.components import Components
 from structlearn.hpc.reporting.json_summary import shows_top5
 from structlearn.hpc.reporting.progress_display import ProgressDisplay, format_duration
 from structlearn.hpc.run_state import RunState
-from structlearn.hpc.task.evaluation import Score
+from structlearn.hpc.task.score import Score
 
 
 class Reporter:
@@ -68,7 +68,7 @@ class Reporter:
         for name, score in (("valid", valid), ("test", test)):
             if not math.isnan(score.loss):
                 accuracy = "" if math.isnan(score.accuracy) else f" {100 * score.accuracy:.2f} %"
-                if shows_top5(self.components.objective):
+                if shows_top5(self.components.task):
                     accuracy += f" (top 5: {100 * score.top5_accuracy:.2f} %)"
                 scores.append(f"{name} {score.loss:.4f}{accuracy}")
         if line := self.components.pruning.epoch_summary():

@@ -6,8 +6,10 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.data.batch_tree import Batch
 from structlearn.hpc.task.loss_buffer import NO_LOSS
-from structlearn.hpc.task.objective import ForwardFn, Objective
+from structlearn.hpc.task.model_call import ForwardFn
+from structlearn.hpc.task.task import Task
 
 _OPERATION: Final = "add up the weights of the batches"
 
@@ -20,38 +22,32 @@ class GradientAccumulator:
     are divided right before the last backward pass, during which the all-reduce starts.
 
     Args:
-        objective: the loss.
+        task: the task.
         model: the model whose gradients accumulate.
         batches: number of batches of this rank in the step.
         comm: the ranks that average their gradients in this step.
     """
 
-    def __init__(self, objective: Objective, model: nn.Module, batches: int, comm: Communicator) -> None:
-        self._objective, self._model, self._batches, self._comm = objective, model, batches, comm
+    def __init__(self, task: Task, model: nn.Module, batches: int, comm: Communicator) -> None:
+        self._task, self._model, self._batches, self._comm = task, model, batches, comm
         self._losses: list[Tensor] = []
         self._weights: list[Tensor] = []
         self._total: Tensor | None = None
         """The total weight of a rank's batches, averaged over the ranks."""
 
-    def add(self, forward: ForwardFn, inputs: Tensor, targets: Tensor) -> Tensor:
+    def add(self, forward: ForwardFn, batch: Batch) -> Tensor:
         """Return the scaled loss of the next batch, to call ``backward`` on. Collective for the last one."""
-        objective = self._objective
-        if objective.batch_reduction == "mean":
-            total_loss, loss = objective(forward, inputs, targets)
-            self._losses.append(loss)
+        regularizers = self._task.regularizers
+        loss, reported, weight, _, targets = self._task.batch_loss(forward, batch)
+        if self._task.batch_reduction == "sum":
+            loss = loss * (self._batches * self._comm.size)
+            reported = loss.detach()
+        self._losses.append(reported)
+        if weight is None:
+            total_loss = regularizers.added(loss, targets)
             return total_loss / self._batches if self._batches > 1 else total_loss
-        changed = objective.regularizers.targets(targets)
-        outputs = objective.compute_outputs(forward, inputs)
-        if objective.batch_reduction == "sum":
-            loss = objective.loss(outputs, changed) * (self._batches * self._comm.size)
-            self._losses.append(loss.detach())
-            return objective.regularizers.added(loss, changed) / self._batches
-        weight = objective.weight(outputs, changed, given=targets)
-        empty = weight == 0  # the mean over nothing is nan, and so may be its gradient
-        loss = torch.where(empty, 0.0, objective.loss(torch.where(empty, outputs.detach(), outputs), changed))
-        self._losses.append(loss.detach())
         self._weights.append(weight)
-        penalty = objective.regularizers.added(torch.zeros_like(loss), changed)
+        penalty = regularizers.added(torch.zeros_like(loss), targets)
         if len(self._weights) < self._batches:
             return (loss + penalty) * weight.to(loss.dtype)
         loss_share, penalty_share = self._normalize()

@@ -103,7 +103,7 @@ def detect_reduction(loss: LossFunction, output: Tensor, targets: Tensor) -> Red
 
 
 @contextmanager
-def preserve_loss_state(loss: LossFunction, device: torch.device) -> Iterator[None]:
+def preserve_loss_state(loss: object, device: torch.device) -> Iterator[None]:
     """Compute with gradients in this context, and restore the state of a loss and of the random generators after it."""
     function = loss.function if isinstance(loss, CustomLoss) else loss
     module = function if isinstance(function, nn.Module) else nn.Module()

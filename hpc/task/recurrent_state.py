@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -29,11 +30,11 @@ class RecurrentState:
         """Start the next batch from zeros."""
         self._states = []
 
-    def wrap(self, model: Callable[[Tensor], Tensor], *, keep: bool = True) -> Callable[[Tensor], Tensor]:
+    def wrap(self, model: Callable[..., Any], *, keep: bool = True) -> Callable[..., Any]:
         """Return a function that calls the model with the stored state and, if ``keep``, stores the new state."""
         return partial(self._call_with_state, model, keep=keep) if self._layers else model
 
-    def _call_with_state(self, model: Callable[[Tensor], Tensor], inputs: Tensor, *, keep: bool) -> Tensor:
+    def _call_with_state(self, model: Callable[..., Any], inputs: Tensor, *, keep: bool) -> Any:
         """Call the model. A batch may be smaller than the previous one, if its last texts have ended."""
         for number, layer in enumerate(self._layers):
             h, c = self._states[number] if self._states else (None, None)

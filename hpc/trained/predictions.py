@@ -74,7 +74,7 @@ def predict_batches(run_dir: Path | str, inputs: Any = None, *, probabilities: b
         for batch, targets in network.batches(samples, independent):
             rows = slice(start, start := start + len(batch))
             with torch.no_grad():
-                outputs = objective.compute_outputs(network.model, batch).cpu()
+                outputs = objective.predict(network.model, batch)[0].cpu()
             found: Arrays = {"sample": names[rows]}
             if network.about["task"] == "regression":
                 if network.scaler is not None:

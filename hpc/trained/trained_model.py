@@ -19,7 +19,7 @@ from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.methods.pretrained import data_inheritance
-from structlearn.hpc.task.objective import Objective
+from structlearn.hpc.task.supervised import SupervisedTask
 
 
 class TrainedModel:
@@ -52,13 +52,13 @@ class TrainedModel:
         self.fingerprint, self.keep_eval = finished.fingerprint, finished.keep_eval
         self._run_dir = run_dir
 
-    def objective(self, criterion: Callable[..., torch.Tensor] | None = None) -> Objective:
+    def objective(self, criterion: Callable[..., torch.Tensor] | None = None) -> SupervisedTask:
         """Return the objective that calls and scores the model as the run did.
 
         Args:
             criterion: the run's custom loss, if it has one.
         """
-        return Objective(
+        return SupervisedTask(
             self.about["task"],
             self.device,
             getattr(torch, self.config.compute.precision),

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from structlearn.step_hook import StepHook
     from structlearn.structure import Example, Structure
 
-Task = Literal["classification", "regression", "sequence"]
+Task = Literal["classification", "regression", "sequence", "multilabel", "segmentation", "custom"]
 DEFAULT_SHARE: Final = 0.1
 """Default strength of a penalty, as a fraction of the strength of the corresponding prior."""
 

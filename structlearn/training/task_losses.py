@@ -4,7 +4,9 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from torch import Tensor
-from torch.nn.functional import cross_entropy, mse_loss
+from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy, mse_loss
+
+from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 
 Criterion = Callable[[Any, Any], Tensor]
 
@@ -22,10 +24,21 @@ def _regression_loss(outputs: Tensor, targets: Tensor) -> Tensor:
     return mse_loss(outputs, targets)
 
 
+def _multilabel_loss(outputs: Tensor, targets: Tensor) -> Tensor:
+    """Return the mean binary cross-entropy over the targets that are not -100."""
+    labelled = targets != IGNORE_INDEX
+    total = binary_cross_entropy_with_logits(
+        outputs, targets.clamp(min=0).to(outputs.dtype), labelled.to(outputs.dtype), reduction="sum"
+    )
+    return total / labelled.sum()
+
+
 TASK_LOSSES: Final[Mapping[str, Criterion]] = {
     "classification": cross_entropy,
     "sequence": _sequence_loss,
     "regression": _regression_loss,
+    "multilabel": _multilabel_loss,
+    "segmentation": cross_entropy,
 }
 
 

@@ -11,7 +11,7 @@ from structlearn.hpc import data
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.data import InMemoryLoader
 from structlearn.hpc.methods import build_model, build_optimizer
-from structlearn.hpc.task.objective import Objective
+from structlearn.hpc.task.supervised import SupervisedTask
 
 MODEL = ("--model.name", "mlp", "--model.widths", "[32]", "--data.name", "digits", "--epochs", "2")
 CPU = torch.device("cpu")
@@ -196,14 +196,14 @@ def by_hand(values, ranks, tau):
         model = build_model.build_model(config.model, dataset, config.seed)
         feed = InMemoryLoader(dataset, config.data, CPU, seed=config.seed, rank=rank, world_size=ranks)
         workers.append((model, build_optimizer.build_optimizer(config.optimizer, model), feed))
-    objective, seen, step = Objective(dataset.task, CPU, torch.float32), [], 0
+    objective, seen, step = SupervisedTask(dataset.task, CPU, torch.float32), [], 0
     for epoch in range(config.epochs):
         for batches in zip(*(feed.epoch_batches(epoch) for _, _, feed in workers), strict=True):
             step += 1
             of_step = []
             for (model, stepper, _), (inputs, targets) in zip(workers, batches, strict=True):
                 stepper.zero_grad()
-                minimised, loss = objective(model, inputs, targets)
+                minimised, loss = objective.total_loss(model, (inputs, targets))
                 minimised.backward()
                 stepper.step()
                 of_step.append(loss.item())

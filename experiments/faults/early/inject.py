@@ -29,7 +29,7 @@ from typing import Any, Final
 
 KINDS: Final = {"SIGKILL": signal.SIGKILL, "SIGSTOP": signal.SIGSTOP, "SIGTERM": signal.SIGTERM, "exception": None}
 ENTERED_BY: Final = {
-    "training": (("structlearn.hpc.task.objective", "Objective.__call__"), ("torch", "Tensor.backward")),
+    "training": (("structlearn.hpc.task.supervised", "SupervisedTask.batch_loss"), ("torch", "Tensor.backward")),
     "mixing": (("structlearn.hpc.exchange.gossip", "GossipStrategy.after_step"),),
     "checkpoint": (
         ("structlearn.hpc.files.checkpoints.manager", "CheckpointManager.async_save"),

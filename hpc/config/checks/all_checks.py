@@ -1,7 +1,6 @@
 """Run all checks of a configuration before any rank starts, and report their problems together."""
 
 from collections.abc import Iterator
-from typing import Any
 
 from structlearn.hpc.config.checks import ignored_options, pruning_checks, training_checks
 from structlearn.hpc.config.checks.data_checks import dataset_problems, model_data_problems, unused_data_key_problems
@@ -20,7 +19,7 @@ from structlearn.hpc.config.checks.regularization_checks import penalty_problems
 from structlearn.hpc.config.checks.training_checks import combination_problems, evaluation_problems, swa_problems
 from structlearn.hpc.config.frozen_config import check_run_folder
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.custom_code import CustomSection, missing_module_problem
+from structlearn.hpc.config.sections.custom_code import missing_module_problem
 from structlearn.hpc.config.sections.exchange import count_workers
 from structlearn.hpc.errors import ConfigError
 
@@ -35,6 +34,7 @@ def check_config(config: Config, local_ranks: int | None, world_size: int) -> No
     """
     problems = [
         *combination_problems(config),
+        *training_checks.task_problems(config),
         *unused_data_key_problems(config),
         *evaluation_problems(config),
         *model_data_problems(config),
@@ -63,11 +63,6 @@ def check_config(config: Config, local_ranks: int | None, world_size: int) -> No
 
 def custom_module_problems(config: Config) -> Iterator[str]:
     """Check that the modules of custom functions can be found."""
-    sections: dict[str, Any] = {"data": config.data, "model": config.model} | {
-        f"regularizers.{n}": each for n, each in enumerate(config.regularizers)
-    }
-    if config.loss is not None:
-        sections["loss"] = config.loss
-    for key, section in sections.items():
-        if isinstance(section, CustomSection) and (problem := missing_module_problem(key, section)):
+    for key, section in config.custom_sections.items():
+        if problem := missing_module_problem(key, section):
             yield problem

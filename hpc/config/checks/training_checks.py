@@ -50,6 +50,19 @@ def _alrao_problems(config: Config, optimizer: Alrao | AlraoAdam) -> Iterator[st
         )
 
 
+def task_problems(config: Config) -> Iterator[str]:
+    """Check that nothing else needs to know how a custom task computes its loss."""
+    if config.task is None:
+        return
+    if config.loss is not None:
+        yield f"loss: {config.task.name} computes the loss itself; leave one of loss and task out"
+    if isinstance(config.optimizer, Alrao | AlraoAdam):
+        yield (
+            f"task: optimizer.name: {config.optimizer.name} mixes the likelihoods of its output layers, so it has its "
+            f"own loss; take another optimizer, or leave task out"
+        )
+
+
 def swa_problems(config: Config) -> Iterator[str]:
     """Check that the ``swa`` average can be the run's final model."""
     if config.swa is not None and config.ema is not None:
@@ -78,6 +91,8 @@ def record_problems(config: Config, ranks: int) -> Iterator[str]:
         got = f"record.noise_every: got {record.noise_every}, but"
         if not isinstance(exchange, Sync):
             yield f"{got} with {exchange.name} ranks hold different networks; take exchange.name: sync, or give auto"
+        elif ranks == 1 and config.task is not None:
+            yield f"{got} one rank splits the outputs of its batch, which a task hides; use two ranks, or give auto"
         elif ranks == config.data.batch_size == 1:
             yield f"{got} one rank compares two halves of its batch; raise data.batch_size, or give auto"
     if record.smoothness_every is None:

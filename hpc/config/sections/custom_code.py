@@ -15,8 +15,8 @@ from structlearn.methods.options import Text, section
 class CustomSection:
     """A function or class of your own; all keys but ``name`` are passed to it."""
 
-    name: Annotated[Text, Field(pattern=r"^[A-Za-z_][\w.]*:[A-Za-z_]\w*$")]
-    """`package.module:function`."""
+    name: Annotated[Text, Field(pattern=r"^[A-Za-z_][\w.]*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*$")]
+    """`package.module:function`, or `package.module:Class.method`."""
     options: dict[str, JsonValue] = Field(default_factory=dict)
     """Keyword arguments of the function."""
 

@@ -142,10 +142,11 @@ class CustomData(CustomSection, DataSection):
     ``options`` holds.
     """
 
-    task: Literal["auto", "classification", "regression", "sequence", "multilabel", "segmentation"] = "auto"
+    task: Literal["auto", "classification", "regression", "sequence", "multilabel", "segmentation", "custom"] = "auto"
     """classification: a class for each sample; regression: numbers for each sample; sequence: a class at each position
     of each sample; multilabel: 0 or 1 for each sample and label; segmentation: a mask with a class for each pixel;
-    auto: by the types of inputs and targets, where they leave no doubt."""
+    custom: none of these, so that the model or the key `task` gives the loss; auto: by the types of inputs and
+    targets, where they leave no doubt."""
     normalize: Normalize = "none"
     """channel: subtract the mean and divide by the standard deviation, both from training samples, of each column
     (samples of one axis), of each channel (the first of three axes or more), or of all values (two axes); none: leave

@@ -3,16 +3,16 @@
 import copy
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
-from typing import Literal, Self
+from typing import Any, Literal, Self
 
 import numpy as np
 import numpy.typing as npt
-from torch import Tensor
 
 from structlearn.hpc.config.data_files.split_sizes import steps_per_epoch
+from structlearn.hpc.data.batch_tree import Batch as Batch  # noqa: PLC0414 - loaders import it from here
+from structlearn.hpc.data.batch_tree import split_batch
 from structlearn.hpc.data.loading.sample_order import evaluation_shard, rank_batches
 
-Batch = tuple[Tensor, Tensor]
 EVALUATION_BATCH = 256
 
 
@@ -90,9 +90,13 @@ class BatchLoader(ABC):
         """Return this rank's first ``count`` training batches (one epoch at most), without augmentation."""
         return self.indexed_batches(list(self._sample_order(0, 0)[:count]))
 
-    def example_inputs(self) -> Tensor:
+    def example_inputs(self) -> Any:
         """Return the inputs of one validation batch, the same on every rank."""
-        return next(iter(self.evaluation_batches("valid", whole=True)))[0]
+        return split_batch(next(iter(self.evaluation_batches("valid", whole=True))))[0]
+
+    def first_batch(self) -> Batch:
+        """Return the first training batch of a single rank, the same on every rank."""
+        return next(iter(self.for_rank(0, 1).epoch_batches(0)))
 
     def _sample_order(self, epoch: int, start: int) -> npt.NDArray[np.int64]:
         """Return this rank's sample indices from step ``start`` of an epoch on, (batches, batch_size)."""

@@ -10,7 +10,7 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 from itertools import repeat
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -178,7 +178,7 @@ class InMemoryLoader(BatchLoader):
             else self._select_normalized(*self._normalized_train, index)
         )
 
-    def example_inputs(self) -> Tensor:
+    def example_inputs(self) -> Any:
         """Return the inputs of one validation batch, the same on every rank."""
         if not self._carry:
             return super().example_inputs()

@@ -131,9 +131,9 @@ def test_a_network_that_stands_still_has_the_noise_of_its_samples(accumulate, tm
     still = {"optimizer": {"name": "sgd", "lr": 1e-12}, "data": {"name": "digits", "batch_size": 8}, "epochs": 3}
     engine = trained(tmp_path / "run", {"noise_every": 1}, accumulate=accumulate, **still)
     model, parameters = engine.components.model, list(engine.components.model.parameters())
-    objective = engine.components.objective
+    objective = engine.components.task
     single = torch.stack([
-        torch.cat([each.flatten() for each in torch.autograd.grad(objective(model, x, y)[0], parameters)])
+        torch.cat([each.flatten() for each in torch.autograd.grad(objective.total_loss(model, (x, y))[0], parameters)])
         for inputs, targets in engine.components.loader.epoch_batches(0)
         for x, y in zip(inputs.split(1), targets.split(1), strict=True)
     ])  # fmt: skip

@@ -192,7 +192,7 @@ def change_of_one_step(tmp_path, clip_norm: float | None) -> float:
     from structlearn.hpc.files.record_writer import RecordWriter
     from structlearn.hpc.reporting.progress_display import SilentDisplay
     from structlearn.hpc.stop_signals import StopRequest
-    from structlearn.hpc.task.objective import Objective
+    from structlearn.hpc.task.supervised import SupervisedTask
     from structlearn.methods.method import Setting
     from structlearn.training import Training
 
@@ -201,9 +201,9 @@ def change_of_one_step(tmp_path, clip_norm: float | None) -> float:
     before = torch.cat([parameter.detach().flatten().clone() for parameter in model.parameters()])
     (tmp_path / "logs").mkdir(exist_ok=True)
 
-    class Doubles(Objective):
-        def compute_outputs(self, net: Any, inputs: torch.Tensor) -> torch.Tensor:
-            return net(inputs.double())
+    class Doubles(SupervisedTask):
+        def _compute_outputs(self, net: Any, batch: Any) -> torch.Tensor:
+            return net(batch[0].double())
 
         def loss(self, answer: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
             return super().loss(answer, targets.double())

@@ -18,7 +18,7 @@ from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
 from structlearn.hpc.stop_signals import StopRequest
-from structlearn.hpc.task.objective import Objective
+from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.penalties import penalise
 
 DIGITS = {
@@ -69,13 +69,13 @@ def by_hand(regularise, **sections):
     dataset = data.load_dataset(config.data, config.seed)
     model = build_model.build_model(config.model, dataset, config.seed)
     stepper = build_optimizer.build_optimizer(config.optimizer, model)
-    objective = Objective(dataset.task, CPU, torch.float32)
+    objective = SupervisedTask(dataset.task, CPU, torch.float32)
     feed = InMemoryLoader(dataset, config.data, CPU, seed=config.seed, rank=0, world_size=1)
     seen = []
     for epoch in range(config.epochs):
         for inputs, targets in feed.epoch_batches(epoch):
             stepper.zero_grad()
-            loss, _ = objective(model, inputs, targets)
+            loss, _ = objective.total_loss(model, (inputs, targets))
             loss.backward()
             regularise(model, len(dataset.train))
             stepper.step()

@@ -18,7 +18,7 @@ from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
 from structlearn.hpc.stop_signals import StopRequest
-from structlearn.hpc.task.objective import Objective
+from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.trained import export_model
 from structlearn.regularizers import Shade
 from structlearn.training import prepare
@@ -155,7 +155,7 @@ def test_a_run_does_bit_for_bit_what_a_loop_by_hand_does_and_records_the_tasks_l
     model = build_model.build_model(config.model, dataset, config.seed)
     shade = Shade(model, torch.zeros(2, *dataset.input_shape), strength=0.01)
     stepper = build_optimizer.build_optimizer(config.optimizer, model)
-    objective = Objective(dataset.task, CPU, torch.float32)
+    objective = SupervisedTask(dataset.task, CPU, torch.float32)
     feed = InMemoryLoader(dataset, config.data, CPU, seed=config.seed, rank=0, world_size=1)
     seen, added = [], []
     for epoch in range(config.epochs):

@@ -25,7 +25,7 @@ from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
 from structlearn.hpc.run_state import RunState
 from structlearn.hpc.stop_signals import StopRequest
-from structlearn.hpc.task.evaluation import UNKNOWN_SCORE, Score
+from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
 
 WORSE = {  # from the fourth epoch on, by steps that are far too long
     "epochs": 6,

@@ -18,7 +18,7 @@ from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
 from structlearn.hpc.stop_signals import StopRequest
-from structlearn.hpc.task.evaluation import Score
+from structlearn.hpc.task.score import Score
 
 RUN = {
     "epochs": 2,

@@ -16,7 +16,8 @@ from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.rank import run_rank as run
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.hpc.task.custom_loss import build_custom_loss
-from structlearn.hpc.task.objective import Objective
+from structlearn.hpc.task.loss_reduction import Reduction
+from structlearn.hpc.task.supervised import SupervisedTask
 
 CPU = torch.device("cpu")
 DIGITS = {"epochs": 2, "model": {"name": "mlp", "widths": [16]}, "data": {"name": "digits", "train_size": 320}}
@@ -129,11 +130,13 @@ def test_a_score_is_the_mean_over_answers_and_sees_their_shape(task):
         seen.append((tuple(answers.shape), tuple(targets.shape)))
         return answers.mean()
 
+    objective = SupervisedTask(task, CPU, torch.float32, criterion=loss, reduction=Reduction("mean"))
     with torch.no_grad():
-        total, right, answers, _ = Objective(task, CPU, torch.float32, criterion=loss).score(answer, targets).tolist()
-    assert total / answers == pytest.approx(answer.mean().item(), rel=1e-5)
+        score = objective.score_from_sums(objective.score_outputs(iter([(answer, targets)])).tolist())
+    assert score.loss == pytest.approx(answer.mean().item(), rel=1e-5)
     assert seen == [(shape, tuple(targets.shape))]
-    assert math.isnan(right) if task == "regression" else right == (answer.argmax(-1) == 0).sum()
+    right = int((answer.argmax(-1) == 0).sum())
+    assert math.isnan(score.accuracy) if task == "regression" else score.accuracy == right / targets.numel()
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from structlearn.hpc.task.evaluation import evaluate_model
 from structlearn.hpc.task.gradient_accumulation import GradientAccumulator
 from structlearn.hpc.task.loss_buffer import NO_LOSS, LossBuffer
 from structlearn.hpc.task.loss_reduction import detect_reduction, trial_targets
-from structlearn.hpc.task.objective import Objective
+from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.trained.score_samples import evaluate as evaluate_run
 from structlearn.regularizers import LabelSmoothing, Regularizers
 
@@ -82,7 +82,7 @@ def problem(task, samples=96):
 
 def objective_for(task, loss, targets):
     reduction = detect_reduction(loss, torch.empty(3), trial_targets(targets, 3))
-    return Objective(task, CPU, torch.float32, 3, criterion=loss, reduction=reduction)
+    return SupervisedTask(task, CPU, torch.float32, 3, criterion=loss, reduction=reduction)
 
 
 def accumulated(objective, model, inputs, targets, size):
@@ -90,7 +90,7 @@ def accumulated(objective, model, inputs, targets, size):
     model.zero_grad()
     step = GradientAccumulator(objective, model, len(inputs) // size, SingleProcess())
     for batch in zip(inputs.split(size), targets.split(size), strict=True):
-        step.add(model, *batch).backward()
+        step.add(model, batch).backward()
     return step.loss(), model.weight.grad
 
 
@@ -152,7 +152,7 @@ def test_targets_of_minus_100_count_in_no_step_and_no_score(smoothing):
     model, inputs, targets = problem("classification")
     targets[:8] = targets[50:53] = -100
     regularizers = Regularizers([LabelSmoothing(model, smoothing, classes=3)])
-    objective = Objective("classification", CPU, torch.float32, 3, regularizers=regularizers, padded=True)
+    objective = SupervisedTask("classification", CPU, torch.float32, 3, regularizers=regularizers, padded=True)
     outputs, labels = model(inputs)[targets >= 0], targets[targets >= 0]
     whole = functional.cross_entropy(outputs, labels, label_smoothing=smoothing)
     value, gradient = accumulated(objective, model, inputs, targets, 4)
@@ -165,7 +165,7 @@ def test_targets_of_minus_100_count_in_no_step_and_no_score(smoothing):
 
 def test_a_step_without_any_label_has_no_gradient_and_is_in_no_mean():
     model, inputs, _ = problem("classification")
-    objective = Objective("classification", CPU, torch.float32, 3, padded=True)
+    objective = SupervisedTask("classification", CPU, torch.float32, 3, padded=True)
     value, gradient = accumulated(objective, model, inputs, torch.full((96,), -100), 48)
     assert (value, gradient.abs().max()) == (NO_LOSS, 0)
     losses = LossBuffer(3, CPU)
@@ -179,7 +179,7 @@ def test_the_evaluated_loss_is_that_of_all_samples_for_any_batch_size(name):
     task, loss, _ = LOSSES[name]
     model, inputs, targets = problem(task)
     for size in (2, 7, 96):
-        objective = Objective(task, CPU, torch.float32, 3, criterion=loss)
+        objective = SupervisedTask(task, CPU, torch.float32, 3, criterion=loss)
         score = evaluate_model(
             model, zip(inputs.split(size), targets.split(size), strict=True), objective, SingleProcess(), "x"
         )

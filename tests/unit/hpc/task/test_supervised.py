@@ -1,6 +1,7 @@
 """Losses and scores against formulas written in numpy."""
 
 import math
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -11,13 +12,18 @@ from torch.nn.functional import one_hot
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from structlearn.hpc.errors import RunError
-from structlearn.hpc.task.objective import Objective
+from structlearn.hpc.task.supervised import SupervisedTask
 
 CPU = torch.device("cpu")
 
 
-def objective(task: str, precision: torch.dtype = torch.float32) -> Objective:
-    return Objective(task, CPU, precision)
+def score_of(task: SupervisedTask, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+    """The sums that ranks add: loss, correct, targets, top-5 correct."""
+    return replace(task, device=outputs.device).score_outputs(iter([(outputs, targets)]))
+
+
+def objective(task: str, precision: torch.dtype = torch.float32) -> SupervisedTask:
+    return SupervisedTask(task, CPU, precision)
 
 
 def cross_entropies(answer: torch.Tensor, targets: torch.Tensor) -> np.ndarray:
@@ -84,7 +90,7 @@ def test_probabilities_need_an_output_for_each_class():
 @pytest.mark.parametrize("task", TASKS)
 def test_the_score_is_sums_in_float64(task):
     answer, targets = batch(task)
-    score = objective(task).score(answer, targets)
+    score = score_of(objective(task), answer, targets)
     losses = expected(task, answer, targets)
     assert score.dtype == torch.float64
     assert score[0].item() == pytest.approx(losses.sum(), rel=1e-6)
@@ -102,35 +108,35 @@ def test_the_top_5_accuracy_counts_right_classes_among_the_five_likeliest():
     answer[range(100), targets[:100]] += 3
     likeliest = np.argsort(-answer.numpy(), axis=1)[:, :5]
     expected = sum(target in row for row, target in zip(likeliest, targets.tolist(), strict=True))
-    score = Objective("classification", CPU, torch.float32, 30).score(answer, targets)
+    score = score_of(SupervisedTask("classification", CPU, torch.float32, 30), answer, targets)
     assert score[1] < score[3].item() == expected < 200
 
 
 def test_answers_that_say_nothing_are_no_top_5_accuracy():
-    objective, targets = Objective("classification", CPU, torch.float32, 20), torch.arange(20)
-    assert objective.score(torch.zeros(20, 20), targets)[3] == 5
-    assert objective.score(torch.full((20, 20), math.nan), targets)[3] == 0
+    objective, targets = SupervisedTask("classification", CPU, torch.float32, 20), torch.arange(20)
+    assert score_of(objective, torch.zeros(20, 20), targets)[3] == 5
+    assert score_of(objective, torch.full((20, 20), math.nan), targets)[3] == 0
 
 
 @pytest.mark.parametrize(("task", "outputs"), [("classification", 5), ("sequence", 30), ("regression", 30)])
 def test_there_is_no_top_5_accuracy_of_five_classes_a_sequence_or_a_regression(task, outputs):
-    assert Objective(task, CPU, torch.float32, outputs).score(*batch(task))[3].isnan()
+    assert score_of(SupervisedTask(task, CPU, torch.float32, outputs), *batch(task))[3].isnan()
 
 
 @pytest.mark.parametrize("task", TASKS)
 @pytest.mark.parametrize("cuts", [[1], [5], [3, 4, 11], list(range(1, 12))], ids=str)
 def test_scores_of_any_split_of_a_batch_add_up(task, cuts):
     answer, targets = batch(task)
-    whole = objective(task).score(answer, targets)
+    whole = score_of(objective(task), answer, targets)
     answers, rest = answer.tensor_split(cuts), targets.tensor_split(cuts)
-    parts = [objective(task).score(*part) for part in zip(answers, rest, strict=True)]
+    parts = [score_of(objective(task), *part) for part in zip(answers, rest, strict=True)]
     torch.testing.assert_close(sum(parts), whole, rtol=1e-12, atol=0, equal_nan=True)
 
 
 @pytest.mark.parametrize("task", TASKS)
 def test_loss_and_score_agree(task):
     answer, targets = batch(task)
-    score = objective(task).score(answer, targets)
+    score = score_of(objective(task), answer, targets)
     assert (score[0] / score[2]).item() == pytest.approx(objective(task).loss(answer, targets).item(), rel=1e-6)
 
 
@@ -152,7 +158,7 @@ def test_a_score_needs_no_copy_from_the_host(task):
     with FakeTensorMode() as fake, Devices() as devices:
         answer, targets = (torch.empty_like(fake.from_tensor(value), device="cuda") for value in batch(task))
         devices.seen.clear()
-        objective(task).score(answer, targets)
+        score_of(objective(task), answer, targets)
         assert devices.seen == {"cuda"}
         torch.tensor(3, device="cuda")  # what it would look like
         assert devices.seen == {"cuda", "cpu"}
@@ -160,7 +166,7 @@ def test_a_score_needs_no_copy_from_the_host(task):
 
 def test_a_top_5_accuracy_needs_no_value_on_the_host():
     answer, targets = torch.empty(4, 30, device="meta"), torch.empty(4, dtype=torch.int64, device="meta")
-    assert Objective("classification", CPU, torch.float32, 30).score(answer, targets).is_meta
+    assert score_of(SupervisedTask("classification", answer.device, torch.float32, 30), answer, targets).is_meta
 
 
 @pytest.mark.gpu
@@ -171,14 +177,14 @@ def test_a_score_does_not_wait_for_the_device(task):
     answer, targets = (value.to(cuda) for value in batch(task))
     torch.cuda.set_sync_debug_mode("error")
     try:
-        score = Objective(task, cuda, torch.float32).score(answer, targets)
+        score = score_of(SupervisedTask(task, cuda, torch.float32), answer, targets)
     finally:
         torch.cuda.set_sync_debug_mode("default")
-    torch.testing.assert_close(score.cpu(), objective(task).score(*batch(task)), equal_nan=True, rtol=1e-6, atol=0)
+    torch.testing.assert_close(score.cpu(), score_of(objective(task), *batch(task)), equal_nan=True, rtol=1e-6, atol=0)
 
 
 def test_an_empty_batch_scores_nothing():
-    score = objective("classification").score(torch.zeros(0, 5), torch.zeros(0, dtype=torch.int64))
+    score = score_of(objective("classification"), torch.zeros(0, 5), torch.zeros(0, dtype=torch.int64))
     assert score[:3].tolist() == [0, 0, 0]
 
 
@@ -186,7 +192,7 @@ def test_an_empty_batch_scores_nothing():
 def test_gradients_flow_from_the_loss_of_a_model(task):
     answer, targets = batch(task)
     model = nn.Linear(answer.shape[-1], answer.shape[-1])
-    minimised, loss = objective(task)(model, answer, targets)
+    minimised, loss = objective(task).total_loss(model, (answer, targets))
     minimised.backward()
     assert not loss.requires_grad
     assert loss.item() == pytest.approx(expected(task, model(answer).detach(), targets).mean(), rel=1e-5)
@@ -211,22 +217,24 @@ class Spy(nn.Module):
 def test_the_answer_is_float32_in_whatever_precision_it_was_computed(precision):
     answer, targets = batch("classification")
     model = Spy()
-    loss, _ = objective("classification", precision)(model, answer, targets)
+    loss, _ = objective("classification", precision).total_loss(model, (answer, targets))
     loss.backward()
     assert model.seen == precision
     assert loss.dtype == model.linear.weight.grad.dtype == model.linear.weight.dtype == torch.float32
-    assert objective("classification", precision).compute_outputs(model, answer).dtype == torch.float32
+    assert objective("classification", precision).predict(model, answer)[0].dtype == torch.float32
 
 
 def test_bfloat16_is_close_to_float32():
     answer, targets = batch("classification")
     torch.manual_seed(0)
     model = Spy()
-    exact, rough = (objective("classification", p)(model, answer, targets)[1] for p in (torch.float32, torch.bfloat16))
+    exact, rough = (
+        objective("classification", p).total_loss(model, (answer, targets))[1] for p in (torch.float32, torch.bfloat16)
+    )
     assert exact.item() == pytest.approx(rough.item(), rel=0.02)
     assert exact.item() != rough.item()
 
 
 def test_autocast_ends_with_the_answer():
-    objective("classification", torch.bfloat16).compute_outputs(Spy(), batch("classification")[0])
+    objective("classification", torch.bfloat16).predict(Spy(), batch("classification")[0])
     assert not torch.is_autocast_enabled("cpu")

@@ -84,9 +84,9 @@ def test_losses_are_mean_squared_errors_over_columns_each_in_its_own_units(tmp_p
         for each in engine.components.model.parameters():
             each.zero_()
     dataset = data.load_dataset(engine.components.config.data, 0)
-    found = engine.components.objective
-    _, loss = found(
-        engine.components.model, torch.zeros(len(dataset.train), 4), dataset.scaler.apply(dataset.train.targets)
+    found = engine.components.task
+    _, loss = found.total_loss(
+        engine.components.model, (torch.zeros(len(dataset.train), 4), dataset.scaler.apply(dataset.train.targets))
     )
     expected = dataset.train.targets.var(0, correction=0).mean()
     assert dataset.scaler.std[2] == 1
@@ -229,5 +229,5 @@ def test_noise_on_labels_is_in_their_own_units(tmp_path):
     engine = engine_of(values(tmp_path, regularizers=[{"name": "label_noise", "deviation": 5.0}]))
     std = float(data.load_dataset(engine.components.config.data, 0).scaler.std)
     engine.components.model.train()
-    noise = engine.components.objective.regularizers.targets(torch.zeros(100_000, 1))
+    noise = engine.components.task.regularizers.targets(torch.zeros(100_000, 1))
     assert float(noise.std()) == pytest.approx(5 / std, rel=0.02)

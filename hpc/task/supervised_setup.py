@@ -1,4 +1,4 @@
-"""Adapt a run's objective to its custom loss and to ignored targets (-100, as in torch: padding, missing labels)."""
+"""Adapt the built-in task to a custom loss and to ignored targets (-100, as in torch: padding, missing labels)."""
 
 import math
 from collections.abc import Iterator, Mapping
@@ -8,13 +8,14 @@ from typing import Any, Final
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn.functional import one_hot
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Sync
 from structlearn.hpc.data import BatchLoader, DataSet, TensorSamples, constant_baseline
+from structlearn.hpc.data.batch_tree import Batch
 from structlearn.hpc.data.custom.map_style import MapStyleSamples
 from structlearn.hpc.data.dataset import Samples
 from structlearn.hpc.data.standardization import loss_targets
@@ -22,8 +23,10 @@ from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.run_folder import SAMPLES_FILE, is_resumable
 from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.hpc.task.loss_reduction import Reduction, detect_reduction, preserve_loss_state, trial_targets
-from structlearn.hpc.task.objective import Objective
+from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+from structlearn.torch_utils.restore_state import trial_pass
+from structlearn.torch_utils.train_eval_modes import evaluating
 
 
 def labelled_fraction(samples: Samples) -> float:
@@ -46,40 +49,46 @@ _LARGE_TARGET_FACTOR: Final = 100.0
 """Magnitude of unstandardized targets above which a run warns about them."""
 
 
-def adapt_objective(
-    objective: Objective,
+def adapt_to_data(
+    task: SupervisedTask,
     config: Config,
     dataset: DataSet,
     loader: BatchLoader,
-    output: Tensor | None,
+    trial: tuple[Tensor | None, Tensor | None],
     comm: Communicator,
-) -> Objective:
-    """Return the objective with what it needs to know of the targets and of a custom loss. Collective.
+) -> SupervisedTask:
+    """Return the task with what it needs to know of the targets and of a custom loss. Collective.
 
     Args:
-        objective: the objective for the run's task and loss.
+        task: the task.
         config: the run.
         dataset: its samples.
         loader: their batches.
-        output: the model's output for one sample, without values; None: it has the usual shape for the task.
+        trial: for a custom loss, the model's output for one sample (None: it has the usual shape for the task), and
+            targets for outputs of that shape (None: take them from the dataset).
         comm: the ranks.
 
     Raises:
         ConfigError: the optimizer cannot ignore targets.
     """
-    objective = replace(objective, padded=labelled_fraction(dataset.train) < 1)
-    if objective.padded and objective.mixture is not None:
+    if task.typical_count is None:
+        task = replace(task, padded=labelled_fraction(dataset.train) < 1)
+    else:  # targets that are not known before they are read; the mixture has no weighted mean of single classes
+        task = replace(task, padded=task.mixture is None or task.kind not in {"classification", "regression"})
+    if task.padded and task.mixture is not None:
         raise ConfigError(
             f"optimizer.name: {config.optimizer.name} cannot ignore targets of {IGNORE_INDEX} (padding, or samples "
             f"without a label); take another optimizer, such as adam or sgd, or give only labelled samples "
             f"without padding"
         )
-    if objective.criterion is None:
-        return objective
-    targets = trial_targets(_sample_targets(config, dataset, loader).to(objective.device), objective.classes)
+    if task.criterion is None:
+        return task
+    output, targets = trial
+    targets = _sample_targets(config, dataset, loader) if targets is None else targets
+    targets = trial_targets(targets.to(task.device), task.classes)
     if output is None:
         output = torch.empty(*targets.shape[1:], *[dataset.outputs] * (dataset.task != "regression"))
-    found = detect_reduction(objective.criterion, output, targets)
+    found = detect_reduction(task.criterion, output, targets)
     if len(set(comm.all_gather(found.kind, "compare the reductions of the loss"))) > 1:  # a loss that draws at random
         found = Reduction("unknown")
     if found.kind in {"sum", "joint"} and comm.all_gather(_began_as_mean(config), "look for a checkpoint")[0]:
@@ -88,8 +97,15 @@ def adapt_objective(
     if found.kind == "weighted" and not targets.is_floating_point() and output.dim() == targets.dim():
         some = targets[targets.reshape(len(targets), -1).amax(1) >= 0].clamp(min=0)
         some = some[:: 1 + len(some) * output.numel() // 2**22]
-        soft = detect_reduction(objective.criterion, output, one_hot(some, output.shape[-1]).float())
-    return replace(objective, reduction=found, soft_reduction=soft)
+        soft = detect_reduction(task.criterion, output, one_hot(some, output.shape[-1]).float())
+    return replace(task, reduction=found, soft_reduction=soft)
+
+
+def trial_prediction(task: SupervisedTask, model: nn.Module, batch: Batch) -> tuple[Tensor, Tensor]:
+    """Return the `trial` of :func:`adapt_to_data` from a real batch. The model is left as it is."""
+    with trial_pass(model), evaluating(model), torch.no_grad():
+        outputs, targets = task.predict(model, batch)
+    return outputs[0], targets
 
 
 def _began_as_mean(config: Config) -> bool:
@@ -114,38 +130,38 @@ def _sample_targets(config: Config, dataset: DataSet, loader: BatchLoader) -> Te
     return torch.cat([targets for _, targets in loader.indexed_batches(batches)])
 
 
-def constant_scores(objective: Objective, config: Config, dataset: DataSet, plain: Mapping[str, Any]) -> dict[str, Any]:
+def constant_scores(task: SupervisedTask, config: Config, dataset: DataSet, plain: Mapping[str, Any]) -> dict[str, Any]:
     """Return ``plain``, the result of ``DataSet.constant``, adapted to a custom loss of classes.
 
     The class that the loss ignores is left out, and ``custom_loss`` is its lowest value for a constant output. With
     class weights, a model that has learned may be less accurate than the most frequent class: only its loss shows it.
     """
     found = dict(plain)
-    if objective.reduction is None or dataset.task == "regression":
+    if task.reduction is None or dataset.task not in {"classification", "sequence"}:
         return found
     for name, part in (("valid", dataset.valid), ("test", dataset.test)):
         if name in found:
             classes = np.asarray(part.targets.numpy() if isinstance(part, TensorSamples) else part.strata)
-            found[name] = constant_baseline.majority_class_scores(classes[classes != objective.reduction.ignored_class])
-            if math.isfinite(lowest := _constant_loss(objective, config, torch.from_numpy(classes).long())):
+            found[name] = constant_baseline.majority_class_scores(classes[classes != task.reduction.ignored_class])
+            if math.isfinite(lowest := _constant_loss(task, config, torch.from_numpy(classes).long())):
                 found[name]["custom_loss"] = lowest
     return found
 
 
-def _constant_loss(objective: Objective, config: Config, targets: Tensor) -> float:
+def _constant_loss(task: SupervisedTask, config: Config, targets: Tensor) -> float:
     """Return the lowest custom loss for log-probabilities that are the same for all samples; nan if it is not found.
 
     It is found on the host: on a GPU, a loss that needs probabilities would end the process with an assertion.
     """
-    assert objective.reduction is not None
+    assert task.reduction is not None
     host, samples = torch.device("cpu"), len(targets)
-    loss = objective.criterion if objective.device == host else build_custom_loss(config.loss, host, objective.task)
+    loss = task.criterion if task.device == host else build_custom_loss(config.loss, host, task.kind)
     assert loss is not None
-    most = max(2, _CONSTANT_VALUES // (targets[0].numel() * objective.outputs))
-    if objective.is_joint and samples > min(most, objective.reduction.joint_samples):
+    most = max(2, _CONSTANT_VALUES // (targets[0].numel() * task.outputs))
+    if task.is_joint and samples > min(most, task.reduction.joint_samples):
         return math.nan
     targets = targets[:: -(-samples // most)]
-    logits = torch.zeros(objective.outputs, requires_grad=True)
+    logits = torch.zeros(task.outputs, requires_grad=True)
     optimizer = torch.optim.LBFGS([logits], max_iter=30, line_search_fn="strong_wolfe")
 
     def closure() -> Tensor:
@@ -158,14 +174,14 @@ def _constant_loss(objective: Objective, config: Config, targets: Tensor) -> flo
             if not closure().isfinite():  # the loss takes probabilities
                 return math.nan
             optimizer.step(closure)
-            return float(closure()) * (samples / len(targets) if objective.batch_reduction == "sum" else 1)
+            return float(closure()) * (samples / len(targets) if task.batch_reduction == "sum" else 1)
         except (RunError, RuntimeError):  # or outputs of another shape
             return math.nan
 
 
-def loss_notes(objective: Objective, config: Config, dataset: DataSet, ranks: int) -> Iterator[str]:
+def loss_notes(task: SupervisedTask, config: Config, dataset: DataSet, ranks: int) -> Iterator[str]:
     """Yield messages for the user about how the loss treats targets and batches."""
-    found = objective.reduction
+    found = task.reduction
     if any(labelled_fraction(part) < 1 for part in dataset.parts().values()):
         ignoring = "the accuracy" if found and found.uses_unlabelled else "the loss and the accuracy"
         yield f"data: targets of {IGNORE_INDEX} (padding, or no label) are ignored in {ignoring}"
@@ -176,7 +192,8 @@ def loss_notes(objective: Objective, config: Config, dataset: DataSet, ranks: in
     if found.uses_unlabelled:
         yield f"{name} does not ignore targets of {IGNORE_INDEX}; if they are padding, mask them out in the loss"
     if found.ignored_class is not None:
-        yield f"{name} ignores the class {dataset.labels[found.ignored_class]}, so the accuracy leaves it out, too"
+        ignored = dataset.labels[found.ignored_class] if dataset.labels else found.ignored_class
+        yield f"{name} ignores the class {ignored}, so the accuracy leaves it out, too"
     if dataset.scaler is not None:
         yield (
             f"{name} gets standardized targets (mean 0, standard deviation 1), and its values are in these units; if "
@@ -208,5 +225,5 @@ def _multi_label_note(dataset: DataSet) -> Iterator[str]:
     if ((targets == 0) | (targets == 1)).all():
         yield (
             "data: all targets are 0 or 1, and are scored as numbers, by the mean squared error; for multi-label "
-            "classification, set loss.name: torch.nn:BCEWithLogitsLoss"
+            "classification, set data.task: multilabel"
         )

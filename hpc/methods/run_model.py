@@ -1,0 +1,115 @@
+"""Assemble what a run trains: the model with its methods, the optimizer, the task and the pruning."""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from structlearn.hpc.accelerator import device_setup
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.data import BatchLoader, DataSet
+from structlearn.hpc.data.calibration_batch import FixedBatches, saliency_batch_indices
+from structlearn.hpc.methods.build_optimizer import build_optimizer
+from structlearn.hpc.methods.build_training import as_config_errors, build_training, configured_methods
+from structlearn.hpc.methods.code_change_probe import probe_model
+from structlearn.hpc.methods.model_check import check_model, example_output
+from structlearn.hpc.methods.module_modes import describe_modes
+from structlearn.hpc.methods.pretrained import load_weights
+from structlearn.hpc.methods.restructuring import Restructuring
+from structlearn.hpc.methods.sparsity_levels import SparsityLevels
+from structlearn.hpc.methods.structured_pruning import build_pruning
+from structlearn.hpc.methods.weight_init import init_weights
+from structlearn.hpc.task.model_call import ModelCall
+from structlearn.hpc.task.supervised import SupervisedTask
+from structlearn.hpc.task.supervised_setup import (
+    adapt_to_data,
+    constant_scores,
+    labelled_fraction,
+    loss_notes,
+    trial_prediction,
+)
+from structlearn.hpc.task.task import Task
+from structlearn.hpc.task.task_setup import TaskData, build_task, needs_trial_batch, saliency_criterion
+from structlearn.seeding import seed_for
+from structlearn.training import Training
+
+
+class RunModel(NamedTuple):
+    """The parts of a run that belong to its model. ``Components`` describes them."""
+
+    training: Training
+    model: nn.Module
+    optimizer: Optimizer
+    task: Task
+    pruning: Restructuring
+    data: dict[str, Any]
+    probe: Tensor | None
+
+
+class _PlainModel(NamedTuple):
+    """What is learned from the model before methods change it."""
+
+    probe: Tensor | None
+    call: ModelCall
+    output: Tensor | None
+    """The shape of one sample's output, where a custom loss needs it."""
+
+
+def build_run_model(
+    config: Config,
+    dataset: DataSet,
+    loader: BatchLoader,
+    pretrained: load_weights.PretrainedWeights | None,
+    device: torch.device,
+    comm: Communicator,
+    notify: Callable[[str], None],
+) -> RunModel:
+    """Build, check and initialize a run's model, the same on all ranks, with all that trains it. Collective."""
+    example, methods = dataset.example, configured_methods(config)
+    tried = needs_trial_batch(config, dataset.task, is_tree=dataset.example_batch is not None)
+    plain: list[_PlainModel] = []
+
+    def init_model(network: nn.Module) -> None:
+        check_model(config, network, example, dataset.task, dataset.outputs)
+        for line in describe_modes(network):
+            notify(line)
+        probe = probe_model(config.model, network, example) if comm.rank == 0 else None
+        output = None if config.loss is None or tried else example_output(network, example)
+        plain.append(_PlainModel(probe, ModelCall.from_signature(network, example), output))
+        load(network)
+        init_weights(config, network, dataset, loader, comm)
+
+    def typical_inputs() -> Any:
+        return plain[0].call.inputs((loader.example_inputs(), None))
+
+    with as_config_errors(methods):
+        load = load_weights.make_weight_loader(config, comm, pretrained, dataset, notify)
+        deviation = None if dataset.scaler is None else dataset.scaler.std
+        num_targets = max(1, round(dataset.target_count * labelled_fraction(dataset.train)))
+        training = build_training(config, methods, dataset, example, dataset.task, num_targets, init_model, deviation)
+        model = training.model.to(device)
+        device_setup.check_deterministic(config.compute, model, device)
+        if config.compute.channels_last:
+            model = model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+        torch.manual_seed(seed_for(config.seed, "forward", comm.rank))  # dropout differs from rank to rank
+        optimizer = training.begin(build_optimizer(config.optimizer, model, config.seed, comm.rank), typical_inputs)
+    (probe, call, output), about = plain[0], dataset.metadata()
+    data = TaskData(dataset.task, dataset.outputs, deviation, loader.first_batch if tried else None)
+    task = build_task(config, data, model, call, training.regularizers, notify)
+    if isinstance(task, SupervisedTask):
+        needs_outputs = tried and config.loss is not None
+        trial = trial_prediction(task, model, loader.first_batch()) if needs_outputs else (output, None)
+        task = adapt_to_data(task, config, dataset, loader, trial, comm)
+        for note in loss_notes(task, config, dataset, comm.size):
+            notify(note)
+        about["constant"] = constant_scores(task, config, dataset, about["constant"])
+    elif config.task is not None:
+        about["constant"] = {}  # the loss is not that of the data's targets
+    pruning = build_pruning(training, typical_inputs)
+    if config.sparsity is not None:
+        indices = saliency_batch_indices(dataset, config.data.batch_size, config.seed)
+        pruning = SparsityLevels(config, training, FixedBatches(loader, indices, call.inputs), saliency_criterion(task))
+    return RunModel(training, model, optimizer, task, pruning, about, probe)

@@ -1,0 +1,161 @@
+"""A custom task, named by the section ``task``: the user's own loss of a model and a batch."""
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from numbers import Real
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from structlearn.hpc.data.batch_tree import Batch, count_samples, describe_tree, split_batch
+from structlearn.hpc.errors import RunError
+from structlearn.hpc.task.model_call import ForwardFn, ModelCall, require_logits
+from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
+from structlearn.hpc.task.task import BatchLoss, BatchReduction, Observer, Task
+from structlearn.hpc.user_code import user_error_location
+from structlearn.methods.method import Task as TaskKind
+from structlearn.regularizers import Regularizers
+
+
+@dataclass(eq=False)
+class CustomTask(Task):
+    """Calls the methods of a user's object, and checks what they return.
+
+    Attributes:
+        name: ``package.module:Class``, for messages.
+        user: the object, with ``loss`` and perhaps ``metrics``, ``predict``, ``state_dict`` and ``load_state_dict``.
+        kind: what the data's targets are, if they are of a built-in kind.
+        call: how the model takes a batch, for predictions where the object has no ``predict``.
+        typical_count: the count that has the weight 1; None: ``loss`` returns a mean, without a count.
+        metric_keys: the keys of the dict that ``metrics`` returns.
+    """
+
+    name: str
+    user: Any
+    kind: TaskKind
+    device: torch.device
+    precision: torch.dtype
+    outputs: int = 0
+    regularizers: Regularizers = field(default_factory=Regularizers)
+    call: ModelCall = field(default_factory=ModelCall)
+    typical_count: float | None = None
+    metric_keys: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        self.metric_names = tuple(key for key in self.metric_keys if key != "accuracy")
+
+    @property
+    def batch_reduction(self) -> BatchReduction:
+        """Batches count by the count that the loss gives. Without one they are all of one size."""
+        return "mean" if self.typical_count is None else "weighted"
+
+    def batch_loss(self, model: ForwardFn, batch: Batch) -> BatchLoss:
+        """Run the user's loss on a training batch."""
+        loss, count = self.user_loss(model, batch)
+        if (count is None) != (self.typical_count is None):
+            raise RunError(
+                f"task.name: {self.name}: loss returns a mean for some batches and (sum, count) for others; return "
+                f"one form for all"
+            )
+        if not loss.requires_grad:
+            raise RunError(
+                f"task.name: {self.name}: loss returned a value without gradients; compute it from the model's outputs "
+                f"by operations of torch that have them (not item, detach, argmax or numpy)"
+            )
+        weight = None
+        if count is not None and self.typical_count is not None:
+            loss = torch.where(count == 0, 0.0, loss / torch.where(count == 0, 1.0, count).to(loss.dtype))
+            weight = count / self.typical_count
+        return BatchLoss(loss, loss.detach(), weight, targets=split_batch(batch)[1])
+
+    def user_loss(self, model: ForwardFn, batch: Batch) -> tuple[Tensor, Tensor | None]:
+        """Return the user's loss of a batch as (sum, count), or as (mean, None)."""
+        return self._value_and_count(self._call_user("loss", model, batch), "loss")
+
+    def user_metrics(self, model: ForwardFn, batch: Batch) -> dict[str, tuple[Tensor, Tensor | None]]:
+        """Return the user's metrics of a batch by name, each as (sum, count) or (mean, None)."""
+        if not callable(method := getattr(self.user, "metrics", None)) or isinstance(method, torch.nn.Module):
+            return {}
+        found = self._call_user("metrics", model, batch)
+        if not isinstance(found, Mapping) or not all(isinstance(key, str) for key in found):
+            raise RunError(
+                f"task.name: {self.name}: metrics returned {describe_tree(found)}; return a dict from names to means "
+                f"or to (sum, count)"
+            )
+        return {key: self._value_and_count(value, f"metrics[{key!r}]") for key, value in found.items()}
+
+    def predict(self, model: ForwardFn, batch: Batch) -> tuple[Any, Any]:
+        """Return what the user's ``predict`` returns or, without one, the model's logits; and the batch's targets."""
+        if hasattr(self.user, "predict"):
+            found = self._call_user("predict", model, batch)
+            outputs, targets = found if isinstance(found, tuple) and len(found) == 2 else (found, split_batch(batch)[1])
+        else:
+            with self.autocast():
+                outputs, targets = require_logits(self.call(model, batch)), split_batch(batch)[1]
+        is_half = isinstance(outputs, Tensor) and outputs.dtype in {torch.float16, torch.bfloat16}
+        return outputs.float() if is_half else outputs, targets
+
+    def score_sums(self, model: ForwardFn, batches: Iterable[Batch], observe: Observer | None = None) -> Tensor:
+        """Return the sum and the count of the loss, and of each metric. A mean counts by its batch's samples."""
+        sums = torch.zeros(1 + len(self.metric_keys), 2, dtype=torch.float64, device=self.device)
+        for batch in batches:
+            loss, metrics = self.user_loss(model, batch), self.user_metrics(model, batch)
+            if metrics.keys() != set(self.metric_keys):
+                raise RunError(
+                    f"task.name: {self.name}: metrics returned {sorted(metrics)} for one batch and "
+                    f"{sorted(self.metric_keys)} for another; return the same names for all, with (0, 0) where a "
+                    f"batch has nothing to count"
+                )
+            samples = sums.new_full((), count_samples(batch))
+            for row, (value, count) in zip(sums, (loss, *(metrics[key] for key in self.metric_keys)), strict=True):
+                row.add_(torch.stack([value * samples, samples] if count is None else [value.double(), count]))
+            if observe is not None:
+                observe(*self.predict(model, batch))
+        return sums.flatten()
+
+    def score_from_sums(self, sums: Sequence[float]) -> Score:
+        """Return the score for the sums of all ranks. A metric named ``accuracy`` is the run's accuracy."""
+        if not sums[1]:
+            return UNKNOWN_SCORE
+        loss, *means = (total / (count or math.nan) for total, count in zip(sums[::2], sums[1::2], strict=True))
+        metrics = dict(zip(self.metric_keys, means, strict=True))
+        return Score(loss, metrics.pop("accuracy", math.nan), metrics=metrics)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of the user's object, if it can save and load one."""
+        return dict(self.user.state_dict()) if hasattr(self.user, "state_dict") else {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore what :meth:`state_dict` returned."""
+        if state and hasattr(self.user, "load_state_dict"):
+            self.user.load_state_dict(state)
+
+    def _call_user(self, method: str, model: ForwardFn, batch: Batch) -> Any:
+        try:
+            with self.autocast():
+                return getattr(self.user, method)(model, batch)
+        except Exception as error:
+            if isinstance(error, RuntimeError) and type(error) not in {RuntimeError, NotImplementedError}:
+                raise  # a device that is full, say
+            raise RunError(
+                f"task.name: {self.name}: {method}(model, batch) failed with the batch {describe_tree(batch)}: "
+                f"{type(error).__name__}: {error}{user_error_location(error)}"
+            ) from error
+
+    def _value_and_count(self, result: Any, what: str) -> tuple[Tensor, Tensor | None]:
+        """Return a mean as (mean, None), and (sum, count) with a float64 count, on the device."""
+        numbers = list(result) if isinstance(result, tuple | list) and len(result) == 2 else [result]
+        if not all(each.numel() == 1 if isinstance(each, Tensor) else isinstance(each, Real) for each in numbers):
+            raise RunError(
+                f"task.name: {self.name}: {what} returned {describe_tree(result)}; return one number, the mean over "
+                f"the batch, or (sum, count)"
+            )
+        value, *count = map(self._to_scalar, numbers)
+        return value if value.dtype == torch.float64 else value.float(), count[0].detach().double() if count else None
+
+    def _to_scalar(self, number: Any) -> Tensor:
+        if isinstance(number, Tensor):
+            return number.reshape(()).to(self.device)
+        return torch.full((), float(number), dtype=torch.float64, device=self.device)  # a copy would synchronize

@@ -1,0 +1,108 @@
+"""The task of a model that computes its own loss, as those of transformers do."""
+
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from structlearn.hpc.data.batch_tree import Batch, count_samples, describe_tree, split_batch
+from structlearn.hpc.errors import RunError
+from structlearn.hpc.task.model_call import ForwardFn, ModelCall, find_logits, output_field, require_logits
+from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
+from structlearn.hpc.task.target_kinds import TARGET_KINDS, TOP_K
+from structlearn.hpc.task.task import BatchLoss, BatchReduction, Observer, Task, weighted_sum
+from structlearn.methods.method import Task as TaskKind
+from structlearn.regularizers import Regularizers
+
+
+@dataclass(eq=False)
+class ModelLossTask(Task):
+    """Minimizes the ``loss`` of a model's output: a mean over the labelled targets or, without targets, the samples.
+
+    Attributes:
+        typical_count: the number of targets that has the weight 1.
+        has_predictions: whether the output also has logits that fit the targets, which give the accuracy.
+    """
+
+    kind: TaskKind
+    device: torch.device
+    precision: torch.dtype
+    outputs: int = 0
+    regularizers: Regularizers = field(default_factory=Regularizers)
+    call: ModelCall = field(default_factory=ModelCall)
+    typical_count: int = 1
+    has_predictions: bool = False
+
+    @property
+    def batch_reduction(self) -> BatchReduction:
+        """Batches count by their labelled targets. Without targets they are all of one size."""
+        return "weighted" if self.kind in TARGET_KINDS else "mean"
+
+    @property
+    def has_top5(self) -> bool:
+        """Whether there is a top-5 accuracy."""
+        return self.has_predictions and self.kind == "classification" and self.outputs > TOP_K
+
+    def batch_loss(self, model: ForwardFn, batch: Batch) -> BatchLoss:
+        """Run the forward pass on a training batch, and return its loss."""
+        output = self._forward(model, batch)
+        loss, weight = _loss_of(output), None
+        if self.batch_reduction == "weighted":
+            weight = self._count(batch) / self.typical_count
+            loss = torch.where(weight == 0, 0.0, loss)
+        return BatchLoss(loss, loss.detach(), weight, find_logits(output), split_batch(batch)[1])
+
+    def predict(self, model: ForwardFn, batch: Batch) -> tuple[Tensor, Any]:
+        """Return the model's logits for a batch, in float32, and the targets that they predict."""
+        return self._predictions(self._forward(model, batch), batch)
+
+    def score_sums(self, model: ForwardFn, batches: Iterable[Batch], observe: Observer | None = None) -> Tensor:
+        """Return [the sum of the losses, their number, the three counts of the kind]."""
+        sums = torch.zeros(5, dtype=torch.float64, device=self.device)
+        for batch in batches:
+            output = self._forward(model, batch)
+            sums[:2] += weighted_sum(_loss_of(output), self._count(batch))
+            if self.has_predictions or observe is not None:
+                outputs, targets = self._predictions(output, batch)
+                if self.has_predictions:
+                    sums[2:] += TARGET_KINDS[self.kind].counts(outputs, targets, top5=self.has_top5)
+                if observe is not None:
+                    observe(outputs, targets)
+        return sums
+
+    def score_from_sums(self, sums: Sequence[float]) -> Score:
+        """Return the score for the sums of all ranks."""
+        total, count, correct, num_targets, top5_correct = sums
+        if not count:
+            return UNKNOWN_SCORE
+        return Score(total / count, correct / (num_targets or math.nan), top5_correct / (num_targets or math.nan))
+
+    def _forward(self, model: ForwardFn, batch: Batch) -> Any:
+        with self.autocast():
+            return self.call(model, batch)
+
+    def _predictions(self, output: Any, batch: Batch) -> tuple[Tensor, Any]:
+        outputs = self.call.shift_logits(require_logits(output)).float()
+        targets = self.call.shift_targets(split_batch(batch)[1])
+        is_known = self.kind in TARGET_KINDS and targets is not None
+        return TARGET_KINDS[self.kind].align(outputs, targets) if is_known else (outputs, targets)
+
+    def _count(self, batch: Batch) -> Tensor:
+        """Return the number of terms in a batch's mean loss, float64."""
+        if self.kind not in TARGET_KINDS:
+            return torch.full((), count_samples(batch), dtype=torch.float64, device=self.device)
+        return TARGET_KINDS[self.kind].labelled(self.call.shift_targets(split_batch(batch)[1])).sum().double()
+
+
+def _loss_of(output: Any) -> Tensor:
+    """Return the loss of a model's output, a float32 scalar."""
+    loss = output_field(output, "loss")
+    if loss is None or loss.numel() != 1:
+        raise RunError(
+            f"model: it returns {describe_tree(output)}, but its `loss` must be one number, in training and in "
+            f"evaluation; return the mean over the batch"
+        )
+    return loss.reshape(()).float()

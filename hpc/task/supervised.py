@@ -1,0 +1,257 @@
+"""The built-in task: a loss between a model's outputs and the targets of a batch."""
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from structlearn.alrao import Alrao
+from structlearn.alrao.model_wrapper import LOSS_BOUND_FACTOR
+from structlearn.hpc.data.batch_tree import Batch, split_batch
+from structlearn.hpc.errors import RunError
+from structlearn.hpc.task.loss_reduction import MAX_VALUES, TRIAL_SAMPLES, Reduction, detect_reduction, trial_targets
+from structlearn.hpc.task.model_call import ForwardFn, ModelCall, require_logits
+from structlearn.hpc.task.output_batches import (
+    OutputsAndTargets,
+    concatenate_batches,
+    group_small_batches,
+    regroup_batches,
+)
+from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
+from structlearn.hpc.task.target_kinds import TARGET_KINDS, TOP_K, RegressionKind, TargetKind
+from structlearn.hpc.task.task import BatchLoss, BatchReduction, Observer, Task, weighted_sum
+from structlearn.methods.method import Task as TaskKind
+from structlearn.regularizers import Regularizers
+from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+
+
+@dataclass(eq=False)
+class SupervisedTask(Task):
+    """The loss and the accuracy of one of the ``TARGET_KINDS``, or a custom loss of outputs and targets.
+
+    Attributes:
+        outputs: the minimum number of the model's outputs on the axis of classes.
+        mixture: the model, if its training loss is that of a mixture of heads (Alrao).
+        deviation: standard deviation of each regression target, float64 on the device, by which batches were
+            standardized; None: they were not. The task's loss is reported in the targets' original units.
+        criterion: a custom loss of outputs and targets, in place of the kind's.
+        padded: whether batches may differ in their number of labelled targets.
+        reduction: the custom loss's reduction; None: not known yet, and the first evaluation detects it.
+        soft_reduction: the reduction of a class-weighted mean when the targets are class probabilities.
+        typical_count: the number of targets that has the weight 1, if batches differ in shape; None: all of a batch.
+    """
+
+    kind: TaskKind
+    device: torch.device
+    precision: torch.dtype
+    outputs: int = 0
+    mixture: Alrao | None = None
+    regularizers: Regularizers = field(default_factory=Regularizers)
+    deviation: Tensor | None = None
+    criterion: Callable[[Tensor, Tensor], Tensor] | None = None
+    padded: bool = False
+    reduction: Reduction | None = None
+    soft_reduction: Reduction | None = None
+    call: ModelCall = field(default_factory=ModelCall)
+    typical_count: int | None = None
+
+    @property
+    def target_kind(self) -> TargetKind:
+        """The formulas of the task's kind."""
+        return TARGET_KINDS[self.kind]
+
+    @property
+    def classes(self) -> int:
+        """Number of classes of a classification; 0 in other tasks."""
+        return self.outputs if self.kind == "classification" else 0
+
+    @property
+    def batch_reduction(self) -> BatchReduction:
+        """How the losses of a step's batches are combined. Losses that do not decompose are averaged."""
+        if self.reduction is None:
+            return "weighted" if self.padded else "mean"
+        kind = self.reduction.kind
+        if kind == "mean" and self.typical_count is not None:
+            return "weighted"  # batches of longer samples have more terms
+        return "sum" if kind == "sum" else "weighted" if kind == "weighted" else "mean"
+
+    @property
+    def is_joint(self) -> bool:
+        """Whether the loss of a set of samples cannot be computed from the losses of its batches."""
+        return self.reduction is not None and self.reduction.kind == "joint"
+
+    @property
+    def has_top5(self) -> bool:
+        """Whether there is a top-5 accuracy."""
+        return self.classes > TOP_K
+
+    # --- the forward pass ------------------------------------------------------------------------------
+
+    def predict(self, model: ForwardFn, batch: Batch) -> tuple[Tensor, Any]:
+        """Return the model's outputs for a batch, in float32, and the targets that they predict."""
+        targets = self.call.shift_targets(split_batch(batch)[1])
+        return self._align(self._compute_outputs(model, batch), targets)
+
+    def _compute_outputs(self, model: ForwardFn, batch: Batch) -> Tensor:
+        with self.autocast():
+            outputs = self.call.shift_logits(require_logits(self.call(model, batch)))
+        return outputs if self.precision == torch.float32 else outputs.float()
+
+    def _align(self, outputs: Tensor, targets: Tensor | None) -> tuple[Tensor, Any]:
+        kind = self.target_kind
+        if targets is not None:
+            outputs, targets = kind.align(outputs, targets)
+        if outputs.dim() < 2 or outputs.shape[kind.class_axis] < self.outputs:
+            raise RunError(
+                f"model: its outputs have the shape {tuple(outputs.shape)}, but the "
+                f"{'last' if kind.class_axis == -1 else 'second'} dimension must hold {self.outputs} output(s) for "
+                f"each sample; fix the model"
+            )
+        return outputs, targets
+
+    # --- training --------------------------------------------------------------------------------------
+
+    def batch_loss(self, model: ForwardFn, batch: Batch) -> BatchLoss:
+        """Run the forward pass on a training batch, and return its loss."""
+        given = self.call.shift_targets(split_batch(batch)[1])
+        changed = self.regularizers.targets(given)
+        outputs, targets = self._align(self._compute_outputs(model, batch), changed)
+        weight = None
+        if self.batch_reduction == "weighted":
+            weight = self._weight(outputs, targets, given)
+            empty = weight == 0  # the mean over nothing is nan, and so may be its gradient
+            loss = torch.where(empty, 0.0, self.loss(torch.where(empty, outputs.detach(), outputs), targets))
+        else:
+            loss = self.loss(outputs, targets)
+        as_it_is = self.deviation is None or self.criterion is not None
+        reported = loss.detach() if as_it_is else self._unscaled_mse(outputs.detach(), targets)
+        return BatchLoss(loss, reported, weight, outputs, targets)
+
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the mean loss of outputs against targets, or against class probabilities of the same shape."""
+        if self.criterion is not None:
+            return self.criterion(outputs, targets)
+        kind, axis = self.target_kind, self.target_kind.class_axis
+        if kind.has_classes and targets.is_floating_point() and outputs.shape[axis] != targets.shape[axis]:
+            raise RunError(
+                f"model: it has {outputs.shape[axis]} outputs, but the targets are probabilities of "
+                f"{targets.shape[axis]} classes; give the network an output for each class, and no more"
+            )
+        if self.mixture is not None and self.mixture.training:
+            return self.mixture.loss(outputs, targets)
+        return kind.loss(outputs, targets)
+
+    def _weight(self, outputs: Tensor, targets: Tensor, given: Tensor) -> Tensor:
+        """Return the denominator of a batch's weighted mean, float64, in a unit that is the same for all batches.
+
+        Args:
+            outputs: the model's outputs.
+            targets: the targets that the loss gets.
+            given: the targets before regularizers changed them.
+        """
+        soft = self.target_kind.has_classes and targets.is_floating_point()
+        reduction = self.soft_reduction if soft else self.reduction
+        if reduction is not None and reduction.reference is not None and self.criterion is not None:
+            return reduction.reference.weigh(self.criterion, outputs, targets)
+        labelled = self.target_kind.labelled(given)
+        if self.typical_count is None:
+            return labelled.double().mean()
+        counts_all = reduction is not None and reduction.kind == "mean"
+        return (labelled | counts_all).sum().double() / self.typical_count
+
+    @torch.no_grad()
+    def _unscaled_mse(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the mean squared error of a training batch in the targets' original units.
+
+        For a mixture it is the error of the mixed prediction. As in the mixture's own loss, one step with exploded
+        units must not spoil the epoch's mean, so the error is capped far above that of predicting 0.
+        """
+        assert self.deviation is not None
+        if self.mixture is None:
+            return ((outputs - targets) * self.deviation).square().mean()
+        error = ((self.mixture.predict(outputs) - targets) * self.deviation).square().mean()
+        bound = LOSS_BOUND_FACTOR["regression"] * (self.deviation.square() * (1 + targets.square())).mean()
+        return torch.minimum(error.nan_to_num(nan=math.inf), bound)
+
+    # --- evaluation ------------------------------------------------------------------------------------
+
+    def score_sums(self, model: ForwardFn, batches: Iterable[Batch], observe: Observer | None = None) -> Tensor:
+        """Return [the kind's loss, its three counts], and the numerator and denominator of a custom loss."""
+        return self.score_outputs((self.predict(model, batch) for batch in batches), observe)
+
+    @torch.no_grad()
+    def score_outputs(self, predicted: Iterator[OutputsAndTargets], observe: Observer | None = None) -> Tensor:
+        """Return the sums of :meth:`score_sums` for the outputs and targets of some batches."""
+        sums = torch.zeros(4 if self.criterion is None else 6, dtype=torch.float64, device=self.device)
+        losses, counts, custom = sums.split([1, 3, len(sums) - 4])
+        for group in group_small_batches(predicted if self.criterion is None else self._for_custom_loss(predicted)):
+            for each in group:  # in a row, while their code is in the caches
+                losses.add_(self._loss_sum(*each))
+            outputs, targets = concatenate_batches(group)
+            targets = self._mask_ignored_class(targets)
+            counts.add_(self.target_kind.counts(outputs, targets, top5=self.has_top5))
+            if observe is not None:
+                observe(outputs, targets)
+            if self.criterion is not None:  # last, because it may modify its arguments
+                for each in group:
+                    custom.add_(self._custom_sums(*each))
+        return sums
+
+    def score_from_sums(self, sums: Sequence[float]) -> Score:
+        """Return the score for the sums of all ranks."""
+        task_sum, correct, num_targets, top5_correct, *custom = sums
+        if not num_targets:
+            return UNKNOWN_SCORE
+        loss, task_loss = task_sum / num_targets, math.nan
+        if custom:
+            numerator, denominator = custom
+            loss = numerator if self.batch_reduction == "sum" else numerator / (denominator or math.nan)
+            if self.kind != "regression" or (self.reduction and self.reduction.is_distance):
+                task_loss = task_sum / num_targets
+        return Score(loss, correct / num_targets, top5_correct / num_targets, task_loss)
+
+    def _mask_ignored_class(self, targets: Tensor) -> Tensor:
+        """Return the targets with the class that the custom loss ignores replaced by -100."""
+        ignored = None if self.reduction is None else self.reduction.ignored_class
+        return targets if ignored is None else targets.masked_fill(targets == ignored, IGNORE_INDEX)
+
+    def _loss_sum(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the sum of the kind's losses, in float64; nan if a custom loss's outputs lack the shape for it."""
+        kind = self.target_kind
+        if self.criterion is not None and not kind.fits(outputs, targets):
+            return outputs.new_full((), math.nan, dtype=torch.float64)
+        if isinstance(kind, RegressionKind):
+            return kind.loss_sum(outputs, targets, self.deviation)
+        return kind.loss_sum(outputs, self._mask_ignored_class(targets))
+
+    def _custom_sums(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Return [numerator, denominator] of the custom loss of a batch, float64."""
+        assert self.criterion is not None
+        if self.batch_reduction == "weighted":
+            weight = self._weight(outputs, targets, given=targets)
+        else:
+            size = 1 if self.batch_reduction == "sum" else targets.numel()
+            weight = outputs.new_full((), size, dtype=torch.float64)
+        return weighted_sum(self.criterion(outputs, targets), weight)
+
+    def _for_custom_loss(self, batches: Iterator[OutputsAndTargets]) -> Iterator[OutputsAndTargets]:
+        """Return the batches as the custom loss needs them. An unknown reduction is detected on the first batches."""
+        assert self.criterion is not None
+        first: list[OutputsAndTargets] = []
+        if self.reduction is None:
+            samples = 0
+            for outputs, targets in batches:
+                first.append((outputs.clone(), targets))
+                samples += len(targets)
+                if samples >= min(TRIAL_SAMPLES, MAX_VALUES // outputs[0].numel()):
+                    break
+            if not first:
+                return batches
+            alike = torch.cat([targets for _, targets in first if targets.shape[1:] == first[0][1].shape[1:]])
+            self.reduction = detect_reduction(self.criterion, first[0][0][0], trial_targets(alike, self.classes))
+        batches = chain(first, batches)
+        return regroup_batches(batches, self.reduction.joint_samples) if self.is_joint else batches

@@ -1,0 +1,121 @@
+"""The task: all that the training loop knows about batches, losses and scores."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any, Literal, NamedTuple
+
+import torch
+from torch import Tensor
+
+from structlearn.hpc.data.batch_tree import Batch
+from structlearn.hpc.task.model_call import ForwardFn, ModelCall
+from structlearn.hpc.task.score import Score
+from structlearn.methods.method import Task as TaskKind
+from structlearn.regularizers import Regularizers
+
+Observer = Callable[[Any, Any], None]
+"""Called with the outputs and targets of each evaluated batch. It must not modify them."""
+BatchReduction = Literal["mean", "weighted", "sum"]
+
+
+class BatchLoss(NamedTuple):
+    """The task's loss of one training batch, without the terms of regularizers."""
+
+    loss: Tensor
+    """The differentiable mean over the batch; for the reduction ``sum``, the sum. It is 0 where `weight` is 0."""
+    reported: Tensor
+    """The loss to record, detached."""
+    weight: Tensor | None = None
+    """For the reduction ``weighted``: the mean's denominator, float64, in a unit that is the same for all batches."""
+    outputs: Tensor | None = None
+    """The model's outputs that the loss was computed from, if the task knows them."""
+    targets: Any = None
+    """The targets, as the regularizers have changed them."""
+
+
+class Task(ABC):
+    """What a model is trained for. Batches are opaque to the loop: only the task looks inside.
+
+    No method that is called for each batch may synchronize with the device.
+    """
+
+    kind: TaskKind
+    """What the targets are."""
+    device: torch.device
+    """Where the batches are."""
+    precision: torch.dtype
+    """Precision of the forward pass; it runs under autocast unless this is float32."""
+    regularizers: Regularizers
+    """They change the targets of a step and add to its loss. Weight penalties act after the backward pass instead."""
+    call: ModelCall
+    """How the model takes a batch."""
+    outputs: int = 0
+    """Number of classes or targets; 0 if it is not known."""
+    metric_names: Sequence[str] = ()
+    """Keys of `Score.metrics` that the task computes itself."""
+
+    @property
+    @abstractmethod
+    def batch_reduction(self) -> BatchReduction:
+        """How the losses of a step's batches combine: in a plain mean, a mean by `BatchLoss.weight`, or a sum."""
+
+    @property
+    def is_joint(self) -> bool:
+        """Whether the loss of a set of samples cannot be computed from the losses of its batches."""
+        return False
+
+    @property
+    def has_top5(self) -> bool:
+        """Whether there is a top-5 accuracy."""
+        return False
+
+    @abstractmethod
+    def batch_loss(self, model: ForwardFn, batch: Batch) -> BatchLoss:
+        """Run the forward pass on a training batch, and return its loss."""
+
+    def total_loss(self, model: ForwardFn, batch: Batch) -> tuple[Tensor, Tensor]:
+        """Return (the loss to minimize, with the regularizers' terms; the detached loss to record) for a batch."""
+        found = self.batch_loss(model, batch)
+        return self.regularizers.added(found.loss, found.targets), found.reported
+
+    @abstractmethod
+    def predict(self, model: ForwardFn, batch: Batch) -> tuple[Any, Any]:
+        """Return the model's outputs for a batch, and the targets that they predict (None if the batch has none)."""
+
+    @abstractmethod
+    def score_sums(self, model: ForwardFn, batches: Iterable[Batch], observe: Observer | None = None) -> Tensor:
+        """Evaluate batches, and return float64 sums that ranks can add. Their number does not depend on the batches."""
+
+    @abstractmethod
+    def score_from_sums(self, sums: Sequence[float]) -> Score:
+        """Return the score for the sums of all ranks."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this rank's state of the task; empty if it has none."""
+        return {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore what :meth:`state_dict` returned."""
+
+    def autocast(self) -> AbstractContextManager[None]:
+        """Return the context of the forward pass."""
+        return nullcontext() if self.precision == torch.float32 else _autocast(self.device, self.precision)
+
+
+@contextmanager
+def _autocast(device: torch.device, precision: torch.dtype) -> Iterator[None]:
+    """Compute in 16 bits. Switch oneDNN off on CPUs where it cannot (AVX2): torch would give it LSTMs, and fail."""
+    before = torch.backends.mkldnn.enabled
+    if before and torch.backends.mkldnn.is_available():
+        torch.backends.mkldnn.enabled = torch.ops.mkldnn._is_mkldnn_bf16_supported()  # noqa: SLF001 - none is public
+    try:
+        with torch.autocast(device.type, dtype=precision):
+            yield
+    finally:
+        torch.backends.mkldnn.enabled = before
+
+
+def weighted_sum(mean: Tensor, weight: Tensor) -> Tensor:
+    """Return [mean * weight, weight] in float64. A mean over nothing, which is nan, counts as 0."""
+    return torch.stack([torch.where(weight == 0, 0.0, mean.double() * weight), weight.double()])

@@ -1,0 +1,250 @@
+"""Choose the task of a run, and try it on one batch, so that a mismatch is reported before the first step."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.alrao import Alrao
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.task import TaskSection
+from structlearn.hpc.data.batch_tree import Batch, describe_tree, label_key, map_tensors, split_batch
+from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.task.custom_loss import build_custom_loss
+from structlearn.hpc.task.custom_task import CustomTask
+from structlearn.hpc.task.loss_reduction import preserve_loss_state
+from structlearn.hpc.task.model_call import ModelCall, find_logits, output_field, require_logits
+from structlearn.hpc.task.model_loss import ModelLossTask
+from structlearn.hpc.task.supervised import SupervisedTask
+from structlearn.hpc.task.target_kinds import TARGET_KINDS
+from structlearn.hpc.task.task import Task
+from structlearn.hpc.user_code import call_user_function, user_error_location
+from structlearn.methods.method import Task as TaskKind
+from structlearn.regularizers import Regularizer, Regularizers
+from structlearn.torch_utils.restore_state import trial_pass
+from structlearn.torch_utils.train_eval_modes import evaluating
+
+
+class TaskData(NamedTuple):
+    """What a task needs to know about the data."""
+
+    kind: TaskKind
+    outputs: int
+    """Number of classes or targets; 0: as many as the model has."""
+    deviation: Tensor | None = None
+    """Standard deviation by which regression targets were divided."""
+    batch: Callable[[], Batch] | None = None
+    """Returns a batch on the device, the same on all ranks; None if :func:`needs_trial_batch` is false."""
+
+
+def needs_trial_batch(config: Config, kind: TaskKind, *, is_tree: bool) -> bool:
+    """Return whether a task is set up on a real batch. For the others, the shapes of the data say all."""
+    return is_tree or config.task is not None or kind not in {"classification", "sequence", "regression"}
+
+
+def build_task(
+    config: Config,
+    data: TaskData,
+    model: nn.Module,
+    call: ModelCall,
+    regularizers: Regularizers | None = None,
+    notify: Callable[[str], None] = lambda _: None,
+) -> Task:
+    """Return the task: the user's, else that of a model that returns its own loss, else a built-in one.
+
+    The model, the user's task and the random generators are left as they are.
+
+    Args:
+        config: the run.
+        data: the kind of targets, and a batch.
+        model: the model with its methods, on its device.
+        call: how the model takes a batch.
+        regularizers: the model's regularizers.
+        notify: called with messages for the user.
+
+    Raises:
+        ConfigError: the model does not take the batch, or does not return what the task needs.
+    """
+    device, regularizers = next(model.parameters()).device, regularizers or Regularizers()
+    built_in = SupervisedTask(
+        data.kind,
+        device,
+        getattr(torch, config.compute.precision),
+        data.outputs,
+        model if isinstance(model, Alrao) else None,
+        regularizers,
+        None if data.deviation is None else data.deviation.to(device),
+        build_custom_loss(config.loss, device, data.kind),
+        call=call,
+    )
+    if data.batch is None:
+        return built_in
+    batch = data.batch()
+    with _as_config_errors(), trial_pass(model):
+        if config.task is not None:
+            return _build_custom_task(config.task, built_in, model, batch)
+        with evaluating(model):
+            return _fit_to_output(config.model.name, built_in, model, batch, notify)
+
+
+@contextmanager
+def _as_config_errors() -> Iterator[None]:
+    try:
+        yield
+    except RunError as error:
+        raise ConfigError(str(error)) from error
+
+
+def _changes_targets(regularizers: Regularizers) -> bool:
+    return any(type(each).targets is not Regularizer.targets for each in regularizers.each)
+
+
+def _build_custom_task(section: TaskSection, like: SupervisedTask, model: nn.Module, batch: Batch) -> CustomTask:
+    """Create the user's object, and call its methods once to learn the form of their results."""
+    user = call_user_function("task", section, {})
+    if not callable(getattr(user, "loss", None)):
+        raise ConfigError(
+            f"task.name: {section.name} gives a {type(user).__name__} without a method `loss`; name a class with "
+            f"loss(self, model, batch)"
+        )
+    if isinstance(user, nn.Module):
+        if any(each.requires_grad for each in user.parameters()):
+            raise ConfigError(
+                f"task.name: {section.name} has trainable parameters, but a run trains only those of its model; put "
+                f"them there, or freeze them with requires_grad_(False)"
+            )
+        user = user.to(like.device)
+    if _changes_targets(like.regularizers):
+        raise ConfigError(
+            f"regularizers: one of them changes the targets, but {section.name} takes its own from the batch; change "
+            f"them in its loss, or leave the regularizer out"
+        )
+    task = CustomTask(
+        section.name, user, like.kind, like.device, like.precision, like.outputs, like.regularizers, like.call
+    )
+    with preserve_loss_state(user, like.device):
+        with evaluating(model), torch.no_grad():
+            count = task.user_loss(model, map_tensors(torch.clone, batch))[1]
+            keys = tuple(task.user_metrics(model, map_tensors(torch.clone, batch)))
+        task = replace(task, typical_count=None if count is None else float(count) or 1.0, metric_keys=keys)
+        if model.training:
+            task.batch_loss(model, map_tensors(torch.clone, batch))
+    return task
+
+
+def _fit_to_output(
+    name: str, task: SupervisedTask, model: nn.Module, batch: Batch, notify: Callable[[str], None]
+) -> Task:
+    """Call the model once, and return the task that suits what it returns."""
+    output = _call_model(name, task, model, batch)
+    logits, loss, targets = find_logits(output), output_field(output, "loss"), split_batch(batch)[1]
+    if targets is not None and task.call.labels_as is None and task.kind in TARGET_KINDS:
+        loss = None  # it has not seen the targets
+    if task.kind not in TARGET_KINDS or not isinstance(targets, Tensor):
+        if loss is None or task.criterion is not None:
+            raise ConfigError(
+                f"data: the batch {describe_tree(batch)} has no targets of a built-in task, so "
+                f"{'the key loss does not apply' if task.criterion else 'there is no loss'}; put the targets under "
+                f"`labels` (in a tuple: last) and set data.task, return a `loss` from the model, or write a task "
+                f'(task: {{name: "module:Class"}})'
+            )
+        return ModelLossTask("custom", task.device, task.precision, 0, task.regularizers, task.call)
+    if loss is not None and logits is not None and task.kind == "sequence" and task.target_kind.fits(logits, targets):
+        task = replace(task, call=replace(task.call, shifts_labels=_shifts_labels(task, model, batch)))
+    targets, fits = task.call.shift_targets(targets), False
+    if logits is not None:
+        logits, targets = task.target_kind.align(task.call.shift_logits(logits).float(), targets)
+        fits = task.target_kind.fits(logits, targets)
+    if fits and logits is not None:
+        task = replace(task, outputs=_count_outputs(name, task, logits, targets))
+    task = replace(task, typical_count=max(1, targets.numel()))
+    replaced = task.criterion is not None or task.mixture is not None or _changes_targets(task.regularizers)
+    if loss is not None and not replaced and not (fits and _is_multilabel_loss(task, model, batch)):
+        return ModelLossTask(
+            task.kind, task.device, task.precision, task.outputs, task.regularizers, task.call, targets.numel(), fits
+        )
+    if not fits and (logits is None or task.criterion is None):
+        raise ConfigError(
+            f"model.name: {name} returns {describe_tree(output)} for the targets {describe_tree(targets)}, but "
+            f"data.task: {task.kind} needs logits of the shape {task.target_kind.output_shape}; return them as a "
+            f"tensor or under `logits`, or set another data.task"
+        )
+    if loss is not None and replaced and task.criterion is None:
+        notify("model: its own loss is not used, because a method changes the targets; the loss is that of its logits")
+    return task
+
+
+def _call_model(name: str, task: SupervisedTask, model: nn.Module, batch: Batch) -> Any:
+    try:
+        with task.autocast():
+            return task.call(model, map_tensors(torch.clone, batch))
+    except Exception as error:
+        if isinstance(error, RuntimeError) and type(error) is not RuntimeError:  # a device that is full, say
+            raise
+        raise ConfigError(
+            f"model.name: {name} fails on the batch {describe_tree(batch)}: {type(error).__name__}: {error}"
+            f"{user_error_location(error)}; change the model, or the batch (data.collate)"
+        ) from error
+
+
+def _with_labels(batch: Batch, change: Callable[[Tensor], Tensor]) -> Batch:
+    """Return a copy of a dict with changed labels."""
+    key = label_key(batch)
+    return {**map_tensors(torch.clone, batch), key: change(batch[key])}
+
+
+def _shifts_labels(task: SupervisedTask, model: nn.Module, batch: Batch) -> bool:
+    """Return whether the model's loss compares the logits of a position with the next label, not with its own.
+
+    With labels that alternate between 0 and 1, such a loss pushes the logit of a position's own label down.
+    """
+    trial = _with_labels(batch, lambda labels: (torch.ones_like(labels).cumsum(1) % 2).to(labels.dtype))
+    output, labels = task.call(model, trial), split_batch(trial)[1]
+    logits, loss = require_logits(output), output_field(output, "loss")
+    if loss is None or loss.numel() != 1:
+        return False
+    has_graph = logits.requires_grad and loss.requires_grad
+    (gradient,) = torch.autograd.grad(loss.sum(), logits, allow_unused=True) if has_graph else (None,)
+    if gradient is not None:
+        return bool(gradient.gather(-1, labels[..., None]).sum() > 0)
+    shifted, plain = task.target_kind.loss(logits[:, :-1], labels[:, 1:]), task.target_kind.loss(logits, labels)
+    return bool((shifted - loss).abs() < (plain - loss).abs())  # the logits are a copy of those in the loss
+
+
+def _is_multilabel_loss(task: SupervisedTask, model: nn.Module, batch: Batch) -> bool:
+    """Return whether the model's loss is the built-in multi-label one, which is then preferred: it ignores -100."""
+    if task.kind != "multilabel":
+        return False
+    labelled = _with_labels(batch, lambda labels: labels.clamp(min=0))
+    loss = output_field(task.call(model, labelled), "loss")
+    return loss is not None and torch.allclose(loss.float(), task.loss(*task.predict(model, labelled)), rtol=1e-2)
+
+
+def _count_outputs(name: str, task: SupervisedTask, logits: Tensor, targets: Tensor) -> int:
+    """Return the number of classes or targets. Raises ConfigError if the model has too few outputs for them."""
+    found = logits.shape[task.target_kind.class_axis]
+    needed = max(task.outputs, int(targets.max()) + 1 if task.target_kind.has_classes else 0)
+    if found < needed:
+        raise ConfigError(
+            f"model.name: {name} has {found} output(s), but the targets need {needed}; give it one for each class"
+        )
+    return task.outputs or found
+
+
+def saliency_criterion(task: Task) -> Callable[[Any, Tensor], Tensor]:
+    """Return the task's loss as a function of a model's output and the targets, by which single weights are scored."""
+
+    def criterion(output: Any, targets: Tensor) -> Tensor:
+        if isinstance(task, CustomTask) or task.kind not in TARGET_KINDS:
+            raise ConfigError(
+                "sparsity: this method scores weights by the loss of outputs and targets, which a custom task does not "
+                "have; take a score that needs no data, such as magnitude"
+            )
+        kind = TARGET_KINDS[task.kind]
+        aligned = kind.align(task.call.shift_logits(require_logits(output)), task.call.shift_targets(targets))
+        return task.loss(*aligned) if isinstance(task, SupervisedTask) else kind.loss(*aligned)
+
+    return criterion
