@@ -125,7 +125,7 @@ class Engine:
         """Train until the ranks pause, and return the reason."""
         components, state, timer = self.components, self.state, self._timer
         progress = state.progress
-        optimizer, exchange = components.optimizer, components.exchange
+        scaler, exchange = state.scaler, components.exchange
         if not exchange.is_worker:
             return self._serve_until_pause()
         self._set_learning_rates()
@@ -143,9 +143,9 @@ class Engine:
             timer.enter("exchange")
             exchange.after_backward()
             timer.enter("optimizer")
+            scaler.unscale()
             components.callbacks.after_backward(state.local_steps + 1)
-            optimizer.step()  # the methods act right before and after it: see structlearn.training
-            optimizer.zero_grad(set_to_none=True)
+            loss = scaler.step(loss)
             state.losses.add(loss)
             timer.enter("exchange")
             state.local_steps += 1
@@ -154,6 +154,8 @@ class Engine:
             pause = exchange.check_pause(state.local_steps, requested=components.wants_to_stop)
             timer.enter("")
             progress.step = exchange.global_step(state.local_steps)
+            if scaler.overflowed:  # the average has not counted this step
+                state.schedule_swa(components)
             self.reporter.show_step()
             if pause is not None:
                 return pause
@@ -177,7 +179,7 @@ class Engine:
             scaled_loss = step.add(forward, batch)
             timer.enter("backward")
             components.exchange.before_backward(last=number == count)
-            scaled_loss.backward()
+            self.state.scaler.scale(scaled_loss).backward()
         return step.loss()
 
     def _serve_until_pause(self) -> Pause:

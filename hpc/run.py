@@ -193,7 +193,8 @@ def build_components(config: Config, comm: Communicator, stop: StopFlag, notify:
 def _add_recording_callbacks(components: Components, notify: Callable[[str], None]) -> Components:
     """Return the components with the callbacks that the section ``record`` asks for, after that of the methods."""
     callbacks, wanted = [components.callbacks], components.config.record
-    if wanted.noise_every is not None and isinstance(components.exchange, SyncStrategy):
+    noise_every = None if components.config.compute.scales_loss else wanted.noise_every
+    if noise_every is not None and isinstance(components.exchange, SyncStrategy):
         callbacks.append(
             GradientNoiseCallback(components.config, components.model, components.task, components.exchange, notify)
         )

@@ -10,6 +10,7 @@ from structlearn.hpc.components import Components
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.methods.final_model import selected_plan_of
 from structlearn.hpc.methods.lr_scheduler import LRSchedule, Patience, build_early_stopping
+from structlearn.hpc.methods.optim.gradient_scaler import GradientScaler
 from structlearn.hpc.methods.torch_state import copy_to_host, get_rng_states, split_state_dict
 from structlearn.hpc.methods.weight_averaging import RunSwaAverage, find_weight_average, split_average_state
 from structlearn.hpc.task.loss_buffer import LossBuffer
@@ -44,6 +45,7 @@ class RunState:
     patience: Patience | None
     losses: LossBuffer
     recurrent_state: RecurrentState
+    scaler: GradientScaler
     keeps_selected: bool
     """Whether this rank keeps ``selected_weights``: rank 0, which writes them, or all ranks under fault tolerance."""
     record: Record = field(default_factory=Record)
@@ -73,7 +75,8 @@ class RunState:
         patience = build_early_stopping(config.early_stopping) if config.early_stopping else None
         schedule, losses = LRSchedule(config.schedule, config.epochs, steps), LossBuffer(steps, components.device)
         keeps_answer = components.comm.rank == 0 or config.compute.fault_tolerance == "shrink"
-        return cls(steps, schedule, patience, losses, RecurrentState(components.model), keeps_answer)
+        scaler = GradientScaler(components.optimizer, components.device, enabled=config.compute.scales_loss)
+        return cls(steps, schedule, patience, losses, RecurrentState(components.model), scaler, keeps_answer)
 
     @property
     def best(self) -> Score:
@@ -160,6 +163,8 @@ class RunState:
             shared["example_batch"] = components.example_batch
         if task_state := components.task.state_dict():
             shared["task"] = per_rank["task"] = task_state
+        if scale := self.scaler.state_dict():
+            per_rank["scaler"] = scale
         if carried := self.recurrent_state.state_dict():
             per_rank["carried"] = carried
         average = find_weight_average(components.training)

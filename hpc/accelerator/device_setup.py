@@ -12,6 +12,7 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores, count_cuda_devices, usable_cores
+from structlearn.torch_utils.backend_precision import set_tf32
 
 
 def select_device(config: Compute, comm: Communicator) -> torch.device:
@@ -94,7 +95,7 @@ def device_identity(device: torch.device) -> str:
 
 
 def configure_torch(config: Compute, comm: Communicator) -> None:
-    """Set threads and determinism for this process."""
+    """Set threads, determinism and the switches of CUDA's libraries for this process."""
     threads = config.threads
     if threads is None and "OMP_NUM_THREADS" not in os.environ:
         threads = max(1, count_cpu_cores() // comm.local_size)
@@ -103,3 +104,7 @@ def configure_torch(config: Compute, comm: Communicator) -> None:
     if config.deterministic:
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # cuBLAS requires it
         torch.use_deterministic_algorithms(True)
+    if config.cudnn_benchmark:
+        torch.backends.cudnn.benchmark = True
+    if config.tf32 is not None:
+        set_tf32(allowed=config.tf32)

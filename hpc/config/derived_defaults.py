@@ -81,7 +81,7 @@ def _rule(function: Callable[..., Mapping[str, Any]]) -> Rule:
 def lr_for_scaled_layers(config: Config, given: Collection[str]) -> Mapping[str, Any]:
     """Raise the learning rate for ScaLa's scaled layers, unless one is given."""
     if isinstance(config.pruning, Scaled) and "optimizer.lr" not in given and "optimizer.lr_max" not in given:
-        return SCALED_LAYER_LRS[config.optimizer.name]
+        return SCALED_LAYER_LRS.get(config.optimizer.name, {})
     return {}
 
 

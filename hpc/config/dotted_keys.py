@@ -63,7 +63,7 @@ class FoundSection(NamedTuple):
 
     def child(self, field: str, section: Any, index: int | None = None) -> "FoundSection":
         """Return a section that is the value of one of its fields, or an element of that value."""
-        name = getattr(section, "name", self.choice)
+        name = getattr(section, "name", None) or self.choice
         prefix = f"{self.prefix}{field}." if index is None else f"{self.prefix}{field}.{index}."
         return FoundSection(section, prefix, self.path_of(field), CUSTOM_TAG if ":" in name else name)
 

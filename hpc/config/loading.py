@@ -23,6 +23,7 @@ from structlearn.hpc.config.overrides import parse_overrides, set_dotted_key
 from structlearn.hpc.config.pretrained_stem import STEM_KEY
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.custom_code import CustomSection
+from structlearn.hpc.config.sections.optimizer import ParamGroup
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.errors import ConfigError
 from structlearn.methods.options import add_field_descriptions
@@ -141,7 +142,7 @@ def config_json_schema(*, aliases: bool = True) -> dict[str, Any]:
     """Return the JSON schema of a configuration file, for editors; without ``aliases``, only the released spellings."""
     generated = _config_adapter().json_schema()
     add_field_descriptions(generated)
-    for custom in CustomSection.__subclasses__():  # other keys are options of the custom function
+    for custom in (*CustomSection.__subclasses__(), ParamGroup):  # other keys are options of the custom function
         generated["$defs"].get(custom.__name__, {})["additionalProperties"] = True
     for alias in sorted(ALIASES, key=lambda each: isinstance(each, KeyAlias)) if aliases else ():  # values first
         _add_alias_to_schema(generated, alias)

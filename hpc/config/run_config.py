@@ -14,7 +14,7 @@ from structlearn.hpc.config.sections.exchange import ExchangeConfig, Sync
 from structlearn.hpc.config.sections.loss import Loss
 from structlearn.hpc.config.sections.lr_schedule import ConstantSchedule, ScheduleConfig
 from structlearn.hpc.config.sections.model import Mlp, ModelConfig
-from structlearn.hpc.config.sections.optimizer import OptimizerConfig, Sgd
+from structlearn.hpc.config.sections.optimizer import OptimizerConfig, Sgd, custom_optimizers
 from structlearn.hpc.config.sections.pruning import NoPruning, PruningConfig, SparsityConfig, count_levels
 from structlearn.hpc.config.sections.record import RecordConfig
 from structlearn.hpc.config.sections.regularization import PenaltyConfig, RegularizerConfig
@@ -111,6 +111,7 @@ class Config:
         sections = {"data": self.data, "model": self.model, "task": self.task, "loss": self.loss} | {
             f"regularizers.{number}": each for number, each in enumerate(self.regularizers)
         }
+        sections |= custom_optimizers(self.optimizer)
         return {key: each for key, each in sections.items() if isinstance(each, CustomSection)}
 
     @property

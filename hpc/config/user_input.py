@@ -16,7 +16,6 @@ from typing import Any, Literal, get_args, get_origin
 from pydantic import Discriminator
 
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.named_unions import (
     field_types,
     section_names,
@@ -93,7 +92,8 @@ def _normalize_section(values: dict[Any, Any], hint: Any, section: str) -> Any:
     if kind is None:
         inner = next((get_args(each)[1] for _, each in union_members(hint) if get_origin(each) is dict), hint)
         return {key: normalize_input(each, inner, f"{section}.{key}") for key, each in values.items()}
-    hints, custom = _input_types(kind), issubclass(kind, CustomSection)
+    hints = _input_types(kind)
+    custom = "options" in hints
     found: dict[Any, Any] = {}
     for key, value in values.items():
         field = key

@@ -11,6 +11,7 @@ from structlearn import models
 from structlearn.hpc.config.checks.pretrained_checks import SAFETENSORS
 from structlearn.hpc.config.sections.model import NON_BUILDER_KEYS, CustomModel, ModelConfig
 from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.methods.optim.name_patterns import matches_any, names_by_parameter
 from structlearn.hpc.user_code import call_user_function, load_user_function
 from structlearn.initialisation import STARTS, scale_residuals
 from structlearn.seeding import seed_for
@@ -71,12 +72,38 @@ def init_name(config: ModelConfig) -> str | None:
     return None if given == "he" and not isinstance(config, CustomModel) else given
 
 
+def freeze_patterns(config: ModelConfig, model: nn.Module) -> tuple[str, ...]:
+    """Return the patterns of ``model.freeze`` that the run applies to the model that was built.
+
+    A user's function with a parameter ``freeze`` does the freezing itself. One with ``**kwargs`` gets the value too,
+    but mostly ignores it: the run applies a list of patterns unless the function has frozen all that they match.
+
+    Raises:
+        ConfigError: the value is neither for the function nor a list of patterns.
+    """
+    if not isinstance(config, CustomModel):
+        return config.freeze
+    if (given := config.options.get("freeze")) is None:
+        return ()
+    listed = given if isinstance(given, list) else [given]
+    patterns = tuple(each for each in listed if isinstance(each, str))
+    if not _accepts_argument(config, "freeze"):
+        if len(patterns) < len(listed):
+            raise ConfigError(f'model.freeze: got {given!r}; give a list of name patterns, such as ["features.*"]')
+        return patterns
+    if "freeze" in signature(load_user_function("model", config)).parameters or len(patterns) < len(listed):
+        return ()
+    names = names_by_parameter(model)
+    is_left = any(each.requires_grad and matches_any(names[each], patterns) for each in names)
+    return patterns if is_left or all(each.requires_grad for each in names) else ()
+
+
 def describe_model(config: ModelConfig) -> dict[str, Any]:
     """Return the keys that rebuild a trained model. Initialization is irrelevant, and residual scales are folded."""
     found = {key: value for key, value in asdict(config).items() if key not in NON_BUILDER_KEYS}
     if found.get("norm", "") is None:
         del found["norm"]
-    for key in ("initialisation", "residual_scale") if isinstance(config, CustomModel) else ():
+    for key in ("initialisation", "residual_scale", "freeze") if isinstance(config, CustomModel) else ():
         if _run_level_option(config, key) is not None:
             del found["options"][key]
     return found

@@ -1,34 +1,118 @@
-"""Build the configured optimizer: one of torch.optim in its fastest implementation, or Alrao's."""
+"""Build the configured optimizer: one of torch.optim in its fastest implementation, Alrao's, or a custom one."""
 
+import inspect
+from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from structlearn.hpc.config.sections.optimizer import Adagrad, Adam, Alrao, AlraoAdam, OptimizerConfig, RmsProp, Sgd
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.optimizer import (
+    Adagrad,
+    Adam,
+    Alrao,
+    AlraoAdam,
+    CustomOptimizer,
+    OptimizerConfig,
+    RmsProp,
+    Sgd,
+)
+from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.methods.optim.freezing import describe_frozen
+from structlearn.hpc.methods.optim.optimizer_trial import try_optimizer
+from structlearn.hpc.methods.optim.parameter_groups import (
+    OptimizerPart,
+    UserParameters,
+    describe_groups,
+    divide_parameters,
+)
+from structlearn.hpc.user_code import load_user_function, user_error_location
 from structlearn.seeding import seed_for
-from structlearn.weight_decay import make_param_groups, no_decay_parameters
+from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
+from structlearn.training import Training
+from structlearn.training.compatibility import check_optimizer
 
 
-def build_optimizer(config: OptimizerConfig, model: nn.Module, seed: int = 0, rank: int = 0) -> Optimizer:
+def build_checked_optimizer(
+    config: Config, training: Training, user: UserParameters, rank: int, notify: Callable[[str], None]
+) -> Optimizer:
+    """Build a run's optimizer, check that it can do all that the run needs, and report what is frozen and grouped.
+
+    Args:
+        config: the run.
+        training: its model, on the device, and its methods.
+        user: the model's parameters before the methods changed it.
+        rank: this rank.
+        notify: called with messages for the user.
+    """
+    model = training.model
+    optimizer = build_optimizer(config.optimizer, model, config.seed, rank, user)
+    parts = divide_parameters(config.optimizer, model, user)
+    for part in parts:
+        if isinstance(part.section, CustomOptimizer):
+            try_optimizer(config, model, part, _build_part)
+    try:
+        check_optimizer(optimizer, model, training.methods)
+    except ValueError as error:  # such as weight decay that is a class's own default, which no configuration shows
+        raise ConfigError(f"optimizer: {error}") from error
+    for line in (*describe_frozen(model), *describe_groups(config.optimizer, parts)):
+        notify(line)
+    return optimizer
+
+
+def build_optimizer(
+    config: OptimizerConfig, model: nn.Module, seed: int = 0, rank: int = 0, user: UserParameters | None = None
+) -> Optimizer:
     """Build the configured optimizer for all trainable parameters of a model.
 
-    ``fused`` updates all parameters in one kernel, also on the CPU. Without a fused implementation (RMSprop; Adagrad on
-    a CUDA device; complex parameters; per-unit learning rates), ``foreach`` needs a few kernels.
+    A custom optimizer is a part of a :class:`CombinedOptimizer` even if it is the only one, so that the methods' hooks
+    run exactly once in a step however it is written.
 
     Args:
         config: the section ``optimizer``.
         model: the model.
         seed: the run's seed, for random learning rates.
         rank: this rank, for random learning rates that differ between ranks.
+        user: the model's parameters before methods changed it; None: they have not.
     """
-    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    if not trained:
+    if not any(parameter.requires_grad for parameter in model.parameters()):
         raise RunError("model: it has no parameter that can be trained; give one that has")
+    if isinstance(config, Alrao | AlraoAdam):
+        return config.optimizer(model, seed_for(seed, "rates", *([rank] if config.rates == "per_rank" else [])))
+    parts = divide_parameters(config, model, user or UserParameters(model))
+    built = [_build_part(part) for part in parts]
+    return (
+        built[0] if len(parts) == 1 and not isinstance(parts[0].section, CustomOptimizer) else CombinedOptimizer(built)
+    )
+
+
+def _build_part(part: OptimizerPart) -> Optimizer:
+    groups = [
+        {"params": list(each.parameters.values()), **each.options, **({} if each.decays else {"weight_decay": 0.0})}
+        for each in part.groups
+    ]
+    if isinstance(part.section, CustomOptimizer):
+        optimizer = _build_custom(part.key, part.section, groups)
+        _check_custom(part, optimizer)
+    else:
+        optimizer = _build_builtin(part.section, groups)
+    factors = {parameter: each.lr_factor for each in part.groups for parameter in each.parameters.values()}
+    for group in optimizer.param_groups:
+        group["lr"] = float(group["lr"]) * next((factors.get(each, 1) for each in group["params"]), 1)
+    return optimizer
+
+
+def _build_builtin(config: OptimizerConfig, groups: list[dict[str, Any]]) -> Optimizer:
+    """Build an optimizer of torch in its fastest implementation.
+
+    ``fused`` updates all parameters in one kernel, also on the CPU. Without a fused implementation (RMSprop; Adagrad on
+    a CUDA device; complex parameters), ``foreach`` needs a few kernels.
+    """
+    assert isinstance(config, Sgd | Adam | Adagrad | RmsProp)
+    trained = [each for group in groups for each in group["params"]]
     decay, device = config.weight_decay, trained[0].device
-    groups = make_param_groups(trained, no_decay_parameters(model, config.decay))
     kernel: dict[str, Any] = {"fused": True} if all(_can_fuse(config, each) for each in trained) else {"foreach": True}
     match config:
         case Sgd():
@@ -47,8 +131,48 @@ def build_optimizer(config: OptimizerConfig, model: nn.Module, seed: int = 0, ra
                 groups, lr=config.lr, alpha=config.alpha, momentum=config.momentum, eps=config.eps,
                 weight_decay=decay, foreach=True,
             )  # fmt: skip
-        case Alrao() | AlraoAdam():
-            return config.optimizer(model, seed_for(seed, "rates", *([rank] if config.rates == "per_rank" else [])))
+
+
+def _build_custom(key: str, config: CustomOptimizer, groups: list[dict[str, Any]]) -> Optimizer:
+    """Call a class or factory with the parameters, which come in groups only if these differ, and its options."""
+    factory, options = load_user_function(key, config), config.optimizer_options()
+    try:
+        optimizer = factory(groups[0]["params"] if [*map(len, groups)] == [1] else groups, **options)
+    except (TypeError, ValueError, RuntimeError, AssertionError) as error:
+        where = "" if config.name.startswith("torch.") else user_error_location(error)
+        raise ConfigError(
+            f"{key}.name: {config.name} refused the parameters or its options {sorted(options)}: {error}{where}; check "
+            f"the options, or give it only some parameters, as in groups: [{{name: {config.name}, ndim: 2}}]"
+        ) from error
+    if not isinstance(optimizer, Optimizer):
+        raise ConfigError(
+            f"{key}.name: {config.name} returned {type(optimizer).__name__}, but a torch.optim.Optimizer is needed"
+        )
+    return optimizer
+
+
+def _check_custom(part: OptimizerPart, optimizer: Optimizer) -> None:
+    """Raise ConfigError if an optimizer needs more than ``step()``, has no learning rate, or ignores an option."""
+    subject = f"{part.key}.name: {part.section.name}"
+    closure = inspect.signature(optimizer.step).parameters.get("closure")
+    if closure is not None and closure.default is inspect.Parameter.empty:
+        raise ConfigError(
+            f"{subject} needs a closure to compute the loss several times in a step, and a run computes it once; take "
+            f"another optimizer"
+        )
+    if all(callable(getattr(optimizer, name, None)) for name in ("train", "eval")):
+        raise ConfigError(
+            f"{subject} has other weights for evaluation than for training, and a run does not call its eval(); take "
+            f"another optimizer, with ema for an average of the weights"
+        )
+    if not all(isinstance(group.get("lr"), int | float | torch.Tensor) for group in optimizer.param_groups):
+        raise ConfigError(f"{subject} has no number lr in its param_groups, which a schedule scales; give it an lr")
+    for group in part.groups:
+        if unknown := sorted(group.options.keys() - optimizer.defaults.keys()):
+            raise ConfigError(
+                f"{group.key}.{unknown[0]}: {part.section.name} has no such option for a group; allowed: match, ndim, "
+                f"name, decay, {', '.join(optimizer.defaults)}"
+            )
 
 
 def _can_fuse(config: OptimizerConfig, parameter: torch.Tensor) -> bool:

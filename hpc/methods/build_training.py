@@ -17,6 +17,7 @@ from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods import build_model
 from structlearn.hpc.methods.build_model import DataSizes
 from structlearn.hpc.methods.module_modes import enter_training_mode
+from structlearn.hpc.methods.optim.freezing import check_head_is_trained, freeze_parameters
 from structlearn.hpc.methods.sparsity_levels import MaskFromFile
 from structlearn.hpc.methods.weight_averaging import RunSwa
 from structlearn.hpc.task.model_call import ModelCall
@@ -120,10 +121,14 @@ def build_training(
             layer.carries = isinstance(config.data, TextFiles) and config.data.carry
     load(model)
     enter_training_mode(model)
+    frozen = build_model.freeze_patterns(config.model, model)
+    freeze_parameters(model, frozen)
     if build_model.pretrained_path(config.model) is None:
         trained = None if isinstance(config.model, CustomModel) else False  # a function of the user's may load weights
     else:
         trained = True  # also where a checkpoint follows: its tensors have names and shapes by what methods do here
     inputs = ModelCall.from_signature(model, example).inputs(example)
     setting = Setting("custom" if config.task else task, num_targets, inputs, trained, deviation)
-    return Training(model, list(methods.values()), setting, seed=config.seed)
+    training = Training(model, list(methods.values()), setting, seed=config.seed)
+    check_head_is_trained(training.model, frozen)
+    return training

@@ -12,11 +12,12 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.data import BatchLoader, DataSet
 from structlearn.hpc.data.calibration_batch import FixedBatches, saliency_batch_indices
-from structlearn.hpc.methods.build_optimizer import build_optimizer
+from structlearn.hpc.methods.build_optimizer import build_checked_optimizer
 from structlearn.hpc.methods.build_training import as_config_errors, build_training, configured_methods
 from structlearn.hpc.methods.code_change_probe import probe_model
 from structlearn.hpc.methods.model_check import check_model, example_output
 from structlearn.hpc.methods.module_modes import describe_modes
+from structlearn.hpc.methods.optim.parameter_groups import UserParameters
 from structlearn.hpc.methods.pretrained import load_weights
 from structlearn.hpc.methods.restructuring import Restructuring
 from structlearn.hpc.methods.sparsity_levels import SparsityLevels
@@ -71,6 +72,7 @@ def build_run_model(
     example, methods = dataset.example, configured_methods(config)
     tried = needs_trial_batch(config, dataset.task, is_tree=dataset.example_batch is not None)
     plain: list[_PlainModel] = []
+    named: list[UserParameters] = []
 
     def init_model(network: nn.Module) -> None:
         check_model(config, network, example, dataset.task, dataset.outputs)
@@ -81,6 +83,7 @@ def build_run_model(
         plain.append(_PlainModel(probe, ModelCall.from_signature(network, example), output))
         load(network)
         init_weights(config, network, dataset, loader, comm)
+        named.append(UserParameters(network))
 
     def typical_inputs() -> Any:
         return plain[0].call.inputs((loader.example_inputs(), None))
@@ -95,7 +98,8 @@ def build_run_model(
         if config.compute.channels_last:
             model = model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
         torch.manual_seed(seed_for(config.seed, "forward", comm.rank))  # dropout differs from rank to rank
-        optimizer = training.begin(build_optimizer(config.optimizer, model, config.seed, comm.rank), typical_inputs)
+        optimizer = build_checked_optimizer(config, training, named.pop(), comm.rank, notify)
+        training.begin(optimizer, typical_inputs)
     (probe, call, output), about = plain[0], dataset.metadata()
     data = TaskData(dataset.task, dataset.outputs, deviation, loader.first_batch if tried else None)
     task = build_task(config, data, model, call, training.regularizers, notify)

@@ -143,6 +143,7 @@ def _load_rank_state(state: RunState, components: Components, loaded: LoadedChec
     network = (loaded.shared if components.exchange.replicated else per_rank)["network"]
     components.model.load_state_dict({**network["parameters"], **per_rank["buffers"]})
     load_optimizer_state(components.optimizer, network["optimizer"])
+    state.scaler.load_state_dict(per_rank.get("scaler", {}))
     components.exchange.load_state_dict(per_rank["exchange"])
     state.local_steps = per_rank["taken"]
     average = find_weight_average(components.training)
@@ -185,6 +186,8 @@ def _load_merged_state(
     if average is not None:
         load_merged_average(loaded, average, components.model, saved_exchange)
     steps = load_consensus(loaded, components.model, components.optimizer, saved_exchange)
+    if state.scaler.enabled:  # the last rank is never a dedicated server
+        state.scaler.load_state_dict(loaded.read_rank_state(loaded.world_size - 1).get("scaler", {}))
     if average is not None and not average.steps:  # the run was stopped before its first step
         average.restart(0)
     redistribute_steps(state, components, steps, loaded.shared["epoch_steps"])

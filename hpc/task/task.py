@@ -108,7 +108,8 @@ def _autocast(device: torch.device, precision: torch.dtype) -> Iterator[None]:
     """Compute in 16 bits. Switch oneDNN off on CPUs where it cannot (AVX2): torch would give it LSTMs, and fail."""
     before = torch.backends.mkldnn.enabled
     if before and torch.backends.mkldnn.is_available():
-        torch.backends.mkldnn.enabled = torch.ops.mkldnn._is_mkldnn_bf16_supported()  # noqa: SLF001 - none is public
+        name = "fp16" if precision == torch.float16 else "bf16"
+        torch.backends.mkldnn.enabled = getattr(torch.ops.mkldnn, f"_is_mkldnn_{name}_supported")()  # none is public
     try:
         with torch.autocast(device.type, dtype=precision):
             yield

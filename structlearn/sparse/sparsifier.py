@@ -19,6 +19,7 @@ from structlearn.sparse.mask_selection import MaskChoice, count_kept
 from structlearn.sparse.masks import Masks
 from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE, prunable_layers
 from structlearn.step_hook import StepHook
+from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
 from structlearn.torch_utils.example_inputs import arguments_to_device, example_arguments
 
 if TYPE_CHECKING:
@@ -41,6 +42,10 @@ def keeps_zeros(optimizer: optim.Optimizer) -> bool:
 
 def reset_optimizer_state(optimizer: optim.Optimizer) -> None:
     """Reset an optimizer's state. Known optimizers are reset in place, since messages refer to their tensors."""
+    if isinstance(optimizer, CombinedOptimizer):
+        for part in optimizer.parts:
+            reset_optimizer_state(part)
+        return
     if not keeps_zeros(optimizer):
         optimizer.state.clear()
         return

@@ -1,4 +1,4 @@
-"""Temporarily change torch's backend precision flags, and restore the user's settings afterwards.
+"""Set torch's backend precision flags, or change them temporarily and restore the user's settings afterwards.
 
 `torch.backends.cudnn.flags` is no substitute: it sets all flags, and raises once a program has used `fp32_precision`.
 """
@@ -15,6 +15,15 @@ from structlearn.torch_utils.restore_state import override_attribute
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+
+def set_tf32(*, allowed: bool) -> None:
+    """Allow or forbid TF32 in cuBLAS and cuDNN, by the older and the newer switches: torch requires them to agree."""
+    backends: Any = torch.backends
+    backends.cuda.matmul.allow_tf32 = backends.cudnn.allow_tf32 = allowed
+    if hasattr(backends, "fp32_precision"):  # from torch 2.9
+        for switch in (backends.cuda.matmul, backends.cudnn.conv, backends.cudnn.rnn):
+            switch.fp32_precision = "tf32" if allowed else "ieee"
 
 
 @contextmanager

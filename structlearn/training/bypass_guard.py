@@ -44,6 +44,8 @@ _RESERVED: Final[Any] = WeakIdKeyDictionary()
 _STAND_INS: Final[weakref.WeakKeyDictionary[Optimizer, nn.Module]] = weakref.WeakKeyDictionary()
 _CHECKED: Final[weakref.WeakKeyDictionary[Optimizer, int]] = weakref.WeakKeyDictionary()
 """Optimizers that may step, with their number of parameter groups at the time."""
+_STEPPING: Final[weakref.WeakSet[Optimizer]] = weakref.WeakSet()
+"""Owners of reservations that are within a step. An optimizer that steps then is a part of the owner."""
 
 
 def reserve_until_optimizer(model: nn.Module, methods: str) -> None:
@@ -54,6 +56,8 @@ def reserve_until_optimizer(model: nn.Module, methods: str) -> None:
 def reserve_for_optimizer(model: nn.Module, owner: Optimizer) -> None:
     """Reject steps of other optimizers on this one's parameters, while it exists: they would bypass the methods."""
     _reserve_parameters(model, _optimizer_parameters(owner), _Reservation(optimizer=weakref.ref(owner)))
+    owner.register_step_pre_hook(lambda optimizer, *_: _STEPPING.add(optimizer))
+    owner.register_step_post_hook(lambda optimizer, *_: _STEPPING.discard(optimizer))
 
 
 def refuse_others(mine: Optimizer) -> None:
@@ -101,7 +105,7 @@ def _check_step(optimizer: Optimizer, _args: Any, _named: Any) -> None:
                 f"run.begin(optimizer). Give it to a trainer that would make its own, as in "
                 f"Trainer(optimizers=(optimizer, None))"
             )
-        if reservation.optimizer() not in {None, optimizer}:
+        if reservation.optimizer() not in {None, optimizer, *_STEPPING}:
             raise RuntimeError(
                 f"another optimizer ({kind}) trains this model, and its methods know nothing of it; step with the "
                 f"one that run.optimizer(...) returned"

@@ -12,6 +12,7 @@ from structlearn.hpc.config.checks.distributed_checks import (
     persyn_problems,
 )
 from structlearn.hpc.config.checks.model_checks import architecture_problems, init_problems
+from structlearn.hpc.config.checks.optimizer_checks import optimizer_problems, precision_problems
 from structlearn.hpc.config.checks.pretrained_checks import pretrained_problems
 from structlearn.hpc.config.checks.problems import collect_problems
 from structlearn.hpc.config.checks.pruning_checks import unit_pruning_problems
@@ -34,6 +35,8 @@ def check_config(config: Config, local_ranks: int | None, world_size: int) -> No
     """
     problems = [
         *combination_problems(config),
+        *optimizer_problems(config),
+        *precision_problems(config),
         *training_checks.task_problems(config),
         *unused_data_key_problems(config),
         *evaluation_problems(config),

@@ -52,7 +52,7 @@ def _pruning_phase_problems(config: Config, pruning: UnitPruning) -> Iterator[st
         if pruning.until_epoch is not None:
             yield "pruning.until_epoch: it is where fine-tuning begins, and pruning.fine_tuning is false; leave it out"
         least, first = pruning.min_lr or MIN_LR, getattr(config.optimizer, "lr", 1.0)  # alrao's is a factor
-        if first <= least:
+        if first is not None and first <= least:
             yield f"optimizer.lr: got {first:g}, but training ends below pruning.min_lr: {least:g}; make that smaller"
         if config.early_stopping is not None:
             yield "early_stopping: it begins with fine-tuning, and pruning.fine_tuning is false; leave it out"
@@ -79,7 +79,7 @@ def _pruning_option_problems(config: Config, pruning: UnitPruning) -> Iterator[s
 
 def _shrinknets_problems(config: Config, pruning: methods.shrinknets) -> Iterator[str]:
     """Check that the keys belong to the chosen rule, and that only ShrinkNets' own penalty shrinks the switches."""
-    if config.optimizer.weight_decay > 0:
+    if config.optimizer.weight_decay:
         yield (
             f"optimizer.weight_decay: got {config.optimizer.weight_decay:g}, which would shrink the switches of "
             f"pruning.name: shrinknets as well; leave it 0, and set pruning.weight_strength, which spares them"

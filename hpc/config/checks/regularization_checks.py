@@ -78,7 +78,7 @@ def regularizer_problems(config: Config) -> Iterator[str]:
                 f"regularizers.{number}.name: norm_noise acts behind BatchNorms, and this {config.model.name} has "
                 f"none; give model.norm: batch, or leave norm_noise out"
             )
-        if isinstance(each, methods.variational) and config.optimizer.weight_decay > 0:
+        if isinstance(each, methods.variational) and config.optimizer.weight_decay:
             yield (
                 f"regularizers.{number}.name: variational has a prior in place of weight decay, and "
                 f"optimizer.weight_decay: {config.optimizer.weight_decay:g} would be on deviations, too; set it to 0"

@@ -9,7 +9,7 @@ from structlearn.hpc.config.derived_defaults import SCALED_LAYER_LRS
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Downpour, count_workers
 from structlearn.hpc.config.sections.model import AlexNet, Cnn, Mlp, effective_norm, uses_small_stem
-from structlearn.hpc.config.sections.optimizer import AlraoAdam, Sgd
+from structlearn.hpc.config.sections.optimizer import AlraoAdam, CustomOptimizer, Sgd
 from structlearn.methods.scala import Scaled
 from structlearn.methods.unit_pruning import UnitPruning
 
@@ -47,6 +47,11 @@ def weak_choice_warnings(config: Config, ranks: int, steps: int) -> Iterator[str
                 f"{steps} steps are few for the scaled layers of pruning.name: {config.pruning.name}, which start "
                 f"slowly with sgd; raise epochs, or take optimizer.name: adam"
             )
+    if isinstance(config.pruning, Scaled) and isinstance(optimizer, CustomOptimizer) and optimizer.lr is None:
+        yield (
+            f"optimizer.lr: the default of {optimizer.name} may be too low for the scaled layers of pruning.name: "
+            f"{config.pruning.name}; {SCALED_LAYER_LRS['adam']['optimizer.lr']:g} suits them with adam"
+        )
     if isinstance(config.pruning, UnitPruning) and config.penalties:
         yield (
             f"penalties add to the one that pruning.name: {config.pruning.name} has itself, which often costs "
@@ -58,8 +63,8 @@ def weak_choice_warnings(config: Config, ranks: int, steps: int) -> Iterator[str
             f"{config.swa.start * config.epochs:g} epochs; ema averages from the first step on"
         )
     if isinstance(exchange, Downpour) and exchange.updates == "sum" and training > 1:
-        momentum = getattr(optimizer, "momentum", 0.0)
-        if momentum > 0:
+        momentum = (optimizer.options if isinstance(optimizer, CustomOptimizer) else vars(optimizer)).get("momentum")
+        if isinstance(momentum, float) and momentum > 0:
             yield (
                 f"exchange.updates: sum adds up the steps of {training} ranks, which with optimizer.momentum: "
                 f"{momentum:g} often fails; set the momentum to 0 and a lower rate, or take updates: mean"

@@ -14,9 +14,15 @@ class Compute:
     """Device of the ranks. auto: one CUDA device for each rank where there are any, else the CPU."""
     share_devices: Flag = False
     """Let several ranks use one CUDA device."""
-    precision: Literal["float32", "bfloat16"] = "float32"
+    precision: Literal["float32", "bfloat16", "float16"] = "float32"
     """Number format of the computation. bfloat16: forward and backward run under autocast; weights and optimizer stay
-    in float32."""
+    in float32. float16: likewise, with a scaled loss; a step whose gradients overflow is skipped. Not with Alrao."""
+    tf32: Flag | None = None
+    """Let CUDA devices round the inputs of float32 matrix products and convolutions to TF32, which is faster; null: as
+    torch does, which is for convolutions and recurrent layers only."""
+    cudnn_benchmark: Flag = False
+    """Let cuDNN time its algorithms for each new input shape on a CUDA device, and take the fastest. Not with
+    `deterministic`."""
     channels_last: Flag = False
     """Use the channels-last memory format for images and convolutions."""
     compile: Flag = False
@@ -40,3 +46,8 @@ class Compute:
     shrink: the other ranks continue without it. That needs gossip under Open MPI (its mpiexec with --with-ft ulfm,
     which --ranks adds automatically).
     """
+
+    @property
+    def scales_loss(self) -> bool:
+        """Whether the loss is scaled for the backward pass, so that small gradients do not underflow."""
+        return self.precision == "float16"

@@ -4,18 +4,20 @@ import importlib.util
 import sys
 from dataclasses import fields
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 from pydantic import Field, JsonValue, model_validator
 
 from structlearn.methods.options import Text, section
+
+IMPORT_PATH: Final = r"^[A-Za-z_][\w.]*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*$"
 
 
 @section
 class CustomSection:
     """A function or class of your own; all keys but ``name`` are passed to it."""
 
-    name: Annotated[Text, Field(pattern=r"^[A-Za-z_][\w.]*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*$")]
+    name: Annotated[Text, Field(pattern=IMPORT_PATH)]
     """`package.module:function`, or `package.module:Class.method`."""
     options: dict[str, JsonValue] = Field(default_factory=dict)
     """Keyword arguments of the function."""
@@ -23,17 +25,21 @@ class CustomSection:
     @model_validator(mode="before")
     @classmethod
     def _collect_options(cls, given: Any) -> Any:
-        """Collect all keys that the section does not define as options of the custom function."""
-        values = given.kwargs if hasattr(given, "kwargs") else given
-        if not isinstance(values, dict):
-            return given
-        known = {field.name for field in fields(cls)}
-        options = values.get("options")
-        if options is not None and not isinstance(options, dict):
-            return values
-        others = {key: value for key, value in values.items() if key not in known}
-        ours = {key: value for key, value in values.items() if key in known}
-        return {"name": None, **ours, "options": {**(options or {}), **others}}
+        return collect_options(cls, given)
+
+
+def collect_options(cls: Any, given: Any) -> Any:
+    """Collect all keys that a section does not define in its field ``options``."""
+    values = given.kwargs if hasattr(given, "kwargs") else given
+    if not isinstance(values, dict):
+        return given
+    known = {field.name for field in fields(cls)}
+    options = values.get("options")
+    if options is not None and not isinstance(options, dict):
+        return values
+    others = {key: value for key, value in values.items() if key not in known}
+    ours = {key: value for key, value in values.items() if key in known}
+    return {"name": None, **ours, "options": {**(options or {}), **others}}
 
 
 def missing_module_problem(key: str, section: CustomSection) -> str | None:

@@ -3,11 +3,11 @@
 from collections.abc import Mapping
 from typing import Annotated, Any, Final, Literal, get_args
 
-from pydantic import AfterValidator, Field, Tag, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, Tag, model_validator
 
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.named_unions import CUSTOM_TAG, name_discriminator
-from structlearn.methods.options import Count, Flag, Fraction, PathText, Positive, section
+from structlearn.methods.options import Count, Flag, Fraction, PathText, Positive, Text, section
 
 Activation = Literal[
     "relu", "relu6", "leaky_relu", "elu", "selu", "silu", "swish", "gelu", "tanh", "sigmoid", "identity", "maxmin"
@@ -48,9 +48,15 @@ class BuiltinModel:
     residual_scale: ResidualScale = "none"
     """Constant factor on the branch of each residual block. stable: 1 / sqrt(L) for L blocks; decreasing:
     1 / (sqrt(l) log(l + 1)) for block l. For `resnet18`, `resnet50`, `wideresnet28_10` and `mobilenet_v2`."""
+    freeze: Annotated[
+        tuple[Text, ...], BeforeValidator(lambda given: [given] if isinstance(given, str) else given)
+    ] = ()
+    """Shell patterns, such as `features.*`, on the names of parameters or modules that are not trained. Their
+    BatchNorms keep their running statistics, too ([more](optimizers.md#freezing)).
+    """
 
 
-NON_BUILDER_KEYS: Final = ("weights", "initialisation", "residual_scale")
+NON_BUILDER_KEYS: Final = ("weights", "initialisation", "residual_scale", "freeze")
 """Model keys that the run applies itself, and does not pass to the model's builder."""
 
 
@@ -168,8 +174,9 @@ class Lstm(BuiltinModel):
 class CustomModel(CustomSection):
     """A function of your own that returns a module; all keys but ``name`` are passed to it.
 
-    ``weights``, ``initialisation`` and ``residual_scale`` are passed only to a function that has such an argument;
-    otherwise they are as for the built-in networks. Without ``initialisation`` the network keeps the weights it has.
+    ``weights``, ``initialisation``, ``residual_scale`` and ``freeze`` are passed only to a function that has such an
+    argument; otherwise they are as for the built-in networks. Without ``initialisation`` the network keeps the weights
+    it has.
     """
 
 

@@ -1,13 +1,51 @@
 """The section ``optimizer``: the update rule and its options."""
 
-from typing import Annotated, Literal
+from dataclasses import fields, replace
+from typing import Annotated, Any, Final, Literal
 
-from pydantic import Tag
+from pydantic import Field, JsonValue, Strict, Tag, model_validator
 
 from structlearn import method_defaults as defaults
 from structlearn import methods
-from structlearn.hpc.config.sections.named_unions import name_discriminator
-from structlearn.methods.options import Count, Flag, Fraction, NonNegative, Positive, section
+from structlearn.hpc.config.sections.custom_code import IMPORT_PATH, CustomSection, collect_options
+from structlearn.hpc.config.sections.named_unions import CUSTOM_TAG, name_discriminator
+from structlearn.methods.options import Count, Flag, Fraction, Natural, NonNegative, Positive, Text, section
+from structlearn.spellings import value_aliases
+
+
+@section
+class ParamGroup:
+    """Some of the model's parameters, with options or an optimizer of their own."""
+
+    match: Text | Annotated[tuple[Text, ...], Field(min_length=1)] = "*"
+    """Shell patterns, such as `head.*`, on the names of parameters or of the modules around them."""
+    ndim: Natural | None = None
+    """Take only the matching parameters with this many dimensions (2: matrices); null: all."""
+    name: Annotated[Text, Field(pattern=rf"^[\w-]+$|{IMPORT_PATH}")] | None = None
+    """Another optimizer for these parameters, built in or `package.module:Class`. It has its own defaults, and takes
+    neither `lr` nor `weight_decay` from the section. null: the section's optimizer."""
+    lr: NonNegative | None = None
+    """Learning rate; null: the optimizer's."""
+    weight_decay: NonNegative | None = None
+    """Weight decay; null: the optimizer's."""
+    decay: Literal["all", "weights"] | None = None
+    """As `optimizer.decay`; null: that key's value."""
+    options: dict[str, JsonValue] = Field(default_factory=dict)
+    """Other options of the optimizer, such as `momentum`. They may also stand beside `match`."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _collect_options(cls, given: Any) -> Any:
+        return collect_options(cls, given)
+
+    @property
+    def patterns(self) -> tuple[str, ...]:
+        """The patterns of ``match``."""
+        return (self.match,) if isinstance(self.match, str) else self.match
+
+    def optimizer_options(self) -> dict[str, Any]:
+        """Return all options that are given for the optimizer."""
+        return _given_options(self)
 
 
 @section
@@ -25,6 +63,12 @@ class OptimizerSection:
     clip_proximal: Flag = False
     """Shorten proximal steps by the factor of `clip_norm`, too; otherwise clipping strengthens the penalty relative to
     the loss. The default is true in a run that has both `clip_norm` and proximal steps."""
+    groups: tuple[ParamGroup, ...] = ()
+    """Parameters with options or an optimizer of their own; each is in the first group that matches it
+    ([more](optimizers.md#parameter-groups)). Not with Alrao."""
+    layer_decay: Annotated[float, Strict(), Field(gt=0, le=1)] | None = None
+    """Layer-wise decay: each layer's learning rate is that of the layer above it times this factor. A repeated block
+    counts as one layer. null: none. Not with Alrao."""
 
 
 @section
@@ -110,12 +154,71 @@ class AlraoAdam(PerUnit, methods.alrao_adam):
     """Alrao-Adam: Adam with a random learning rate for every unit. Less reliable than Alrao-SGD (Wolinski 2020)."""
 
 
+@section
+class CustomOptimizer(CustomSection, OptimizerSection):
+    """Any optimizer class or factory, such as `torch.optim:NAdam`. It is called with the parameters and all other keys.
+
+    Options that are not given keep the defaults of the class ([more](optimizers.md#any-optimizer)).
+    """
+
+    lr: NonNegative | None = None
+    """Learning rate; null: the default of the class."""
+    weight_decay: NonNegative | None = None  # type: ignore[assignment]
+    """The option `weight_decay` of the class; null: its default."""
+
+    def optimizer_options(self) -> dict[str, Any]:
+        """Return all options that are given for the optimizer."""
+        return _given_options(self)
+
+
 OptimizerConfig = Annotated[
     Annotated[Sgd, Tag("sgd")]
     | Annotated[Adam, Tag("adam")]
     | Annotated[Adagrad, Tag("adagrad")]
     | Annotated[RmsProp, Tag("rmsprop")]
     | Annotated[Alrao, Tag("alrao")]
-    | Annotated[AlraoAdam, Tag("alrao-adam")],
-    name_discriminator("sgd"),
+    | Annotated[AlraoAdam, Tag("alrao-adam")]
+    | Annotated[CustomOptimizer, Tag(CUSTOM_TAG)],
+    name_discriminator("sgd", custom=True),
 ]
+
+_GROUP_OPTIMIZERS: Final = {each.name: each for each in (Sgd, Adam, Adagrad, RmsProp)}
+_SECTION_KEYS: Final = {"name", *(field.name for field in fields(OptimizerSection))} - {"weight_decay"}
+"""Keys that are not options of an update rule."""
+
+
+def group_optimizer(config: OptimizerConfig, group: ParamGroup) -> OptimizerConfig:
+    """Return the section that describes the update rule of a group.
+
+    Raises:
+        ValueError: the group's name or options are not valid. Only a rank can check the options of a custom optimizer.
+    """
+    options, name = group.optimizer_options(), group.name
+    if name is not None and ":" in name:
+        return CustomOptimizer(name=name, options=options)
+    if name is None and isinstance(config, CustomOptimizer):
+        return replace(config, groups=(), lr=None, weight_decay=None, options=config.optimizer_options() | options)
+    if name is not None:
+        alias = value_aliases("optimizer.name").get(name.lower())
+        if (kind := _GROUP_OPTIMIZERS.get(alias.released if alias else name.lower())) is None:
+            names = ", ".join([*_GROUP_OPTIMIZERS, *value_aliases("optimizer.name")])
+            raise ValueError(f"name: got {name!r}; allowed: {names}, or package.module:Class")
+        config = kind(**alias.implies) if alias else kind()
+    allowed = [each.name for each in fields(config) if each.name not in {*_SECTION_KEYS, "decoupled"}]
+    if unknown := sorted(options.keys() - set(allowed)):
+        raise ValueError(f"unknown key {unknown[0]}; allowed: match, ndim, name, decay, {', '.join(allowed)}")
+    return replace(config, groups=(), **options)
+
+
+def custom_optimizers(config: OptimizerConfig) -> dict[str, CustomOptimizer]:
+    """Return the optimizers that are named by their import path, by their dotted keys."""
+    found = {"optimizer": config} if isinstance(config, CustomOptimizer) else {}
+    for number, group in enumerate(config.groups):
+        if group.name is not None and ":" in group.name:
+            found[f"optimizer.groups.{number}"] = CustomOptimizer(name=group.name)
+    return found
+
+
+def _given_options(given: ParamGroup | CustomOptimizer) -> dict[str, Any]:
+    rates = {"lr": given.lr, "weight_decay": given.weight_decay}
+    return {key: value for key, value in rates.items() if value is not None} | given.options

@@ -4,6 +4,7 @@ import zlib
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager
+from typing import Final
 
 import torch
 from torch import nn
@@ -12,7 +13,23 @@ from torch.optim import Optimizer
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.flat_buffer import storage_address, transfer_dtype
 from structlearn.torch_utils.averaging_rules import averaged_buffers, is_averaged, keeping_constants, real_view
+from structlearn.torch_utils.combined_optimizer import optimizer_parts
 from structlearn.torch_utils.spectral_norm import spectral_norms
+
+_LEFT_OUT: Final = "structlearn_left_out"
+
+
+def leave_out_of_exchange(parameter: nn.Parameter) -> None:
+    """Mark a parameter that is the same on all ranks and is never trained, so that no strategy sends it.
+
+    Lacking ``requires_grad`` is not enough: a model may update such a parameter itself, as a momentum encoder does.
+    """
+    setattr(parameter, _LEFT_OUT, True)
+
+
+def is_left_out(parameter: nn.Parameter) -> bool:
+    """Return whether :func:`leave_out_of_exchange` has marked a parameter."""
+    return hasattr(parameter, _LEFT_OUT)
 
 
 def weights_and_buffers(model: nn.Module) -> list[torch.Tensor]:
@@ -22,7 +39,9 @@ def weights_and_buffers(model: nn.Module) -> list[torch.Tensor]:
 
 def named_weights(model: nn.Module) -> dict[str, torch.Tensor]:
     """Return real views of the parameters that are sent, by name."""
-    return {name: real_view(each) for name, each in model.named_parameters() if is_averaged(each)}
+    return {
+        name: real_view(each) for name, each in model.named_parameters() if is_averaged(each) and not is_left_out(each)
+    }
 
 
 def float_buffers(model: nn.Module) -> list[torch.Tensor]:
@@ -94,7 +113,7 @@ def averages_of(optimizer: Optimizer, parameter: torch.Tensor) -> list[torch.Ten
 
 def init_optimizer_state(optimizer: Optimizer) -> None:
     """Make the optimizer allocate its state, as zeros, if it has not stepped yet."""
-    if optimizer.state:
+    if all(part.state for part in optimizer_parts(optimizer)):
         return
     rates = [group["lr"] for group in optimizer.param_groups]
     for group in optimizer.param_groups:

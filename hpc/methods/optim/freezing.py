@@ -1,0 +1,59 @@
+"""``model.freeze``: parameters that are not trained, and normalization layers whose statistics are not updated."""
+
+from collections.abc import Collection, Iterator
+
+from torch import nn
+
+from structlearn.alrao import Alrao
+from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.exchange.messages.exchanged_tensors import is_left_out, leave_out_of_exchange
+from structlearn.hpc.methods.optim.name_patterns import check_patterns_match, matches_any, names_by_parameter
+
+
+def freeze_parameters(model: nn.Module, patterns: Collection[str]) -> None:
+    """Freeze the parameters that match, in a model that is in training mode and that no method has changed yet.
+
+    A normalization layer with running statistics is put in evaluation mode, where a run leaves it, if its name matches
+    or all its parameters do. Dropout stays on.
+
+    Raises:
+        ConfigError: a pattern matches nothing, or nothing is left to train.
+    """
+    if not patterns:
+        return
+    names, norms = names_by_parameter(model), _norms_by_statistics(model)
+    check_patterns_match("model.freeze", patterns, [*(name for each in names.values() for name in each), *norms])
+    for parameter in (each for each in names if matches_any(names[each], patterns)):
+        parameter.requires_grad = False
+        leave_out_of_exchange(parameter)
+    for name, norm in norms.items():
+        if matches_any([name], patterns) or set(map(is_left_out, norm.parameters())) == {True}:
+            norm.eval()
+    if not any(each.requires_grad for each in names):
+        raise ConfigError(f"model.freeze: {', '.join(patterns)} leaves no parameter to train; freeze fewer")
+
+
+def check_head_is_trained(model: nn.Module, patterns: Collection[str]) -> None:
+    """Raise ConfigError if Alrao has replaced a frozen output layer by its own, which it trains."""
+    if isinstance(model, Alrao):
+        names = [f"{model.head}.{name}" for name, _ in model.heads.named_parameters()]
+        if matches_any(names, patterns):
+            raise ConfigError(
+                f"model.freeze: it includes the output layer, {model.head}, of which Alrao trains several copies; "
+                f"leave that layer out, or take another optimizer"
+            )
+
+
+def describe_frozen(model: nn.Module) -> Iterator[str]:
+    """Yield a line about what :func:`freeze_parameters` has frozen, if anything."""
+    if frozen := sum(each.numel() for each in model.parameters() if is_left_out(each)):
+        total = sum(each.numel() for each in model.parameters())
+        norms = sum(not each.training for each in _norms_by_statistics(model).values())
+        statistics = f", and so are the running statistics of {norms} normalization layer(s)" if norms else ""
+        yield f"model.freeze: {frozen:,} of {total:,} parameters are frozen{statistics}"
+
+
+def _norms_by_statistics(model: nn.Module) -> dict[str, nn.Module]:
+    """Return the normalization layers that track running statistics, by the name of their running mean."""
+    modules = model.named_modules()
+    return {f"{name}.running_mean": each for name, each in modules if getattr(each, "track_running_stats", False)}
