@@ -1,6 +1,7 @@
 """Datasets of image files. Threads read, decode, crop and augment the images when a batch needs them."""
 
 import os
+import shlex
 import zlib
 from collections.abc import Callable, Mapping
 from concurrent.futures import Executor, ThreadPoolExecutor
@@ -18,7 +19,7 @@ from torch import Tensor
 from structlearn.buffer_pool import BufferPool
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.sections.data_common import IMAGENET_MEAN_STD
-from structlearn.hpc.config.sections.data_images import ImageFolders, ImageNet
+from structlearn.hpc.config.sections.data_images import NO_COLUMNS, CustomImages, ImageColumns, ImageFolders, ImageNet
 from structlearn.hpc.data import standardization
 from structlearn.hpc.data.dataset import RawDataset, TensorSamples
 from structlearn.hpc.data.lazy_samples import BatchFormat, LazySamples, PendingBatch, RawBatch
@@ -35,7 +36,13 @@ from structlearn.hpc.images.file_scan import IMAGE_EXTENSIONS, MAX_NAMES_SHOWN, 
 from structlearn.hpc.images.image_folder import ImageFolder
 from structlearn.hpc.images.image_source import NameArray
 from structlearn.hpc.images.inspection import find_obviously_damaged, measure_ranges
-from structlearn.hpc.images.open_dataset import ImageListing, ImageSource, describe_listing, open_images
+from structlearn.hpc.images.open_dataset import (
+    ImageListing,
+    ImageSource,
+    describe_listing,
+    open_images,
+    open_unlabelled,
+)
 from structlearn.hpc.images.packed_file import PackedFile
 from structlearn.hpc.images.split_folders import normalize_name
 from structlearn.hpc.images.trivial_augment import trivial_augment
@@ -58,7 +65,7 @@ class ImageSamples:
     """A subset of the images of a source, as ``LazySamples``.
 
     Args:
-        source: the folder or packed file.
+        source: the images.
         indices: the images' indices in the source.
         config: the ``data`` section.
         seed: the master seed, which determines all augmentation.
@@ -199,8 +206,8 @@ class ImageSamples:
 
 def _unreadable_advice(config: ImageFolders) -> str:
     return (
-        f"To see all that cannot be read: structlearn data verify {config.root}; remove them, or pack the folder, "
-        f"which leaves them out"
+        f"To see all that cannot be read: structlearn data verify {shlex.quote(config.root)}; remove them, or pack "
+        f"the folder, which leaves them out"
     )
 
 
@@ -245,7 +252,7 @@ def read_image_dataset(
     comm: Communicator | None = None,
     report: Callable[[str], None] = lambda _: None,
 ) -> RawDataset:
-    """List the images of a folder or a packed file. They are read later.
+    """List the images of a folder, tar shards, a table or a packed file. They are read later.
 
     Args:
         config: the ``data`` section.
@@ -260,8 +267,11 @@ def read_image_dataset(
         ConfigError: there are no images, or they are laid out differently.
         RunError: some cannot be read.
     """
-    source = open_images(Path(config.root), imagenet=isinstance(config, ImageNet), legacy=config.legacy_reader)
-    if check_files and isinstance(source, ImageFolder) and len(source.listing) <= MAX_PRECHECKED_FILES:
+    source = open_images(
+        Path(config.root), imagenet=isinstance(config, ImageNet), legacy=config.legacy_reader,
+        columns=_named_columns(config), read_table=_read_table,
+    )  # fmt: skip
+    if check_files and not isinstance(source, PackedFile) and len(source.listing) <= MAX_PRECHECKED_FILES:
         _check_not_damaged(source, config)
     if comm is None:
         keys = cache(partial(content_keys, source, report=report))
@@ -282,13 +292,23 @@ def read_image_dataset(
     return RawDataset(items["train"], items.get("valid"), items.get("test"), classes, notes=notes, details=details)
 
 
+def _named_columns(config: ImageFolders) -> ImageColumns:
+    return config.columns if isinstance(config, CustomImages) else NO_COLUMNS
+
+
+def _read_table(path: Path) -> dict[str, list[str]]:
+    from structlearn.hpc.data.tables.table_file import read_text_columns  # it loads pandas
+
+    return read_text_columns(path)
+
+
 def read_unlabelled_images(
     path: Path, config: ImageFolders, metadata: Mapping[str, Any]
 ) -> tuple[ImageSamples, list[str]]:
-    """Open one image, all images below a folder, or a packed file for prediction. Also return notes for the user.
+    """Open images for prediction. Also return notes for the user.
 
     Args:
-        path: the image, folder or packed file.
+        path: one image, a folder of images, tar shards, a table of paths, or a packed file.
         config: the run's ``data`` section.
         metadata: the metadata of the run's training data.
 
@@ -297,7 +317,9 @@ def read_unlabelled_images(
     """
     source: ImageSource
     notes, config = list[str](), replace(config, root=str(path))
-    if path.is_file() and not is_image(os.fsencode(path)):
+    if listed := open_unlabelled(path, _named_columns(config), _read_table):
+        source = listed
+    elif path.is_file() and not is_image(os.fsencode(path)):
         source = PackedFile(path)
     else:
         if path.is_file():
@@ -336,11 +358,11 @@ def _pixel_ranges(
     return ranges, [f"{config.root}: {used}{remark}"] * bool(used)
 
 
-def _check_not_damaged(folder: ImageFolder, config: ImageFolders) -> None:
-    if problems := find_obviously_damaged(folder):
+def _check_not_damaged(source: ImageSource, config: ImageFolders) -> None:
+    if problems := find_obviously_damaged(source):
         more = f" and {len(problems) - MAX_NAMES_SHOWN:,} more" if len(problems) > MAX_NAMES_SHOWN else ""
         listed = "; ".join(f"{path} {reason}" for path, reason in problems[:MAX_NAMES_SHOWN])
         raise RunError(
-            f"{len(problems):,} of {len(folder.listing):,} images cannot be read: {listed}{more}. "
+            f"{len(problems):,} of {len(source.listing):,} images cannot be read: {listed}{more}. "
             f"{_unreadable_advice(config)}"
         )

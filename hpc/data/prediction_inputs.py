@@ -10,6 +10,7 @@ import numpy.typing as npt
 import pandas as pd
 import torch
 
+from structlearn.hpc.config.data_files.image_roots import is_pattern
 from structlearn.hpc.config.data_files.locate import is_table
 from structlearn.hpc.config.sections.data import DataConfig, TextFiles
 from structlearn.hpc.config.sections.data_images import ImageFolders
@@ -39,8 +40,8 @@ def read_prediction_inputs(given: Any, config: DataConfig, metadata: dict[str, A
     """Read inputs in the form that a run's model was trained on, not yet normalized.
 
     Args:
-        given: the path of a table, an image, a folder of images or a packed file; an array; or a pandas DataFrame,
-            whose columns are matched by name.
+        given: the path of a table, an image, a folder of images, tar shards or a packed file; an array; or a pandas
+            DataFrame, whose columns are matched by name.
         config: the run's ``data`` section.
         metadata: the metadata of the run's training data.
 
@@ -56,13 +57,13 @@ def read_prediction_inputs(given: Any, config: DataConfig, metadata: dict[str, A
     if names:
         known = TableSchema(tuple(map(Column, names)), units=False)
     path = Path(given).expanduser()
+    if isinstance(config, ImageFolders) and (is_pattern(path) or (path.exists() and path.suffix.lower() != ".npz")):
+        return _image_inputs(path, config, metadata)
     if not path.exists():
         raise ConfigError(f"{path}: there is no such file or folder; give a table, an image or a folder of images")
     if is_table(path) or (path.is_file() and known):
         table = read_table(path, (), numeric=False, known=known, options=options)
         return _tensor_inputs(_encode_table(table), f"{path}: the samples", config, metadata)
-    if isinstance(config, ImageFolders):
-        return _image_inputs(path, config, metadata)
     raise ConfigError(
         f"{path}: this network takes samples of the form {tuple(metadata['input_shape'])}; give them as rows of a .csv "
         f"file, or as the array x of an .npz file"
@@ -131,7 +132,7 @@ def _tensor_inputs(values: Any, what: str, config: DataConfig, metadata: dict[st
 
 
 def _image_inputs(path: Path, config: ImageFolders, metadata: dict[str, Any]) -> PredictionInputs:
-    """Return an image, all images below a folder, or those of a packed file, and report files that are left out."""
+    """Return the images that a path names, and report files that are left out."""
     from structlearn.hpc.data.image_dataset import read_unlabelled_images
 
     items, notes = read_unlabelled_images(path, config, metadata)

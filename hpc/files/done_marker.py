@@ -14,7 +14,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.config.data_files.locate import locate_data_files
+from structlearn.hpc.config.data_files.locate import is_table, locate_data_files
 from structlearn.hpc.config.loading import config_to_dict
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data_images import ImageFolders
@@ -34,6 +34,8 @@ def fingerprint_inputs(config: Config) -> str:
     data = config.data
     try:
         paths = [Path(data.root).expanduser()] if isinstance(data, ImageFolders) else locate_data_files(data).values()
+        if isinstance(data, ImageFolders) and any(is_table(each) for path in paths for each in (path, *path.glob("*"))):
+            return ""  # a table may name images anywhere
     except (ConfigError, OSError):  # the data loader reports this
         return ""
     return _fingerprint_files(repr(config_to_dict(config) | {"run_dir": None}), paths)

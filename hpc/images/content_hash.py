@@ -21,10 +21,12 @@ import numpy.typing as npt
 
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.images.decode import ImageError
+from structlearn.hpc.images.file_scan import SETTLED_NS
 from structlearn.hpc.images.image_folder import ImageFolder
 from structlearn.hpc.images.image_source import ImageSource
 from structlearn.hpc.images.inspection import read_verified
 from structlearn.hpc.images.packed_file import PackedFile
+from structlearn.hpc.images.tar_shards import TarShards
 from structlearn.hpc.images.thread_map import map_in_threads
 from structlearn.hpc.locks.atomic_write import write_atomically
 
@@ -35,8 +37,6 @@ CACHE_FOLDER: Final = "~/.cache/structlearn/image-keys"
 CACHE_FROM_BYTES: Final = 1 << 26
 """Bytes that must have been read for the cache to be written; a file counts as ``MIN_FILE_BYTES`` at least."""
 MIN_FILE_BYTES: Final = 1 << 14
-SETTLED_NS: Final = 2_000_000_000
-"""Minimum age of a file whose key is cached. A younger file could change again and keep its timestamps."""
 FILES_PER_ROUND: Final = 1024
 """Files that a rank hashes between two gathers, so that no rank waits until its deadline."""
 FILES_PER_TASK: Final = 32
@@ -127,8 +127,8 @@ class _KeyCache:
 
     def __init__(self, source: ImageSource) -> None:
         self._source = source
-        assert isinstance(source, ImageFolder | PackedFile)
-        name = os.fsencode(source.root.resolve()) if isinstance(source, ImageFolder) else source.identity().encode()
+        assert isinstance(source, ImageFolder | TarShards | PackedFile)
+        name = source.identity().encode() if isinstance(source, PackedFile) else os.fsencode(source.root.resolve())
         self._path = Path(os.path.expanduser(CACHE_FOLDER), f"{content_key(name):016x}")  # noqa: PTH111 - never raises
         self._stamps = self._keys = np.zeros(1, np.uint64)
         with contextlib.suppress(OSError):
@@ -159,7 +159,7 @@ class _KeyCache:
 
     def _stamp(self, index: int) -> int:
         """Return an image's stamp; 0 if its key must not be cached."""
-        if not isinstance(self._source, ImageFolder):  # a packed file without keys: its identity names the cache
+        if isinstance(self._source, PackedFile):  # without keys: its identity names the cache
             return index + 1
         try:
             status = os.stat(self._source.path_of(index))  # noqa: PTH116 - pathlib takes longer than the call

@@ -24,6 +24,8 @@ LAYOUT_ADVICE: Final = (
 )
 MAX_NAMES_SHOWN: Final = 5
 """Names that a message lists at most."""
+SETTLED_NS: Final = 2_000_000_000
+"""Minimum age of a file about which anything is cached. A younger file could change again and keep its timestamps."""
 
 _SUFFIXES: Final = tuple(f".{ending}".encode() for ending in IMAGE_EXTENSIONS)
 _LEGACY_SUFFIXES: Final = _SUFFIXES[: len(_LEGACY_ENDINGS)]
@@ -123,6 +125,22 @@ def is_image(path: bytes) -> bool:
             return image_format(file.read(32)) in _SURE_KINDS
     except OSError:
         return False
+
+
+def has_image_suffix(name: str) -> bool:
+    """Return whether a name has the extension of an image."""
+    _, dot, ending = name.rpartition(".")
+    return bool(dot) and ending.lower() in IMAGE_EXTENSIONS
+
+
+def is_system_name(name: str) -> bool:
+    """Return whether a file or folder is hidden, or is one that operating systems and archivers create."""
+    return name.startswith(".") or name.lower().encode(errors="replace") in _SYSTEM_NAMES
+
+
+def common_folder(files: Sequence[Path]) -> Path:
+    """Return the innermost folder that holds all of these files, whose paths are absolute."""
+    return Path(os.path.commonpath([file.parent for file in files]))
 
 
 def skipped_note(root: Path, skipped: Mapping[str, int]) -> list[str]:

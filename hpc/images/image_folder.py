@@ -33,7 +33,7 @@ class ImageFolder:
     """Images that are files below a folder.
 
     Args:
-        root: the folder that the names are relative to.
+        root: the folder that the names are relative to. A table of paths may also give absolute ones.
         listing: the images.
     """
 
@@ -55,7 +55,8 @@ class ImageFolder:
 
     def path_of(self, index: int) -> bytes:
         """Return the path of an image as the file system has it."""
-        return self._base + self.listing.names[index]
+        name = self.listing.names[index]
+        return name if name.startswith(b"/") else self._base + name
 
 
 @dataclass(frozen=True, eq=False)

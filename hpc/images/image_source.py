@@ -94,7 +94,7 @@ class ImageListing:
 
 
 class ImageSource(Protocol):
-    """Encoded images by index: a folder or a packed file."""
+    """Encoded images by index: files below a folder or in a table, tar shards, or a packed file."""
 
     @property
     def listing(self) -> ImageListing:
@@ -111,4 +111,8 @@ class ImageSource(Protocol):
 
     def describe(self, index: int) -> str:
         """Return an image's location for messages: its path, or "x.JPEG in FILE.h5"."""
+        ...
+
+    def path_of(self, index: int) -> bytes:
+        """Return the path of the file that holds an image, whose size and times change with the image."""
         ...

@@ -1,5 +1,6 @@
 """Inspection of an image dataset: unreadable files, value ranges and summary statistics."""
 
+import io
 import os
 from collections import Counter
 from collections.abc import Callable
@@ -72,24 +73,28 @@ def find_unreadable(source: ImageSource, on_progress: Callable[[int], None]) -> 
     return found
 
 
-def find_obviously_damaged(folder: ImageFolder) -> list[tuple[str, str]]:
+def find_obviously_damaged(source: ImageSource) -> list[tuple[str, str]]:
     """Return the files that are empty, truncated or not images, each with the reason. Most files are not decoded."""
 
     def check_block(begin: int) -> list[tuple[str, str]]:
-        indices = range(begin, min(begin + FILES_PER_TASK, len(folder.listing)))
-        return [(folder.describe(index), reason) for index in indices if (reason := _quick_check(folder, index))]
+        indices = range(begin, min(begin + FILES_PER_TASK, len(source.listing)))
+        return [(source.describe(index), reason) for index in indices if (reason := _quick_check(source, index))]
 
     return [
         problem
-        for _, problems in map_in_threads(check_block, range(0, len(folder.listing), FILES_PER_TASK))
+        for _, problems in map_in_threads(check_block, range(0, len(source.listing), FILES_PER_TASK))
         for problem in problems
     ]
 
 
-def _quick_check(folder: ImageFolder, index: int) -> str:
+def _quick_check(source: ImageSource, index: int) -> str:
     """Check the first and last bytes of a file. Decode it only if it does not end as its format requires."""
     try:
-        with open(folder.describe(index), "rb", buffering=0) as file:  # noqa: PTH123 - pathlib takes longer than reading
+        with (
+            open(source.path_of(index), "rb", buffering=0)  # noqa: PTH123 - pathlib takes longer than reading
+            if isinstance(source, ImageFolder)
+            else io.BytesIO(source.read(index))
+        ) as file:
             start = file.read(EDGE_BYTES)
             size = file.seek(0, os.SEEK_END)
             file.seek(max(0, size - EDGE_BYTES))
@@ -97,8 +102,8 @@ def _quick_check(folder: ImageFolder, index: int) -> str:
     except OSError as error:
         return f"cannot be read ({error.strerror or error})"
     if (reason := obvious_damage(start, end, size)) is not None:
-        return "" if image_format(start) and not _decode_problem(folder, index) else reason
-    return _decode_problem(folder, index) if image_format(start) == "JPEG" and b"\xff\xd9" not in end else ""
+        return "" if image_format(start) and not _decode_problem(source, index) else reason
+    return _decode_problem(source, index) if image_format(start) == "JPEG" and b"\xff\xd9" not in end else ""
 
 
 def _decode_problem(source: ImageSource, index: int) -> str:

@@ -126,6 +126,10 @@ class PackedFile:
         """Return the name of an image and of this file, for messages."""
         return f"{self.listing.name(index)} in {self.path}"
 
+    def path_of(self, index: int) -> bytes:
+        """Return the path of this file."""
+        return os.fsencode(self.path)
+
     def is_intact(self, index: int, data: bytes) -> bool:
         """Return whether an image has the checksum that it was packed with."""
         return zlib.crc32(data) == int(self.crc32[index])

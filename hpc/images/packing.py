@@ -13,7 +13,6 @@ import numpy as np
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.images.content_hash import content_key, content_keys, keys_checksum
 from structlearn.hpc.images.decode import ImageError
-from structlearn.hpc.images.image_folder import ImageFolder
 from structlearn.hpc.images.image_source import ImageListing, ImageSource
 from structlearn.hpc.images.inspection import read_verified
 from structlearn.hpc.images.pack_writer import IMAGES_OFFSET, PreparedImage, open_writer
@@ -116,7 +115,7 @@ def _prepare_image(source: ImageSource, recoding: Recoding, index: int) -> Prepa
 def _file_stamp(source: ImageSource, index: int) -> int:
     """Return a number that changes whenever the file of an image does."""
     try:
-        status = os.stat(source.describe(index) if isinstance(source, ImageFolder) else source.path)  # type: ignore[attr-defined]  # noqa: PTH116
+        status = os.stat(source.path_of(index))  # noqa: PTH116 - the path is bytes
     except OSError:
         return 0
     return zlib.crc32(f"{status.st_size} {status.st_mtime_ns} {status.st_ctime_ns} {status.st_ino}".encode())

@@ -9,6 +9,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TextIO, cast
 
+from structlearn.hpc.config.sections.data_images import NO_COLUMNS, ImageColumns
 from structlearn.hpc.console import SafeOutput, format_bytes, message_stream, print_line, redraw_last_line
 from structlearn.hpc.errors import RunError
 
@@ -22,22 +23,30 @@ BAR_EVERY_S: Final = 0.3
 
 
 def pack_command(
-    folder: Path, out: Path, *, imagenet: bool, size: int | None, quality: int | None, as_json: bool
+    folder: Path,
+    out: Path,
+    *,
+    imagenet: bool,
+    size: int | None,
+    quality: int | None,
+    as_json: bool,
+    columns: ImageColumns = NO_COLUMNS,
 ) -> int:
     """Pack the images of a folder into one file, or resume an interrupted packing.
 
     Args:
-        folder: the image folder, or a packed file whose images are to be made smaller.
+        folder: the image folder, tar shards, a table of paths, or a packed file whose images are to be made smaller.
         out: the file to write.
         imagenet: whether the folder has the layout in which ImageNet is published.
         size: maximum length of the shorter side in pixels; None keeps the size.
         quality: JPEG quality; None re-encodes only the images that are changed, at quality 90.
         as_json: print one JSON object.
+        columns: the columns of a table.
 
     Returns:
         0, even if unreadable images were skipped.
     """
-    source = _open_source(folder, imagenet=imagenet, as_json=as_json)
+    source = _open_source(folder, columns, imagenet=imagenet, as_json=as_json)
     from structlearn.hpc.images.packing import Recoding, pack_images
 
     def report(text: str) -> None:
@@ -70,9 +79,9 @@ def pack_command(
     return 0
 
 
-def info_command(path: Path, *, imagenet: bool, as_json: bool) -> int:
-    """Describe the images of a folder or of a packed file."""
-    source = _open_source(path, imagenet=imagenet, as_json=as_json, summary=False)
+def info_command(path: Path, *, imagenet: bool, as_json: bool, columns: ImageColumns = NO_COLUMNS) -> int:
+    """Describe the images of a data set."""
+    source = _open_source(path, columns, imagenet=imagenet, as_json=as_json, summary=False)
     from structlearn.hpc.images.inspection import summarize_images
 
     found = summarize_images(source)
@@ -102,13 +111,13 @@ def info_command(path: Path, *, imagenet: bool, as_json: bool) -> int:
     return 0
 
 
-def verify_command(path: Path, *, imagenet: bool, as_json: bool) -> int:
+def verify_command(path: Path, *, imagenet: bool, as_json: bool, columns: ImageColumns = NO_COLUMNS) -> int:
     """Decode all images, and list the unreadable ones.
 
     Returns:
         0, or 1 if any image is unreadable.
     """
-    source = _open_source(path, imagenet=imagenet, as_json=as_json)
+    source = _open_source(path, columns, imagenet=imagenet, as_json=as_json)
     from structlearn.hpc.images.inspection import find_unreadable
 
     count = len(source.listing)
@@ -124,12 +133,21 @@ def verify_command(path: Path, *, imagenet: bool, as_json: bool) -> int:
     return 1 if found else 0
 
 
-def _open_source(path: Path, *, imagenet: bool, as_json: bool, summary: bool = True) -> "ImageSource":
+def _read_table(path: Path) -> dict[str, list[str]]:
+    from structlearn.hpc.data.tables.table_file import read_text_columns  # it loads pandas and torch
+
+    return read_text_columns(path)
+
+
+def _open_source(
+    path: Path, columns: ImageColumns, *, imagenet: bool, as_json: bool, summary: bool = True
+) -> "ImageSource":
     try:
         from structlearn.hpc.images.open_dataset import describe_listing, open_images
+
+        source = open_images(path, imagenet=imagenet, columns=columns, read_table=_read_table)
     except ModuleNotFoundError as error:
         raise RunError(f"data: {error.name} is not installed; pip install 'structlearn[train]'") from None
-    source = open_images(path, imagenet=imagenet)
     if summary:
         print_line(f"{path}: {describe_listing(source.listing)}", sys.stderr)
     for note in source.listing.notes:

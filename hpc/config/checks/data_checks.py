@@ -1,11 +1,13 @@
 """Check that the data set exists, is large enough, and suits the model."""
 
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
 from structlearn.hpc.config.checks.problems import collect_problems
 from structlearn.hpc.config.data_files.dataset_metadata import DatasetMetadata, read_dataset_metadata
-from structlearn.hpc.config.data_files.locate import locate_data_files
+from structlearn.hpc.config.data_files.image_roots import is_shard
+from structlearn.hpc.config.data_files.locate import is_table, locate_data_files
 from structlearn.hpc.config.data_files.split_sizes import check_padding, split_sizes, steps_per_epoch
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import CustomData, InMemoryImages, Tabular, TextFiles
@@ -86,10 +88,11 @@ def _image_folder_problems(config: Config, data: ImageFolders) -> Iterator[str]:
         yield "data.placement: device is for data sets in memory, and images are read from their files; leave it out"
     if isinstance(data.normalize, MeanStd):
         yield from channel_problems(data.normalize, 3, pixels=True)
-    if data.stage is not None and Path(data.root).expanduser().is_dir():
+    root = Path(data.root).expanduser()
+    if data.stage is not None and (not root.is_file() or is_shard(root) or is_table(root)):
         yield (
-            f"data.stage: it copies one file, but data.root is a folder; pack it: structlearn data pack {data.root} "
-            f"--out FILE.h5"
+            f"data.stage: it copies one file, but data.root is {'a folder' if root.is_dir() else 'not packed'}; pack "
+            f"it: structlearn data pack {shlex.quote(data.root)} --out FILE.h5"
         )
     if (grow := data.grow) is None:
         return

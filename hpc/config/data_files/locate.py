@@ -7,11 +7,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from structlearn.hpc.config.data_files.image_roots import expand_pattern, is_pattern
 from structlearn.hpc.config.sections.data import CustomData, DataConfig, Digits, ImageFiles, Tabular, TextFiles
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.errors import ConfigError
 
-IMAGE_ROOT_HINT: Final = "a folder with a folder for each class, or a file that structlearn data pack has made of one"
+IMAGE_ROOT_HINT: Final = (
+    "a folder with a folder for each class, tar shards, a table of paths and labels, or a file that structlearn data "
+    "pack has made"
+)
 DEBIAN_FOLDERS: Final = {"fashion-mnist": Path("/usr/share/datasets/fashion-mnist")}
 """Folders in which Debian's packages install data sets."""
 
@@ -125,7 +129,9 @@ def locate_data_files(config: DataConfig) -> dict[str, Path]:
             return _locate_published(config)
         case ImageFolders():
             root = Path(config.root).expanduser()
-            if not root.exists():
+            if is_pattern(root):
+                expand_pattern(root)
+            elif not root.exists():
                 raise ConfigError(f"data.root: {root.absolute()} does not exist; give {IMAGE_ROOT_HINT}")
             return {}
         case TextFiles():

@@ -5,7 +5,7 @@ from typing import Annotated, Any, Final, Literal, Self
 
 from pydantic import BeforeValidator, Discriminator, Field, Strict, Tag, model_validator
 
-from structlearn.methods.options import Count, Fraction, Positive, section
+from structlearn.methods.options import Count, Fraction, Positive, Text, section
 
 
 @section
@@ -25,6 +25,14 @@ class DataSection:
     when they take at most a quarter of its free memory."""
     prefetch: Count = 2
     """Batches prepared ahead of the step when samples are kept on the host."""
+
+
+def as_text(value: Any) -> Any:
+    """Return a number as text: that of a column without a name, or one that stands for a missing cell."""
+    return str(value) if isinstance(value, int | float) and not isinstance(value, bool) else value
+
+
+ColumnName = Annotated[Text, BeforeValidator(as_text)]
 
 
 def _as_list(value: Any) -> Any:

@@ -1,10 +1,10 @@
-"""The section ``data`` for images that are files: a folder for each class, or one packed file."""
+"""The section ``data`` for images that are files: class folders, tar shards, a table of paths, or one packed file."""
 
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from pydantic import Field, Strict
 
-from structlearn.hpc.config.sections.data_common import DataSection, Normalize
+from structlearn.hpc.config.sections.data_common import ColumnName, DataSection, Normalize
 from structlearn.methods.options import Count, Flag, Fraction, NonNegative, PathText, Text, section
 
 Share = Annotated[float, Strict(), Field(gt=0, le=1)]
@@ -47,7 +47,8 @@ class ImageFolders(DataSection):
     """Keys common to images that are read from files while a run trains."""
 
     root: PathText
-    """The folder, or a file that `structlearn data pack` has made of it."""
+    """The folder, or a file that `structlearn data pack` has made of it. For `images` also tar shards or tables of
+    paths and labels: one file, a folder of them, or a pattern such as "train-{000..009}.tar"."""
     size: Count = 224
     """Side of the images that the network gets, in pixels."""
     centre: Share = 0.875
@@ -73,10 +74,30 @@ class ImageFolders(DataSection):
 
 
 @section
+class ImageColumns:
+    """The columns of a table of images, where their names and contents leave doubt."""
+
+    path: ColumnName | None = None
+    """Name of the column with the images' paths; null: found in the table."""
+    label: ColumnName | None = None
+    """Name of the column with the classes, or their key in the .json files of tar shards; null: found there."""
+    split: ColumnName | None = None
+    """Name of the column that says train, val or test; null: found in the table, if it has one."""
+
+
+NO_COLUMNS: Final = ImageColumns()
+
+
+@section
 class CustomImages(ImageFolders):
-    """Images of any size and kind: a folder for each class, with or without `train`, `val` and `test` around them."""
+    """Images of any size and kind: in a folder for each class, in tar shards, or listed in a table with their classes.
+
+    Folders, shards and tables with `train`, `val` and `test` in their names are these splits.
+    """
 
     name: Literal["images"] = "images"
+    columns: ImageColumns = NO_COLUMNS
+    """The columns of a table of paths and labels."""
 
 
 @section

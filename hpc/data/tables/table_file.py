@@ -5,7 +5,10 @@ are needed), ``csv_parquet_reader`` (parsing by pandas) and ``frame_converter`` 
 a ``cell_grid`` first, which then takes the same header detection and parser.
 """
 
+import contextlib
+import re
 import zlib
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -22,8 +25,8 @@ from structlearn.hpc.data.tables import (
     npz_reader,
     xlsx_reader,
 )
-from structlearn.hpc.data.tables.cells import TextColumn
-from structlearn.hpc.data.tables.column_encoding import Column
+from structlearn.hpc.data.tables.cells import TextColumn, as_text_column, cells_from_series
+from structlearn.hpc.data.tables.column_encoding import Column, canonical_label
 from structlearn.hpc.data.tables.column_roles import ColumnRoles, TableSchema
 from structlearn.hpc.data.tables.frame_converter import UNLABELLED, FrameConverter, TableOptions
 from structlearn.hpc.data.tables.header_detection import NUMBERED, SKIPPED
@@ -31,6 +34,7 @@ from structlearn.hpc.errors import RunError
 
 Floats = npt.NDArray[np.float32]
 DEFAULT_OPTIONS: Final = TableOptions()
+_SelectCells = Callable[[tuple[str, ...]], csv_parquet_reader.CellSelection]
 
 
 @dataclass(frozen=True, eq=False)
@@ -89,27 +93,65 @@ def read_table(
     """
     if path.suffix.lower() == ".npz":
         return _read_npz_table(path, targets, known, numeric=numeric, plain=options.plain)
-    if path.suffix.lower() == ".parquet":
-        return table_from_frame(
-            str(path), csv_parquet_reader.read_parquet(path), targets, numeric=numeric, known=known, options=options
-        )
-    try:
-        frame = _read_frame(path, targets, known, options, numeric=numeric)
-    except (EOFError, OSError, zlib.error) as error:
-        raise RunError(f"{path}: truncated or damaged ({error}); get it again") from None
-    return table_from_frame(str(path), frame, targets, numeric=numeric, known=known, options=options)
-
-
-def _read_frame(
-    path: Path, targets: tuple[str, ...] | None, known: TableSchema | None, options: TableOptions, *, numeric: bool
-) -> csv_parquet_reader.Frame:
-    """Read the columns that are needed from a text table, JSON or a workbook."""
 
     def select_cells(column_names: tuple[str, ...]) -> csv_parquet_reader.CellSelection:
         roles = _column_roles(str(path), column_names, targets, known, options)
         texts = {*roles.categories, *(() if numeric else roles.targets)}
         return csv_parquet_reader.CellSelection([*roles.inputs, *roles.targets], texts, options.missing)
 
+    frame = _read_frame(path, select_cells, known, options)
+    return table_from_frame(str(path), frame, targets, numeric=numeric, known=known, options=options)
+
+
+def read_text_columns(path: Path) -> dict[str, list[str]]:
+    """Read every cell of a table as text, by column. Integers get their shortest form, and missing cells are empty.
+
+    The columns of a text file or a workbook are numbered from 0, and its first row is among the cells: if all rows are
+    text, only the caller can tell names from values.
+
+    Raises:
+        RunError: the file is unreadable.
+    """
+
+    def select_cells(names: tuple[str, ...]) -> csv_parquet_reader.CellSelection:
+        return csv_parquet_reader.CellSelection(range(len(names)), range(len(names)), ())
+
+    if lines := _single_column(path):
+        return {"0": lines}
+    frame = _read_frame(path, select_cells, None, TableOptions(header=False, decimal="."))
+    columns = {}
+    for number, name in enumerate(frame.names):
+        codes, uniques = as_text_column(cells_from_series(frame.cells[number], ()))
+        texts = [*map(canonical_label, uniques), ""]
+        if uniques or not name.startswith(column_roles.UNNAMED):
+            columns[name] = [texts[code] for code in codes.tolist()]
+    return columns
+
+
+def _single_column(path: Path) -> list[str]:
+    """Return the lines of a text file with one column, whose blanks belong to the cells; nothing for other tables."""
+    with contextlib.suppress(RunError, EOFError, OSError, zlib.error):  # the reader of tables reports these
+        start = csv_dialect.first_characters(path).strip()
+        if not re.search(r'[,;|\t"#]', start) and " " not in start.partition("\n")[0].strip():
+            return [line.strip() for line in csv_dialect.whole_text(path).splitlines() if line.strip()]
+    return []
+
+
+def _read_frame(
+    path: Path, select_cells: _SelectCells, known: TableSchema | None, options: TableOptions
+) -> csv_parquet_reader.Frame:
+    """Read a parquet file, or the columns that are needed from a text table, JSON or a workbook."""
+    if path.suffix.lower() == ".parquet":
+        return csv_parquet_reader.read_parquet(path)
+    try:
+        return _parse_frame(path, select_cells, known, options)
+    except (EOFError, OSError, zlib.error) as error:
+        raise RunError(f"{path}: truncated or damaged ({error}); get it again") from None
+
+
+def _parse_frame(
+    path: Path, select_cells: _SelectCells, known: TableSchema | None, options: TableOptions
+) -> csv_parquet_reader.Frame:
     expected = (known or TableSchema((), units=False)) if options.every_row else None
     if xlsx_reader.is_workbook(path):
         grid = xlsx_reader.read_workbook(path)
