@@ -68,3 +68,6 @@ REVE_ON: Final = "z"
 VARIATIONAL_PRIOR: Final = "gaussian"
 VARIATIONAL_DEVIATION: Final = 0.1
 VARIATIONAL_SAMPLES: Final = 10
+
+IGNORE_INDEX: Final = -100
+"""The label that torch's losses ignore."""

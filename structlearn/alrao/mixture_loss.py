@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from structlearn.alrao.array_backend import is_on_host, to_backend_array
+from structlearn.method_defaults import IGNORE_INDEX
 
 Task = Literal["classification", "regression"]
 
@@ -45,11 +46,23 @@ class _HardLabelLoss(torch.autograd.Function):
     def forward(ctx: Any, outputs: Tensor, targets: Tensor, posterior: Tensor) -> tuple[Tensor, Tensor]:
         """Compute the loss for softmax outputs and one right class."""
         log_p = outputs[0].log_softmax(-1)
+        counted = None
+        if not is_on_host(targets) or (to_backend_array(targets) == IGNORE_INDEX).any():
+            counted = targets != IGNORE_INDEX
+            targets, scale = targets * counted, len(targets) / counted.sum().clamp(min=1).double()
         right = targets.unsqueeze(-1).expand(log_p.shape[0], -1, -1)
-        loss, likelihoods, responsibilities, excluded = _mix_likelihoods(log_p.gather(-1, right).squeeze(-1), posterior)
+        log_right = log_p.gather(-1, right).squeeze(-1)
+        if counted is not None:  # an ignored example is certain under every head
+            log_right.masked_fill_(~counted, 0.0)
+        loss, likelihoods, responsibilities, excluded = _mix_likelihoods(log_right, posterior)
+        if counted is not None:
+            scale = scale.to(loss.dtype)
+            loss, likelihoods = loss * scale, likelihoods * scale
         if ctx.needs_input_grad[0]:
             per_head = log_p.exp_()
             per_head.scatter_add_(-1, right, per_head.new_full(right.shape, -1.0))
+            if counted is not None:
+                per_head.mul_((counted * scale).unsqueeze(-1))
             _save_gradients(ctx, per_head, responsibilities, excluded)
         ctx.mark_non_differentiable(likelihoods)
         return loss, likelihoods

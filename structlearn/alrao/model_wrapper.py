@@ -22,6 +22,7 @@ from structlearn.scala import Scaled, fold
 from structlearn.structure import Cut, Plan
 from structlearn.structure.coupled_sets import Axis
 from structlearn.structure.surgery import collect_optimizer_state, cut_tensors
+from structlearn.torch_utils.model_outputs import find_logits, with_logits
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -123,25 +124,31 @@ class Alrao(nn.Module):
         self._evidence, self.first = self._evidence.double(), self.first.double()
         return self
 
-    def forward(self, *inputs: Any, **named: Any) -> Tensor:
+    def forward(self, *inputs: Any, **named: Any) -> Any:
         """Return the prediction (:meth:`predict`) in evaluation, and all heads' outputs, for :meth:`loss`, in training.
 
         The heads' outputs are (2, K, batch, ...): gradients with respect to the first half reach the features, those
         with respect to the second half the heads' own weights (:class:`Heads`). Without gradients they are
         (1, K, batch, ...). The model gets the arguments as they are; the first tensor among them has the batch.
+
+        If the model's output has `logits`, these take their place in it. A model of transformers does not get its
+        `labels`: its own loss knows nothing of the heads.
         """
-        stacked = self.model(*inputs, **named)
+        if "labels" in named and hasattr(self.model, "config"):
+            del named["labels"]
+        returned = self.model(*inputs, **named)
+        stacked = find_logits(returned)
         x = next(each for each in (*inputs, *named.values()) if isinstance(each, Tensor))
         count = self.switch.count
         times = 2 if self.heads.training and torch.is_grad_enabled() else 1
-        if not isinstance(stacked, Tensor) or stacked.shape[:1] != (times * count * x.shape[0],):
-            got = f"shape {tuple(stacked.shape)}" if isinstance(stacked, Tensor) else type(stacked).__name__
+        if stacked is None or stacked.shape[:1] != (times * count * x.shape[0],):
+            got = type(returned).__name__ if stacked is None else f"shape {tuple(stacked.shape)}"
             raise ValueError(
                 f"for {x.shape[0]} examples the model returns {got}; Alrao needs one tensor whose first axis is the "
                 f"batch, each example treated apart from the output layer on"
             )
         outputs = stacked.view(times, count, x.shape[0], *stacked.shape[1:])
-        return outputs if self.training else self.predict(outputs)
+        return with_logits(returned, outputs if self.training else self.predict(outputs))
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return the mixture's mean negative log-likelihood; backward gives all gradients (Wolinski 2020, algorithm 1).
@@ -152,7 +159,7 @@ class Alrao(nn.Module):
         Args:
             outputs: The result of :meth:`forward` in training, or a part of it: (2, K, ...), then the examples' axes.
             targets: Classes (...), int64; or the classes' probabilities, or for regression the values, shaped as one
-                head's output. Each position of a sequence counts as an example.
+                head's output. Each position of a sequence counts as an example. Classes of -100 are ignored.
         """
         outputs, targets = self._flatten_examples(outputs, targets)
         loss, likelihoods = mixture_loss(self.task, outputs, targets, self.switch.posterior())

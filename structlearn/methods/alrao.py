@@ -7,6 +7,7 @@ from pydantic import Field, Strict
 from structlearn import method_defaults as defaults
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Count, Flag, Fraction, NonNegative, Positive, Text, section
+from structlearn.methods.task_kinds import refuse_tasks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -68,6 +69,7 @@ class AllRates(Method):
         """Wrap the model in Alrao, which has one copy of the output layer for each of several learning rates."""
         from structlearn.alrao import Alrao
 
+        refuse_tasks(setting, "it mixes the likelihoods of one class or of real numbers", "multilabel", "custom")
         return Alrao(
             model, task="regression" if setting.task == "regression" else "classification", heads=self.heads,
             head=self.head, theta=self.theta, per=self.per, same=setting.keeps(model),

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Literal
 from structlearn import method_defaults as defaults
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Fraction, section
+from structlearn.methods.task_kinds import class_options, refuse_tasks
 
 if TYPE_CHECKING:
     from torch import nn
@@ -14,7 +15,10 @@ if TYPE_CHECKING:
 
 @section
 class label_smoothing(Method):
-    """Label smoothing: spread a fraction of each target evenly over all classes. For classification."""
+    """Label smoothing: spread a fraction of each target evenly over all classes.
+
+    In a multi-label task each label has two classes, yes and no.
+    """
 
     name: Literal["label_smoothing"] = "label_smoothing"
     rate: Fraction = defaults.LABEL_SMOOTHING_RATE
@@ -24,6 +28,7 @@ class label_smoothing(Method):
         """Attach the regularizer to the model."""
         from structlearn import regularizers
 
-        if setting.task == "regression":
-            raise ValueError("it is for classes, and this is a regression; leave it out")
-        return regularizers.LabelSmoothing(model, self.rate)
+        refuse_tasks(setting, "it is for classes", "regression", "custom")
+        if setting.task == "multilabel":
+            return regularizers.BinaryLabelSmoothing(model, self.rate)
+        return regularizers.LabelSmoothing(model, self.rate, **class_options(model, setting))

@@ -7,6 +7,7 @@ from pydantic import Field, Strict
 from structlearn import method_defaults as defaults
 from structlearn.methods.method import Method, Setting, resolve_layer_names
 from structlearn.methods.options import Fraction, Layers, NonNegative, Positive, section
+from structlearn.methods.task_kinds import class_options, refuse_tasks
 
 if TYPE_CHECKING:
     from torch import nn
@@ -25,8 +26,9 @@ class input_noise(Method):
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model."""
         from structlearn import regularizers
+        from structlearn.regularizers.noise import has_numbers
 
-        if not getattr(setting.inputs, "is_floating_point", lambda: True)():
+        if setting.inputs is not None and not has_numbers(setting.inputs):
             raise ValueError(
                 "it is for numbers, and this model is given tokens; use dropout or noise on weights instead"
             )
@@ -79,7 +81,8 @@ class label_noise(Method):
 
     name: Literal["label_noise"] = "label_noise"
     rate: Fraction | None = None
-    """In a classification, the probability that a label is replaced by one of the other classes; null: 0.1."""
+    """In a classification, the probability that a label is replaced by one of the other classes; in a
+    multi-label task, that a label is flipped. null: 0.1."""
     deviation: Positive | None = None
     """In a regression, the standard deviation of Gaussian noise on the targets, in their own units; null: a tenth of
     their own deviation where the run standardizes them, else 0.1."""
@@ -88,6 +91,7 @@ class label_noise(Method):
         """Attach the regularizer to the model."""
         from structlearn import regularizers
 
+        refuse_tasks(setting, "it changes the targets of a built-in loss", "custom")
         regression = setting.task == "regression"
         if (self.rate if regression else self.deviation) is not None:
             key, wanted = ("rate", "deviation") if regression else ("deviation", "rate")
@@ -97,7 +101,10 @@ class label_noise(Method):
                 return regularizers.LabelNoise(model, deviation=_DEFAULT_LABEL_NOISE)
             unit = 1.0 if setting.deviation is None else setting.deviation
             return regularizers.LabelNoise(model, deviation=self.deviation / unit)
-        return regularizers.LabelNoise(model, _DEFAULT_LABEL_NOISE if self.rate is None else self.rate)
+        rate = _DEFAULT_LABEL_NOISE if self.rate is None else self.rate
+        if setting.task == "multilabel":
+            return regularizers.BinaryLabelNoise(model, rate)
+        return regularizers.LabelNoise(model, rate, **class_options(model, setting))
 
 
 _DEFAULT_LABEL_NOISE = 0.1

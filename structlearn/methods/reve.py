@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Literal
 from structlearn import method_defaults as defaults
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Count, NonNegative, OneOrTwo, Positive, section
+from structlearn.methods.task_kinds import refuse_tasks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -39,11 +40,13 @@ class reve(Method):
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model."""
+        from torch.nn import Identity
+
         from structlearn import regularizers
 
-        if setting.task == "regression":
-            raise ValueError("it is for classes, and this is a regression; leave it out")
+        refuse_tasks(setting, "it is for classes", "regression", "custom")
+        refuse_tasks(setting, "it needs one class for each sample", "multilabel")
         return regularizers.Reve(
             model, strength=self.strength, variance=self.variance, samples=self.samples, refresh=self.refresh,
-            on=self.on, mixture=self.modes == 2,
+            on=self.on, mixture=self.modes == 2, after=Identity() if setting.task == "segmentation" else None,
         )  # fmt: skip

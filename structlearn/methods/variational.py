@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Literal
 from structlearn import method_defaults as defaults
 from structlearn.methods.method import DEFAULT_SHARE, Method, Setting, overridden_share, resolve_layer_names
 from structlearn.methods.options import Count, Layers, NonNegative, Positive, section
+from structlearn.methods.task_kinds import refuse_tasks
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -55,6 +56,7 @@ class variational(Method):
         """Attach the regularizer to the model."""
         from structlearn import regularizers
 
+        refuse_tasks(setting, "it averages the predictions of a built-in task over draws", "custom")
         return regularizers.Variational(
             model, strength=setting.share(self.strength, self.share), prior=self.prior,
             prior_deviation=self.prior_deviation, deviation=self.deviation, samples=self.samples, task=setting.task,

@@ -12,6 +12,7 @@ from torch.nn.modules.conv import _ConvNd, _ConvTransposeNd
 from structlearn.alrao.heads import Heads
 from structlearn.penalties.weight_groups import Entries, Groups
 from structlearn.scala import Scaled
+from structlearn.torch_utils.transposed_linear import TransposedLinear
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -42,7 +43,7 @@ def weight_axes(module: nn.Module, key: str) -> dict[Side, int] | None:
         return {"in": 1, "out": 0} if leaf.startswith("weight") else None
     if leaf != "weight":
         return None
-    if isinstance(module, EMBEDDINGS):
+    if isinstance(module, (*EMBEDDINGS, TransposedLinear)):
         return {"in": 0, "out": 1}
     if isinstance(module, _ConvNd):
         if module.groups == module.in_channels > 1:

@@ -16,7 +16,9 @@ Each is a :class:`Regularizer`, attached to a model in one line; its documentati
 
 from structlearn.regularizers.dropconnect import DropConnect as DropConnect
 from structlearn.regularizers.dropout import Dropout as Dropout
+from structlearn.regularizers.label_smoothing import BinaryLabelSmoothing as BinaryLabelSmoothing
 from structlearn.regularizers.label_smoothing import LabelSmoothing as LabelSmoothing
+from structlearn.regularizers.noise import BinaryLabelNoise as BinaryLabelNoise
 from structlearn.regularizers.noise import InputNoise as InputNoise
 from structlearn.regularizers.noise import LabelNoise as LabelNoise
 from structlearn.regularizers.noise import WeightNoise as WeightNoise

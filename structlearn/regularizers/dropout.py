@@ -11,6 +11,7 @@ from structlearn.alrao import Alrao, Heads
 from structlearn.checks import check_share
 from structlearn.fx_graph import sequential_graph, trace_graph
 from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
+from structlearn.torch_utils.transposed_linear import TransposedLinear
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -85,7 +86,7 @@ def _check_layer_names(model: nn.Module, layers: Iterable[str]) -> list[str]:
 
 
 def _linear_layer_names(model: nn.Module) -> list[str]:
-    return [name for name, layer in model.named_modules() if isinstance(layer, nn.Linear | Heads)]
+    return [name for name, layer in model.named_modules() if isinstance(layer, nn.Linear | Heads | TransposedLinear)]
 
 
 def hidden_linear_layers(model: nn.Module) -> list[str]:

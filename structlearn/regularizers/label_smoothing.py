@@ -14,8 +14,7 @@ from structlearn.regularizers.regularizer import Regularizer
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-IGNORE_INDEX: Final = -100
-"""The label that torch's losses ignore."""
+IGNORE_INDEX: Final = defaults.IGNORE_INDEX
 
 
 class LabelSmoothing(Regularizer):
@@ -28,6 +27,7 @@ class LabelSmoothing(Regularizer):
         model: A model that predicts classes.
         rate: The fraction.
         classes: The number of classes; by default that of the output layer.
+        axis: The axis of the classes in the model's output, if `classes` is given.
 
     Raises:
         ValueError: the rate is not in [0, 1), or there are fewer than two classes. In :meth:`targets`: the targets are
@@ -35,11 +35,16 @@ class LabelSmoothing(Regularizer):
     """
 
     def __init__(
-        self, model: nn.Module, rate: float = defaults.LABEL_SMOOTHING_RATE, *, classes: int | None = None
+        self,
+        model: nn.Module,
+        rate: float = defaults.LABEL_SMOOTHING_RATE,
+        *,
+        classes: int | None = None,
+        axis: int = -1,
     ) -> None:
         super().__init__(model)
         self.rate = check_share("rate", rate, zero=True)
-        self._axis, self._dtype = -1, torch.float32
+        self._axis, self._dtype = axis, torch.float32
         if classes is None:
             output = find_output_layer(model)
             classes, self._axis = output.classes, output.axis
@@ -77,6 +82,32 @@ class LabelSmoothing(Regularizer):
         smooth.scatter_(axis, (targets * counted).long().unsqueeze(axis), 1 - self.rate + low)
         share = counted.to(self._dtype)
         return smooth.mul_((share / share.mean().clamp(min=torch.finfo(self._dtype).tiny)).unsqueeze(axis))
+
+    def remove(self) -> None:
+        """Turn the smoothing off; nothing is attached to the model."""
+        self.rate = 0.0
+
+
+class BinaryLabelSmoothing(Regularizer):
+    """Label smoothing for a multi-label task: each target y becomes (1 - rate) y + rate / 2. Targets of -100 stay.
+
+    Args:
+        model: A model with a logit for each label.
+        rate: The fraction of a target that is spread over yes and no.
+
+    Raises:
+        ValueError: the rate is not in [0, 1).
+    """
+
+    def __init__(self, model: nn.Module, rate: float = defaults.LABEL_SMOOTHING_RATE) -> None:
+        super().__init__(model)
+        self.rate = check_share("rate", rate, zero=True)
+
+    def targets(self, targets: Tensor) -> Tensor:
+        """Return smooth targets in training, otherwise the targets themselves."""
+        if not self.model.training or not self.rate:
+            return targets
+        return torch.where(targets == IGNORE_INDEX, targets, targets * (1 - self.rate) + self.rate / 2)
 
     def remove(self) -> None:
         """Turn the smoothing off; nothing is attached to the model."""

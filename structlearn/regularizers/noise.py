@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from structlearn.alrao import Heads
-from structlearn.checks import check_count, check_positive
+from structlearn.checks import check_count, check_positive, check_share
+from structlearn.method_defaults import IGNORE_INDEX
 from structlearn.regularizers.output_layer import are_probabilities, find_output_layer
 from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
 from structlearn.regularizers.shadow import WEIGHT_LAYERS, Shadow, Shadowed, chosen
+from structlearn.torch_utils.example_inputs import LABEL_KEYS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -23,7 +26,8 @@ class InputNoise(Regularizer):
 
     Args:
         model: The model. All tensors among its positional arguments must hold floating-point numbers. If there are
-            none, floating-point tensors get noise that are given by name, or in a list or dict.
+            none, floating-point tensors get noise that are given by name, or in a list or dict; but not
+            `labels` and attention masks.
         deviation: The noise's standard deviation, in the inputs' own units.
 
     Raises:
@@ -43,6 +47,19 @@ class InputNoise(Regularizer):
         remove_hooks(self.model, _InputNoiseHook)
 
 
+def has_numbers(inputs: Any) -> bool:
+    """Return whether a model's inputs have a floating-point tensor that :class:`InputNoise` can add noise to."""
+    inputs = _without_labels_and_masks(inputs) if isinstance(inputs, Mapping) else inputs
+    leaves = tree_leaves(inputs)
+    return any(isinstance(each, Tensor) and each.is_floating_point() for each in leaves) or not any(
+        isinstance(each, Tensor) for each in leaves
+    )  # without tensors, they may be inside an object
+
+
+def _without_labels_and_masks(named: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: each for key, each in named.items() if key not in LABEL_KEYS and "attention_mask" not in str(key)}
+
+
 class _InputNoiseHook:
     def __init__(self, deviation: float) -> None:
         self._deviation = deviation
@@ -53,7 +70,14 @@ class _InputNoiseHook:
             return None
         if any(isinstance(each, Tensor) for each in inputs):
             return tuple(self._add_noise(each) for each in inputs), named
-        return tree_map_only(Tensor, lambda x: self._add_noise(x) if x.is_floating_point() else x, (inputs, named))
+        given = inputs, _without_labels_and_masks(named)
+        if not has_numbers(given):
+            raise ValueError(
+                "noise on inputs is for floating-point numbers, and this model is given none; use dropout or noise on "
+                "weights instead"
+            )
+        inputs, noisy = tree_map_only(Tensor, lambda x: self._add_noise(x) if x.is_floating_point() else x, given)
+        return inputs, {**named, **noisy}
 
     def _add_noise(self, given: Any) -> Any:
         if not isinstance(given, Tensor):
@@ -119,6 +143,7 @@ class LabelNoise(Regularizer):
         deviation: The standard deviation of the noise on regression targets, in their own units: one for all, or a
             tensor with one for each. Give either this or the rate.
         classes: The number of classes; by default that of the output layer.
+        axis: The axis of the classes in the model's output, if `classes` is given.
 
     Raises:
         ValueError: both or neither of rate and deviation are given, one is out of range, or there are fewer than two
@@ -132,6 +157,7 @@ class LabelNoise(Regularizer):
         *,
         deviation: float | Tensor | None = None,
         classes: int | None = None,
+        axis: int = -1,
     ) -> None:
         super().__init__(model)
         if (rate is None) == (deviation is None):
@@ -139,7 +165,7 @@ class LabelNoise(Regularizer):
                 f"noise on labels needs either a rate (for classes) or a deviation (for regression), got {rate} and "
                 f"{deviation}"
             )
-        self.rate, self.classes, self._axis = 0.0, 0, -1
+        self.rate, self.classes, self._axis = 0.0, 0, axis
         self.deviation: float | Tensor = 0.0
         if deviation is not None:
             least = float(deviation.min()) if isinstance(deviation, Tensor) else deviation
@@ -190,3 +216,31 @@ class LabelNoise(Regularizer):
     def remove(self) -> None:
         """Turn the noise off; nothing is attached to the model."""
         self.rate, self.deviation = 0.0, 0.0
+
+
+class BinaryLabelNoise(Regularizer):
+    """Noise on the targets of a multi-label task: each y becomes 1 - y with some probability. Targets of -100 stay.
+
+    Args:
+        model: A model with a logit for each label.
+        rate: The probability that a label is wrong.
+
+    Raises:
+        ValueError: the rate is not in [0, 1).
+    """
+
+    def __init__(self, model: nn.Module, rate: float) -> None:
+        super().__init__(model)
+        self.rate = check_share("rate", rate, zero=True)
+
+    def targets(self, targets: Tensor) -> Tensor:
+        """Return a noisy copy in training, otherwise the targets themselves."""
+        if not self.model.training or not self.rate:
+            return targets
+        targets = targets if targets.is_floating_point() else targets.float()
+        wrong = torch.rand(targets.shape, device=targets.device) < self.rate
+        return torch.where(wrong & (targets != IGNORE_INDEX), 1 - targets, targets)
+
+    def remove(self) -> None:
+        """Turn the noise off; nothing is attached to the model."""
+        self.rate = 0.0

@@ -80,6 +80,11 @@ class Regularizers:
         self.heard = False
         """Whether :meth:`added` was called since this was last set to False."""
 
+    @property
+    def change_targets(self) -> bool:
+        """Whether a regularizer changes the targets, so that a loss which the model has computed does not apply."""
+        return any(type(each).targets is not Regularizer.targets for each in self.each)
+
     def targets(self, targets: Tensor) -> Tensor:
         """Return the targets of a training step, as changed by the regularizers."""
         for each in self.each:

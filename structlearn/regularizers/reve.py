@@ -97,7 +97,7 @@ class Reve(Regularizer):
         model.add_module(SUBMODULE_NAME, self.part)
         self.output.layer.register_forward_pre_hook(self.part.seen.see)
 
-    def loss(self, targets: Tensor) -> Tensor | None:
+    def loss(self, targets: Tensor | None) -> Tensor | None:
         """Return the term for the last forward pass, or None if there was none in training.
 
         Args:
@@ -106,8 +106,13 @@ class Reve(Regularizer):
         y = self.part.seen.take()
         if y is None:
             return None
+        if targets is None:
+            raise ValueError("REVE needs the batch's classes; pass them to the loss: run.loss(outputs, labels)")
         if targets.is_floating_point():
             targets = self._classes_last(targets)
+        is_sequence = y.dim() == 3 and targets.dim() == 2 + targets.is_floating_point() and not self.output.convolution
+        if is_sequence and targets.shape[1] == y.shape[1] - 1:  # a causal model's last position has no target
+            y = y[:, :-1]
         with torch.autocast(y.device.type, enabled=False):
             return self.strength * self._entropy_bound(y, targets)
 

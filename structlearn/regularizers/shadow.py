@@ -11,11 +11,12 @@ from torch import Tensor, nn
 from structlearn.alrao import Heads
 from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
 from structlearn.sparse.prunable_layers import apply_layer_mask
+from structlearn.torch_utils.transposed_linear import TransposedLinear
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-WEIGHT_LAYERS = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, Heads)
+WEIGHT_LAYERS = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, Heads, TransposedLinear)
 """Layers whose `weight` can be replaced for a forward pass; scaled layers are among them."""
 
 
@@ -133,4 +134,4 @@ def _has_weight_parameter(layer: nn.Module) -> bool:
 
 
 def _format_types(kinds: tuple[type[nn.Module], ...]) -> str:
-    return ", ".join(kind.__name__ for kind in kinds)
+    return ", ".join(kind.__name__ for kind in kinds if kind is not TransposedLinear)

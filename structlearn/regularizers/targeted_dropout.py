@@ -10,6 +10,7 @@ from structlearn import method_defaults as defaults
 from structlearn.alrao import Heads
 from structlearn.checks import check_share
 from structlearn.regularizers.shadow import WEIGHT_LAYERS, Shadow, Shadowed, chosen
+from structlearn.torch_utils.transposed_linear import TransposedLinear
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -57,7 +58,12 @@ class _TargetedDropoutHooks(Shadow):
 
     def changed(self, layer: nn.Module, weight: Tensor) -> Tensor:
         """Return the weight with some of each unit's smallest entries at 0."""
-        sizes = weight.detach().abs().flatten(2 if isinstance(layer, Heads) else 1)
+        if isinstance(layer, TransposedLinear):
+            return self._drop_smallest(weight.T, 1).T
+        return self._drop_smallest(weight, 2 if isinstance(layer, Heads) else 1)
+
+    def _drop_smallest(self, weight: Tensor, unit_axes: int) -> Tensor:
+        sizes = weight.detach().abs().flatten(unit_axes)
         candidates = min(int(self._share * sizes.shape[-1] + 1e-9), sizes.shape[-1] - 1)  # 0.29 * 100 is below 29
         least_safe = sizes.kthvalue(candidates + 1, keepdim=True).values
         dropped = (sizes < least_safe) & (torch.rand(sizes.shape, device=sizes.device) < self._rate)

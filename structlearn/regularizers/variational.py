@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import torch
 from torch import Tensor, nn
+from torch.nn.functional import logsigmoid
 
 from structlearn import method_defaults as defaults
 from structlearn.checks import check_choice, check_count, check_positive
@@ -17,7 +18,9 @@ from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remov
 from structlearn.regularizers.shadow import chosen
 from structlearn.scala import Scaled
 from structlearn.sparse.prunable_layers import apply_layer_mask
+from structlearn.torch_utils.model_outputs import find_logits, output_field, with_logits
 from structlearn.torch_utils.reductions import upcast
+from structlearn.torch_utils.transposed_linear import TransposedLinear
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -25,7 +28,7 @@ if TYPE_CHECKING:
 PARAMETER_NAME: Final = "log_deviation"
 """Name of the parameter that a layer gets beside its weight, which is the mean."""
 
-VARIATIONAL_LAYERS: Final = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
+VARIATIONAL_LAYERS: Final = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, TransposedLinear)
 """Layers whose weights can be drawn; scaled layers are among them."""
 
 
@@ -49,13 +52,14 @@ class Variational(Regularizer):
             with deviation 1.
         deviation: The initial sigma, in units of the prior's deviation.
         samples: Number of draws that a prediction is averaged over.
-        task: "regression"; for any other task the output's last axis (for maps, axis 1) has classes.
+        task: "regression", or "multilabel" for a logit of each label; in any other task the output's last axis (for
+            maps, axis 1) has classes.
         layers: Names of linear layers and convolutions; by default all of them. Alrao's heads and recurrent layers
             keep plain weights.
 
     Raises:
         ValueError: a number is out of range, the model has no such layer or a shared weight, or it is variational
-            already. In evaluation: the model's output is not a tensor.
+            already. In evaluation: the model's output is not a tensor, and has no `logits`.
     """
 
     def __init__(
@@ -78,18 +82,19 @@ class Variational(Regularizer):
         if prior_deviation is not None:
             check_positive("prior_deviation", prior_deviation)
         check_count("samples", samples)
-        check_choice("task", task, ("classification", "sequence", "regression"))
+        check_choice("task", task, ("classification", "sequence", "regression", "multilabel", "segmentation"))
         self.prior = prior
         names = chosen(model, layers, VARIATIONAL_LAYERS, "variational inference", every=VARIATIONAL_LAYERS)
         _check_untied(model, names)
         if has_hook_of(model, _WeightSampler):
             raise ValueError("this model is variational already; attach it once, with all layers")
-        self._draws = _WeightSampler(samples, regression=task == "regression")
+        self._draws = _WeightSampler(samples, task)
         for name in names:
             layer = model.get_submodule(name)
             weight = layer.weight
             assert isinstance(weight, Tensor)
-            glorot = 1.0 if isinstance(layer, Scaled) else weight[0].numel() ** -0.5
+            fan_in = len(weight) if isinstance(layer, TransposedLinear) else weight[0].numel()
+            glorot = 1.0 if isinstance(layer, Scaled) else fan_in**-0.5
             scale = glorot if prior_deviation is None else prior_deviation
             start = torch.full_like(weight, math.log(deviation * scale), requires_grad=False)
             layer.register_parameter(PARAMETER_NAME, nn.Parameter(start))
@@ -174,13 +179,14 @@ class _WeightSampler:
     """
 
     structural: ClassVar = False
+    _task = "classification"  # for models that were saved whole without it
 
-    def __init__(self, samples: int, *, regression: bool) -> None:
+    def __init__(self, samples: int, task: str) -> None:
         self.layers: list[tuple[Any, float]] = []
         """Pairs of a layer and the deviation of its prior."""
         self.drawn: list[Tensor] | None = None
         """The weights of the last forward pass in training."""
-        self._samples, self._regression = samples, regression
+        self._samples, self._task, self._regression = samples, task, task == "regression"
         self._generator: torch.Generator | None = None
 
     def sample_before_forward(self, model: nn.Module, _: Any) -> None:
@@ -196,13 +202,14 @@ class _WeightSampler:
     ) -> Any:
         """Return the mean output over draws in evaluation.
 
-        `output` is that of the first draw, or None if the forward pass failed.
+        `output` is that of the first draw, or None if the forward pass failed. Of an output with `logits`, these are
+        averaged, and its `loss` is the mean of the draws' losses.
         """
         self.restore_weights()
         if self._generator is None or output is None:
             return output
-        if not isinstance(output, Tensor):
-            raise ValueError(  # noqa: TRY004  the model's output is wrong, not an argument
+        if find_logits(output) is None:
+            raise ValueError(
                 f"a variational model returns a mean over draws, and this one returns a "
                 f"{type(output).__name__}; make it return one tensor"
             )
@@ -215,14 +222,20 @@ class _WeightSampler:
         finally:
             self.restore_weights()
             self._generator = None
-        return self._average_outputs(torch.stack(outputs))
+        logits = [found for each in outputs if (found := find_logits(each)) is not None]
+        losses = [found for each in outputs if (found := output_field(each, "loss")) is not None]
+        loss = torch.stack(losses).mean(0) if losses else None
+        return with_logits(output, self._average_outputs(torch.stack(logits)), loss)
 
     cast, answer = sample_before_forward, average_after_forward  # as models that were saved whole name their hooks
 
     def _average_outputs(self, outputs: Tensor) -> Tensor:
         if self._regression:
             return outputs.mean(0)
-        axis = 2 if outputs.dim() > 4 else -1  # maps; a sequence's classes are on the last axis
+        if self._task == "multilabel":  # the logit of the mean probability
+            return logsigmoid(outputs).logsumexp(0) - logsigmoid(-outputs).logsumexp(0)
+        maps = outputs.dim() > 4 or self._task == "segmentation"
+        axis = 2 if maps else -1  # a sequence's classes are on the last axis
         return outputs.log_softmax(axis).logsumexp(0) - math.log(len(outputs))
 
     def sample_weights(self) -> list[Tensor]:

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from structlearn.alrao import Alrao, Heads
 from structlearn.checks import check_choice
 from structlearn.torch_utils.reductions import upcast
+from structlearn.torch_utils.transposed_linear import TransposedLinear
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
 
 PRUNABLE_TYPES: Final = (
     nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTranspose3d, Heads,
+    TransposedLinear,
 )  # fmt: skip
 MASK_ATTRIBUTE: Final = "sparsity_mask"
 """Name of a pruned layer's attribute that is 1 where a weight is kept, and 0 elsewhere."""

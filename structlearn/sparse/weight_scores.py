@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -16,11 +17,12 @@ from structlearn.alrao import Alrao
 from structlearn.seeding import make_generator
 from structlearn.torch_utils.backend_precision import allow_rnn_gradients
 from structlearn.torch_utils.example_inputs import Example, arguments_to_device, call_with_arguments, example_arguments
+from structlearn.torch_utils.model_outputs import find_logits, output_field, with_logits
 from structlearn.torch_utils.restore_state import override_attribute
 from structlearn.torch_utils.train_eval_modes import eval_modules, evaluating
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Sequence
 
     from structlearn.process_group import Collectives
     from structlearn.sparse.prunable_layers import ByLayer, PrunableLayer
@@ -35,14 +37,31 @@ _SCALE_PROBES: Final = 8
 """Number of directions that estimate the scale of the loss's second derivatives. A poor estimate only adds variance."""
 
 
-def checked_samples(batches: Batches, example: Example | None) -> tuple[Batches, Example | None]:
+@dataclass(frozen=True)
+class _PairedBatches:
+    """Batches that a function turns into pairs of inputs and targets, each time they are read."""
+
+    batches: Iterable[Any]
+    pair: Callable[[Any], tuple[Example, Any]]
+
+    def __iter__(self) -> Iterator[tuple[Example, Any]]:
+        return map(self.pair, self.batches)
+
+
+def checked_samples(
+    batches: Iterable[Any], example: Example | None, pair: Callable[[Any], tuple[Example, Any]] | None = None
+) -> tuple[Batches, Example | None]:
     """Return re-iterable batches, and the example, which defaults to the first batch's inputs.
+
+    Batches may be dicts if there is a function `pair` that splits one into inputs and targets.
 
     Raises:
         ValueError: the batches are not pairs of inputs and targets.
     """
     batches = list(batches) if iter(batches) is batches else batches
     first = next(iter(batches), None)
+    if pair is not None and isinstance(first, Mapping):
+        batches, first = _PairedBatches(batches, pair), pair(first)
     if first is not None and not (isinstance(first, tuple | list) and len(first) == 2):
         raise ValueError(f"batches are pairs, got a {type(first).__name__} as the first; give [(inputs, targets), ...]")
     return batches, first[0] if example is None and first is not None else example
@@ -105,13 +124,21 @@ def obd_scores(
     Every batch uses the same draws, so the result does not depend on which process has it.
 
     Raises:
-        ValueError: there is no sample, the output is not one tensor, or the loss has no curvature.
+        ValueError: there is no sample, the output is no tensor and has no `logits`, or the loss has no curvature.
     """
 
     def curvatures(outputs: Any, targets: Any, weights: list[Tensor]) -> Sequence[Tensor]:
-        back = partial(torch.autograd.grad, outputs, weights, retain_graph=True, materialize_grads=True)
+        if (logits := find_logits(outputs)) is None:
+            raise ValueError(
+                f"obd needs a network that returns one tensor, got a {type(outputs).__name__}; take snip or magnitude"
+            )
+        if output_field(outputs, "loss") is not None:
+            criterion(outputs, targets)  # it learns from the model's own loss how logits and targets line up
+        back = partial(torch.autograd.grad, logits, weights, retain_graph=True, materialize_grads=True)
         sums = [torch.zeros_like(each, dtype=torch.float32) for each in weights]
-        for one, other in _probe_directions(outputs, targets, criterion, make_generator(seed, "sparsity", 4), draws):
+        rng = make_generator(seed, "sparsity", 4)
+        directions = _probe_directions(logits, lambda free: criterion(with_logits(outputs, free), targets), rng, draws)
+        for one, other in directions:
             torch._foreach_addcmul_(sums, back(one), back(other), 1 / draws)
         return sums
 
@@ -125,22 +152,15 @@ def obd_scores(
 
 
 def _probe_directions(
-    outputs: Any, targets: Any, criterion: Criterion, rng: np.random.Generator, draws: int
+    outputs: Tensor, loss: Callable[[Tensor], Tensor], rng: np.random.Generator, draws: int
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield pairs of a and C b, with a = s e and b = e / s for random signs e.
 
     s^2 is about the size of each row of C. With s = 1, the many confident outputs of a trained model, which have no
     curvature, would add noise that drowns the few that have some.
-
-    Raises:
-        ValueError: the output is not one tensor.
     """
-    if not isinstance(outputs, Tensor):
-        raise ValueError(  # noqa: TRY004  it is the model that does not suit
-            f"obd needs a network that returns one tensor, got a {type(outputs).__name__}; take snip or magnitude"
-        )
     free = outputs.detach().requires_grad_()
-    (slope,) = torch.autograd.grad(criterion(free, targets), free, create_graph=True)
+    (slope,) = torch.autograd.grad(loss(free), free, create_graph=True)
     if not slope.requires_grad:
         return
 

@@ -197,8 +197,10 @@ def _companion_tensors(model: nn.Module) -> dict[str, str]:
     A module lists them in its attribute `beside`. Their axes correspond to the leading axes of the other tensor.
     """
     found = {}
+    first_names = {id(each): name for name, each in model.named_parameters()}  # a tied weight has several
     for name, module in model.named_modules():
         prefix = f"{name}." if name else ""
         for tensor, buffers in getattr(module, "beside", {}).items():
-            found.update({prefix + buffer: prefix + tensor for buffer in buffers})
+            partner = first_names.get(id(getattr(module, tensor, None)), prefix + tensor)
+            found.update({prefix + buffer: partner for buffer in buffers})
     return found

@@ -8,6 +8,8 @@ from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.conv import _ConvNd
 
+from structlearn.torch_utils.transposed_linear import TransposedLinear
+
 if TYPE_CHECKING:
     from structlearn.structure.cut import Cut
 
@@ -19,7 +21,7 @@ def update_layer_sizes(model: nn.Module, cut: Cut) -> None:
         set_sizes(modules[name], depthwise=f"{name}.weight" in cut.along)
 
 
-def set_sizes(module: nn.Module, *, depthwise: bool) -> None:
+def set_sizes(module: nn.Module, *, depthwise: bool) -> None:  # noqa: C901  a case for each kind of layer
     """Set a layer's attributes to the sizes of its weights: `out_features`, `num_features`, `groups`, ...
 
     Args:
@@ -30,6 +32,8 @@ def set_sizes(module: nn.Module, *, depthwise: bool) -> None:
     match module:
         case nn.Linear():
             module.out_features, module.in_features = module.weight.shape
+        case TransposedLinear():
+            module.nx, module.nf = module.weight.shape
         case _ConvNd():
             _set_conv_sizes(module, depthwise=depthwise)
         case _NormBase():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import torch
 from torch import Tensor, nn
@@ -15,6 +15,8 @@ from structlearn.torch_utils.restore_state import preserve_rng_state
 
 Example: TypeAlias = Tensor | tuple[Any, ...] | list[Any] | Mapping[str, Any]
 """A batch, a tuple or list of positional arguments, or a dict of keyword arguments."""
+LABEL_KEYS: Final = ("labels", "label")
+"""Keys of a dict that hold its targets: the name that transformers' models take, and that of many datasets."""
 
 
 class KeywordArguments(dict[str, Any]):
@@ -33,9 +35,11 @@ def example_arguments(model: nn.Module, example: Example) -> tuple[Any, ...]:
     if not isinstance(example, list | Mapping):
         return whole
     spread = tuple(example) if isinstance(example, list) else (KeywordArguments(example),)
+    if isinstance(example, Mapping) and getattr(model, "main_input_name", None) in example:  # a model of transformers
+        return spread
     return (
         whole
-        if _matches_signature(model, whole) and (not _matches_signature(model, spread) or _runs_on_copy(model, whole))
+        if _matches_signature(model, whole) and (not _matches_signature(model, spread) or runs_on_copy(model, whole))
         else spread
     )
 
@@ -69,12 +73,25 @@ def _matches_signature(model: nn.Module, arguments: tuple[Any, ...]) -> bool:
 
 
 @torch.no_grad()
-def _runs_on_copy(model: nn.Module, arguments: tuple[Any, ...]) -> bool:
+def call_on_copy(model: nn.Module, arguments: tuple[Any, ...]) -> Any:
+    """Return the output of a copy of the model in evaluation mode. Torch's random state is unchanged.
+
+    Raises:
+        ValueError: the model cannot be copied, or fails on the arguments.
+    """
     trial = copy_model(model)
     device = next((each.device for each in trial.parameters()), torch.device("cpu"))
     with preserve_rng_state(device):
         try:
-            call_with_arguments(trial, arguments_to_device(arguments, device))
-        except Exception:  # noqa: BLE001  a forward pass may raise any error
-            return False
+            return call_with_arguments(trial, arguments_to_device(arguments, device))
+        except Exception as error:
+            raise ValueError(f"the model fails on the example ({error})") from error
+
+
+def runs_on_copy(model: nn.Module, arguments: tuple[Any, ...]) -> bool:
+    """Return whether :func:`call_on_copy` succeeds."""
+    try:
+        call_on_copy(model, arguments)
+    except ValueError:
+        return False
     return True

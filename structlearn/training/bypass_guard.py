@@ -102,8 +102,8 @@ def _check_step(optimizer: Optimizer, _args: Any, _named: Any) -> None:
             raise RuntimeError(
                 f"this optimizer ({kind}) did not come from run.optimizer(...), so its steps would bypass "
                 f"{reservation.methods}; make it with run.optimizer({kind}, lr=...), or pass it to "
-                f"run.begin(optimizer). Give it to a trainer that would make its own, as in "
-                f"Trainer(optimizers=(optimizer, None))"
+                f"run.begin(optimizer). Give it to a trainer that would make its own; with transformers, use "
+                f"structlearn.huggingface.Trainer(run, ...)"
             )
         if reservation.optimizer() not in {None, optimizer, *_STEPPING}:
             raise RuntimeError(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -9,10 +10,14 @@ import torch
 from torch import distributed
 
 from structlearn.alrao import Alrao
+from structlearn.methods.method import Method
 from structlearn.process_group import is_distributed
-from structlearn.regularizers import Regularizers
+from structlearn.regularizers import InputNoise, Regularizers, Shade
+from structlearn.regularizers.forward_check import ForwardCheck
+from structlearn.regularizers.shadow import Shadowed
 from structlearn.seeding import seed_for
 from structlearn.step_hook import StepHook
+from structlearn.torch_utils.example_inputs import call_on_copy, example_arguments, runs_on_copy
 from structlearn.torch_utils.restore_state import preserve_rng_state
 from structlearn.training.compatibility import attribute_errors_to
 
@@ -21,7 +26,7 @@ if TYPE_CHECKING:
 
     from torch import nn
 
-    from structlearn.methods.method import Method, Setting
+    from structlearn.methods.method import Setting
     from structlearn.process_group import Collectives
     from structlearn.sparse import Sparsifier
 
@@ -46,10 +51,22 @@ class EvidenceAllReduce(StepHook):
 
 
 def convert_model(model: nn.Module, methods: Sequence[Method], setting: Setting, seed: int | None) -> nn.Module:
-    """Return the model with the layers that all methods need; it may be modified in place."""
+    """Return the model with the layers that all methods need; it may be modified in place.
+
+    Models that take dicts, such as transformers, often have no graph from which a method could see that its layers do
+    not fit. So they are tried on the example after each conversion.
+    """
+    converting = [each for each in methods if type(each).convert is not Method.convert]
+    arguments = example_arguments(model, setting.inputs) if converting and isinstance(setting.inputs, Mapping) else ()
+    ran_before = bool(arguments) and runs_on_copy(model, arguments)
     for method in methods:
         with attribute_errors_to(method), _fork_method_rng(method, model, seed):
             model = method.convert(model, setting)
+            if ran_before and method in converting:
+                try:
+                    call_on_copy(model, arguments)
+                except ValueError as error:
+                    raise ValueError(f"with its layers, {error}; leave it out") from error
     return model
 
 
@@ -66,11 +83,16 @@ def _fork_method_rng(method: Method, model: nn.Module, seed: int | None) -> Iter
 
 def attach_regularizers(model: nn.Module, methods: Sequence[Method], setting: Setting) -> Regularizers:
     """Attach the methods' regularizers to the model, and return them."""
-    attached = []
+    attached, in_forward = [], []
     for method in methods:
         with attribute_errors_to(method, model):
             if regularizer := method.attach(model, setting):
                 attached.append(regularizer)
+                has_functions = isinstance(regularizer, Shade) and "" in regularizer.sites
+                if has_functions or isinstance(regularizer, Shadowed | InputNoise):
+                    in_forward.append(method.name)
+    if in_forward and setting.task == "custom":
+        attached.append(ForwardCheck(model, ", ".join(in_forward)))
     return Regularizers(attached)
 
 

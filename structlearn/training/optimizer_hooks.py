@@ -76,7 +76,8 @@ class OptimizerHooks:
         if self._regularizers.each and not self._regularizers.heard:
             missing = ", ".join(type(each).__name__ for each in self._regularizers.each)
             raise RuntimeError(
-                f"the loss of this step did not come from run.loss(outputs, targets), which {missing} needs"
+                f"the loss of this step did not come from run.loss(outputs, targets), which {missing} needs; with "
+                f"transformers' Trainer, use structlearn.huggingface.Trainer(run, ...)"
             )
         self._regularizers.heard = False
         if self._device != (now := next(_iter_parameters(optimizer)).device):

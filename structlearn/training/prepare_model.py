@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 from structlearn.checks import check_choice
 from structlearn.methods.method import Method, Setting, Task
@@ -12,13 +13,15 @@ from structlearn.training.compatibility import (
     check_methods,
     check_options,
 )
+from structlearn.training.model_conventions import declared_task, model_inputs, split_dict
 from structlearn.training.task_losses import TASK_LOSSES, Criterion, InferredTaskLoss
 from structlearn.training.training import Training
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from torch import nn
 
-    from structlearn.sparse.weight_scores import Batches
     from structlearn.torch_utils.example_inputs import Example
 
 
@@ -26,7 +29,7 @@ def prepare(
     model: nn.Module,
     *methods: Method,
     example: Example | None = None,
-    batches: Batches = (),
+    batches: Iterable[Any] = (),
     task: Task | None = None,
     criterion: Criterion | None = None,
     samples: int | None = None,
@@ -53,12 +56,14 @@ def prepare(
         model: The model, on any device. It is not modified, except with `inplace`.
         *methods: The methods, each with its options.
         example: An input batch, or a tuple or dict of the model's arguments. Methods that change or trace the layers
-            need one.
-        batches: Pairs of inputs and targets, on which `snip` and `obd` score weights and `swa` recomputes BatchNorm
-            statistics. The first inputs are the default for `example`.
+            need one. A dict may have `labels`.
+        batches: Pairs of inputs and targets, or dicts with `labels`, on which `snip` and `obd` score weights and `swa`
+            recomputes BatchNorm statistics. The first inputs are the default for `example`.
         task: The task, which determines the loss: cross-entropy, or the mean squared error. In a "sequence", each
-            position has a class, on the last axis. By default the shapes decide between classification and sequence;
-            if they are ambiguous, or the targets are not classes, the loss raises an error.
+            position has a class, on the last axis; in a "segmentation" each pixel, on axis 1; "multilabel" has a yes or
+            no for each output. By default it is the task of a model of transformers, or the shapes decide between
+            classification and sequence; if they are ambiguous, or the targets are not classes, the loss raises an
+            error.
         criterion: A custom loss, called with the model's outputs and the targets.
         samples: Number of training samples, for strengths that are defined relative to a prior.
         trained: Whether the model is pretrained, so that methods preserve its function; by default this is detected
@@ -72,8 +77,9 @@ def prepare(
     """
     if task is not None:
         check_choice("task", task, TASK_LOSSES)
-    batches, example = checked_samples(batches, example)
-    inputs = tuple(example) if isinstance(example, list) else example
+    batches, example = checked_samples(batches, example, partial(split_dict, model))
+    task = task or declared_task(model, example)
+    inputs = tuple(example) if isinstance(example, list) else model_inputs(model, example)
     setting = Setting(
         task or "classification", samples, inputs, trained, batches=None if batches in ((), []) else batches
     )

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.alrao import Alrao
+from structlearn.methods.method import unwrap_alrao
 from structlearn.methods.sparsity import Sparsity
 from structlearn.methods.unit_pruning import UnitPruning
 from structlearn.process_group import Collectives, broadcast_value
@@ -32,6 +33,7 @@ from structlearn.training.compatibility import (
 )
 from structlearn.training.epoch_end import Epoch, EpochTracker
 from structlearn.training.method_setup import attach_regularizers, convert_model, create_step_hooks
+from structlearn.training.model_conventions import is_causal_language_model
 from structlearn.training.model_copies import ModelCopies
 from structlearn.training.optimizer_factory import create_optimizer
 from structlearn.training.optimizer_hooks import OptimizerHooks
@@ -89,12 +91,12 @@ class Training:
         criterion: Criterion | None = None,
         seed: int | None = None,
     ) -> None:
-        self._loss = TrainingLoss(setting.task, criterion)
+        self._loss = TrainingLoss(setting.task, criterion, causal=is_causal_language_model(model))
         check_methods(methods, criterion=self._loss.is_custom)
         self.methods = sorted(methods, key=lambda each: each.last - each.first)
         self.setting, self._seed = setting, seed
         self.model = model = convert_model(model, self.methods, setting, seed)
-        self._has_forward = "forward" in vars(model)
+        self._has_forward = "forward" in vars(unwrap_alrao(model))
         self.regularizers = attach_regularizers(model, self.methods, setting)
         self.acting: list[StepHook] = []
         self._copies = ModelCopies(model)
@@ -161,6 +163,11 @@ class Training:
         reserve_for_optimizer(self.model, optimizer)
         return optimizer
 
+    @property
+    def active_optimizer(self) -> Optimizer | None:
+        """The optimizer of :meth:`optimizer` or :meth:`begin`; None before."""
+        return self._optimizer
+
     def _model_device(self) -> torch.device:
         return next(self.model.parameters()).device
 
@@ -172,20 +179,25 @@ class Training:
 
     # --- one step --------------------------------------------------------------------------------------
 
-    def loss(self, outputs: Any, targets: Any) -> Tensor:
+    def loss(self, outputs: Any, targets: Any = None) -> Tensor:
         """Return the loss of a batch, including the methods' terms; call backward on it.
 
         In evaluation mode it is the task's loss alone.
 
         Args:
-            outputs: The outputs of :attr:`model`.
+            outputs: The outputs of :attr:`model`: a tensor, or an object with `logits` or a `loss`, as in transformers.
             targets: Regression values or class indices; or class probabilities, in the shape of the outputs.
+                Outputs with a `loss` need them only for methods that use targets. A causal model's are not shifted.
         """
         self._loss.check_outputs(outputs)
         if not self.model.training:
             return self._loss.in_evaluation(outputs, targets)
         self._check_ready()
         return self._loss.in_training(self.model, self.regularizers, outputs, targets)
+
+    def count_targets(self, targets: Tensor) -> Tensor:
+        """Return the number of targets that :meth:`loss` averages: a batch's weight in accumulated gradients."""
+        return self._loss.count_targets(targets)
 
     def _check_ready(self) -> None:
         """Raise RuntimeError if there are methods, and no optimizer that calls them."""
@@ -234,7 +246,7 @@ class Training:
             return False
         self._manual_updates.check()
         collectives = Collectives(self._model_device())
-        choice = self.sparsifier.choose(batches, self._loss.criterion, collectives)
+        choice = self.sparsifier.choose(batches, self._loss.of_task, collectives)
         self.follow(self.sparsifier.apply(choice, self._example_on_device(), collectives))
         self.start_again()
         if self.sparsifier.levels[-1].emptied:
@@ -328,6 +340,7 @@ class Training:
         regularizers.remove()
         if not self._has_forward:  # accelerate has set one on the instance, which would still call the original
             vars(model).pop("forward", None)
+            vars(unwrap_alrao(model)).pop("forward", None)
         return export_or_warn(model, None if self.setting.inputs is None else self._example_on_device())
 
     plain = export_model
@@ -347,8 +360,12 @@ class Training:
             "best": self._tracker.best_score,
         }
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def load_state_dict(self, state: dict[str, Any], *, partial: bool = False) -> None:
         """Load the result of :meth:`state_dict` into a training prepared in the same way, with its optimizer.
+
+        Args:
+            state: The state.
+            partial: It lacks the optimizer and tensors of the model, which a trainer saves and loads itself.
 
         Raises:
             ValueError: the methods are others, or there is no optimizer yet; or this training has removed units that
@@ -359,14 +376,14 @@ class Training:
                 f"this state is of a training with the methods {', '.join(state['methods']) or 'none'}, this one has "
                 f"{', '.join(names) or 'none'}; prepare the model with the same ones, in the same order"
             )
-        if (state["optimizer"] is None) != (self._optimizer is None):
+        if not partial and (state["optimizer"] is None) != (self._optimizer is None):
             raise ValueError("this state needs an optimizer: call run.optimizer(...) as before, then load it")
         if self.structure is not None and (plan := plan_between(self.structure.plan, Plan.from_dict(state["plan"]))):
             self.follow(Decision(plan))
         self._manual_updates.stop()
         self._restore_heads(state.get("head"))
-        self.model.load_state_dict(state["model"])
-        if self._optimizer is not None:
+        self.model.load_state_dict(state["model"], strict=not partial)
+        if self._optimizer is not None and not partial:
             self._optimizer.load_state_dict(state["optimizer"])
         if self.pruner is not None:
             self.pruner.load_state_dict(state["pruner"])

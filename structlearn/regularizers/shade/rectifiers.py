@@ -15,6 +15,7 @@ from structlearn.models.activations import MaxMin
 from structlearn.torch_utils.example_inputs import Example, arguments_to_device, call_with_arguments, example_arguments
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state
+from structlearn.torch_utils.transposed_linear import TransposedLinear
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -36,7 +37,15 @@ RECTIFIER_FUNCTIONS: Final = frozenset(
 )  # fmt: skip
 """The same activations as functions. Clamps and thresholds are left out, since they have other uses, too."""
 
-_CHANNELS_LAST_LAYERS: Final = (nn.Linear, nn.Bilinear, nn.LayerNorm, nn.RNNBase, nn.Embedding, nn.MultiheadAttention)
+_CHANNELS_LAST_LAYERS: Final = (
+    nn.Linear,
+    nn.Bilinear,
+    nn.LayerNorm,
+    nn.RNNBase,
+    nn.Embedding,
+    nn.MultiheadAttention,
+    TransposedLinear,
+)
 """Layers that have their units on the last axis."""
 
 

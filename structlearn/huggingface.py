@@ -1,0 +1,247 @@
+"""transformers' `Trainer` for a prepared model. No other module imports transformers."""
+
+from __future__ import annotations
+
+import json
+import warnings
+from contextlib import ExitStack
+from itertools import chain
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import torch
+import transformers
+from safetensors import safe_open
+from safetensors.torch import load_file, save_file
+from torch import Tensor, nn
+from transformers.trainer_utils import get_last_checkpoint
+
+from structlearn.alrao import Alrao
+from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
+from structlearn.methods.ema import MovingAverage
+from structlearn.methods.method import unwrap_alrao
+from structlearn.methods.unit_pruning import UnitPruning
+from structlearn.process_group import Collectives
+from structlearn.regularizers import Shade, Variational
+from structlearn.regularizers.shadow import Shadowed
+from structlearn.torch_utils.restore_state import override_attribute, preserve_values
+from structlearn.training import Training
+from structlearn.training.model_conventions import model_inputs
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from torch.optim import Optimizer
+
+STATE_FILE: Final = "structlearn.safetensors"
+"""The file in each of Trainer's checkpoints that holds the methods' state."""
+
+
+class Trainer(transformers.Trainer):  # type: ignore[misc]
+    """transformers' Trainer, which takes the result of :func:`structlearn.prepare` in place of the model.
+
+    For example::
+
+        run = structlearn.prepare(model, m.label_smoothing(), m.ema(), example=batch)
+        trainer = Trainer(run, args, train_dataset=train, eval_dataset=valid)
+        trainer.train()
+        trainer.save_model("final")               # run.export_model()
+
+    The optimizer is the one that `args` describe, unless ``run.optimizer(...)`` was called before, or a method has its
+    own. A pruning method takes each evaluation as the end of an epoch, with `metric_for_best_model` or else the loss.
+    Only methods that Trainer documents for subclasses are overridden: its callbacks can neither give a loss the model's
+    own, nor restore the shape of a pruned model before its weights are loaded.
+
+    Args:
+        run: The prepared model.
+        *arguments: Trainer's arguments after the model.
+        **options: Trainer's arguments by name.
+
+    Raises:
+        ValueError: an argument would bypass a method.
+    """
+
+    def __init__(self, run: Training, *arguments: Any, **options: Any) -> None:
+        if not isinstance(run, Training):
+            raise TypeError(f"this Trainer takes the result of structlearn.prepare, got a {type(run).__name__}")
+        self.run = run
+        super().__init__(unwrap_alrao(run.model), *arguments, **options)
+        _check_arguments(self)
+        self.compute_loss_func = run.loss  # with one, Trainer leaves the weights of accumulated batches to compute_loss
+        if isinstance(run.model, Alrao) or self.args.fp16_full_eval or self.args.bf16_full_eval:
+            run.model.to(self.args.device)  # Trainer would do so later, or not for all of it
+        self.optimizer: Optimizer = self._hooked_optimizer()
+        if run.pruner is not None:
+            self.add_callback(_EndEpoch(run))
+
+    def _hooked_optimizer(self) -> Optimizer:
+        """Return the optimizer whose steps call the methods."""
+        run, given = self.run, self.optimizer
+        if run.active_optimizer is None:
+            has_its_own = isinstance(run.model, Alrao) and given is None
+            return run.optimizer() if has_its_own else run.begin(self.create_optimizer())
+        if given not in {None, run.active_optimizer} or self.optimizer_cls_and_kwargs is not None:
+            raise ValueError("this training has an optimizer already, from run.optimizer(...); give Trainer no other")
+        return run.active_optimizer
+
+    # --- one step --------------------------------------------------------------------------------------
+
+    def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: torch.device) -> tuple[list[Any], Any]:
+        """Return the batches of a step, and the number of their targets, averaged over the processes."""
+        batches, _ = super().get_batch_samples(epoch_iterator, num_batches, device)
+        count = sum((self._count_targets(each).to(device) for each in batches), torch.zeros((), device=device))
+        return batches, Collectives(device).total(count) / self.args.world_size
+
+    def compute_loss(
+        self,
+        model: nn.Module,
+        inputs: Mapping[str, Any],
+        return_outputs: bool = False,
+        num_items_in_batch: Any = None,
+    ) -> Any:
+        """Return ``run.loss`` of a batch; in training, times the batch's fraction of the targets of its step."""
+        if isinstance(self.run.model, Alrao):
+            model = self.run.model.train(self.model.training)
+        outputs = model(**model_inputs(self.model, inputs))
+        loss = self.run.loss(outputs, inputs.get("labels"))
+        if self.model.training and num_items_in_batch is not None:
+            count = self._count_targets(inputs)
+            loss = torch.where(count > 0, loss * torch.where(count > 0, count / num_items_in_batch, 0.0), 0.0)
+        if isinstance(outputs, Tensor):  # Trainer would take the first sample's outputs for a loss
+            outputs = {"logits": outputs}
+        return (loss, outputs) if return_outputs else loss
+
+    def _count_targets(self, batch: Mapping[str, Any]) -> Tensor:
+        """Return the number of terms in a batch's mean loss: of its labels or, without these, of its samples."""
+        if isinstance(labels := batch.get("labels"), Tensor):
+            return self.run.count_targets(labels)
+        first = next(each for each in batch.values() if isinstance(each, Tensor) and each.dim())
+        return torch.full((), len(first), device=first.device)
+
+    # --- training and evaluation -----------------------------------------------------------------------
+
+    def train(self, resume_from_checkpoint: str | bool | None = None, *arguments: Any, **options: Any) -> Any:
+        """Train as Trainer does; a lottery ticket once for each level. A checkpoint also restores the methods."""
+        checkpoint = resume_from_checkpoint
+        if checkpoint is True:
+            checkpoint = get_last_checkpoint(self.args.output_dir) or True  # without one, Trainer raises the error
+        if checkpoint and checkpoint is not True:
+            self._load_methods(Path(checkpoint))
+        while True:
+            result = super().train(checkpoint, *arguments, **options)
+            if self.args.load_best_model_at_end and self.state.best_model_checkpoint is not None:
+                self._load_methods(Path(self.state.best_model_checkpoint))
+            if self.run.sparsifier is None or not self.run.next_level():
+                return result
+            checkpoint = None
+
+    def evaluation_loop(self, *arguments: Any, **options: Any) -> Any:
+        """Evaluate or predict, with the averaged weights of `ema` or `swa`."""
+        model = self.run.model
+        with ExitStack() as stack:
+            for average in (each for each in self.run.acting if isinstance(each, MovingAverage)):
+                stack.enter_context(preserve_values(chain(model.parameters(), model.buffers())))
+                average.answer(model)
+            return super().evaluation_loop(*arguments, **options)
+
+    def prediction_step(self, model: nn.Module, *arguments: Any, **options: Any) -> Any:
+        """Predict a batch; with Alrao, by the mixture of its heads."""
+        model = self.run.model.eval() if isinstance(self.run.model, Alrao) else model
+        return super().prediction_step(model, *arguments, **options)
+
+    # --- files -----------------------------------------------------------------------------------------
+
+    def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
+        """Save ``run.export_model()``. A checkpoint gets the model as it is trained instead, and the methods' state."""
+        if _internal_call and output_dir is not None:
+            super().save_model(output_dir, _internal_call)
+            if self.args.should_save:
+                self._save_methods(Path(output_dir))
+            return
+        if self.run.structure is not None and self.run.structure.plan:
+            warnings.warn(
+                "units were removed, so the model's configuration no longer has the sizes of its layers, and "
+                "from_pretrained cannot load it; use run.export_model(), or give remove_units=False to a method that "
+                "prunes single weights",
+                stacklevel=2,
+            )
+        with override_attribute(self, "model", self.run.export_model()):
+            super().save_model(output_dir, _internal_call)
+
+    def _save_methods(self, checkpoint: Path) -> None:
+        """Write all that Trainer does not save itself."""
+        state = self.run.state_dict()
+        outside = isinstance(self.run.model, Alrao)
+        state["model"] = {key: each for key, each in state["model"].items() if outside and not key.startswith("model.")}
+        del state["optimizer"]
+        skeleton, tensors = flatten_state(state)
+        copies = {name: each.to("cpu", copy=True).contiguous() for name, each in tensors.items()}
+        save_file(copies, checkpoint / STATE_FILE, metadata={"skeleton": json.dumps(skeleton)})
+
+    def _load_methods(self, checkpoint: Path) -> None:
+        """Restore the methods' state, and give the model the shape that it has in a checkpoint."""
+        if not (path := checkpoint / STATE_FILE).is_file():
+            raise ValueError(
+                f"{checkpoint} has no {STATE_FILE} with the methods' state; resume from a checkpoint of this Trainer, "
+                f"or load the weights with from_pretrained and prepare that model"
+            )
+        with safe_open(path, "pt") as file:
+            state = unflatten_state(json.loads(file.metadata()["skeleton"]), load_file(path))
+        self.run.load_state_dict(state, partial=True)
+
+
+def _check_arguments(trainer: Trainer) -> None:
+    """Raise ValueError for an argument of a Trainer that would bypass a method."""
+    run, args = trainer.run, trainer.args
+    if trainer.compute_loss_func is not None:
+        raise ValueError("compute_loss_func would replace the methods' loss; give it as prepare(..., criterion=...)")
+    if args.label_smoothing_factor:
+        raise ValueError("label_smoothing_factor has no effect on the methods' loss; give methods.label_smoothing()")
+    if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled or args.n_gpu > 1:
+        raise ValueError(
+            "DeepSpeed, FSDP and DataParallel work on copies of the weights, which bypasses the methods; start one "
+            "process for each GPU with torchrun"
+        )
+    pruning = next((each.name for each in run.methods if isinstance(each, UnitPruning)), None)
+    has_levels = run.sparsifier is not None and run.sparsifier.planned > 1
+    if args.world_size > 1 and (pruning is not None or has_levels or isinstance(run.model, Alrao)):
+        raise ValueError(
+            "Trainer cannot wrap the model again for several processes, as alrao, ticket and the methods that remove "
+            "units need; use one process, or a loop of your own"
+        )
+    feature = "activation_checkpointing" if hasattr(args, "activation_checkpointing") else "gradient_checkpointing"
+    hooked = [type(each).__name__ for each in run.regularizers.each if isinstance(each, Shadowed | Variational | Shade)]
+    if hooked and (getattr(args, feature) or getattr(trainer.model, f"is_{feature}", False)):
+        raise ValueError(f"{feature} computes layers again without {', '.join(hooked)}; leave one of them out")
+    if pruning is None:
+        return
+    if args.eval_strategy == "no":
+        raise ValueError(f"{pruning} removes units after evaluations, and there are none; set eval_strategy")
+    if isinstance(trainer.eval_dataset, dict) and args.metric_for_best_model is None:
+        raise ValueError(f"{pruning} needs one score, and there are several evaluation sets; set metric_for_best_model")
+    if args.load_best_model_at_end:
+        raise ValueError(f"load_best_model_at_end cannot bring back the units that {pruning} has removed; leave it out")
+
+
+class _EndEpoch(transformers.TrainerCallback):  # type: ignore[misc]
+    """Calls ``run.end_epoch`` after each evaluation that follows training steps, and stops once pruning is done."""
+
+    def __init__(self, run: Training) -> None:
+        self._run, self._is_due = run, False
+
+    def on_step_end(self, *_: Any, **_named: Any) -> None:
+        """Note that there is something new to evaluate."""
+        self._is_due = True
+
+    def on_train_end(self, *_: Any, **_named: Any) -> None:
+        """Ignore the user's later evaluations."""
+        self._is_due = False
+
+    def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Mapping[str, float], **_: Any) -> None:
+        """End an epoch with the evaluation's score."""
+        key = "eval_" + (args.metric_for_best_model or "loss").removeprefix("eval_")
+        if self._is_due and key in metrics:
+            self._is_due = False
+            is_higher_better = args.metric_for_best_model is not None and args.greater_is_better
+            if self._run.end_epoch(metrics[key] if is_higher_better else -metrics[key]).phase == "done":
+                control.should_training_stop = True

@@ -1,0 +1,22 @@
+"""A type for the linear layers of GPT-2 and its relatives, which needs no import of transformers."""
+
+from abc import ABCMeta
+from typing import Any
+
+from torch import nn
+
+
+class _ByName(ABCMeta):
+    def __instancecheck__(cls, instance: Any) -> bool:
+        kind = type(instance)
+        return kind.__name__ == "Conv1D" and kind.__module__.startswith("transformers.")
+
+
+class TransposedLinear(nn.Module, metaclass=_ByName):
+    """For ``isinstance`` only: transformers' ``Conv1D``, a linear layer whose weight is (inputs, outputs)."""
+
+    weight: nn.Parameter
+    nx: int
+    """Number of inputs."""
+    nf: int
+    """Number of outputs."""
