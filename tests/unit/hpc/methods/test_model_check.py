@@ -45,7 +45,7 @@ class Named:
     ("how", "said"),
     [
         (lambda y, _: (y, y), "a tuple of 2"),
-        (lambda y, _: {"logits": y, "features": y}, r"a dict \(logits, features\)"),
+        (lambda y, _: {"scores": y, "features": y}, r"a dict \(scores, features\)"),
         (lambda _, __: Named(), "an object of the type Named"),
         (lambda y, _: y[:, :3], r"the shape \(2, 3\) to 2 samples"),
         (lambda y, _: y[:, None], r"the shape \(2, 1, 4\)"),
@@ -63,11 +63,12 @@ def test_another_answer_than_one_tensor_of_outputs_is_told(how, said, looks):
 def test_the_shape_is_that_of_the_task():
     three = Answering(lambda y, _: y[:, None].expand(-1, 5, -1))
     check(three, "sequence")
+    check(Answering(lambda y, _: {"logits": y, "features": y}))
     check(three, "regression")  # as its targets may be
     check(three, loss=Loss(name="mine:loss"))
     check(Answering(lambda y, _: y), outputs=3)  # one more than there are classes
     for task, network, outputs in (("sequence", Answering(lambda y, _: y), 4), ("regression", three, 3)):
-        with pytest.raises(ConfigError, match="is needed; return that alone"):
+        with pytest.raises(ConfigError, match="is needed; return that from its forward"):
             check(network, task, outputs)
 
 
