@@ -1,0 +1,8 @@
+# Segmentation, with the model of the best mean IoU.
+run_dir: runs/unet
+epochs: 8
+data: {name: "unet:load", task: segmentation, batch_size: 8}
+model: {name: "unet:UNet"}
+optimizer: {name: adamw, lr: 0.003}
+metrics: [iou]
+monitor: valid_iou
