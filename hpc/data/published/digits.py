@@ -3,6 +3,7 @@
 Source: UCI, "Optical Recognition of Handwritten Digits", test part; see sklearn.datasets.load_digits.
 """
 
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
@@ -28,7 +29,13 @@ def _load_rows() -> NDArray[np.uint8]:
     """Return the pixels and class of each sample from scikit-learn's file. Importing it takes as long as torch does."""
     spec = find_spec("sklearn")
     if spec is not None and spec.origin and (path := Path(spec.origin).parent / FILE).is_file():
-        return np.loadtxt(path, delimiter=",", dtype=np.uint8)
+        return _parse_file(path)
     from sklearn.datasets import load_digits  # a version that keeps the file elsewhere
 
     return np.column_stack(load_digits(return_X_y=True)).astype(np.uint8)
+
+
+@cache
+def _parse_file(path: Path) -> NDArray[np.uint8]:
+    """Parse the file once in a process: that takes as long as an epoch of a small model."""
+    return np.loadtxt(path, delimiter=",", dtype=np.uint8)

@@ -10,7 +10,9 @@ of all bytes between the tensors. :func:`read_state` checks the latter before HD
 import json
 import os
 import zlib
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from io import BufferedReader
 from pathlib import Path
 from typing import Any, Final
 
@@ -84,7 +86,7 @@ def read_state(path: Path, entry: dict[str, Any]) -> Any:
         with path.open("rb") as file:
             if _rest_crc32(file.fileno(), size, entry["tensors"]) != entry["rest_crc32"]:
                 raise DamagedFileError(f"{path.name}: altered since it was written (its structure's checksum differs)")
-        return _read_hdf5(path, entry["tensors"])
+        return unflatten_state(_read_skeleton(path), _read_tensors(path, entry["tensors"]))
     except FileNotFoundError:
         raise DamagedFileError(f"{path.name}: missing") from None
     except (OSError, RuntimeError, KeyError, ValueError, TypeError) as error:
@@ -95,26 +97,36 @@ def _as_bytes(array: "np.ndarray[Any, Any]") -> memoryview:
     return array.reshape(-1).view(np.uint8).data
 
 
-def _read_hdf5(path: Path, entries: dict[str, Any]) -> Any:
-    tensors: dict[str, torch.Tensor] = {}
-    checksums: dict[str, Future[int]] = {}
-    with open_unlocked(path) as file, ThreadPoolExecutor(1) as pool:
+def _read_skeleton(path: Path) -> Any:
+    with open_unlocked(path) as file:
         found = (file.attrs.get("format"), file.attrs.get("version"))
         if found != (FORMAT, VERSION):
             raise DamagedFileError(f"{path.name}: format {found[0]!r}, version {found[1]}; this reads {VERSION}")
-        skeleton = json.loads(file["skeleton"][()].tobytes())
+        return json.loads(file["skeleton"][()].tobytes())
+
+
+def _read_tensors(path: Path, entries: dict[str, Any]) -> dict[str, torch.Tensor]:
+    """Read the tensors by their offsets: h5py takes 0.3 ms for a dataset, however small."""
+    tensors: dict[str, torch.Tensor] = {}
+
+    def contents(file: BufferedReader) -> Iterator[memoryview]:
         for name, entry in entries.items():
             kind = _DTYPES_BY_NAME[entry["dtype"]]
             tensor = torch.empty(entry["shape"], dtype=STORAGE_DTYPES.get(kind, kind))
-            array = tensor.numpy()
-            if array.size:
-                file["tensors"][name].read_direct(array)
-            checksums[name] = pool.submit(zlib.crc32, _as_bytes(array))
+            content = _as_bytes(tensor.numpy())
+            file.seek(entry["offset"] if content else 0)
+            if len(content) != entry["bytes"] or file.readinto(content) != len(content):
+                raise DamagedFileError(f"{path.name}: tensor {name}: its size differs from the one written")
             tensors[name] = tensor if kind not in STORAGE_DTYPES else tensor.view(kind)
-    for name, checksum in checksums.items():
-        if checksum.result() != entries[name]["crc32"]:
-            raise DamagedFileError(f"{path.name}: tensor {name}: its checksum differs from the one written")
-    return unflatten_state(skeleton, tensors)
+            yield content
+
+    with path.open("rb") as file, ThreadPoolExecutor(1) as pool:
+        threaded = sum(entry["bytes"] for entry in entries.values()) >= _MIN_THREADED_BYTES
+        checksums = pool.map(zlib.crc32, contents(file)) if threaded else map(zlib.crc32, contents(file))
+        for (name, entry), checksum in zip(entries.items(), checksums, strict=True):
+            if checksum != entry["crc32"]:
+                raise DamagedFileError(f"{path.name}: tensor {name}: its checksum differs from the one written")
+    return tensors
 
 
 def _rest_crc32(descriptor: int, size: int, entries: dict[str, Any]) -> int:
