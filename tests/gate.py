@@ -11,18 +11,22 @@ import sys
 import tempfile
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor, as_completed
+from collections.abc import Iterator
+from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from functools import cache
 
 AT_ONCE = 5
 """For two cores: SLURM tests mostly wait, ranks do at times, and the three steps of unit tests should end together."""
 YIELDING = ("methods", "hpc", "others", "types")
 """They take what the others leave: ranks that are held up hold up those that wait for them."""
+SHARED = ("ranks", "methods", "hpc", "others")
+"""When only one of them still runs, it is started once more, and both processes share its files: see conftest.py."""
 STATIC = ("lint", "imports", "types")
 """Steps that import none of the code."""
 FIRST_IMPORT = threading.Lock()
 SLOWEST = 20
 DURATION = re.compile(r"^(\d+\.\d+)s (?:call|setup|teardown) +(\S.*)\n", re.MULTILINE)
+Result = tuple[str, int, float, str]
 STARTED: list[subprocess.Popen[str]] = []
 HEADING = re.compile(r"^=+ slowest .*=\n", re.MULTILINE)
 
@@ -34,16 +38,17 @@ def compile_libraries() -> None:
     subprocess.run(line, capture_output=True, timeout=600, check=False)  # the tests report what is wrong
 
 
-def run(step: str, warm: str) -> tuple[str, int, float, str]:
+def run(step: str, warm: str, *, second: bool = False) -> Result:
     """A step, what it returns, its seconds and what it says. Steps share the warm processes: see support/warm."""
     if step not in STATIC:
         with FIRST_IMPORT:
             compile_libraries()
     shown = f"{os.environ.get('PYTEST_ADDOPTS', '')} --durations={SLOWEST}"
+    sharing = {"PYTEST_SHARING": f"{step} {-1 if second else 1}"} if step in SHARED else {}
     start = time.monotonic()
     with subprocess.Popen(
         [*(("nice", "-n", "10") if step in YIELDING else ()), "make", "--no-print-directory", step],
-        env=os.environ | {"PYTEST_ADDOPTS": shown, "PYTEST_WARM": warm},
+        env=os.environ | {"PYTEST_ADDOPTS": shown, "PYTEST_WARM": warm} | sharing,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -52,7 +57,19 @@ def run(step: str, warm: str) -> tuple[str, int, float, str]:
     ) as process:
         STARTED.append(process)
         said, _ = process.communicate()
-    return step, process.returncode, time.monotonic() - start, said
+    return f"{step}, second process" if second else step, process.returncode, time.monotonic() - start, said
+
+
+def results(pool: ThreadPoolExecutor, steps: list[str], warm: str) -> Iterator[Result]:
+    """Start the steps, and yield each when it ends. The last one gets a second process, or a core would be idle."""
+    running = {pool.submit(run, step, warm): step for step in steps}
+    while running:
+        for future in wait(running, return_when=FIRST_COMPLETED).done:
+            del running[future]
+            yield future.result()
+        if len(running) == 1 and (last := next(iter(running.values()))) in SHARED and last in steps:
+            running[pool.submit(run, last, warm, second=True)] = last
+            steps = [step for step in steps if step != last]
 
 
 def end(number: int, _: object) -> None:
@@ -69,8 +86,7 @@ def main(steps: list[str]) -> int:
     folder = tempfile.TemporaryDirectory(prefix=f"warm-{os.getpid()}-", ignore_cleanup_errors=True)
     with folder as warm, ThreadPoolExecutor(AT_ONCE) as pool:
         try:
-            for future in as_completed([pool.submit(run, step, warm) for step in steps]):
-                step, code, seconds, said = future.result()
+            for step, code, seconds, said in results(pool, steps, warm):
                 print(f"--- {step}\n{HEADING.sub('', DURATION.sub('', said))}", flush=True)
                 tests += [(float(each), f"{test} ({step})") for each, test in DURATION.findall(said)]
                 lines.append(f"{seconds:7.0f} s  {step}{' FAILED' if code else ''}")
