@@ -23,6 +23,13 @@ if comm.rank == 1:
 comm.barrier("the last word")
 """
 
+AFTER_IMPORTS = """
+import subprocess, sys
+import sklearn
+from torch._inductor.codecache import cache_dir
+cache_dir()
+subprocess.run([sys.executable, "-c", "import sys; print('torch' in sys.modules)"])
+"""
 SETTINGS = "import os; print(os.sched_getaffinity(0), os.nice(0), os.getcwd(), os.umask(0))"
 
 
@@ -50,6 +57,10 @@ def test_a_program_that_starts_with_its_libraries_loaded_cannot_tell(
     )
     assert alone.stdout
     assert vars(loaded) == vars(alone)
+
+
+def test_what_libraries_put_into_the_environment_makes_no_start_cold(environment):
+    assert subprocess.check_output([sys.executable, "-c", AFTER_IMPORTS], env=environment, text=True) == "True\n"
 
 
 @pytest.mark.parallel

@@ -13,7 +13,8 @@ import ctypes
 import fcntl
 import gc
 import importlib
-import json
+import importlib.util
+import marshal
 import os
 import resource
 import runpy
@@ -23,7 +24,9 @@ import signal
 import socket
 import struct
 import sys
+import tempfile
 import threading
+import time
 import types
 import weakref
 from pathlib import Path
@@ -31,12 +34,19 @@ from pathlib import Path
 from between import stand_between
 from shown import COMMAND, ENVIRONMENT, TAKEN, address, show
 
-LIBRARIES = ("torch._dynamo", "torch.export", "torch.profiler", "sklearn.datasets", "mpi4py")
+LIBRARIES = ("torch._dynamo", "torch.export", "torch.profiler", "mpi4py", "pytest")
 OURS = ("structlearn.jobs.cli", "structlearn.jobs.ranks.start_training", "structlearn.hpc.run")
-_READ = ("HDF5_", "KMP_", "MKL_", "OMP_", "OPENBLAS_", "PYTHON", "TORCH")
+FIRST_RUNS = (
+    ("resumed", "--epochs 1 --model.norm batch --model.dropout 0.1"),
+    ("resumed", "--epochs 2 --model.norm batch --model.dropout 0.1"),
+    ("pruned", "--epochs 2 --model.norm batch --pruning.name scalp --optimizer.name alrao"),
+)
+"""Folders and options of the runs that this process trains before it forks."""
+_READ = ("HDF5_", "KMP_", "MKL_", "MPI4PY_LIBMPI", "OMP_", "OPENBLAS_", "PYTHON", "TORCH", "UCX_")
 """How variables begin that Python and its libraries read when they are loaded."""
+_NOT_SETTINGS = ("PYTHONPATH", "KMP_DUPLICATE_LIB_OK", "KMP_INIT_AT_FORK", "TORCHINDUCTOR_CACHE_DIR")
+"""Where to look, and what scikit-learn and torch set in the environment of any process that uses them."""
 _ASKED_BY = "PYTEST_WARM_ASKED_BY"
-SETTINGS = {key: value for key, value in os.environ.items() if key.startswith(_READ) and key != "PYTHONPATH"}
 
 
 class Parent:
@@ -124,7 +134,7 @@ def _receive(connection):
         if not (more := connection.recv(left - len(text))):
             break
         text += more
-    return json.loads(text) if descriptors and len(text) == left else None, descriptors
+    return marshal.loads(text) if descriptors and len(text) == left else None, descriptors
 
 
 def _take(descriptors, places):
@@ -139,15 +149,18 @@ def _take(descriptors, places):
 
 
 def _settings(environ):
-    """What Python and its libraries read when they are loaded, but for where to look."""
-    return {key: value for key, value in environ.items() if key.startswith(_READ) and key != "PYTHONPATH"}
+    """What Python and its libraries read when they are loaded."""
+    return {key: value for key, value in environ.items() if key.startswith(_READ) and key not in _NOT_SETTINGS}
+
+
+SETTINGS = _settings(os.environ)
 
 
 def suits(request):
     """Is what was loaded here what the program would load? Not with other settings, nor beside files of these names."""
     loaded = {name.partition(".")[0] for name in sys.modules}
     cwd = request["cwd"]
-    before = [_first(request["argv"], cwd), *(os.path.join(cwd, path) for path in request["path"])]
+    before = [*_first(request["argv"], cwd, request["environ"]), *(os.path.join(cwd, path) for path in request["path"])]
     before = before[: next((place for place, path in enumerate(before) if path in sys.path[1:]), len(before))]
     masked = any(name.partition(".")[0] in loaded for path in before if path != sys.path[0] for name in _names(path))
     return _settings(request["environ"]) == SETTINGS and not masked
@@ -160,9 +173,11 @@ def _names(folder):
         return []
 
 
-def _first(argv, cwd):
-    """Where Python looks first for what a program imports."""
-    return cwd if argv[1] in {"-c", "-m"} else os.path.dirname(os.path.normpath(os.path.join(cwd, argv[1])))
+def _first(argv, cwd, environ):
+    """Where Python looks first for what a program imports: one folder, or none."""
+    if environ.get("PYTHONSAFEPATH"):
+        return []
+    return [cwd if argv[1] in {"-c", "-m"} else os.path.dirname(os.path.normpath(os.path.join(cwd, argv[1])))]
 
 
 def become(request):
@@ -185,6 +200,8 @@ def become(request):
     # What was loaded before the fork is not taken down, which takes longer than most tests: that would come after this.
     libc.on_exit(libc._exit, None)
     libc.prctl(0x59616D61, -1)  # py-spy may look into it, where only a parent may else
+    # Ranks of other tests share the cores, which a rank cannot see: it would take them for its busy waiting.
+    os.sched_yield = lambda: time.sleep(1e-4)
     os.environ.clear()
     os.environ.update(request["environ"])
     sys.modules["numpy"].random.seed()  # torch and Python's own generator do so by themselves
@@ -211,7 +228,7 @@ def run(argv, path):
     if kind in {"-c", "-m"}:
         program, *rest = rest
     sys.argv = [kind, *rest]
-    sys.path[:] = ["" if kind == "-c" else _first(argv, os.getcwd()), *path]
+    sys.path[:] = [*("" if kind == "-c" else first for first in _first(argv, os.getcwd(), os.environ)), *path]
     importlib.invalidate_caches()
     if kind == "-m":
         sys.modules.pop(program, None)
@@ -241,9 +258,28 @@ def end(code, number=None):
 
 
 def warm_up():
-    """Build what every command and rank would build for itself: the validator of configurations."""
-    loading = importlib.import_module("structlearn.hpc.config.loading")
-    loading.config_to_yaml(loading.resolve_config({}))
+    """Do what every command and rank would do for the first time: load MPI's library, build validators, and train."""
+    numbers = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
+    handlers = {number: signal.getsignal(number) for number in numbers}
+    importlib.util.find_spec("mpi4py.MPI")  # loads the library, and does not start it
+    for section in sys.modules["structlearn.methods.options"].SECTIONS.values():
+        with contextlib.suppress(ValueError):
+            section(no_such_option=0)
+    if not sys.modules["torch"].backends.cuda.is_built():  # CUDA does not survive a fork
+        _train_first_runs()
+    for number, handler in handlers.items():
+        if handler is not None:
+            signal.signal(number, handler)
+
+
+def _train_first_runs():
+    command = sys.modules["structlearn.jobs.cli"].app
+    words = ["train", "--data.name", "digits", "--data.batch_size", "256", "--model.widths", "[8]"]
+    with tempfile.TemporaryDirectory() as folder:
+        for name, options in FIRST_RUNS:
+            with contextlib.suppress(Exception, SystemExit):  # the tests report what is wrong
+                command([*words, *options.split(), "--run_dir", f"{folder}/{name}"], standalone_mode=False)
+    sys.stdout.flush()
 
 
 def main():

@@ -29,15 +29,15 @@ def _inherited():
 
 
 def _hand_over(folder):
+    import _signal as signal  # like marshal, built in: `signal` and `json` take a fifth of this process's time
     import _socket
-    import json
+    import marshal
     import resource
-    import signal
 
     from shown import COMMAND, ENVIRONMENT, TAKEN, address, show
 
     signals = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP, signal.SIGQUIT)
-    ignored = [int(number) for number in signals if signal.getsignal(number) == signal.SIG_IGN]
+    ignored = [number for number in signals if signal.getsignal(number) == signal.SIG_IGN]
     limits = [getattr(resource, name) for name in dir(resource) if name.startswith("RLIMIT_")]
     descriptors, umask = _inherited(), os.umask(0)
     os.umask(umask)
@@ -54,7 +54,7 @@ def _hand_over(folder):
         "ignored": ignored,
         "descriptors": descriptors,
     }
-    text = json.dumps(request).encode()
+    text = marshal.dumps(request)
     parent = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
     rights = b"".join(each.to_bytes(4, sys.byteorder) for each in descriptors)
     try:
