@@ -209,8 +209,6 @@ def of_runs(folder: Path) -> Iterator[Row]:
         "noise and smoothness measured": {"record": {"noise_every": 5, "smoothness_every": 5}},
         "deterministic": {"compute": {"deterministic": True}},
     }
-    if not torch.cuda.is_available():  # the stand-in: a CPU takes a minute to compile convolutions
-        forms["compiled, with noise measured"]["model"] = {"name": "mlp", "widths": [16]}
     for name, sections in forms.items():
         yield attempt(
             f"run, {name}",
@@ -351,7 +349,9 @@ def of_images(folder: Path, device: torch.device) -> Iterator[Row]:
 
     def beside() -> str:
         size = 224 if large else 32
-        model = models.build("resnet50" if large else "resnet18", (3, size, size), 2).to(device)
+        model = models.build("resnet50" if large else "resnet18", (3, size, size), 2, width=1 if large else 0.125).to(
+            device
+        )
         model = model.to(memory_format=torch.channels_last)
         stepper = torch.optim.SGD(model.parameters(), lr=1e-3, fused=True)
         batches = fed(root, device, size).training_batches(0)
@@ -400,7 +400,7 @@ def of_speed(device: torch.device) -> Iterator[Row]:
     yield "device", f"{arithmetic / 1e12:.3g} TFLOP/s, {bandwidth / 1e9:.3g} GB/s in float32"
     cases = [
         ("mlp", (1, 28, 28), 128, {"widths": (1000, 1000, 10)}),
-        ("resnet18", (3, 32, 32), 128 if large else 8, {}),
+        ("resnet18", (3, 32, 32), 128 if large else 8, {} if large else {"width": 0.125}),
     ]
     if large:
         cases += [("resnet50", (3, 224, 224), 64, {}), ("vgg19", (3, 32, 32), 128, {})]
@@ -448,6 +448,8 @@ def main() -> None:
     given = options.parse_args()
     if given.stand_in:
         RUN["data"]["train_size"] = 320
+        RUN["model"] = {"name": "cnn", "channels": [4, 4], "hidden": [16], "norm": "batch"}
+        torch.compiler.set_stance(force_backend="aot_eager")  # C++ for a CPU takes a minute, and says nothing of a GPU
     if is_rank():
         as_rank(given.folder)
         return

@@ -17,6 +17,7 @@ doctor.CHECKS = {}
 cli.main()
 """
 """The command without its questions to this machine, which cost time and are no matter of the cluster."""
+CLUSTER_ONLY = BARE.replace("{}", '{"slurm": doctor.CHECKS["slurm"]}')
 pytestmark = [pytest.mark.slurm, pytest.mark.slow]
 
 
@@ -27,6 +28,8 @@ def start(tmp_path, environment):
     def begin(cluster, *arguments: str) -> subprocess.Popen[str]:
         (tmp_path / "here").mkdir(exist_ok=True)
         program = ["-c", BARE] if "--test-job" in arguments else ["-m", "structlearn.jobs"]
+        if cluster.accounting:  # the whole command is tested without accounting
+            program = ["-c", CLUSTER_ONLY]
         line = [sys.executable, *program, "doctor", "--json", *arguments]
         pipe = subprocess.PIPE
         return subprocess.Popen(

@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.slurm, pytest.mark.slow, pytest.mark.timeout(1300)]  #
 SWEEP = {
     "epochs": 3,
     "data": {"name": "digits"},
+    "model": {"name": "unhurried:build"},
     "exchange": {"name": "persyn", "tau": 5},
     "checkpoint": {"every_steps": 5},
     "sweep": {"seeds": 2},
@@ -59,7 +60,7 @@ def wait(structlearn, folder: Path, condition) -> list[dict]:
     while not condition(found := states(structlearn, folder)):
         logs = "\n".join(path.read_text() for path in folder.rglob("*.log*") if path.is_file())
         assert time.monotonic() < until, f"{found}\n{logs}"
-        time.sleep(0.5)
+        time.sleep(2)  # each look starts a command
     return found
 
 

@@ -128,8 +128,9 @@ def test_an_unknown_cluster_is_refused_with_those_that_there_are(other, send) ->
         send(1, "--resources.sbatch.clusters", "nowhere")
 
 
-def test_a_sweep_beyond_two_limits_ends_whole(home, other, tmp_path) -> None:
+def test_a_sweep_beyond_two_limits_ends_whole(home, other, tmp_path, monkeypatch, environment) -> None:
     with LIMITS["instant"](other) as setup, LIMITS["few_jobs"](other, "MaxSubmitJobs", 5):
+        monkeypatch.setenv("PYTHONPATH", environment["PYTHONPATH"])
         found = LIMITS["sweep"](home, other, tmp_path / "runs", 7, setup, pack=False)
     assert LIMITS["whole"](found, 7), found
     assert found["arrays"][:2] == [3, 2]

@@ -16,4 +16,4 @@ class Unhurried(nn.Sequential):
 
 
 def build(input_shape: tuple[int, ...], outputs: int) -> nn.Module:
-    return Unhurried(nn.Flatten(), nn.Linear(torch.Size(input_shape).numel(), 256), nn.ReLU(), nn.Linear(256, outputs))
+    return Unhurried(nn.Flatten(), nn.Linear(torch.Size(input_shape).numel(), 32), nn.ReLU(), nn.Linear(32, outputs))

@@ -31,8 +31,8 @@ def strategy(comm: Communicator, model: nn.Module, **keys: Any) -> SyncStrategy:
 def net(kind: str = "mlp") -> nn.Module:
     torch.manual_seed(0)
     if kind == "mlp":
-        return models.build("mlp", (1, 8, 8), 10, widths=[300, 300, 10])
-    return models.build("resnet18", (3, 8, 8), 10, width=0.25)
+        return models.build("mlp", (1, 8, 8), 10, widths=[160, 160, 10])
+    return models.build("resnet18", (3, 8, 8), 10, width=0.125)
 
 
 def batch(shape: tuple[int, ...], number: int, seed: int) -> tuple[torch.Tensor, torch.Tensor]:

@@ -37,6 +37,7 @@ from structlearn.training import plain
 pytest.importorskip("onnxscript")
 pytest.importorskip("onnxruntime")
 pytest.importorskip("safetensors")
+pytestmark = pytest.mark.usefixtures("onnx_registry_once")
 
 RUNS = {
     "mlp": {"model": {"name": "mlp", "widths": [40, 30]}},
