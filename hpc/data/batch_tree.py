@@ -1,15 +1,14 @@
 """Batches as trees: dicts, tuples and lists of tensors and plain values, at any depth."""
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Final, TypeAlias
+from typing import Any, TypeAlias
 
 from torch import Tensor
 
+from structlearn.torch_utils.example_inputs import LABEL_KEYS
+
 Batch: TypeAlias = Any
 """A tree of tensors. Built-in datasets yield ``(inputs, targets)``."""
-
-LABEL_KEYS: Final = ("labels", "label")
-"""Keys of a dict that hold its targets: the name that transformers' models take, and that of many datasets."""
 
 
 def label_key(batch: Mapping[str, Any]) -> str | None:

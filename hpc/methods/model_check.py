@@ -12,11 +12,12 @@ from structlearn.hpc.data.batch_tree import Batch
 from structlearn.hpc.data.custom.rng import seeded_global_rngs
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.files.checkpoints.snapshot import flatten_storable
-from structlearn.hpc.task.model_call import ModelCall, find_logits
+from structlearn.hpc.task.model_call import ModelCall
 from structlearn.hpc.task.task_setup import needs_trial_batch
 from structlearn.methods.method import Task
 from structlearn.torch_utils.example_inputs import arguments_to_device
 from structlearn.torch_utils.model_copy import copy_model
+from structlearn.torch_utils.model_outputs import find_logits
 
 _LEADING_AXES: Final[Mapping[Task, tuple[str, ...]]] = {
     "classification": ("samples",),

@@ -80,7 +80,7 @@ def build_run_model(
             notify(line)
         probe = probe_model(config.model, network, example) if comm.rank == 0 else None
         output = None if config.loss is None or tried else example_output(network, example)
-        plain.append(_PlainModel(probe, ModelCall.from_signature(network, example), output))
+        plain.append(_PlainModel(probe, ModelCall.for_model(network, example), output))
         load(network)
         init_weights(config, network, dataset, loader, comm)
         named.append(UserParameters(network))

@@ -1,14 +1,20 @@
-"""Call a model with a batch, and find the logits and the loss in what it returns."""
+"""Call a model with a batch, and line its logits up with the targets."""
 
 import inspect
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Self
 
+import torch
 from torch import Tensor, nn
 
-from structlearn.hpc.data.batch_tree import Batch, describe_tree, label_key, split_batch
+from structlearn.hpc.data.batch_tree import Batch, describe_tree, label_key, map_tensors, split_batch
 from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.torch_utils.model_outputs import find_logits, output_field
+from structlearn.torch_utils.restore_state import trial_pass
+from structlearn.torch_utils.train_eval_modes import evaluating
+from structlearn.training.model_conventions import is_causal_language_model
+from structlearn.training.task_losses import TASK_LOSSES
 
 ForwardFn = Callable[..., Any]
 """A model, or its compiled form."""
@@ -27,6 +33,19 @@ class ModelCall:
     labels_as: str | None = None
     single_input: bool = False
     shifts_labels: bool = False
+
+    @classmethod
+    def for_model(cls, model: nn.Module, batch: Batch) -> Self:
+        """Return the call for a model that methods have not changed yet, and a batch on its device."""
+        call, labels = cls.from_signature(model, batch), split_batch(batch)[1]
+        if call.labels_as is None or not isinstance(labels, Tensor) or labels.dim() != 2 or labels.is_floating_point():
+            return call
+        try:
+            with trial_pass(model), evaluating(model):
+                shifts = _loss_shifts_labels(call, model, batch)
+        except Exception:  # noqa: BLE001 - it may need a GPU; any other error comes again when the task is tried
+            shifts = is_causal_language_model(model)
+        return replace(call, shifts_labels=shifts)
 
     @classmethod
     def from_signature(cls, model: nn.Module, batch: Batch) -> Self:
@@ -86,23 +105,30 @@ class ModelCall:
         return logits[:, :-1] if self.shifts_labels else logits
 
 
+def _loss_shifts_labels(call: ModelCall, model: nn.Module, batch: Batch) -> bool:
+    """Return whether the model's loss compares the logits of a position with the next label, not with its own.
+
+    With labels that alternate between 0 and 1, such a loss pushes the logit of a position's own label down.
+    """
+    labels = torch.ones_like(split_batch(batch)[1]).cumsum(1) % 2
+    output = call(model, {**map_tensors(torch.clone, batch), label_key(batch): labels})
+    logits, loss = find_logits(output), output_field(output, "loss")
+    if logits is None or loss is None or logits.shape[:-1] != labels.shape:
+        return False
+    has_graph = logits.requires_grad and loss.requires_grad
+    (gradient,) = torch.autograd.grad(loss, logits, allow_unused=True) if has_graph else (None,)
+    if gradient is not None:
+        return bool(gradient.gather(-1, labels[..., None]).sum() > 0)
+    shifted, plain = TASK_LOSSES["sequence"](logits[:, :-1], labels[:, 1:]), TASK_LOSSES["sequence"](logits, labels)
+    return bool((shifted - loss).abs() < (plain - loss).abs())  # the logits are a copy of those in the loss
+
+
 def _forward_parameters(model: nn.Module) -> Mapping[str, inspect.Parameter]:
     """Return the parameters of a model's ``forward``; none for compiled code without a signature."""
     try:
         return inspect.signature(model.forward).parameters
     except ValueError:
         return {}
-
-
-def output_field(output: Any, name: str) -> Tensor | None:
-    """Return the tensor that a model's output has as an attribute or under a key, if it has one."""
-    found = output.get(name) if isinstance(output, Mapping) else getattr(output, name, None)
-    return found if isinstance(found, Tensor) else None
-
-
-def find_logits(output: Any) -> Tensor | None:
-    """Return a model's output if it is a tensor, else its ``logits``, if it has any."""
-    return output if isinstance(output, Tensor) else output_field(output, "logits")
 
 
 def require_logits(output: Any) -> Tensor:

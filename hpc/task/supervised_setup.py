@@ -19,7 +19,7 @@ from structlearn.hpc.data.batch_tree import Batch
 from structlearn.hpc.data.custom.map_style import MapStyleSamples
 from structlearn.hpc.data.dataset import Samples
 from structlearn.hpc.data.standardization import loss_targets
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.errors import RunError
 from structlearn.hpc.run_folder import SAMPLES_FILE, is_resumable
 from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.hpc.task.loss_reduction import Reduction, detect_reduction, preserve_loss_state, trial_targets
@@ -67,20 +67,9 @@ def adapt_to_data(
         trial: for a custom loss, the model's output for one sample (None: it has the usual shape for the task), and
             targets for outputs of that shape (None: take them from the dataset).
         comm: the ranks.
-
-    Raises:
-        ConfigError: the optimizer cannot ignore targets.
     """
-    if task.typical_count is None:
-        task = replace(task, padded=labelled_fraction(dataset.train) < 1)
-    else:  # targets that are not known before they are read; the mixture has no weighted mean of single classes
-        task = replace(task, padded=task.mixture is None or task.kind not in {"classification", "regression"})
-    if task.padded and task.mixture is not None:
-        raise ConfigError(
-            f"optimizer.name: {config.optimizer.name} cannot ignore targets of {IGNORE_INDEX} (padding, or samples "
-            f"without a label); take another optimizer, such as adam or sgd, or give only labelled samples "
-            f"without padding"
-        )
+    is_unread = task.typical_count is not None  # the targets of such data are not known before their batches
+    task = replace(task, padded=is_unread or labelled_fraction(dataset.train) < 1)
     if task.criterion is None:
         return task
     output, targets = trial

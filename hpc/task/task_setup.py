@@ -16,14 +16,15 @@ from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.hpc.task.custom_task import CustomTask
 from structlearn.hpc.task.loss_reduction import preserve_loss_state
-from structlearn.hpc.task.model_call import ModelCall, find_logits, output_field, require_logits
+from structlearn.hpc.task.model_call import ModelCall, require_logits
 from structlearn.hpc.task.model_loss import ModelLossTask
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.target_kinds import TARGET_KINDS
 from structlearn.hpc.task.task import Task
 from structlearn.hpc.user_code import call_user_function, user_error_location
 from structlearn.methods.method import Task as TaskKind
-from structlearn.regularizers import Regularizer, Regularizers
+from structlearn.regularizers import Regularizers
+from structlearn.torch_utils.model_outputs import find_logits, output_field
 from structlearn.torch_utils.restore_state import trial_pass
 from structlearn.torch_utils.train_eval_modes import evaluating
 
@@ -98,10 +99,6 @@ def _as_config_errors() -> Iterator[None]:
         raise ConfigError(str(error)) from error
 
 
-def _changes_targets(regularizers: Regularizers) -> bool:
-    return any(type(each).targets is not Regularizer.targets for each in regularizers.each)
-
-
 def _build_custom_task(section: TaskSection, like: SupervisedTask, model: nn.Module, batch: Batch) -> CustomTask:
     """Create the user's object, and call its methods once to learn the form of their results."""
     user = call_user_function("task", section, {})
@@ -117,7 +114,7 @@ def _build_custom_task(section: TaskSection, like: SupervisedTask, model: nn.Mod
                 f"them there, or freeze them with requires_grad_(False)"
             )
         user = user.to(like.device)
-    if _changes_targets(like.regularizers):
+    if like.regularizers.change_targets:
         raise ConfigError(
             f"regularizers: one of them changes the targets, but {section.name} takes its own from the batch; change "
             f"them in its loss, or leave the regularizer out"
@@ -152,8 +149,6 @@ def _fit_to_output(
                 f'(task: {{name: "module:Class"}})'
             )
         return ModelLossTask("custom", task.device, task.precision, 0, task.regularizers, task.call)
-    if loss is not None and logits is not None and task.kind == "sequence" and task.target_kind.fits(logits, targets):
-        task = replace(task, call=replace(task.call, shifts_labels=_shifts_labels(task, model, batch)))
     targets, fits = task.call.shift_targets(targets), False
     if logits is not None:
         logits, targets = task.target_kind.align(task.call.shift_logits(logits).float(), targets)
@@ -161,7 +156,7 @@ def _fit_to_output(
     if fits and logits is not None:
         task = replace(task, outputs=_count_outputs(name, task, logits, targets))
     task = replace(task, typical_count=max(1, targets.numel()))
-    replaced = task.criterion is not None or task.mixture is not None or _changes_targets(task.regularizers)
+    replaced = task.criterion is not None or task.mixture is not None or task.regularizers.change_targets
     if loss is not None and not replaced and not (fits and _is_multilabel_loss(task, model, batch)):
         return ModelLossTask(
             task.kind, task.device, task.precision, task.outputs, task.regularizers, task.call, targets.numel(), fits
@@ -190,35 +185,11 @@ def _call_model(name: str, task: SupervisedTask, model: nn.Module, batch: Batch)
         ) from error
 
 
-def _with_labels(batch: Batch, change: Callable[[Tensor], Tensor]) -> Batch:
-    """Return a copy of a dict with changed labels."""
-    key = label_key(batch)
-    return {**map_tensors(torch.clone, batch), key: change(batch[key])}
-
-
-def _shifts_labels(task: SupervisedTask, model: nn.Module, batch: Batch) -> bool:
-    """Return whether the model's loss compares the logits of a position with the next label, not with its own.
-
-    With labels that alternate between 0 and 1, such a loss pushes the logit of a position's own label down.
-    """
-    trial = _with_labels(batch, lambda labels: (torch.ones_like(labels).cumsum(1) % 2).to(labels.dtype))
-    output, labels = task.call(model, trial), split_batch(trial)[1]
-    logits, loss = require_logits(output), output_field(output, "loss")
-    if loss is None or loss.numel() != 1:
-        return False
-    has_graph = logits.requires_grad and loss.requires_grad
-    (gradient,) = torch.autograd.grad(loss.sum(), logits, allow_unused=True) if has_graph else (None,)
-    if gradient is not None:
-        return bool(gradient.gather(-1, labels[..., None]).sum() > 0)
-    shifted, plain = task.target_kind.loss(logits[:, :-1], labels[:, 1:]), task.target_kind.loss(logits, labels)
-    return bool((shifted - loss).abs() < (plain - loss).abs())  # the logits are a copy of those in the loss
-
-
 def _is_multilabel_loss(task: SupervisedTask, model: nn.Module, batch: Batch) -> bool:
     """Return whether the model's loss is the built-in multi-label one, which is then preferred: it ignores -100."""
     if task.kind != "multilabel":
         return False
-    labelled = _with_labels(batch, lambda labels: labels.clamp(min=0))
+    labelled = {**map_tensors(torch.clone, batch), label_key(batch): split_batch(batch)[1].clamp(min=0)}
     loss = output_field(task.call(model, labelled), "loss")
     return loss is not None and torch.allclose(loss.float(), task.loss(*task.predict(model, labelled)), rtol=1e-2)
 

@@ -50,11 +50,11 @@ def test_reports_pool_records_across_an_added_key_and_a_new_set_of_defaults():
     old, added = config_to_dict(config), added_key_defaults(config)
     del old["defaults_version"]
     added["optimizer.name=adam"]["optimizer.amsgrad"] = False  # as a later version would write them
-    added[""]["task"] = {"name": "auto"}
+    added[""]["later"] = {"name": "auto"}
 
     def differing(*later):
         new = [
-            old | {"defaults_version": 9, "task": {"name": "auto"}, "optimizer": old["optimizer"] | each}
+            old | {"defaults_version": 9, "later": {"name": "auto"}, "optimizer": old["optimizer"] | each}
             for each in later
         ]
         return differing_columns(config_columns([old, *new], ["", json.dumps(added)]).assign(world_size=1))

@@ -345,7 +345,8 @@ def test_padding_counts_in_no_score_of_a_run(sections, train):
     assert evaluate_run("a")["test_accuracy"] == 1
 
 
-def test_alrao_refuses_padding(train):
-    code, said = train("a", **TAGGER, data={"name": "reduced:words", "pad": -100}, optimizer={"name": "alrao"})
-    assert code == 2
-    assert "cannot ignore targets of -100 (padding" in said
+def test_alrao_ignores_padding(train):
+    data = {"name": "reduced:words", "pad": -100}
+    found, said = train("a", **TAGGER, data=data, optimizer={"name": "alrao"}, epochs=4)
+    assert found["test_accuracy"] == 1
+    assert "targets of -100 (padding, or no label) are ignored" in said

@@ -112,11 +112,19 @@ def test_accumulated_steps_and_uneven_evaluation_equal_a_plain_loop_on_whole_bat
     assert row["test_loss"] == pytest.approx(loss_of(model, test).item(), rel=1e-5)
 
 
-@pytest.mark.parametrize("case", ["causal", "custom loss", "task"])
-def test_the_accuracy_of_a_causal_model_is_that_of_the_next_token(case):
-    components = build(**CASES[case][0], epochs=1)
+@pytest.mark.parametrize(
+    "sections",
+    [
+        *(CASES[case][0] for case in ("causal", "custom loss", "task")),
+        CASES["causal"][0] | {"optimizer": {"name": "alrao"}},
+        CASES["causal"][0] | {"regularizers": [{"name": "label_smoothing"}]},
+    ],
+)
+def test_the_accuracy_of_a_causal_model_is_that_of_the_next_token(sections):
+    components = build(**sections)
     row = train(components)
     (batch,) = components.loader.evaluation_batches("test", batch_size=100)
+    components.model.eval()
     guesses, labels = components.model(**batch).logits[:, :-1].argmax(-1), batch["labels"][:, 1:]
     assert row["test_accuracy"] == int((guesses == labels).sum()) / int((labels >= 0).sum()) > 0.3
 
