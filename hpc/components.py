@@ -7,7 +7,8 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from structlearn.hpc.callbacks.callback import Callback
+from structlearn.hpc.budget import Budget
+from structlearn.hpc.callbacks.callback_list import CallbackList
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.data import BatchLoader
@@ -39,9 +40,10 @@ class Components:
     optimizer: Optimizer
     exchange: Exchange
     task: Task
-    callbacks: Callback
+    callbacks: CallbackList
     pruning: Restructuring
     loader: BatchLoader
+    budget: Budget
     fingerprint: str
     """Checksum of the samples. A resumed run rejects different samples."""
     data: dict[str, Any]
@@ -67,8 +69,13 @@ class Components:
 
     @property
     def wants_to_stop(self) -> bool:
-        """Whether this rank requests a stop: after a signal, or after a writer's error, which the stop then raises."""
-        return self.stop.requested or self.checkpoints.failed or self.record_file.failed
+        """Whether this rank requests a stop: after a signal, a callback's request, or a writer's error."""
+        return (
+            self.stop.requested
+            or self.callbacks.context.stop_requested
+            or self.checkpoints.failed
+            or self.record_file.failed
+        )
 
     @property
     def lr(self) -> float:

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from structlearn.hpc.callbacks.callback_list import ENDED_BY_CALLBACK, epoch_scores
 from structlearn.hpc.checkpoint_schedule import CheckpointSchedule
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.components import Components
@@ -38,7 +39,6 @@ class Engine:
         self.reporter = Reporter(components, self.state)
         self._timer = PhaseTimer(components.device)
         self._checkpoint_schedule = CheckpointSchedule(components.config.checkpoint)
-        self._base_lrs = [group["lr"] for group in components.optimizer.param_groups]
         self._keep_eval = eval_modules(components.model)
         set_train_mode(components.model, self._keep_eval)
         self._forward: ForwardFn = self._compile_model()
@@ -76,9 +76,12 @@ class Engine:
             self.components.record_file.flush_quietly()
 
     def _run_epochs(self) -> str:
-        state = self.state
+        components, state = self.components, self.state
         if not state.progress.ended_by:  # a run that is done stays done
             self.reporter.write_heartbeat("starting")
+            components.callbacks.before_training(
+                state.progress.epoch, state.local_steps, state.budget.total_steps, components.comm, components.device
+            )
         set_train_mode(self.components.model, self._keep_eval)
         while not state.progress.ended_by:
             at_rung = self.components.at_rung(state.progress.epoch)
@@ -96,15 +99,18 @@ class Engine:
 
     def _train_epoch(self) -> Pause:
         """Train the rest of the epoch. Return EPOCH, or STOP if the ranks agreed to stop before its end."""
-        exchange, progress = self.components.exchange, self.state.progress
+        exchange, callbacks, progress = self.components.exchange, self.components.callbacks, self.state.progress
         while True:
             if self.prepare_to_train():
                 self.reporter.show_level()
+            callbacks.before_epoch(progress.epoch + 1, self.state.local_steps)
             exchange.resume(progress.epoch, self.state.local_steps)
             pause = self._train_until_pause()
             self.reporter.write_heartbeat("bringing messages to rest")
             exchange.quiesce()
             progress.step = exchange.global_step(self.state.local_steps)
+            if pause is not Pause.EPOCH and callbacks.agree_on_stop(self.components.comm):
+                return Pause.EPOCH  # a short one, with which the run ends
             if pause is not Pause.SAVE:
                 return pause
             self._save_checkpoint(wait=False)
@@ -125,26 +131,21 @@ class Engine:
         """Train until the ranks pause, and return the reason."""
         components, state, timer = self.components, self.state, self._timer
         progress = state.progress
-        scaler, exchange = state.scaler, components.exchange
+        optimizer, scaler, exchange = components.optimizer, state.scaler, components.exchange
         if not exchange.is_worker:
             return self._serve_until_pause()
-        self._set_learning_rates()
+        state.set_learning_rates(optimizer)
         timer.enter("data")
-        # A ticket level repeats the first level's batches. An asynchronous rank may not have reached `level_start`.
-        level_start = state.first_epoch(components) * state.steps_per_epoch
-        level_steps = components.config.epochs * state.steps_per_epoch
-        batches = components.loader.training_batches(
-            state.local_steps % level_steps if level_start else state.local_steps
-        )
+        level_start, batches = state.level * state.budget.steps, components.loader.training_batches(state.loader_step)
         while True:
             if state.schedule.changes_within_epoch(progress.step - level_start):
-                self._set_learning_rates()
+                state.set_learning_rates(optimizer)
             loss = self._forward_backward(batches)
             timer.enter("exchange")
             exchange.after_backward()
             timer.enter("optimizer")
             scaler.unscale()
-            components.callbacks.after_backward(state.local_steps + 1)
+            components.callbacks.after_backward(loss)
             loss = scaler.step(loss)
             state.losses.add(loss)
             timer.enter("exchange")
@@ -166,7 +167,7 @@ class Engine:
         components, timer, count = self.components, self._timer, self.components.config.accumulate
         comm = components.comm if components.exchange.replicated else SingleProcess()
         step = GradientAccumulator(components.task, components.model, count, comm)
-        if self.state.local_steps % components.loader.steps_per_epoch == 0:
+        if self.state.loader_step % components.loader.steps_per_epoch == 0:  # a pass over the data begins
             self.state.recurrent_state.reset()
         forward = self.state.recurrent_state.wrap(self._forward)
         for number in range(1, count + 1):
@@ -213,19 +214,10 @@ class Engine:
             use_evaluation_weights(components.training, components.exchange, inputs),
             components.callbacks.consensus(components.comm),
         ):
-            epochs_in_level = progress.epoch + 1 - state.first_epoch(components)
-            last = epochs_in_level >= config.epochs or not math.isfinite(train_loss)
-            if last or epochs_in_level % config.evaluation.every_epochs == 0:
-                valid, test = self._evaluate("valid"), self._evaluate("test")
-            else:
-                valid = test = UNKNOWN_SCORE
-            progress.epoch += 1
-            components.callbacks.after_epoch(
-                progress.epoch, state.local_steps if components.exchange.is_worker else progress.step
-            )
+            valid, test, stopped = self._score_epoch(train_loss)
             best = components.pruning.after_epoch(valid, state.best)
             state.schedule.after_epoch(valid.loss)
-            progress.ended_by = self._reason_to_end(train_loss, valid)
+            progress.ended_by = self._reason_to_end(train_loss, valid, stopped=stopped)
             state.select_model(components, valid, best=best)
         if progress.ended_by and not components.exchange.replicated and components.comm.size > 1:
             self._evaluate_each_rank()
@@ -248,6 +240,21 @@ class Engine:
             components.record_file.write_if_due(state.record)
         self.reporter.show_epoch(train_loss, valid, test)
         state.completed_epochs = progress.epoch
+
+    def _score_epoch(self, train_loss: float) -> tuple[Score, Score, bool]:
+        """Evaluate if that is due, count the epoch, and call the callbacks. Return (valid, test, whether they stop)."""
+        components, state, progress = self.components, self.state, self.state.progress
+        epochs_in_level = progress.epoch + 1 - state.level * state.budget.epochs
+        last = epochs_in_level >= state.budget.epochs or not math.isfinite(train_loss)
+        due = last or epochs_in_level % components.config.evaluation.every_epochs == 0
+        valid, test = (self._evaluate(part) if due else UNKNOWN_SCORE for part in ("valid", "test"))
+        progress.epoch += 1
+        step = state.local_steps if components.exchange.is_worker else progress.step
+        components.callbacks.after_epoch(progress.epoch, step, epoch_scores(train_loss, valid, test))
+        components.model.eval()  # a callback may have changed the mode
+        if (stopped := components.callbacks.agree_on_stop(components.comm)) and not due:
+            valid, test = self._evaluate("valid"), self._evaluate("test")
+        return valid, test, stopped
 
     def _record_epoch(self, train_loss: float, valid: Score, test: Score, lr: float) -> None:
         """Add the epoch's row to /epochs."""
@@ -292,24 +299,21 @@ class Engine:
         for rank, numbers in enumerate(everyone):
             self.state.record["ranks"].append(rank=rank, **dict(zip(columns, numbers, strict=True)))
 
-    def _reason_to_end(self, train_loss: float, valid: Score) -> str:
+    def _reason_to_end(self, train_loss: float, valid: Score, *, stopped: bool) -> str:
         """Return why the run ends after this epoch, or "" if it continues. All ranks see the same numbers."""
         state = self.state
         if not math.isfinite(train_loss):
             return "diverged"
+        if stopped:
+            return ENDED_BY_CALLBACK
         if self.components.pruning.done:
             return "pruned"
         watching = self.components.pruning.phase != "pruning"  # penalty and cuts disturb the loss
         if state.patience is not None and watching and state.patience.exhausted(valid.loss):
             return "early_stopping"
-        return "epochs" if state.progress.epoch >= self.components.config.total_epochs else ""
-
-    def _set_learning_rates(self) -> None:
-        state, first = self.state, self.state.first_epoch(self.components)
-        epoch, step = state.progress.epoch - first, state.progress.step - first * state.steps_per_epoch
-        factor = state.schedule.factor(epoch, step)  # pruning has a factor of its own
-        for group, lr in zip(self.components.optimizer.param_groups, self._base_lrs, strict=True):
-            group["lr"] = lr * factor
+        if state.progress.epoch < state.budget.total_epochs:
+            return ""
+        return "steps" if self.components.config.steps else "epochs"
 
     # --- the end, and checkpoints -----------------------------------------------------------------------
 
@@ -317,6 +321,7 @@ class Engine:
         if not self.state.done_at_other_world_size:
             self.reporter.record_exchange()
         self.components.record_file.write(self.state.record, final_state, ended_by)
+        self.components.callbacks.after_training(self.state.progress.epoch, ended_by)
         return final_state
 
     def _save_checkpoint(self, *, wait: bool = True) -> None:

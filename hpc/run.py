@@ -14,10 +14,8 @@ from torch.optim import Optimizer
 from structlearn.hpc import data, exchange
 from structlearn.hpc.accelerator import device_setup
 from structlearn.hpc.accelerator.cuda_aware_mpi import configure_device_pointers
-from structlearn.hpc.callbacks.alrao_posterior import build_alrao_callback
-from structlearn.hpc.callbacks.callback import CallbackList
-from structlearn.hpc.callbacks.gradient_noise import GradientNoiseCallback
-from structlearn.hpc.callbacks.loss_smoothness import SmoothnessCallback
+from structlearn.hpc.budget import Budget
+from structlearn.hpc.callbacks.build_callbacks import build_callbacks
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.components import Components, StopFlag
 from structlearn.hpc.config.checks.weak_choices import weak_choice_warnings
@@ -38,7 +36,6 @@ from structlearn.hpc.engine import Engine
 from structlearn.hpc.errors import EXIT_STOPPED, ConfigError
 from structlearn.hpc.exchange import PauseSchedule
 from structlearn.hpc.exchange.gossip_peers import matrix_checksum
-from structlearn.hpc.exchange.sync_ddp import SyncStrategy
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager, LoadedCheckpoint
 from structlearn.hpc.files.heartbeat import Heartbeat, remove_heartbeats_from
 from structlearn.hpc.files.record import Record
@@ -120,9 +117,10 @@ def _start_engine(
         display.message(_opening_line(config, comm, components, engine, loaded))
         if changed:
             position = engine.state.progress
-            since = "the run ends here" if position.ended_by else f"from epoch {position.epoch + 1} on"
+            first = f"step {position.step + 1}" if config.steps else f"epoch {position.epoch + 1}"
+            since = "the run ends here" if position.ended_by else f"from {first} on"
             display.message(f"{since}: {describe_changes(changed)}")
-        steps = config.epochs * components.loader.steps_per_epoch
+        steps = components.budget.steps
         warnings = (*weak_choice_warnings(config, comm.size, steps), *components.pruning.start_messages(config.epochs))
         for text in () if engine.state.progress.ended_by else warnings:
             display.message(text)
@@ -134,8 +132,7 @@ def _open_display(engine: Engine, progress: str, as_json: bool) -> ProgressDispl
     components = engine.components
     if components.comm.rank > 0:
         return SilentDisplay()
-    epochs = components.config.total_epochs
-    steps = epochs * components.loader.steps_per_epoch
+    epochs, steps = None if components.config.steps else components.budget.total_epochs, components.budget.total_steps
     return open_display(
         progress, epochs=epochs, steps=steps, first_step=engine.state.progress.step,
         samples_per_step=components.samples_per_step, out=message_stream(as_json),
@@ -175,34 +172,22 @@ def build_components(config: Config, comm: Communicator, stop: StopFlag, notify:
         keep=not config.uses_custom_code,
     ).with_accumulation(config.accumulate)
     built = build_run_model(config, dataset, loader, pretrained, device, comm, notify)
-    components = Components(
+    of_ranks = _build_rank_components(config, comm, loader, built.model, built.optimizer, built.data, notify)
+    components: Components = Components(
         config=config,
         device=device,
-        callbacks=build_alrao_callback(config.optimizer, built.model, built.optimizer),
+        callbacks=build_callbacks(
+            config, built.model, built.optimizer, built.task, of_ranks["exchange"], lambda: components.lr, notify
+        ),
         fingerprint=fingerprint,
         example_batch=dataset.example_batch,
         sources=comm.all_gather(custom_source_checksums([config]), "hear which code rank 0 has")[0],
         stop=stop,
         rung=requested_rung(),
         **built._asdict(),
-        **_build_rank_components(config, comm, loader, built.model, built.optimizer, built.data, notify),
+        **of_ranks,
     )
-    return _add_recording_callbacks(components, notify)
-
-
-def _add_recording_callbacks(components: Components, notify: Callable[[str], None]) -> Components:
-    """Return the components with the callbacks that the section ``record`` asks for, after that of the methods."""
-    callbacks, wanted = [components.callbacks], components.config.record
-    noise_every = None if components.config.compute.scales_loss else wanted.noise_every
-    if noise_every is not None and isinstance(components.exchange, SyncStrategy):
-        callbacks.append(
-            GradientNoiseCallback(components.config, components.model, components.task, components.exchange, notify)
-        )
-    if (every := wanted.smoothness_every) is not None:
-        callbacks.append(
-            SmoothnessCallback(every, components.model, components.task, components.exchange, lambda: components.lr)
-        )
-    return replace(components, callbacks=CallbackList(callbacks))
+    return components
 
 
 def _load_data_and_weights(
@@ -264,8 +249,9 @@ def _build_rank_components(
     """Build the components that depend on the set of ranks. Collective."""
     run_dir, identity = Path(config.run_dir), compute_run_id(config)
     rewind = config.sparsity.rewind if isinstance(config.sparsity, ticket) else 0
+    budget, workers = Budget.of(config, loader.steps_per_epoch), count_workers(config.exchange, comm.size)
     pause_schedule = PauseSchedule(
-        loader.steps_per_epoch, config.checkpoint.every_steps, count_workers(config.exchange, comm.size), rewind
+        budget.steps_per_epoch, config.checkpoint.every_steps, workers, rewind, budget.epoch_start
     )
     deadline_s = config.compute.deadline_s
 
@@ -295,6 +281,7 @@ def _build_rank_components(
     return {
         "comm": comm,
         "loader": loader,
+        "budget": budget,
         "exchange": exchange.build_exchange(config, comm, model, optimizer, pause_schedule),
         "checkpoints": CheckpointManager(
             run_dir / CHECKPOINTS_DIR, comm, identity, config.checkpoint.keep, notify, deadline_s

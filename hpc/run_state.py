@@ -6,10 +6,11 @@ from typing import Any
 
 import torch
 
+from structlearn.hpc.budget import Budget
 from structlearn.hpc.components import Components
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.methods.final_model import selected_plan_of
-from structlearn.hpc.methods.lr_scheduler import LRSchedule, Patience, build_early_stopping
+from structlearn.hpc.methods.lr_scheduler import LRSchedule, Patience, build_early_stopping, initial_groups
 from structlearn.hpc.methods.optim.gradient_scaler import GradientScaler
 from structlearn.hpc.methods.torch_state import copy_to_host, get_rng_states, split_state_dict
 from structlearn.hpc.methods.weight_averaging import RunSwaAverage, find_weight_average, split_average_state
@@ -19,6 +20,12 @@ from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
 from structlearn.methods.swa import steps_before_averaging
 from structlearn.seeding import seed_for
 from structlearn.structure import Plan
+
+
+def build_schedule(components: Components, groups: list[dict[str, Any]]) -> LRSchedule:
+    """Return a new schedule for the run, or for one of its levels, given the optimizer's initial hyperparameters."""
+    config = components.config
+    return LRSchedule(config.schedule, config.epochs, components.budget.steps_per_epoch, config.steps, groups)
 
 
 @dataclass
@@ -32,15 +39,17 @@ class RunProgress:
     seconds: float = 0.0
     """Seconds of training, summed over all attempts of the run."""
     ended_by: str = ""
-    """Reason why the run is done (epochs, early_stopping, diverged, pruned); empty while it is not."""
+    """Reason why the run is done (epochs, steps, early_stopping, diverged, pruned, callback); empty while it is not."""
 
 
 @dataclass
 class RunState:
     """Progress, schedules and record of a run. Checkpoints store it together with the state of the components."""
 
-    steps_per_epoch: int
-    """Steps in one epoch."""
+    budget: Budget
+    """That of the components."""
+    initial_groups: list[dict[str, Any]]
+    """The optimizer's hyperparameters without the schedule."""
     schedule: LRSchedule
     patience: Patience | None
     losses: LossBuffer
@@ -71,12 +80,18 @@ class RunState:
     @classmethod
     def new(cls, components: Components) -> "RunState":
         """Return the initial state of a run."""
-        config, steps = components.config, components.loader.steps_per_epoch
+        config, budget, groups = components.config, components.budget, initial_groups(components.optimizer)
         patience = build_early_stopping(config.early_stopping) if config.early_stopping else None
-        schedule, losses = LRSchedule(config.schedule, config.epochs, steps), LossBuffer(steps, components.device)
+        schedule = build_schedule(components, groups)
+        losses = LossBuffer(min(budget.steps_per_epoch, budget.steps), components.device)
         keeps_answer = components.comm.rank == 0 or config.compute.fault_tolerance == "shrink"
         scaler = GradientScaler(components.optimizer, components.device, enabled=config.compute.scales_loss)
-        return cls(steps, schedule, patience, losses, RecurrentState(components.model), scaler, keeps_answer)
+        return cls(budget, groups, schedule, patience, losses, RecurrentState(components.model), scaler, keeps_answer)
+
+    @property
+    def steps_per_epoch(self) -> int:
+        """Steps in one epoch."""
+        return self.budget.steps_per_epoch
 
     @property
     def best(self) -> Score:
@@ -86,26 +101,40 @@ class RunState:
         row = self.record.selected_row()
         return Score(row["valid_loss"], row["valid_accuracy"])
 
-    def first_epoch(self, components: Components) -> int:
-        """Return the number of epochs before the current lottery ticket level; 0 in all other runs."""
-        return max(0, len(self.record.sparsity) - 1) * components.config.epochs
+    @property
+    def level(self) -> int:
+        """The current level of a lottery ticket; 0 in all other runs."""
+        return max(0, len(self.record.sparsity) - 1)
+
+    @property
+    def loader_step(self) -> int:
+        """The step at which the loader stands. A ticket level repeats the first level's batches."""
+        return (
+            self.local_steps % self.budget.steps if self.level else self.local_steps
+        )  # a slow rank is in the last one
+
+    def set_learning_rates(self, optimizer: torch.optim.Optimizer) -> None:
+        """Apply the schedule for the next step. Pruning has a factor of its own."""
+        budget, progress = self.budget, self.progress
+        epoch = progress.epoch - budget.extra_epochs - self.level * budget.epochs
+        self.schedule.apply(optimizer, epoch, progress.step - self.level * budget.steps)
 
     def schedule_swa(self, components: Components) -> None:
         """Tell the SWA average at which step it starts. Call it before training continues."""
         if isinstance(mean := find_weight_average(components.training), RunSwaAverage):
             first = self._swa_start_step(components)
-            mean.schedule_start(first - self.progress.step, due=self.progress.epoch >= first // self.steps_per_epoch)
+            mean.schedule_start(first - self.progress.step, due=self.progress.epoch >= self.budget.epoch_of(first))
 
     def _swa_start_step(self, components: Components) -> int:
         """Return the step of the run after which SWA starts averaging."""
         assert components.config.swa is not None
-        within = steps_before_averaging(components.config.swa.start, components.config.epochs * self.steps_per_epoch)
-        return self.first_epoch(components) * self.steps_per_epoch + within
+        within = steps_before_averaging(components.config.swa.start, self.budget.steps)
+        return self.level * self.budget.steps + within
 
     def start_level(self, components: Components) -> None:
         """Start a sparsity level like a new run: reset the schedule, the random numbers and the model selection."""
         components.pruning.record(self.record)
-        self.schedule = LRSchedule(components.config.schedule, components.config.epochs, self.steps_per_epoch)
+        self.schedule = build_schedule(components, self.initial_groups)
         self.record.selected_epoch, self.selected_weights = 0, None
         self.recurrent_state.reset()
         torch.manual_seed(seed_for(components.config.seed, "forward", components.comm.rank))
@@ -119,9 +148,8 @@ class RunState:
             best: whether it is the best model so far.
         """
         if components.config.swa is not None and self.record.selected_epoch and not best and math.isfinite(valid.loss):
-            plain = (
-                self._swa_start_step(components) // self.steps_per_epoch
-            )  # SWA beats these epochs, which pruning does not know
+            # SWA beats these epochs, which pruning does not know.
+            plain = self.budget.epoch_of(self._swa_start_step(components))
             best = plain < self.progress.epoch and (self.record.selected_epoch <= plain or valid.beats(self.best))
         if components.config.answer == "last":
             best, self.record.selected_epoch, self.selected_weights = False, 0, None
@@ -165,6 +193,10 @@ class RunState:
             shared["task"] = per_rank["task"] = task_state
         if scale := self.scaler.state_dict():
             per_rank["scaler"] = scale
+        if self.budget.extra_epochs:
+            shared["extra_epochs"] = self.budget.extra_epochs
+        if callbacks := components.callbacks.state_dict():
+            per_rank["callbacks"] = callbacks
         if carried := self.recurrent_state.state_dict():
             per_rank["carried"] = carried
         average = find_weight_average(components.training)
@@ -179,7 +211,7 @@ class RunState:
     def load_shared_state(self, shared: dict[str, Any]) -> None:
         """Restore the progress, the record and the schedules from a shared state."""
         self.progress = RunProgress(**shared["place"])
-        self.completed_epochs = self.progress.epoch
+        self.completed_epochs, self.budget.extra_epochs = self.progress.epoch, shared.get("extra_epochs", 0)
         self.record.load_state_dict(shared["record"])
         selected = shared["answer"] or shared["pruning"].get("best")  # where earlier versions had it until the end
         self.selected_weights = selected if self.keeps_selected and self.record.selected_epoch else None

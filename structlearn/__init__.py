@@ -12,6 +12,8 @@ from structlearn._old_names import MOVED_MODULES
 
 if TYPE_CHECKING:
     from structlearn import methods as methods
+    from structlearn.hpc.callbacks.callback import Callback as Callback
+    from structlearn.hpc.callbacks.callback import CallbackContext as CallbackContext
     from structlearn.hpc.errors import ConfigError as ConfigError
     from structlearn.hpc.errors import RunError as RunError
     from structlearn.hpc.trained.predictions import predict as predict
@@ -23,9 +25,22 @@ if TYPE_CHECKING:
 __version__ = "0.1.0"
 """Version of the package."""
 
-__all__ = ["ConfigError", "RunError", "Training", "evaluate", "methods", "predict", "prepare", "train"]
+__all__ = [
+    "Callback",
+    "CallbackContext",
+    "ConfigError",
+    "RunError",
+    "Training",
+    "evaluate",
+    "methods",
+    "predict",
+    "prepare",
+    "train",
+]
 
 _LAZY_IMPORTS: Final = {
+    "Callback": "hpc.callbacks.callback",
+    "CallbackContext": "hpc.callbacks.callback",
     "ConfigError": "hpc.errors",
     "RunError": "hpc.errors",
     "Training": "training",

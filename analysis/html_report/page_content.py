@@ -189,7 +189,7 @@ def format_writer_versions(versions: str) -> str:
 
 def _merge_state_columns(frame: pd.DataFrame) -> pd.DataFrame:
     """Merge how each run ended into the cell of its state."""
-    ended = frame["ended_by"].replace({"epochs": "", "early_stopping": "stopped early"})
+    ended = frame["ended_by"].replace({"epochs": "", "steps": "", "early_stopping": "stopped early"})
     state = frame["state"].where(ended == "", frame["state"] + " · " + ended).mask(is_paused_at_rung(frame), "paused")
     if "failed" in frame:
         state = state.where(frame["failed"] == "", run_outcomes(frame))
@@ -208,7 +208,7 @@ def summary_line(records: Records, names: SettingLabels | None = None) -> str:
     text += f"{_describe_model_and_data(runs, names)}: {ended if len(runs) > 1 else states.index[0]}."
     if records.problems:
         text += f" {len(records.problems)} more could not be read."
-    others = records.changes[records.changes["key"] != "epochs"]
+    others = records.changes[~records.changes["key"].isin(["epochs", "steps"])]
     changed = others["run"].nunique()
     if changed:
         text += f" {changed} run{'s' * (changed != 1)} resumed with other settings; the last ones are shown."

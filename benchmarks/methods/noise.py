@@ -70,11 +70,9 @@ def epoch(engine: Engine) -> float:
 
 def idle(engine: Engine) -> float:
     """Return the seconds of a watch's calls in a step that it does not measure."""
-    watch, nothing = engine.components.callbacks.each[-1], None
-    return timeit.timeit(
-        lambda: (watch.before_step(1, nothing, nothing, nothing), watch.after_backward(1), watch.after_step(1)),
-        number=1000,
-    ) / 1000  # fmt: skip
+    watch, context = engine.components.callbacks.builtin[-1], engine.components.callbacks.context
+    context.step = 1
+    return timeit.timeit(lambda: (watch.on_step_start(context), watch.on_after_backward(context)), number=1000) / 1000
 
 
 def measured(rounds: int) -> dict[str, dict[str, list[float]]]:

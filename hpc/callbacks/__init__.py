@@ -1,1 +1,1 @@
-"""Callbacks that observe the training loop and add measurements to the record."""
+"""Callbacks: their interface, the user's, and the built-in ones that add measurements to the record."""

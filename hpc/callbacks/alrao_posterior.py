@@ -4,19 +4,19 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import torch
-from torch import nn
 from torch.nn.functional import pad
 
 from structlearn.alrao import Alrao, PerUnit
-from structlearn.hpc.callbacks.callback import Callback
+from structlearn.hpc.callbacks.callback import CallbackContext
+from structlearn.hpc.callbacks.recording_callback import RecordingCallback
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.sections.optimizer import Alrao as AlraoConfig
-from structlearn.hpc.config.sections.optimizer import AlraoAdam, OptimizerConfig
+from structlearn.hpc.config.sections.optimizer import AlraoAdam
 from structlearn.hpc.files.record import Record
 from structlearn.pruning.cut_decision import Decision
 
 
-class AlraoCallback(Callback):
+class AlraoCallback(RecordingCallback):
     """Records rank 0's posterior over the heads, and the numbers of heads and units lost to divergence.
 
     Args:
@@ -35,10 +35,10 @@ class AlraoCallback(Callback):
         self._pending: list[tuple[int, torch.Tensor]] = []
         self._decision = Decision()
 
-    def after_step(self, step: int) -> None:
+    def on_step_end(self, context: CallbackContext) -> None:
         """Store the posterior, on the device, every ``posterior_every`` steps."""
-        if self._every is not None and step % self._every == 0:
-            self._store_posterior(step)
+        if self._every is not None and context.step % self._every == 0:
+            self._store_posterior(context.step)
 
     @contextmanager
     def consensus(self, comm: Communicator) -> Iterator[None]:
@@ -53,8 +53,9 @@ class AlraoCallback(Callback):
         finally:
             alive.copy_(local_alive)
 
-    def after_epoch(self, epoch: int, step: int) -> None:
+    def on_epoch_end(self, context: CallbackContext) -> None:
         """Store the posterior of the consensus; after epoch ``drop_heads_after``, decide which head stays."""
+        epoch, step = context.epoch, context.step
         if self._pending and self._pending[-1][0] == step:
             self._pending.pop()
         self._store_posterior(step)
@@ -81,12 +82,3 @@ class AlraoCallback(Callback):
             posterior = pad(posterior, (only, gone - only))
         lost = torch.stack([(~switch.alive).sum(), self._optimizer.lost]).double() + gone
         self._pending.append((step, torch.cat([posterior, lost])))
-
-
-def build_alrao_callback(config: OptimizerConfig, model: nn.Module, optimizer: torch.optim.Optimizer) -> Callback:
-    """Return an :class:`AlraoCallback` for an Alrao optimizer, else a callback that does nothing."""
-    if isinstance(config, AlraoConfig | AlraoAdam):
-        assert isinstance(model, Alrao)
-        assert isinstance(optimizer, PerUnit)
-        return AlraoCallback(config, model, optimizer)
-    return Callback()

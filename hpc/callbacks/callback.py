@@ -1,82 +1,99 @@
-"""The callback interface: hooks around the steps of a run that add measurements to its record."""
+"""The callback interface, ``structlearn.Callback``: hooks at the boundaries of a run, its epochs and its steps."""
 
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
 
-from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.data.batch_tree import Batch
-from structlearn.hpc.files.record import Record
-from structlearn.hpc.task.model_call import ForwardFn
-from structlearn.pruning.cut_decision import Decision
+if TYPE_CHECKING:
+    from torch import Tensor, nn
+    from torch.optim import Optimizer
+
+
+@dataclass(slots=True)
+class CallbackContext:
+    """The argument of every hook. It is one object, which the run updates between calls."""
+
+    model: "nn.Module"
+    optimizer: "Optimizer"
+    run_dir: Path
+    rank: int = 0
+    world_size: int = 1
+    total_steps: int = 0
+    """Steps that the whole run is to take."""
+    step: int = 0
+    """In the hooks of a step, its number (from 1). In the others, the number of steps that this rank has taken."""
+    epoch: int = 0
+    """The current epoch (from 1). In ``on_train_start`` and ``on_train_end``, the number of finished epochs."""
+    batch: Any = None
+    """In the hooks of a step, its batch on the device; the first one if gradients are accumulated."""
+    forward: Any = None
+    """In ``on_step_start``, calls the model as the step will: compiled, and from the current recurrent state."""
+    loss: "Tensor | None" = None
+    """From ``on_after_backward`` on, the loss of this rank's step, on the device. Reading it waits for the device."""
+    scores: Mapping[str, float] = field(default_factory=dict)
+    """Scores of the last finished epoch, such as ``train_loss`` and ``valid_accuracy``; nan if not evaluated."""
+    ended_by: str = ""
+    """In ``on_train_end``, the reason, as in ``--json``. After ``signal`` and ``rung`` the run can be resumed."""
+    stop_requested: bool = False
+    """Whether a callback of this rank has called :meth:`stop`."""
+
+    def stop(self) -> None:
+        """End the run on all ranks, with a last evaluation. One rank's call is enough.
+
+        In ``on_epoch_end``, no further step is taken. In a step, a single rank ends after that step, and several ranks
+        a few steps later, once they have agreed.
+        """
+        self.stop_requested = True
 
 
 class Callback:
-    """Base class whose hooks do nothing. Hooks within a step must not synchronize with the device."""
+    """Base class of callbacks, whose hooks do nothing. Any class with some of these methods works as well.
 
-    def before_step(self, step: int, forward: ForwardFn, batch: Batch) -> None:
-        """Observe the first batch of step ``step`` (from 1). ``forward`` calls the model as the step will."""
+    Every rank has its own instance. Example, for ``callbacks: [{name: "module:StopAt", accuracy: 0.95}]``::
 
-    def after_backward(self, step: int) -> None:
-        """Observe a step's gradients: they are complete and exchanged, and no method has changed them yet."""
+        class StopAt(structlearn.Callback):
+            def __init__(self, accuracy):
+                self.accuracy = accuracy
 
-    def after_step(self, step: int) -> None:
-        """Act after step ``step`` of this rank."""
+            def on_epoch_end(self, context):
+                if context.scores["valid_accuracy"] >= self.accuracy:
+                    context.stop()
+    """
 
-    @contextmanager
-    def consensus(self, comm: Communicator) -> Iterator[None]:
-        """Extend the consensus of all ranks to model state other than weights, inside this context. Collective."""
-        yield
+    def on_train_start(self, context: CallbackContext) -> None:
+        """Act before the first step of this process; in a resumed run, after :meth:`load_state_dict`."""
 
-    def after_epoch(self, epoch: int, step: int) -> None:
-        """Act after the evaluation of epoch ``epoch`` (from 1), while the model still holds the consensus weights."""
+    def on_epoch_start(self, context: CallbackContext) -> None:
+        """Act before the first step of an epoch."""
 
-    def decision(self) -> Decision:
-        """Return the cut decided at the end of the last epoch, the same on all ranks."""
-        return Decision()
+    def on_step_start(self, context: CallbackContext) -> None:
+        """Act before the forward pass of a step."""
 
-    def record(self, record: Record) -> None:
-        """Record what was measured since the last call. Used before a checkpoint, and at an epoch's end."""
+    def on_after_backward(self, context: CallbackContext) -> None:
+        """Act on a step's gradients: they are complete and exchanged, and not yet clipped or penalized."""
+
+    def on_step_end(self, context: CallbackContext) -> None:
+        """Act after the optimizer's step."""
+
+    def on_epoch_end(self, context: CallbackContext) -> None:
+        """Act after the evaluation of an epoch, while the model is in eval mode and holds the evaluated weights."""
+
+    def on_train_end(self, context: CallbackContext) -> None:
+        """Act when this process has finished training, after its last checkpoint and record are written."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what a checkpoint stores for this rank: tensors, numbers, text and None, in dicts and lists."""
+        return {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore what :meth:`state_dict` returned. Its tensors are on the CPU."""
 
 
-class CallbackList(Callback):
-    """Calls several callbacks in order. At most one of them may decide on cuts."""
+HOOKS: Final = tuple(name for name in vars(Callback) if name.startswith("on_"))
 
-    def __init__(self, each: Sequence[Callback]) -> None:
-        self.each = list(each)
 
-    def before_step(self, step: int, forward: ForwardFn, batch: Batch) -> None:
-        """Call each callback."""
-        for each in self.each:
-            each.before_step(step, forward, batch)
-
-    def after_backward(self, step: int) -> None:
-        """Call each callback."""
-        for each in self.each:
-            each.after_backward(step)
-
-    def after_step(self, step: int) -> None:
-        """Call each callback."""
-        for each in self.each:
-            each.after_step(step)
-
-    @contextmanager
-    def consensus(self, comm: Communicator) -> Iterator[None]:
-        """Enter the context of each callback."""
-        with ExitStack() as stack:
-            for each in self.each:
-                stack.enter_context(each.consensus(comm))
-            yield
-
-    def after_epoch(self, epoch: int, step: int) -> None:
-        """Call each callback."""
-        for each in self.each:
-            each.after_epoch(epoch, step)
-
-    def decision(self) -> Decision:
-        """Return the cut of the callback that has decided on one."""
-        return next(filter(None, (each.decision() for each in self.each)), Decision())
-
-    def record(self, record: Record) -> None:
-        """Call each callback."""
-        for each in self.each:
-            each.record(record)
+def implements(callback: object, method: str) -> bool:
+    """Return whether a callback has its own version of one of :class:`Callback`'s methods."""
+    found = getattr(callback, method, None)
+    return found is not None and getattr(found, "__func__", None) is not getattr(Callback, method)

@@ -15,12 +15,12 @@ from torch import Tensor, nn
 from structlearn.alrao import Alrao
 from structlearn.gradients import Trained, sample_variance
 from structlearn.gradients.trainable_parameters import squared_norm
-from structlearn.hpc.callbacks.callback import Callback
+from structlearn.hpc.callbacks.callback import CallbackContext
+from structlearn.hpc.callbacks.recording_callback import RecordingCallback
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.data.batch_tree import Batch, map_tensors
+from structlearn.hpc.data.batch_tree import map_tensors
 from structlearn.hpc.exchange.sync_ddp import SyncStrategy
 from structlearn.hpc.files.record import Record
-from structlearn.hpc.task.model_call import ForwardFn
 from structlearn.hpc.task.task import Task
 
 MULTI_RANK_INTERVAL: Final = 100
@@ -28,7 +28,7 @@ SINGLE_RANK_INTERVAL: Final = 500
 """Steps between two measurements that keep their cost below half a percent (benchmarks/methods/noise.py)."""
 
 
-class GradientNoiseCallback(Callback):
+class GradientNoiseCallback(RecordingCallback):
     """Periodically estimates the per-sample gradient variance and the squared norm of the true gradient.
 
     Args:
@@ -60,9 +60,9 @@ class GradientNoiseCallback(Callback):
         """In such a step: squared norms of the buckets of this rank's gradient; for a single rank, the variance."""
         self._pending: list[tuple[int, Tensor]] = []
 
-    def before_step(self, step: int, forward: ForwardFn, batch: Batch) -> None:
+    def on_step_start(self, context: CallbackContext) -> None:
         """Start a measurement if one is due."""
-        if self._every is None or step % self._every:
+        if self._every is None or context.step % self._every:
             return
         self._trained, self._parts = Trained(self._model), []
         if self._ranks > 1:
@@ -70,7 +70,7 @@ class GradientNoiseCallback(Callback):
             return
 
         def compute() -> tuple[Tensor, Tensor]:
-            found = self._task.batch_loss(forward, map_tensors(torch.clone, batch))
+            found = self._task.batch_loss(context.forward, map_tensors(torch.clone, context.batch))
             if found.outputs is None:
                 raise RuntimeError("its output has no logits")
             return found.loss, found.outputs
@@ -86,14 +86,14 @@ class GradientNoiseCallback(Callback):
         assert self._trained is not None
         self._parts.append(squared_norm(self._trained.masked(parameters, gradients)))
 
-    def after_backward(self, step: int) -> None:
+    def on_after_backward(self, context: CallbackContext) -> None:
         """Add the squared norm of the step's gradient, and keep both numbers on the device."""
         trained, self._trained = self._trained, None
         if trained is None or not self._exchange.single_round:
             return
         used = {each: each.grad for each in trained.parameters if each.grad is not None}
         whole = squared_norm(trained.masked(list(used), list(used.values())))
-        self._pending.append((step, torch.stack([torch.stack(self._parts).sum(), whole])))
+        self._pending.append((context.step, torch.stack([torch.stack(self._parts).sum(), whole])))
 
     def record(self, record: Record) -> None:
         """Record the steps that were measured since the last call. Collective."""

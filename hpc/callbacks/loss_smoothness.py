@@ -6,15 +6,15 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.gradients import Smoothness, smoothness
-from structlearn.hpc.callbacks.callback import Callback
-from structlearn.hpc.data.batch_tree import Batch, map_tensors
+from structlearn.hpc.callbacks.callback import CallbackContext
+from structlearn.hpc.callbacks.recording_callback import RecordingCallback
+from structlearn.hpc.data.batch_tree import map_tensors
 from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.files.record import Record
-from structlearn.hpc.task.model_call import ForwardFn
 from structlearn.hpc.task.task import Task
 
 
-class SmoothnessCallback(Callback):
+class SmoothnessCallback(RecordingCallback):
     """Periodically measures the loss along the gradient of a step's first batch.
 
     Synchronous ranks measure together, on all their samples. Otherwise each rank has its own model, and the record has
@@ -33,15 +33,15 @@ class SmoothnessCallback(Callback):
         self._mean = exchange.merge_weight_averages if exchange.replicated and exchange.comm.size > 1 else None
         self._pending: list[tuple[int, float, Tensor]] = []
 
-    def before_step(self, step: int, forward: ForwardFn, batch: Batch) -> None:
+    def on_step_start(self, context: CallbackContext) -> None:
         """Take a measurement if one is due; the result stays on the device."""
-        if step % self._every:
+        if context.step % self._every:
             return
-        lr = self._rate()
+        lr, forward, batch = self._rate(), context.forward, context.batch
         found = smoothness(
             self._model, lambda: self._task.total_loss(forward, map_tensors(torch.clone, batch))[0], lr, mean=self._mean
         )
-        self._pending.append((step, lr, torch.stack(found)))
+        self._pending.append((context.step, lr, torch.stack(found)))
 
     def record(self, record: Record) -> None:
         """Record the steps that were measured since the last call."""

@@ -72,7 +72,11 @@ def _format_problem(problem: Any, key: str, owner: Any, leaf: str) -> str:
             message = f"got {given}, but this is text; put it in quotes"
         case "string_pattern_mismatch" if leaf == "name":
             kinds = {"model.name": "a model", "data.name": "data", "loss.name": "a loss", "task.name": "a task"}
-            kind = "an optimizer" if key.startswith("optimizer.") else kinds.get(key, "a method")
+            kind = (
+                "an optimizer"
+                if key.startswith("optimizer.")
+                else kinds.get(key, "a callback" if key.startswith("callbacks") else "a method")
+            )
             message = (
                 f"got {given}; {kind} of your own {'are' if kind == 'data' else 'is'} written package.module:function"
             )

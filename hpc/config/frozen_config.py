@@ -103,13 +103,14 @@ def check_can_resume(config: Config) -> None:
     newest = max(complete_checkpoints(run_dir), default=None)
     if newest is None:
         return
-    before, epochs_done = _config_of_checkpoint(newest, run_dir), int(newest.name.rpartition("-")[2])
+    *_, step, _, epoch = newest.name.split("-")
+    before = _config_of_checkpoint(newest, run_dir)
     status = read_status(run_dir)
     ended_by = str(status.get("ended_by", "epochs")) if status.get("state") == "done" else ""
     if (
         before is not None
         and config_changes(before, config)
-        and (why := resume_objection(ended_by, epochs_done, before, config))
+        and (why := resume_objection(ended_by, int(epoch), before, config, int(step)))
     ):
         raise ConfigError(why)
 

@@ -23,6 +23,7 @@ from structlearn.hpc.config.overrides import parse_overrides, set_dotted_key
 from structlearn.hpc.config.pretrained_stem import STEM_KEY
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.custom_code import CustomSection
+from structlearn.hpc.config.sections.evaluation import EVERY_STEPS_KEY
 from structlearn.hpc.config.sections.optimizer import ParamGroup
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.errors import ConfigError
@@ -56,6 +57,11 @@ def resolve_config(values: Mapping[str, Any], defaults_version: int | None = Non
     """
     values = {VERSION_KEY: defaults_version or latest_defaults_version(), **normalize_input(values)}
     config, given = validate_config(values), flatten_keys(values, into_lists=True)
+    frozen = EVERY_STEPS_KEY in given and given.get("epochs") == config.epochs  # a run's config.yaml has both keys
+    if config.steps is not None and "epochs" in given and not frozen:
+        raise ConfigError(
+            f"steps: got {config.steps}, and also epochs: {given['epochs']}, but a run has one length; leave one out"
+        )
     return apply_derived_defaults(restore_earlier_defaults(config, config.defaults_version, given), given)
 
 
@@ -63,8 +69,10 @@ def resolve_for_resume(values: Mapping[str, Any], begun: Config) -> Config:
     """Resolve user input for a run that has begun: omitted keys get the defaults that it began with."""
     config = resolve_config(values, begun.defaults_version)
     given, stored = flatten_keys(normalize_input(values), into_lists=True), _flat_values(begun)
-    # These defaults depend on what may change meanwhile: the epochs, and the file of weights, which may be gone.
+    # These defaults depend on what may change meanwhile: the run's length, and the file of weights, which may be gone.
     kept = {UNTIL_EPOCH_KEY} - given.keys()
+    if config.steps and begun.steps and given.get(EVERY_STEPS_KEY) is None:
+        kept.add(EVERY_STEPS_KEY)
     if given.get(STEM_KEY, "auto") == "auto" and getattr(config.model, "weights", None) is not None:
         kept.add(STEM_KEY)
     if begun.defaults_version <= LAST_UNNUMBERED and VERSION_KEY not in given:

@@ -27,7 +27,12 @@ def parse_overrides(arguments: Sequence[str]) -> list[tuple[str, Any]]:
 
 
 def set_dotted_key(values: dict[str, Any], dotted: str, value: Any) -> None:
-    """Set a dotted key, in any spelling. A new ``name`` clears its section, whose keys belong to the old choice."""
+    """Set a dotted key, in any spelling.
+
+    A new ``name`` clears its section, whose keys belong to the old choice. ``steps`` and ``epochs`` replace each other.
+    """
+    if value is not None and (other := {"steps": "epochs", "epochs": "steps"}.get(dotted.lower())):
+        values.pop(_existing_key(values, other), None)
     *path, last = dotted.split(".")
     node = values
     for depth, word in enumerate(path, 1):

@@ -8,16 +8,20 @@ from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.identity import NON_IDENTITY_KEYS
 from structlearn.hpc.config.loading import config_to_dict
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.pruning import count_levels
 
 CHANGEABLE_KEYS: Final = (
     "epochs",
+    "steps",
     "data.batch_size",
     "accumulate",
     "exchange",
     "schedule",
     "early_stopping",
     "evaluation.every_epochs",
+    "evaluation.every_steps",
     "evaluation.batch_size",
+    "callbacks",
     "record",
     "compute",
 )
@@ -45,6 +49,8 @@ def is_changeable(key: str) -> bool:
 def config_changes(before: Config, now: Config) -> list[ConfigChange]:
     """Return the changes among the changeable keys that are part of the run's identity."""
     old, new = flatten_keys(config_to_dict(before)), flatten_keys(config_to_dict(now))
+    if before.steps and now.steps:  # `epochs` follows from the steps
+        del old["epochs"], new["epochs"]
     return [
         ConfigChange(key, _format_value(old, key), _format_value(new, key))
         for key in old | new
@@ -67,7 +73,7 @@ def describe_changes(changed: Sequence[ConfigChange]) -> str:
     )
 
 
-def resume_objection(ended_by: str, epochs_done: int, before: Config, now: Config) -> str:
+def resume_objection(ended_by: str, epochs_done: int, before: Config, now: Config, steps_done: int) -> str:
     """Return why a run cannot be resumed with the changed values, or an empty string if it can.
 
     Args:
@@ -75,7 +81,10 @@ def resume_objection(ended_by: str, epochs_done: int, before: Config, now: Confi
         epochs_done: number of completed epochs.
         before: the configuration so far.
         now: the changed configuration.
+        steps_done: number of steps taken.
     """
+    if before.steps or now.steps:
+        return _steps_objection(ended_by, steps_done, before, now)
     if now.total_epochs > now.epochs != before.epochs:
         return (
             f"epochs: got {now.epochs}, but each level of the ticket in {now.run_dir} has {before.epochs}; give "
@@ -89,14 +98,48 @@ def resume_objection(ended_by: str, epochs_done: int, before: Config, now: Confi
             f"give {epochs_done} or more"
         )
     changed = config_changes(before, now)
-    fixed = {
-        "early_stopping": any(change.key.startswith("early_stopping") for change in changed),
-        "diverged": bool(changed),
-    }
-    if now.total_epochs > epochs_done and (now.epochs > before.epochs or fixed.get(ended_by, False)):
+    if now.total_epochs > epochs_done and (now.epochs > before.epochs or _removes_reason(ended_by, changed)):
         return ""
     remedy = f"to continue, raise epochs: --epochs {max(epochs_done, before.epochs) + 1} or more"
     return (
         f"run_dir: {now.run_dir} is done ({ended_by}, after {epochs_done} epochs), and nothing is left to train with "
         f"{describe_changes(changed)}; {'give another run_dir' if now.total_epochs > now.epochs else remedy}"
     )
+
+
+def _steps_objection(ended_by: str, steps_done: int, before: Config, now: Config) -> str:
+    """Return :func:`resume_objection` for a budget in steps."""
+    if before.steps is None or now.steps is None:
+        given, kept = ("steps", "epochs") if now.steps else ("epochs", "steps")
+        return (
+            f"{given}: the run in {now.run_dir} began with {kept}: {before.steps or before.epochs}; give {kept}, or "
+            f"another run_dir"
+        )
+    is_ticket, every = now.total_epochs > now.epochs, before.evaluation.every_steps
+    if is_ticket and (now.steps, now.evaluation.every_steps) != (before.steps, every):
+        return (
+            f"steps: each level of the ticket in {now.run_dir} has {before.steps} steps, with evaluation.every_steps: "
+            f"{every}; give these, or another run_dir"
+        )
+    steps_left = now.steps * count_levels(now.sparsity) > steps_done
+    if not ended_by:
+        if steps_left or now.steps == before.steps:
+            return ""
+        return (
+            f"steps: got {now.steps}, but {steps_done} of {before.steps} are done in {now.run_dir}; "
+            f"give {steps_done + 1} or more"
+        )
+    changed = config_changes(before, now)
+    if steps_left and (now.steps > before.steps or _removes_reason(ended_by, changed)):
+        return ""
+    remedy = f"to continue, raise steps: --steps {max(steps_done, before.steps) + 1} or more"
+    return (
+        f"run_dir: {now.run_dir} is done ({ended_by}, after {steps_done} steps), and nothing is left to train with "
+        f"{describe_changes(changed)}; {'give another run_dir' if is_ticket else remedy}"
+    )
+
+
+def _removes_reason(ended_by: str, changed: Sequence[ConfigChange]) -> bool:
+    """Return whether the changes concern the reason why a run has ended early."""
+    section = {"early_stopping": "early_stopping", "callback": "callbacks", "diverged": ""}.get(ended_by)
+    return section is not None and any(change.key.startswith(section) for change in changed)

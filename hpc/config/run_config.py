@@ -1,15 +1,17 @@
 """The top-level configuration of one run. Its sections are defined in ``sections/``."""
 
+from dataclasses import replace
 from typing import Annotated, Literal
 
 from pydantic import AfterValidator
 
 from structlearn.hpc.config.default_sets import check_defaults_version, latest_defaults_version
+from structlearn.hpc.config.sections.callbacks import CallbackConfig
 from structlearn.hpc.config.sections.checkpoint import Checkpoint
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.data import DataConfig, Digits
-from structlearn.hpc.config.sections.evaluation import EarlyStopping, Evaluation
+from structlearn.hpc.config.sections.evaluation import EarlyStopping, Evaluation, default_every_steps
 from structlearn.hpc.config.sections.exchange import ExchangeConfig, Sync
 from structlearn.hpc.config.sections.loss import Loss
 from structlearn.hpc.config.sections.lr_schedule import ConstantSchedule, ScheduleConfig
@@ -33,6 +35,10 @@ class Config:
     """Folder of the run. To resume a run, start it again with the same folder."""
     epochs: Count = 10
     """Passes over the training samples; with ``sparsity.name: ticket``, in each level."""
+    steps: Count | None = None
+    """Number of optimizer steps, in place of ``epochs``: fewer or more than a pass over the data. ``epochs`` then
+    becomes the number of stretches of ``evaluation.every_steps`` steps.
+    """
     data: DataConfig = Digits()
     """The data set."""
     model: ModelConfig = Mlp()
@@ -93,6 +99,10 @@ class Config:
     """null: no mean."""
     evaluation: Evaluation = Evaluation()
     """When the model is evaluated, and on what."""
+    callbacks: tuple[CallbackConfig, ...] = ()
+    """Classes of your own, as `module:Class` or `{name: module:Class, OPTION: VALUE}`, whose hooks are called at the
+    boundaries of the run, its epochs and its steps ([more](callbacks.md)).
+    """
     exchange: ExchangeConfig = Sync()
     """The distributed strategy: how ranks exchange gradients or weights."""
     checkpoint: Checkpoint = Checkpoint()
@@ -105,6 +115,13 @@ class Config:
     """The numbered set of defaults for all keys that are omitted. A new run takes the latest set. A resumed run and a
     sweep keep the one that they began with. Give an earlier number to repeat an earlier version's experiment."""
 
+    def __post_init__(self) -> None:
+        """Divide a budget in steps into epochs."""
+        if self.steps is not None:
+            every = self.evaluation.every_steps or default_every_steps(self.steps)
+            object.__setattr__(self, "evaluation", replace(self.evaluation, every_steps=every))
+            object.__setattr__(self, "epochs", -(-self.steps // every))
+
     @property
     def custom_sections(self) -> dict[str, CustomSection]:
         """The sections that name a function or class by its import path, by their dotted keys."""
@@ -112,12 +129,13 @@ class Config:
             f"regularizers.{number}": each for number, each in enumerate(self.regularizers)
         }
         sections |= custom_optimizers(self.optimizer)
+        sections |= {"schedule": self.schedule} | {f"callbacks.{n}": each for n, each in enumerate(self.callbacks)}
         return {key: each for key, each in sections.items() if isinstance(each, CustomSection)}
 
     @property
     def uses_custom_code(self) -> bool:
         """Whether a training step calls custom code."""
-        return bool(self.custom_sections.keys() - {"data"})
+        return bool(self.custom_sections.keys() - {"schedule", "data"})
 
     @property
     def total_epochs(self) -> int:

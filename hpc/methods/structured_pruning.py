@@ -158,8 +158,8 @@ class StructuredPruning(Restructuring):
     def epoch_messages(self, ended_by: str) -> list[str]:
         """Report the end of a phase and, once, that layers were kept from losing their last unit."""
         messages = self._last_unit_messages()
-        if ended_by == "epochs" and self.phase == "pruning" and self._pruner.fine_tunes:
-            advice = f"raise epochs or lower pruning.patience ({self._pruner.patience})"
+        if ended_by in {"epochs", "steps"} and self.phase == "pruning" and self._pruner.fine_tunes:
+            advice = f"raise {ended_by} or lower pruning.patience ({self._pruner.patience})"
             return [*messages, f"the run ended while it was still pruning: {advice}"]
         if self.done or self.phase == self._pruner.phase:
             return messages

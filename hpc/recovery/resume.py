@@ -15,13 +15,12 @@ from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.exchange import Exchange, PauseSchedule
 from structlearn.hpc.files.checkpoints.manager import LoadedCheckpoint
 from structlearn.hpc.methods.code_change_probe import probes_differ
-from structlearn.hpc.methods.lr_scheduler import LRSchedule
 from structlearn.hpc.methods.torch_state import load_optimizer_state, set_rng_states
 from structlearn.hpc.methods.weight_averaging import find_weight_average, join_average_state
 from structlearn.hpc.recovery.merge_ranks import load_consensus, load_merged_average
 from structlearn.hpc.recovery.survivor_agreement import SurvivorAgreement
 from structlearn.hpc.run_folder import INHERITED_FILE
-from structlearn.hpc.run_state import RunProgress, RunState
+from structlearn.hpc.run_state import RunProgress, RunState, build_schedule
 
 
 def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigChange]:
@@ -46,29 +45,48 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
         )
     before, progress = checkpoint_config(components.config, loaded), RunProgress(**shared["place"])
     changed = config_changes(before, components.config)
-    if changed and (why := resume_objection(progress.ended_by, progress.epoch, before, components.config)):
+    if changed and (
+        why := resume_objection(progress.ended_by, progress.epoch, before, components.config, progress.step)
+    ):
         raise ConfigError(why)
     saved_exchange = _checkpoint_exchange(before, components)
     state.load_shared_state(shared)
+    epoch_steps = shared["epoch_steps"]
+    if before.evaluation.every_steps and changed and state.budget.levels == 1:
+        epoch_steps = epoch_steps // before.evaluation.every_steps * state.steps_per_epoch
+        state.budget.realign(progress.epoch, progress.step)
     components.pruning.restore(shared["pruning"], components.exchange, components.optimizer)
     components.task.load_state_dict((loaded.rank_state or shared).get("task", {}))  # with other ranks: that of rank 0
     if changed and progress.ended_by:
         _reopen_finished_run(state, components)
     if loaded.rank_state is not None and saved_exchange is components.exchange:
-        _load_rank_state(state, components, loaded)
+        _load_rank_state(state, components, loaded, epoch_steps)
     elif state.progress.ended_by:
         state.done_at_other_world_size = True
     else:
-        _load_merged_state(state, components, loaded, saved_exchange)
+        _load_merged_state(state, components, loaded, saved_exchange, epoch_steps)
     if not state.progress.ended_by:
+        _restore_schedule_and_callbacks(state, components, loaded, before)
         known = shared.get("sources", {})
         edited = [module for module, checksum in components.sources.items() if known.get(module, checksum) != checksum]
         changed += [ConfigChange(f"code of {module}", "", "changed") for module in edited]
-    if state.progress.epoch >= components.config.total_epochs and not state.progress.ended_by:
+    if state.progress.epoch >= state.budget.total_epochs and not state.progress.ended_by:
         _end_shortened_run(state)
     for change in changed:
         state.record.changes.append(state.progress.epoch + 1, state.progress.step, *change)
     return changed
+
+
+def _restore_schedule_and_callbacks(
+    state: RunState, components: Components, loaded: LoadedCheckpoint, before: Config
+) -> None:
+    """Undo the momentum that an earlier schedule may have set, and give the callbacks their state."""
+    if before.schedule != components.config.schedule:
+        for group, initial in zip(components.optimizer.param_groups, state.initial_groups, strict=True):
+            group.update(initial)
+    if components.config.callbacks:  # further ranks copy the state of the first ones
+        per_rank = loaded.rank_state or loaded.read_rank_state(components.comm.rank % loaded.world_size)
+        components.callbacks.load_state_dict(per_rank.get("callbacks", {}))
 
 
 def _check_samples(components: Components, loaded: LoadedCheckpoint) -> None:
@@ -101,7 +119,7 @@ def reason_not_resumable(config: Config, loaded: LoadedCheckpoint) -> str:
     progress = loaded.shared["place"]
     before = checkpoint_config(config, loaded)
     continues = config_changes(before, config) and not resume_objection(
-        progress["ended_by"], progress["epoch"], before, config
+        progress["ended_by"], progress["epoch"], before, config, progress["step"]
     )
     return "the training loss was not finite any more" if progress["ended_by"] == "diverged" and continues else ""
 
@@ -136,8 +154,8 @@ def _end_shortened_run(state: RunState) -> None:
     state.progress.ended_by, state.last_saved = "epochs", (-1, -1)
 
 
-def _load_rank_state(state: RunState, components: Components, loaded: LoadedCheckpoint) -> None:
-    """Restore the state that this rank had when it wrote the checkpoint."""
+def _load_rank_state(state: RunState, components: Components, loaded: LoadedCheckpoint, epoch_steps: int) -> None:
+    """Restore the state that this rank had when it wrote the checkpoint, with ``epoch_steps`` of all ranks an epoch."""
     per_rank = loaded.rank_state
     assert per_rank is not None
     network = (loaded.shared if components.exchange.replicated else per_rank)["network"]
@@ -155,21 +173,22 @@ def _load_rank_state(state: RunState, components: Components, loaded: LoadedChec
     if average is not None:
         average.load_state_dict(join_average_state(loaded.shared, per_rank))
     set_rng_states(per_rank["random"], components.device)
-    if (
-        before := loaded.shared["epoch_steps"]
-    ) != state.steps_per_epoch * components.exchange.num_workers:  # batches of another size
-        redistribute_steps(state, components, sum(components.comm.all_gather(state.local_steps, "count steps")), before)
+    if epoch_steps != state.steps_per_epoch * components.exchange.num_workers:  # batches of another size
+        steps = sum(components.comm.all_gather(state.local_steps, "count steps"))
+        redistribute_steps(state, components, steps, epoch_steps)
         return
     state.losses.load_state_dict(per_rank["losses"])
-    if (
-        checkpoint_config(components.config, loaded).data.batch_size == components.config.data.batch_size
-    ):  # else: see `accumulate`
+    before, now = checkpoint_config(components.config, loaded), components.config
+    if (before.data.batch_size, before.accumulate) == (
+        now.data.batch_size,
+        now.accumulate,
+    ):  # else the position differs
         state.recurrent_state.load_state_dict(per_rank.get("carried", []), components.device)
     state.last_saved = (state.progress.step, state.progress.epoch)
 
 
 def _load_merged_state(
-    state: RunState, components: Components, loaded: LoadedCheckpoint, saved_exchange: Exchange
+    state: RunState, components: Components, loaded: LoadedCheckpoint, saved_exchange: Exchange, epoch_steps: int
 ) -> None:
     """Resume from the consensus model of a checkpoint with a different number of ranks or a different strategy.
 
@@ -181,6 +200,7 @@ def _load_merged_state(
         components: the run's components.
         loaded: the checkpoint.
         saved_exchange: the strategy that wrote the checkpoint, which defines its consensus.
+        epoch_steps: total steps of the checkpoint's ranks in one epoch.
     """
     average = find_weight_average(components.training)
     if average is not None:
@@ -190,7 +210,7 @@ def _load_merged_state(
         state.scaler.load_state_dict(loaded.read_rank_state(loaded.world_size - 1).get("scaler", {}))
     if average is not None and not average.steps:  # the run was stopped before its first step
         average.restart(0)
-    redistribute_steps(state, components, steps, loaded.shared["epoch_steps"])
+    redistribute_steps(state, components, steps, epoch_steps)
     if loaded.world_size != components.comm.size:
         _record_resize(state, components, loaded.world_size)
 
@@ -218,12 +238,13 @@ def continue_with_survivors(engine: Engine, components: Components, agreement: S
         state.load_shared_state(shared)
         components.pruning.load_state_dict(shared["pruning"])
         state.losses.load_state_dict(per_rank["losses"])
+        components.callbacks.load_state_dict(per_rank.get("callbacks", {}))
         consensus_errors = dict(unrecorded) | consensus_errors
     state.rollback = None  # if another rank is lost in this epoch, later steps are kept
     assert state.progress.epoch == agreement.epoch
     epoch_steps, schedule = state.steps_per_epoch * before.exchange.num_workers, state.schedule.state_dict()
-    state.steps_per_epoch = components.loader.steps_per_epoch
-    state.schedule = LRSchedule(components.config.schedule, components.config.epochs, state.steps_per_epoch)
+    components.budget.extra_epochs = state.budget.extra_epochs
+    state.budget, state.schedule = components.budget, build_schedule(components, state.initial_groups)
     state.schedule.load_state_dict(schedule)
     components.exchange.load_state_dict(agreement.exchange)
     if agreement.cut:
@@ -263,6 +284,8 @@ def redistribute_steps(state: RunState, components: Components, steps: int, befo
     state.recurrent_state.reset()  # the ranks now read other positions of the text
     progress, workers = state.progress, components.exchange.num_workers
     whole = state.steps_per_epoch * workers
-    total = progress.epoch * whole + max(0, steps - progress.epoch * before) * whole // before
+    # With a budget in steps, an epoch keeps its length, and each rank continues at the same step.
+    epochs = 0 if components.config.steps else progress.epoch
+    total = epochs * whole + max(0, steps - epochs * before) * whole // before
     state.local_steps = components.exchange.local_step_count(total)
     progress.step = total // workers

@@ -18,6 +18,7 @@ _END_REASONS: Final = {
     "early_stopping": ", the validation loss stopped improving",
     "diverged": ", the training loss was not finite any more",
     "pruned": ", pruned",
+    "callback": ", ended by a callback",
     "rung": " at a rung; it resumes if it is among the best there",
     "signal": " by a signal; run the same command again to resume",
 }

@@ -54,7 +54,12 @@ def summarize_run(components: Components, state: RunState, final_state: str) -> 
         elsewhere = {"state", "run_dir", "epochs", "steps"}
         about = {key: value for key, value in summary.items() if key not in elsewhere}
         components.heartbeat.write_status(
-            final_state, heartbeat=time.time(), epoch=progress.epoch, step=progress.step, **about
+            final_state,
+            heartbeat=time.time(),
+            epoch=progress.epoch,
+            epochs=state.budget.total_epochs,
+            step=progress.step,
+            **about,
         )
     return summary
 

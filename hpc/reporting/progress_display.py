@@ -86,7 +86,7 @@ class RateEstimator:
     """
 
     def __init__(self, steps: int, samples_per_step: int, first_step: int) -> None:
-        self._steps, self._samples = steps, samples_per_step
+        self.steps, self._samples = steps, samples_per_step
         self._start = self._last_time = time.monotonic()
         self._first = self._last_step = first_step
         self._read = False
@@ -105,7 +105,7 @@ class RateEstimator:
             self._last_time, self._last_step = now, step
         steps, seconds = step - self._first, now - self._start
         enough = steps >= MIN_STEPS_FOR_ETA or (steps > 0 and seconds >= MIN_SECONDS_FOR_ETA)
-        return self._rate, seconds / steps * (self._steps - step) if enough else math.nan
+        return self._rate, seconds / steps * (self.steps - step) if enough else math.nan
 
 
 class EpochLineThrottle:
@@ -133,9 +133,15 @@ class EpochLineThrottle:
 
 
 class LineDisplay:
-    """Display of plain lines: one for each epoch (see :class:`EpochLineThrottle`), and some within a long epoch."""
+    """Display of plain lines: one for each epoch (see :class:`EpochLineThrottle`), and some within a long epoch.
 
-    def __init__(self, out: TextIO, rate: RateEstimator, epochs: int) -> None:
+    Args:
+        out: the stream to write to.
+        rate: the speed of the run.
+        epochs: number of epochs of the run; None: its progress is counted in steps.
+    """
+
+    def __init__(self, out: TextIO, rate: RateEstimator, epochs: int | None) -> None:
         self._out, self._rate, self._epochs = out, rate, epochs
         self._throttle = EpochLineThrottle()
         self._next = time.monotonic() + LINE_EVERY_S
@@ -147,14 +153,16 @@ class LineDisplay:
     def step(self, epoch: int, step: int, loss: float) -> None:
         """Print a line with the step's loss."""
         rate, left = self._rate.read(step)
-        line = f"epoch {epoch}/{self._epochs}  step {step}  loss {loss:.4f}"
+        position = f"epoch {epoch}/{self._epochs}  step {step}" if self._epochs else f"step {step}/{self._rate.steps}"
+        line = f"{position}  loss {loss:.4f}"
         pace = "" if math.isnan(rate) else f"  {rate:,.0f} samples/s"
         self.message(f"{line}{pace}{_format_time_left(left)}")
 
     def epoch(self, line: str, epoch: int, step: int) -> None:
         """Print the epoch's line, or withhold it."""
         _, left = self._rate.read(step)
-        self._print(self._throttle.offer(f"{line}{_format_time_left(left)}" if epoch < self._epochs else line))
+        last = epoch >= self._epochs if self._epochs else step >= self._rate.steps
+        self._print(self._throttle.offer(line if last else f"{line}{_format_time_left(left)}"))
 
     def message(self, text: str) -> None:
         """Print a line now."""
@@ -177,14 +185,14 @@ class BarDisplay:
     Args:
         console: where to draw.
         rate: the speed of the run.
-        epochs: number of epochs of the run.
+        epochs: number of epochs of the run; None: its progress is counted in steps.
         steps: number of steps of the run.
         first_step: number of steps already made.
         device: the terminal that tells the width; empty: the console knows it.
     """
 
     def __init__(
-        self, console: "Console", rate: RateEstimator, epochs: int, steps: int, first_step: int, device: str = ""
+        self, console: "Console", rate: RateEstimator, epochs: int | None, steps: int, first_step: int, device: str = ""
     ) -> None:
         from rich.progress import BarColumn, Progress, ProgressColumn, TextColumn, TimeElapsedColumn
 
@@ -200,6 +208,9 @@ class BarDisplay:
             "elapsed": TimeElapsedColumn(),
             "left": TextColumn("{task.fields[left]} left"),
         }
+        if epochs is None:
+            del self._columns["step"]
+            self._columns["epoch"] = TextColumn("step {task.completed:.0f}/{task.total:.0f}")
         self._progress = Progress(
             console=console,
             transient=True,
@@ -262,7 +273,7 @@ class BarDisplay:
         sizes = {name: console.measure(column(task)).maximum for name, column in shown.items()} | {"bar": MIN_BAR_WIDTH}
         for name in ("step", "elapsed", "rate", "left", "loss", "share"):
             if sum(sizes[each] + 1 for each in shown) > console.width:
-                del shown[name]
+                shown.pop(name, None)
         self._progress.columns = tuple(shown.values())
         with redraw_last_line(console.file):
             yield
@@ -283,13 +294,13 @@ def _terminal_width(device: str) -> int:
 
 
 def open_display(
-    style: str, *, epochs: int, steps: int, first_step: int, samples_per_step: int, out: TextIO | None
+    style: str, *, epochs: int | None, steps: int, first_step: int, samples_per_step: int, out: TextIO | None
 ) -> ProgressDisplay:
     """Return the display for rank 0 of a run.
 
     Args:
         style: auto (a bar on a terminal, lines elsewhere), bar, plain or none.
-        epochs: number of epochs of the run.
+        epochs: number of epochs of the run; None: its progress is counted in steps.
         steps: number of steps of the run.
         first_step: number of steps already made.
         samples_per_step: samples of all ranks together.

@@ -46,14 +46,14 @@ class Reporter:
 
     def write_heartbeat(self, activity: str) -> None:
         """Write a heartbeat that names the run's current activity."""
-        progress, config = self.state.progress, self.components.config
-        now, steps = time.monotonic(), config.total_epochs * self.state.steps_per_epoch
+        progress, now, steps = self.state.progress, time.monotonic(), self.state.budget.total_steps
         made = progress.step - self._resumed_step
         pace = (now - self._resumed_at) / made if made else math.nan  # seconds a step
         self.components.heartbeat.beat(
             "running",
             activity,
             epoch=progress.epoch,
+            epochs=self.state.budget.total_epochs,
             step=progress.step,
             steps_planned=steps,
             seconds=round(now - self._started, 3),
@@ -74,8 +74,10 @@ class Reporter:
         if line := self.components.pruning.epoch_summary():
             scores.append(line)
         if self.display is not None:
-            epoch = f"epoch {progress.epoch}/{self.components.config.total_epochs}"
-            line = "  ".join([epoch, *scores, format_duration(progress.seconds)])
+            position = f"epoch {progress.epoch}/{self.state.budget.total_epochs}"
+            if self.components.config.steps:
+                position = f"step {progress.step}/{self.state.budget.total_steps}"
+            line = "  ".join([position, *scores, format_duration(progress.seconds)])
             self.display.epoch(line, progress.epoch, progress.step)
             for text in (*self._early_end_messages(), *self.components.pruning.epoch_messages(progress.ended_by)):
                 self.display.message(text)
@@ -100,6 +102,8 @@ class Reporter:
                 return [f"the training loss is not finite any more: {ends}"]
             case "early_stopping":
                 return [f"the validation loss has stopped improving: {ends}"]
+            case "callback":
+                return [f"a callback has asked to stop: {ends}"]
             case "pruned":
                 return [f"{self.components.pruning.phase.replace('_', '-')} has stopped improving: {ends}"]
         return []
@@ -110,10 +114,11 @@ class Reporter:
         """Return the mean training loss since the last evaluation, and add the rows of /steps if configured."""
         every, state = self.components.config.record.every_steps, self.state
         mean, spans = state.losses.reduce_and_reset(self.components.comm, every)
+        start, ends = state.budget.epoch_start(state.progress.epoch), state.record["epochs"].columns["step"]
+        if self.components.config.steps and ends:
+            start = ends[-1]  # in an extended run, an epoch may start between two multiples of its length
         for number, loss in enumerate(spans, 1):
-            state.record["steps"].append(
-                step=state.progress.epoch * state.steps_per_epoch + number * (every or 0), loss=loss
-            )
+            state.record["steps"].append(step=start + number * (every or 0), loss=loss)
         return mean
 
     def record_measured(self) -> None:

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Sync, count_workers
-from structlearn.hpc.config.sections.lr_schedule import PlateauSchedule, StepSchedule
+from structlearn.hpc.config.sections.lr_schedule import WARMUP_KEYS, PlateauSchedule, StepSchedule, WsdSchedule
 from structlearn.hpc.config.sections.optimizer import Alrao, AlraoAdam, PerUnit, Sgd
 from structlearn.methods.unit_pruning import UnitPruning
 
@@ -17,7 +17,7 @@ def combination_problems(config: Config) -> Iterator[str]:
             yield f"schedule.name: plateau watches the validation loss, {needs}"
         if config.early_stopping is not None:
             yield f"early_stopping: it watches the validation loss, {needs}"
-    optimizer, schedule = config.optimizer, config.schedule
+    optimizer = config.optimizer
     if isinstance(optimizer, Sgd | Alrao) and optimizer.nesterov and optimizer.momentum == 0:
         yield "optimizer.nesterov: true needs optimizer.momentum above 0"
     if isinstance(optimizer, Alrao | AlraoAdam):
@@ -27,6 +27,28 @@ def combination_problems(config: Config) -> Iterator[str]:
                 f"loss: optimizer.name: {optimizer.name} mixes the likelihoods of its output layers, so it has its own "
                 f"loss; take another optimizer, or leave loss out"
             )
+    yield from _length_problems(config)
+
+
+def _length_problems(config: Config) -> Iterator[str]:
+    """Check the schedule and the interval of evaluations against the run's length."""
+    schedule, every = config.schedule, config.evaluation.every_steps
+    if every is not None and config.steps is None:
+        yield (
+            f"evaluation.every_steps: got {every}, but the run's length is given in epochs, at whose ends it is "
+            f"evaluated; give steps in place of epochs, or take evaluation.every_epochs"
+        )
+    if len(given := [key for key in WARMUP_KEYS if getattr(schedule, key)]) > 1:
+        yield f"schedule.{given[1]}: schedule.{given[0]} is given too, but there is one warm-up; keep one of them"
+    for key in ("warmup_steps", "decay_steps"):
+        if config.steps is not None and (steps := getattr(schedule, key, None) or 0) > config.steps:
+            yield f"schedule.{key}: got {steps}, which is longer than the run (steps: {config.steps}); make it shorter"
+    if (
+        isinstance(schedule, WsdSchedule)
+        and schedule.decay_steps
+        and schedule.decay_fraction != WsdSchedule().decay_fraction
+    ):
+        yield "schedule.decay_steps: schedule.decay_fraction is given too; keep one of them"
     if isinstance(schedule, StepSchedule) and list(schedule.milestones) != sorted(set(schedule.milestones)):
         yield f"schedule.milestones: got {list(schedule.milestones)}; give increasing epochs, for example [30, 60]"
     if schedule.warmup_epochs > config.epochs:

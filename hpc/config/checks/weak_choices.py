@@ -8,6 +8,7 @@ from structlearn.hpc.config.checks.model_checks import has_scaled_layers
 from structlearn.hpc.config.derived_defaults import SCALED_LAYER_LRS
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Downpour, count_workers
+from structlearn.hpc.config.sections.lr_schedule import goes_by_step
 from structlearn.hpc.config.sections.model import AlexNet, Cnn, Mlp, effective_norm, uses_small_stem
 from structlearn.hpc.config.sections.optimizer import AlraoAdam, CustomOptimizer, Sgd
 from structlearn.methods.scala import Scaled
@@ -30,6 +31,7 @@ def weak_choice_warnings(config: Config, ranks: int, steps: int) -> Iterator[str
     optimizer, exchange, training = config.optimizer, config.exchange, count_workers(config.exchange, ranks)
     yield from _init_warnings(config)
     yield from ignored_option_warnings(config)
+    yield from _schedule_warnings(config)
     if isinstance(optimizer, AlraoAdam) and optimizer.lr_max >= ALRAO_ADAM_HIGH_LR:
         yield (
             f"optimizer.name: alrao-adam with lr_max: {optimizer.lr_max:g} is less reliable than alrao, and mostly "
@@ -45,7 +47,7 @@ def weak_choice_warnings(config: Config, ranks: int, steps: int) -> Iterator[str
         elif optimizer.lr <= usual and not optimizer.momentum and steps < FEW_STEPS:
             yield (
                 f"{steps} steps are few for the scaled layers of pruning.name: {config.pruning.name}, which start "
-                f"slowly with sgd; raise epochs, or take optimizer.name: adam"
+                f"slowly with sgd; raise {'steps' if config.steps else 'epochs'}, or take optimizer.name: adam"
             )
     if isinstance(config.pruning, Scaled) and isinstance(optimizer, CustomOptimizer) and optimizer.lr is None:
         yield (
@@ -90,4 +92,14 @@ def _init_warnings(config: Config) -> Iterator[str]:
         yield (
             f"model.initialisation: he lets gradients {HE_GRADIENT_BEHAVIOR[model.activation]} through {layers} "
             f"layers of {model.activation} without normalization; edge keeps their size (structlearn signal shows both)"
+        )
+
+
+def _schedule_warnings(config: Config) -> Iterator[str]:
+    """Yield a warning if a schedule by epoch has no effect."""
+    by_step = goes_by_step(config.schedule, budget_in_steps=config.steps is not None)
+    if config.epochs == 1 and hasattr(config.schedule, "interval") and not by_step:
+        yield (
+            f"schedule.name: {config.schedule.name} changes the learning rate between epochs, and this run has only "
+            f"one, so the rate never falls; give schedule.interval: step"
         )

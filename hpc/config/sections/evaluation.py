@@ -1,6 +1,15 @@
 """The sections ``evaluation`` and ``early_stopping``: when the model is evaluated, and when that ends a run."""
 
+from typing import Final
+
 from structlearn.methods.options import Count, NonNegative, section
+
+EVERY_STEPS_KEY: Final = "evaluation.every_steps"
+
+
+def default_every_steps(steps: int) -> int:
+    """Return the default of ``evaluation.every_steps``. The cap keeps checkpoints of a long run frequent."""
+    return min(-(-steps // 10), 1000)
 
 
 @section
@@ -10,6 +19,10 @@ class Evaluation:
     every_epochs: Count = 1
     """Number of epochs between two evaluations. There is always one after the last epoch. `early_stopping`,
     `schedule.name: plateau` and `pruning` that removes units need one after each epoch; `samples` makes it cheaper.
+    """
+    every_steps: Count | None = None
+    """With the key `steps`, the number of steps between two evaluations; null: a tenth of `steps`, at most 1000. These
+    steps are the run's epoch: they make one row of the record, and all keys that count epochs count them.
     """
     samples: Count | None = None
     """Maximum number of validation samples, and of test samples, that the run uses; null: all. They are drawn once from

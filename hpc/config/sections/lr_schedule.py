@@ -1,11 +1,15 @@
 """The section ``schedule``: how the learning rate changes over a run."""
 
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from pydantic import Field, Tag
 
-from structlearn.hpc.config.sections.named_unions import name_discriminator
-from structlearn.methods.options import Fraction, Natural, NonNegative, Positive, section
+from structlearn.hpc.config.sections.custom_code import CustomSection
+from structlearn.hpc.config.sections.named_unions import CUSTOM_TAG, name_discriminator
+from structlearn.methods.options import Count, Fraction, Natural, NonNegative, Positive, section
+
+Interval = Literal["step", "epoch"]
+WARMUP_KEYS: Final = ("warmup_epochs", "warmup_steps", "warmup_fraction")
 
 
 @section
@@ -14,6 +18,10 @@ class ScheduleSection:
 
     warmup_epochs: NonNegative = 0.0
     """Raise the learning rate linearly over this many epochs at the start, step by step."""
+    warmup_steps: Natural = 0
+    """The same, over this many steps."""
+    warmup_fraction: Fraction = 0.0
+    """The same, over this fraction of all steps."""
 
 
 @section
@@ -29,27 +37,61 @@ class StepSchedule(ScheduleSection):
 
     name: Literal["step"] = "step"
     milestones: tuple[Natural, ...]
-    """Numbers of epochs after which the learning rate falls."""
+    """Numbers of epochs, or of steps (see ``interval``), after which the learning rate falls."""
     factor: Positive = 0.1
     """Factor on the learning rate at each milestone."""
+    interval: Interval | None = None
+    """What the milestones count; null: steps if the run has the key ``steps``, else epochs."""
 
 
 @section
 class CosineSchedule(ScheduleSection):
-    """Lower the learning rate along half a cosine, epoch by epoch, from its full value to ``floor`` times that."""
+    """Lower the learning rate along half a cosine, from its full value to ``floor`` times that."""
 
     name: Literal["cosine"] = "cosine"
+    floor: Fraction = 0.0
+    """Factor on the learning rate that is approached at the end of the run."""
+    interval: Interval | None = None
+    """``step``: the rate falls after every step, from the end of the warm-up on. ``epoch``: it falls after every epoch.
+    null: by step if the run has the key ``steps``, else by epoch.
+    """
+
+
+@section
+class LinearSchedule(ScheduleSection):
+    """Lower the learning rate linearly, from its full value to ``floor`` times that."""
+
+    name: Literal["linear"] = "linear"
+    floor: Fraction = 0.0
+    """Factor on the learning rate that is approached at the end of the run."""
+    interval: Interval = "step"
+    """``step``: the rate falls after every step, from the end of the warm-up on. ``epoch``: after every epoch."""
+
+
+@section
+class WsdSchedule(ScheduleSection):
+    """Warmup-stable-decay: keep the full learning rate, then lower it step by step at the end of the run."""
+
+    name: Literal["wsd"] = "wsd"
+    decay_fraction: Annotated[float, Field(gt=0, le=1)] = 0.2
+    """Fraction of all steps over which the learning rate falls."""
+    decay_steps: Count | None = None
+    """Number of these steps, in place of ``decay_fraction``."""
+    decay: Literal["linear", "cosine", "sqrt"] = "linear"
+    """Shape of the decay; ``sqrt`` is 1 minus the square root of its progress."""
     floor: Fraction = 0.0
     """Factor on the learning rate that is approached at the end of the run."""
 
 
 @section
 class ExponentialSchedule(ScheduleSection):
-    """Multiply the learning rate by ``factor`` after every epoch."""
+    """Multiply the learning rate by ``factor`` after every epoch, or every step."""
 
     name: Literal["exponential"] = "exponential"
     factor: Annotated[float, Field(gt=0, le=1)] = 0.95
-    """Factor on the learning rate after every epoch."""
+    """Factor on the learning rate after every ``interval``."""
+    interval: Interval = "epoch"
+    """How often the learning rate falls."""
 
 
 @section
@@ -65,11 +107,32 @@ class PlateauSchedule(ScheduleSection):
     """Smallest improvement that counts: the loss must be lower than the best one by more than this."""
 
 
+@section
+class CustomSchedule(CustomSection, ScheduleSection):
+    """A scheduler by its path, such as `torch.optim.lr_scheduler:OneCycleLR`; other keys are passed to it.
+
+    It is called with an optimizer, and with the length of the run if its signature asks for that
+    ([more](optimizers.md#schedules)).
+    """
+
+    interval: Interval = "step"
+    """How often the scheduler is stepped."""
+
+
 ScheduleConfig = Annotated[
     Annotated[ConstantSchedule, Tag("constant")]
     | Annotated[StepSchedule, Tag("step")]
     | Annotated[CosineSchedule, Tag("cosine")]
+    | Annotated[LinearSchedule, Tag("linear")]
+    | Annotated[WsdSchedule, Tag("wsd")]
     | Annotated[ExponentialSchedule, Tag("exponential")]
-    | Annotated[PlateauSchedule, Tag("plateau")],
-    name_discriminator("constant"),
+    | Annotated[PlateauSchedule, Tag("plateau")]
+    | Annotated[CustomSchedule, Tag(CUSTOM_TAG)],
+    name_discriminator("constant", custom=True),
 ]
+
+
+def goes_by_step(schedule: ScheduleConfig, *, budget_in_steps: bool) -> bool:
+    """Return whether a schedule is a function of the step, rather than of the epoch."""
+    interval = "step" if isinstance(schedule, WsdSchedule) else getattr(schedule, "interval", "epoch")
+    return budget_in_steps if interval is None else interval == "step"

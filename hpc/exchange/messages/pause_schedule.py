@@ -1,5 +1,6 @@
 """When all ranks pause together: at the end of an epoch, for a checkpoint, or to stop."""
 
+from collections.abc import Callable
 from enum import Enum
 
 
@@ -21,18 +22,26 @@ class PauseSchedule:
         every_steps: steps per rank between two checkpoints; None: only at the ends of epochs.
         size: number of ranks.
         at_step: steps per rank after which there is one extra checkpoint; 0: none.
+        epoch_start: returns the steps per rank before an epoch (from 0); None: all epochs have ``steps_per_epoch``.
     """
 
-    def __init__(self, steps_per_epoch: int, every_steps: int | None, size: int, at_step: int = 0) -> None:
-        self._epoch_steps = steps_per_epoch * size
+    def __init__(
+        self,
+        steps_per_epoch: int,
+        every_steps: int | None,
+        size: int,
+        at_step: int = 0,
+        epoch_start: Callable[[int], int] | None = None,
+    ) -> None:
+        self._size, self._epoch_start = size, epoch_start or (lambda epoch: epoch * steps_per_epoch)
         self._save_every = every_steps * size if every_steps else None
         self._extra_save = at_step * size
-        self._epoch_end = self._epoch_steps
+        self._epoch_end = self._epoch_start(1) * size
         self._next_save = self._save_every
 
     def resume(self, epoch: int, total: int) -> None:
         """Resume in epoch ``epoch`` (from 0), after ``total`` steps. Every epoch gets at least one step."""
-        self._epoch_end = max((epoch + 1) * self._epoch_steps, total + 1)
+        self._epoch_end = max(self._epoch_start(epoch + 1) * self._size, total + 1)
         self._next_save = (total // self._save_every + 1) * self._save_every if self._save_every else None
         if total < self._extra_save:
             self._next_save = min(self._extra_save, self._next_save or self._extra_save)

@@ -180,7 +180,9 @@ class Feed:
 
 def change_of_one_step(tmp_path, clip_norm: float | None) -> float:
     """The length of the change that one step of the engine makes, at rate 1."""
-    from structlearn.hpc.callbacks.callback import Callback
+    from structlearn.hpc.budget import Budget
+    from structlearn.hpc.callbacks.callback import CallbackContext
+    from structlearn.hpc.callbacks.callback_list import CallbackList
     from structlearn.hpc.comm.single_process import SingleProcess
     from structlearn.hpc.components import Components
     from structlearn.hpc.config.run_config import Config
@@ -212,7 +214,8 @@ def change_of_one_step(tmp_path, clip_norm: float | None) -> float:
     components = Components(
         config, comm, device, training, model, training.begin(build_optimizer(config.optimizer, model)),
         NoExchangeStrategy(comm, model, PauseSchedule(1, None, 1), seed=0, consensus_every=None),
-        Doubles("regression", device, torch.float32), Callback(), Restructuring(), Feed(),
+        Doubles("regression", device, torch.float32),
+        CallbackList(CallbackContext(model, None, tmp_path)), Restructuring(), Feed(), Budget(1, 1),
         "", {}, None, {}, CheckpointManager(tmp_path, comm, "", 2, print), Heartbeat(tmp_path, 0, 1, {}), StopRequest(),
         RecordWriter(None, lambda *_: {}, 60.0),
     )  # fmt: skip

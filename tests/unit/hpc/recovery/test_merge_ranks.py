@@ -156,7 +156,9 @@ def shared_out(strategy: Any, steps: int, epoch: int, total: int, before: int) -
     state = SimpleNamespace(
         progress=RunProgress(epoch=epoch), steps_per_epoch=steps, recurrent_state=RecurrentState(None)
     )
-    redistribute_steps(state, SimpleNamespace(comm=strategy.comm, exchange=strategy), total, before)
+    redistribute_steps(
+        state, SimpleNamespace(comm=strategy.comm, exchange=strategy, config=SimpleNamespace(steps=None)), total, before
+    )
     return state
 
 

@@ -1,0 +1,108 @@
+"""The user's callbacks: build and check them, and report their errors by name and line."""
+
+import difflib
+import inspect
+from functools import partial
+from typing import Any, Final
+
+from structlearn.hpc.callbacks.callback import HOOKS, implements
+from structlearn.hpc.config.sections.callbacks import CallbackSection
+from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
+from structlearn.hpc.user_code import call_user_function, user_error_location
+
+_OTHER_NAMES: Final = {
+    "on_fit_start": "on_train_start",
+    "on_fit_end": "on_train_end",
+    "on_train_batch_start": "on_step_start",
+    "on_train_batch_end": "on_step_end",
+    "on_batch_start": "on_step_start",
+    "on_batch_end": "on_step_end",
+    "on_before_optimizer_step": "on_after_backward",
+    "on_pre_optimizer_step": "on_after_backward",
+    "on_validation_end": "on_epoch_end",
+    "on_evaluate": "on_epoch_end",
+}
+"""Our hook for those of Lightning and transformers whose spelling would not suggest it."""
+_ARGUMENTS: Final = dict.fromkeys(HOOKS, ("context",)) | {"state_dict": (), "load_state_dict": ("state",)}
+
+
+class CustomCallback:
+    """One entry of the key ``callbacks``.
+
+    Args:
+        key: its key, for error messages.
+        section: its class and options.
+
+    Attributes:
+        hooks: the hooks that it has, by name.
+
+    Raises:
+        ConfigError: it cannot be built, or is no callback.
+    """
+
+    def __init__(self, key: str, section: CallbackSection) -> None:
+        self.name, self._label = section.name, f"{key}: {section.name}"
+        self._callback = call_user_function(key, section, {})
+        self._check_methods()
+        self.hooks = {hook: partial(self._call, hook) for hook in HOOKS if implements(self._callback, hook)}
+
+    def state_dict(self) -> Any:
+        """Return a copy of its state; None if it has none. Raises ConfigError if a checkpoint cannot hold it."""
+        if not implements(self._callback, "state_dict"):
+            return None
+        try:
+            skeleton, tensors = flatten_state(self._call("state_dict"))
+        except TypeError as error:
+            raise ConfigError(
+                f"{self._label}: {error}; let state_dict return tensors, Python numbers, text and None, in dicts, "
+                f"lists and tuples"
+            ) from None
+        return unflatten_state(skeleton, {name: tensor.clone() for name, tensor in tensors.items()})
+
+    def load_state_dict(self, state: Any) -> None:
+        """Restore what :meth:`state_dict` returned."""
+        if state is not None and implements(self._callback, "load_state_dict"):
+            self._call("load_state_dict", state)
+
+    def _call(self, method: str, *arguments: Any) -> Any:
+        try:
+            return getattr(self._callback, method)(*arguments)
+        except Exception as error:
+            when = f" at step {arguments[0].step}" if method in HOOKS else ""
+            raise RunError(
+                f"{self._label}.{method} failed{when} with {type(error).__name__}: {error}{user_error_location(error)}"
+            ) from error
+
+    def _check_methods(self) -> None:
+        callback, allowed = self._callback, f"the hooks are {', '.join(HOOKS)}"
+        for name in dir(callback):
+            if (
+                name.startswith("on_")
+                and name not in HOOKS
+                and inspect.isroutine(inspect.getattr_static(callback, name, None))
+            ):
+                close = (
+                    _OTHER_NAMES.get(name) or difflib.get_close_matches(name.replace("begin", "start"), HOOKS, 1, 0)[0]
+                )
+                raise ConfigError(f"{self._label} has {name}, which is never called; did you mean {close}? ({allowed})")
+        if not any(implements(callback, hook) for hook in HOOKS):
+            raise ConfigError(f"{self._label} has no hook; {allowed}")
+        if implements(callback, "state_dict") != implements(callback, "load_state_dict"):
+            raise ConfigError(f"{self._label} has only one of state_dict and load_state_dict; a resumed run needs both")
+        for name, arguments in _ARGUMENTS.items():
+            if implements(callback, name) and not _accepts(getattr(callback, name), arguments):
+                raise ConfigError(
+                    f"{self._label}.{name} cannot be called with {len(arguments)} argument(s); define it as "
+                    f"{name}({', '.join(('self', *arguments))})"
+                )
+
+
+def _accepts(method: Any, arguments: tuple[str, ...]) -> bool:
+    try:
+        inspect.signature(method).bind(*arguments)
+    except TypeError:
+        return False
+    except ValueError:  # some C functions have no signature
+        return True
+    return True
