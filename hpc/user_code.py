@@ -26,16 +26,19 @@ def load_user_function(key: str, section: CustomSection) -> Callable[..., Any]:
     """
     if problem := missing_module_problem(key, section):  # unlike a new run, a finished run was not checked beforehand
         raise ConfigError(problem)
-    module, _, name = section.name.partition(":")
+    function: Callable[..., Any] = load_user_object(f"{key}.name", section.name)
+    return function
+
+
+def load_user_object(key: str, path: str) -> Any:
+    """Import and return ``package.module:name``, the value of a key. Raises ConfigError if there is no such object."""
+    module, _, name = path.partition(":")
     if (here := str(Path.cwd())) not in sys.path:
         sys.path.append(here)  # for a module in the current folder
     try:
-        function: Callable[..., Any] = attrgetter(name)(importlib.import_module(module))
+        return attrgetter(name)(importlib.import_module(module))
     except (ImportError, AttributeError) as error:
-        raise ConfigError(
-            f"{key}.name: {section.name} cannot be loaded ({error}); check the module and function"
-        ) from error
-    return function
+        raise ConfigError(f"{key}: {path} cannot be loaded ({error}); check the module and function") from error
 
 
 def call_user_function(
@@ -82,7 +85,8 @@ def _check_shared_names(key: str, section: CustomSection, function: Callable[...
         parameters = inspect.signature(function).parameters
     except (TypeError, ValueError):  # some C functions have no signature
         return
-    section_keys = {field.name for field in fields(section)} - {"name", "options"}
+    unset = {field.name for field in fields(section) if field.name == "collate" and not getattr(section, field.name)}
+    section_keys = {field.name for field in fields(section)} - {"name", "options"} - unset  # see shadowed_options.py
     if shared := sorted(section_keys & parameters.keys() - section.options.keys()):
         raise ConfigError(
             f"{key}.{shared[0]}: this key is the run's, but {section.name} has a parameter of the same name; rename "

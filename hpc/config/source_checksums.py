@@ -21,13 +21,21 @@ def custom_source_checksums(configs: Iterable[Config]) -> dict[str, str]:
 
     Installed packages and modules that cannot be found are skipped.
     """
-    named = {each.name.partition(":")[0]: None for config in configs for each in config.custom_sections.values()}
-    files = {module: _find_source_file(module) for module in named}
+    named = {path.partition(":")[0]: None for config in configs for path in _import_paths(config)}
+    files = {module: find_source_file(module) for module in named}
     return {module: _source_checksum(path) for module, path in files.items() if path is not None}
 
 
-def _find_source_file(module: str) -> Path | None:
-    """Return the source file of a module as it would be imported, also from the current folder."""
+def _import_paths(config: Config) -> list[str]:
+    collate = getattr(config.data, "collate", None) or ""
+    return [each.name for each in config.custom_sections.values()] + [collate] * (":" in collate)
+
+
+def find_source_file(module: str, *, installed: bool = False) -> Path | None:
+    """Return the source file of a module as it would be imported, also from the current folder.
+
+    Without `installed`, that of an installed package is not returned.
+    """
     places: list[str] | None = [*sys.path, str(Path.cwd())]
     origin = None
     for word in module.split("."):  # not by the dotted name: a folder without __init__.py would need its parent loaded
@@ -35,7 +43,7 @@ def _find_source_file(module: str) -> Path | None:
         if spec is None:
             return None
         places, origin = spec.submodule_search_locations, spec.origin
-    if origin is None or not origin.endswith(".py") or any(each in origin for each in _INSTALLED):
+    if origin is None or not origin.endswith(".py") or (not installed and any(each in origin for each in _INSTALLED)):
         return None
     return Path(origin)
 

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.data import constant_baseline
-from structlearn.hpc.data.batch_tree import Batch
-from structlearn.hpc.data.lazy_samples import LazySamples
+from structlearn.hpc.data.batch_tree import Batch, split_batch
+from structlearn.hpc.data.lazy_samples import SampleSet
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.data.stratified_sampling import Split
 
@@ -55,7 +55,7 @@ class TensorSamples:
         return self.inputs.nbytes + self.targets.nbytes
 
 
-Samples = TensorSamples | LazySamples
+Samples = TensorSamples | SampleSet
 """Samples in memory, or read lazily."""
 
 
@@ -168,6 +168,8 @@ class DataSet:
     @property
     def target_count(self) -> int:
         """Number of terms in the mean training loss: one for each sample, token, label or pixel."""
+        if self.example_batch is not None and self.task in {"sequence", "multilabel", "segmentation"}:
+            return len(self.train) * int(split_batch(self.example_batch)[1][0].numel())
         if self.task in {"sequence", "multilabel", "segmentation"} and isinstance(self.train, TensorSamples):
             return self.train.targets.numel()
         if self.task in {"multilabel", "segmentation"} and isinstance(self.train, ScannedTargets):

@@ -22,17 +22,24 @@ from structlearn.hpc.config.sections.data import (
 )
 from structlearn.hpc.config.sections.data_common import IMAGENET_MEAN_STD, MeanStd
 from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.data.batch_tree import describe_tree, map_tensors
 from structlearn.hpc.data.custom.map_style import MapStyleSamples
 from structlearn.hpc.data.dataset import DataSet, InputType, RawDataset, Samples, TensorSamples
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
 from structlearn.hpc.data.standardization import TargetScaler, configured_mean_std, loss_targets, mean_std
-from structlearn.hpc.data.train_test_split import draw_subset, split_dataset
+from structlearn.hpc.data.train_test_split import Partition, draw_subset, split_dataset
+from structlearn.hpc.data.trees.batcher import sole_input
+from structlearn.hpc.data.trees.stream import StreamSamples
+from structlearn.hpc.data.trees.stream_split import DEFAULT_LIMITS, ReadLimits, split_stream
+from structlearn.hpc.data.trees.tree_dataset import example_batch, training_batches_on_host
+from structlearn.hpc.data.trees.tree_samples import TreeSamples
 from structlearn.hpc.errors import ConfigError
 from structlearn.seeding import make_generator
 
 STATISTICS_SAMPLES: Final = 1000
 """Samples of a map-style dataset from which its mean and standard deviation are computed."""
 DIGITS_WHITE: Final = 16
+_NO_SCORE_NOTE: Final = "data: there is nothing to validate or test with, so that the run has no score"
 
 
 def load_dataset(
@@ -43,6 +50,7 @@ def load_dataset(
     check_files: bool = True,
     comm: Communicator | None = None,
     report: Callable[[str], None] = lambda _: None,
+    limits: ReadLimits = DEFAULT_LIMITS,
 ) -> DataSet:
     """Read, validate and split the dataset that a configuration names.
 
@@ -56,6 +64,7 @@ def load_dataset(
         check_files: check a folder of images for damaged files. One rank does this for all.
         comm: ranks that all call this, and share the hashing of image files.
         report: called with the progress of the hashing.
+        limits: limits on reading custom trees and streams.
 
     Raises:
         ConfigError: files are missing, or the data have fewer samples than requested.
@@ -63,7 +72,12 @@ def load_dataset(
     """
     pretrained = prior.pretrained
     data_seed = pretrained.data_seed(config, seed) if pretrained else seed
-    source = read_dataset(config, data_seed, prior, check_files=check_files, comm=comm, report=report)
+    source = read_dataset(config, data_seed, prior, check_files=check_files, comm=comm, report=report, limits=limits)
+    if isinstance(source.train, TreeSamples | StreamSamples):
+        assert isinstance(config, CustomData)
+        if isinstance(source.train, StreamSamples):  # the data's seed holds out what pretrained weights have not seen
+            return _tree_dataset(source, split_stream(source, config, data_seed, limits), config)
+        return _tree_dataset(source, split_dataset(source, config, seed, pretrained), config)
     scaler: TargetScaler | None = None
     content = ""
     (train, valid, test), split, split_notes = split_dataset(source, config, seed, pretrained)
@@ -101,10 +115,42 @@ def load_dataset(
         )
     outputs = len(source.labels)
     if not len(valid) and not len(test):
-        notes += ("data: there is nothing to validate or test with, so that the run has no score",)
+        notes += (_NO_SCORE_NOTE,)
     return DataSet(
         config.name, source.task, train, valid, test, shape, outputs, mean, std, source.labels, kind, notes,
         details, scaler, content, split,
+    )  # fmt: skip
+
+
+def _tree_dataset(source: RawDataset, partition: Partition, config: CustomData) -> DataSet:
+    """Return the dataset of samples whose batches are trees. Raises ConfigError if ``normalize`` does not apply."""
+    train, valid, test = partition.parts
+    assert isinstance(train, TreeSamples | StreamSamples)
+    example, notes = example_batch(train, config.batch_size), source.notes + partition.notes
+    inputs, mean, std = sole_input(example), torch.zeros(()), torch.ones(())
+    if config.normalize != "none" and (inputs is None or inputs.dtype == torch.int64):
+        raise ConfigError(
+            f"data.normalize: it scales one tensor of inputs that are not tokens, but a batch of {config.name} is "
+            f"{describe_tree(example)}; leave it out, and scale the inputs in the dataset or in data.collate"
+        )
+    if inputs is not None and inputs.dtype != torch.int64 and (train.batcher.is_pair or config.normalize != "none"):
+        some = [inputs]
+        if config.normalize == "channel":
+            batches = training_batches_on_host(train, STATISTICS_SAMPLES, config.batch_size)
+            some = [each for each in map(sole_input, batches) if each is not None]
+        if len({each.shape[1:] for each in some}) > 1:
+            raise ConfigError("data.normalize: channel needs inputs of one size; give numbers: {mean: ..., std: ...}")
+        mean, std = _input_mean_std(torch.cat(some), config)
+        example = map_tensors(lambda each: (each - mean) / std if each is inputs else each, example)
+    if source.task == "regression" and config.standardize_targets:
+        notes += ("data: the targets of dicts, streams and collated batches are not standardized; scale large ones",)
+    if not len(valid) and not len(test):
+        notes += (_NO_SCORE_NOTE,)
+    return DataSet(
+        config.name, source.task, train, valid, test, () if inputs is None else tuple(inputs.shape[1:]),
+        len(source.labels), mean, std, source.labels,
+        "int64" if inputs is not None and inputs.dtype == torch.int64 else "float32", notes, source.details,
+        split=partition.split, example_batch=example,
     )  # fmt: skip
 
 
@@ -116,6 +162,7 @@ def read_dataset(
     check_files: bool = True,
     comm: Communicator | None = None,
     report: Callable[[str], None] = lambda _: None,
+    limits: ReadLimits = DEFAULT_LIMITS,
 ) -> RawDataset:
     """Read the samples that a configuration names, without splitting them. Arguments are as for `load_dataset`.
 
@@ -144,7 +191,7 @@ def read_dataset(
         case CustomData():
             from structlearn.hpc.data.custom import user_function
 
-            return user_function.read_custom_data(config, seed, prior)
+            return user_function.read_custom_data(config, seed, prior, limits)
         case ImageFiles():
             return _read_published_images(config.name, files)
 

@@ -12,7 +12,7 @@ To stream another kind of record from disk, implement ``LazySamples``.
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future, wait
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, Self
+from typing import Any, NamedTuple, Protocol, Self, runtime_checkable
 
 import numpy as np
 import numpy.typing as npt
@@ -74,8 +74,8 @@ class BatchFormat:
     scaler: TargetScaler | None = None
 
 
-class LazySamples(Protocol):
-    """Samples that are read when a batch needs them, by several threads."""
+class SampleSet(Protocol):
+    """Samples that are not two tensors in memory, as far as splits and checksums need to know them."""
 
     @property
     def strata(self) -> npt.NDArray[np.int64] | None:
@@ -96,6 +96,11 @@ class LazySamples(Protocol):
     def sample_keys(self) -> npt.NDArray[np.uint64]:
         """Return a key for each sample, (N,), by which another run recognizes it. It ignores the target."""
         ...
+
+
+@runtime_checkable
+class LazySamples(SampleSet, Protocol):
+    """Pairs of inputs and targets that are read when a batch needs them, by several threads."""
 
     def start_batch(
         self, index: npt.NDArray[np.int64], epoch: int | None, threads: Executor, to: BatchFormat

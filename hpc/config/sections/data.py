@@ -1,8 +1,9 @@
 """The section ``data``: the data set that a run trains on."""
 
+import re
 from typing import Annotated, Any, Literal
 
-from pydantic import BeforeValidator, Tag
+from pydantic import AfterValidator, BeforeValidator, Tag
 
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.data_common import DataSection, Normalize
@@ -134,6 +135,17 @@ class Tabular(DataSection):
     range, such as positive numbers only."""
 
 
+def is_collate_name(value: Any) -> bool:
+    """Return whether a value is one that ``data.collate`` takes."""
+    return isinstance(value, str) and re.fullmatch(r"pad|[A-Za-z_][\w.]*:[A-Za-z_][\w.]*", value) is not None
+
+
+def _check_collate(value: str | None) -> str | None:
+    if value is not None and not is_collate_name(value):
+        raise ValueError("write pad, or package.module:function")
+    return value
+
+
 @section
 class CustomData(CustomSection, DataSection):
     """A function of your own that returns the samples.
@@ -159,6 +171,9 @@ class CustomData(CustomSection, DataSection):
     regression the default is true, except with a custom `loss` other than torch's MSE and L1. Predictions and the
     built-in loss are in the targets' own units all the same. Set it to false for a network whose outputs have a limited
     range, such as positive numbers only."""
+    collate: Annotated[str | None, AfterValidator(_check_collate)] = None
+    """How a list of samples becomes a batch. null: they are stacked, and must have one size; pad: they are padded to
+    the longest, with zeros, and with -100 in the targets; `package.module:function`: your function of that list."""
     threads: Count = 1
     """Number of threads of each rank that read samples of an object by index. More than one are for an object that
     several threads may use at once."""

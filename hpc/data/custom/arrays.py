@@ -22,6 +22,7 @@ from structlearn.hpc.errors import ConfigError
 Array = npt.NDArray[Any]
 KEPT_INTEGER_DTYPES: Final = (torch.uint8, torch.int64)
 """Integer dtypes that are not converted to float32: pixels and tokens."""
+SAME_SIZE_ADVICE: Final = "pad or cut them to one, or set data.collate: pad"
 
 
 def is_array(value: Any) -> bool:
@@ -50,7 +51,7 @@ def to_array(values: Any, what: str) -> Array:
     try:
         converted = np.asarray(values)
     except ValueError as error:  # a list of samples of several sizes
-        raise ConfigError(f"{what} have samples of different sizes ({error}); pad or cut them to one") from None
+        raise ConfigError(f"{what} have samples of different sizes ({error}); {SAME_SIZE_ADVICE}") from None
     if converted.dtype.kind == "O" and converted.ndim:
         converted = _to_string_array(converted, what)
     if converted.dtype.kind not in "biufU" or not converted.ndim:
@@ -67,6 +68,12 @@ def _to_host(values: Any) -> Any:
         return values
     values = values.detach().to("cpu")
     return values.float() if values.dtype == torch.bfloat16 else values
+
+
+def image_to_array(image: Any) -> Array:
+    """Return the pixels of a PIL image, uint8 (channels, height, width)."""
+    pixels = np.asarray(image if image.mode in {"L", "RGB"} else image.convert("RGB"))
+    return np.atleast_3d(pixels).transpose(2, 0, 1)
 
 
 def column_names(values: Any) -> list[str]:
@@ -99,7 +106,7 @@ def _to_string_array(converted: Array, what: str) -> Array:
     )
     if len(shapes) > 1:
         raise ConfigError(
-            f"{what} have samples of different sizes, such as {shapes[0]} and {shapes[1]}; pad or cut them to one"
+            f"{what} have samples of different sizes, such as {shapes[0]} and {shapes[1]}; {SAME_SIZE_ADVICE}"
         )
     raise ConfigError(
         f"{what} are an array of Python objects, such as {type(odd[0]).__name__} {str(odd[0])[:30]!r}; make it one of "

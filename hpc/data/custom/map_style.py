@@ -16,6 +16,7 @@ from structlearn.hpc.data import constant_baseline
 from structlearn.hpc.data.custom.arrays import (
     Array,
     check_parts_match,
+    image_to_array,
     to_array,
     to_finite_float32,
     to_input_tensor,
@@ -44,6 +45,10 @@ FINGERPRINT_SAMPLES: Final = 16
 MAX_HASHED_SAMPLES: Final = 20_000
 MAX_HASHED_VALUES: Final = 1 << 26
 """Limits on a dataset that is read once to hash its inputs. Samples of larger ones are recognized by index."""
+
+
+class NotAPairError(RunError):
+    """A sample is not an input and its target. Such a dataset is read as a tree."""
 
 
 class MapStyleDataset(Protocol):
@@ -117,8 +122,8 @@ class UserDataset:
             raise RunError(
                 f"{what} cannot be read: {type(error).__name__}: {error}{user_error_location(error)}"
             ) from error
-        if not isinstance(sample, tuple | list) or len(sample) != 2:
-            raise RunError(
+        if not _is_pair(sample):
+            raise NotAPairError(
                 f"{what} is of type {type(sample).__name__}; return an input and its target: (input, target)"
             )
         found = to_input_tensor(_add_batch_axis(sample[0]), f"{what}: its inputs", single=True)[0]
@@ -266,7 +271,7 @@ class MapStyleSamples:
                 )
                 raise RunError(
                     f"{self.origin.name}: {one}, but {other}, in one batch of {self.origin.part!r}; give all samples "
-                    f"one size and type"
+                    f"one size and type, or set data.collate: pad"
                 )
         return RawBatch(torch.stack([value for value, _ in samples]), torch.stack([target for _, target in samples]))
 
@@ -406,6 +411,21 @@ def _read_targets(origin: UserDataset, threads: int) -> tuple[Array, int]:
     return to_array([target for target, _ in read], what), max(largest for _, largest in read)
 
 
+def _is_pair(sample: Any) -> bool:
+    """Return whether a sample is an array of inputs and a target, which may be text."""
+    if not isinstance(sample, tuple | list) or len(sample) != 2:
+        return False
+    for value, kinds in zip(sample, ("biuf", "biufU"), strict=True):
+        try:
+            if isinstance(value, Mapping) or (
+                isinstance(value, tuple | list | str | None) and np.asarray(value).dtype.kind not in kinds
+            ):
+                return False
+        except ValueError:  # entries of several shapes
+            return False
+    return True
+
+
 def _hash_each(inputs: list[Tensor]) -> Keys:
     """Return the keys of single inputs, which may differ in shape."""
     if all(each.shape == inputs[0].shape for each in inputs):
@@ -416,6 +436,5 @@ def _hash_each(inputs: list[Tensor]) -> Keys:
 def _add_batch_axis(value: Any) -> Any:
     """Add a leading batch axis to a value. A PIL image becomes (1, channels, height, width)."""
     if hasattr(value, "getbands"):
-        pixels = np.asarray(value if value.mode in {"L", "RGB"} else value.convert("RGB"))
-        return np.atleast_3d(pixels).transpose(2, 0, 1)[None]
+        return image_to_array(value)[None]
     return value[None] if isinstance(value, Tensor | np.ndarray) else [value]

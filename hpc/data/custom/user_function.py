@@ -1,6 +1,7 @@
 """Custom data: call the user's function (``data.name: "module:function"``) and validate what it returns."""
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
@@ -18,13 +19,17 @@ from structlearn.hpc.data.custom.arrays import (
     to_input_tensor,
 )
 from structlearn.hpc.data.custom.class_names import encode_classes
-from structlearn.hpc.data.custom.map_style import MapStyleDataset, read_map_style
+from structlearn.hpc.data.custom.map_style import MapStyleDataset, NotAPairError, read_map_style
 from structlearn.hpc.data.custom.masks import MaskCounts, MaskEncoding, fit_mask_encoding, to_masks
 from structlearn.hpc.data.custom.rng import seeded_global_rngs
 from structlearn.hpc.data.custom.target_encoding import encode_targets, infer_task
 from structlearn.hpc.data.dataset import PartName, RawDataset, TensorSamples
 from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
+from structlearn.hpc.data.trees.columns import Columns, is_columns
+from structlearn.hpc.data.trees.stream import is_stream
+from structlearn.hpc.data.trees.stream_split import DEFAULT_LIMITS, ReadLimits
+from structlearn.hpc.data.trees.tree_dataset import read_trees
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.user_code import call_user_function
 from structlearn.seeding import seed_for
@@ -34,18 +39,21 @@ PART_NAMES: Final[Mapping[str, PartName]] = {
 }  # fmt: skip
 """The names that a function may give to the parts, mapped to the canonical ones."""
 RETURN_ADVICE: Final = (
-    "return (inputs, targets), an object with a length and samples by index, or a dict of these with the keys train, "
-    "valid and test"
+    "return (inputs, targets), an object with a length and samples by index, an IterableDataset, a dict of columns, "
+    "or a dict of these with the keys train, valid and test"
 )
 
 
-def read_custom_data(config: CustomData, seed: int, prior: PriorTraining = NO_PRIOR_TRAINING) -> RawDataset:
+def read_custom_data(
+    config: CustomData, seed: int, prior: PriorTraining = NO_PRIOR_TRAINING, limits: ReadLimits = DEFAULT_LIMITS
+) -> RawDataset:
     """Call the user's function, and return its samples.
 
     Args:
         config: the ``data`` section.
         seed: the master seed, which determines what the function draws from the global generators.
         prior: the model's prior training. A DataFrame with the columns used then is put into their order.
+        limits: limits on reading trees and streams.
 
     Raises:
         ConfigError: the function cannot be called, or returns something that no model can be trained on.
@@ -56,6 +64,50 @@ def read_custom_data(config: CustomData, seed: int, prior: PriorTraining = NO_PR
     if prior.evaluated and config.task == "auto":
         config = replace(config, task=prior.evaluated["task"])
     parts = _named_parts(result, name)
+    as_given = config.collate is not None or config.task == "custom"
+    if not as_given and not any(_holds_trees(each, config) for each in parts.values()):
+        with suppress(NotAPairError):
+            return _read_pairs(config, parts, name, seed, prior)
+    datasets = {part: _tree_dataset(each, name, part) for part, each in parts.items()}
+    return read_trees(config, datasets, name, seed, prior, limits)
+
+
+def _is_array_pair(result: Any) -> bool:
+    return isinstance(result, tuple | list) and len(result) == 2 and all(map(is_array, result))
+
+
+def _holds_trees(result: Any, config: CustomData) -> bool:
+    """Return whether a part is known not to hold (input, target) pairs by index, before a sample is read.
+
+    A lone numpy array and the four arrays of ``train_test_split`` are more likely mistakes, unless a task is given.
+    """
+    if isinstance(result, TensorDataset):
+        return len(result.tensors) != 2
+    if isinstance(result, tuple) and len(result) == 4 and config.task == "auto":
+        return False
+    columns = isinstance(result, Tensor | Mapping | tuple | list) and is_columns(result)
+    return (columns and not _is_array_pair(result)) or is_stream(result)
+
+
+def _tree_dataset(result: Any, name: str, part: PartName) -> Any:
+    """Return a part as a stream or as a map-style dataset. Raises ConfigError for anything else."""
+    if is_stream(result):
+        return result
+    if type(result) is TensorDataset or _is_array_pair(result):
+        result = tuple(getattr(result, "tensors", result))
+    if is_columns(result) and not isinstance(result, list):
+        result = Columns(result, f"{name}: the part {part!r}")
+    elif not isinstance(result, list | TensorDataset):
+        return _pair_or_dataset(result, f"{name} returned", part)
+    if not len(result):
+        raise ConfigError(f"{name} returned no samples for {part!r}; give some, or leave it out")
+    return result
+
+
+def _read_pairs(
+    config: CustomData, parts: Mapping[PartName, Any], name: str, seed: int, prior: PriorTraining
+) -> RawDataset:
+    """Return samples that are one array of inputs and one target. Raises NotAPairError for other samples."""
     forms = {part: _pair_or_dataset(each, f"{name} returned", part) for part, each in parts.items()}
     pairs = {part: each for part, each in forms.items() if isinstance(each, tuple)}
     objects = {part: each for part, each in forms.items() if not isinstance(each, tuple)}
@@ -133,7 +185,7 @@ def _named_parts(result: Any, name: str) -> dict[PartName, Any]:
     """Return the function's result as a dict with canonical part names."""
     if result is None:
         raise ConfigError(f"{name} returned nothing (None); {RETURN_ADVICE}")
-    if not isinstance(result, Mapping):
+    if not isinstance(result, Mapping) or (PART_NAMES.keys().isdisjoint(result) and _is_table(result)):
         return {"train": result}
     if unknown := [key for key in result if key not in PART_NAMES]:
         raise ConfigError(
@@ -147,16 +199,22 @@ def _named_parts(result: Any, name: str) -> dict[PartName, Any]:
     return parts
 
 
+def _is_table(result: Mapping[Any, Any]) -> bool:
+    """Return whether a dict holds columns, and not parts under wrong names."""
+    return is_columns(result) and any(map(is_array, result.values()))
+
+
 def _pair_or_dataset(result: Any, returned: str, part: PartName) -> tuple[Any, Any] | MapStyleDataset:
     """Return a part as a pair of arrays or as a map-style dataset. Raises ConfigError for anything else."""
     if isinstance(result, TensorDataset) and len(result.tensors) == 2:
         return result.tensors[0], result.tensors[1]
-    if isinstance(result, tuple | list) and len(result) == 2 and all(map(is_array, result)):
+    if _is_array_pair(result):
         return result[0], result[1]
     by_index = hasattr(result, "__len__") and hasattr(result, "__getitem__")
     if not by_index or isinstance(result, tuple | str | bytes | Mapping) or is_array(result):
         length = f" of {len(result)}" if isinstance(result, tuple) else ""
-        raise ConfigError(f"{returned} {type(result).__name__}{length} for {part!r}; {RETURN_ADVICE}")
+        hint = "; for samples without targets set data.task: custom" if is_array(result) else ""
+        raise ConfigError(f"{returned} {type(result).__name__}{length} for {part!r}; {RETURN_ADVICE}{hint}")
     if not len(result):
         raise ConfigError(f"{returned} no samples for {part!r}; give some, or leave it out")
     found: MapStyleDataset = result

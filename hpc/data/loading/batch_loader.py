@@ -2,7 +2,7 @@
 
 import copy
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Literal, Self
 
 import numpy as np
@@ -19,7 +19,7 @@ EVALUATION_BATCH = 256
 class BatchLoader(ABC):
     """Load the batches of a dataset for one rank, onto its device.
 
-    Every batch is a pure function of the seed and the step, so a loader has no state to checkpoint.
+    Every batch is a pure function of the seed and the step, so only a stream has state to checkpoint: its position.
 
     Args:
         samples: number of training samples.
@@ -57,6 +57,13 @@ class BatchLoader(ABC):
         other._rank, other._world_size = rank, world_size  # noqa: SLF001 - one of this class
         other.steps_per_epoch = steps_per_epoch(self._samples, self._batch_size, world_size, self._accumulation_steps)
         return other
+
+    def state_dict(self, step: int) -> dict[str, int]:
+        """Return what is needed to continue after `step` steps, with any number of ranks."""
+        return {}
+
+    def load_state_dict(self, state: Mapping[str, int], step: int) -> None:
+        """Let step `step` continue from the result of :meth:`state_dict`."""
 
     def training_batches(self, step: int) -> Iterator[Batch]:
         """Yield this rank's training batches endlessly, skipping the first ``step`` steps."""

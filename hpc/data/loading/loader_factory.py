@@ -1,4 +1,4 @@
-"""The choice between the in-memory and the streaming loader."""
+"""The choice of a dataset's loader."""
 
 import torch
 
@@ -7,10 +7,15 @@ from structlearn.hpc.config.sections.data import (
     DataConfig,
 )
 from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.data.batch_tree import iter_tensors
 from structlearn.hpc.data.dataset import DataSet, TensorSamples
 from structlearn.hpc.data.loading.batch_loader import BatchLoader
 from structlearn.hpc.data.loading.in_memory import InMemoryLoader
+from structlearn.hpc.data.loading.stream_loader import StreamLoader
 from structlearn.hpc.data.loading.streaming import StreamingLoader
+from structlearn.hpc.data.loading.tree_loader import TreeLoader
+from structlearn.hpc.data.trees.stream import StreamSamples
+from structlearn.hpc.data.trees.tree_samples import TreeSamples
 from structlearn.hpc.errors import ConfigError
 
 
@@ -44,7 +49,8 @@ def build_loader(
     Raises:
         ConfigError: there are too few samples for one global batch, or a key does not apply to such samples.
     """
-    if channels_last and len(dataset.input_shape) != 3:
+    has_images = len(dataset.input_shape) == 3 or any(each.dim() == 4 for each in iter_tensors(dataset.example_batch))
+    if channels_last and not has_images:
         raise ConfigError(
             f"compute.channels_last: only images have channels, but a sample of {dataset.name} is "
             f"{dataset.input_shape}; leave it false"
@@ -58,6 +64,11 @@ def build_loader(
         raise ConfigError(
             f"data.placement: device is for data in memory, and {dataset.name} gives samples one by one; leave it out"
         )
+    if isinstance(dataset.train, TreeSamples | StreamSamples):
+        return (TreeLoader if isinstance(dataset.train, TreeSamples) else StreamLoader)(
+            dataset, config.batch_size, device, seed=seed, rank=rank, world_size=world_size,
+            channels_last=channels_last, ahead=config.prefetch,
+        )  # fmt: skip
     return StreamingLoader(
         dataset, config.batch_size, device, seed=seed, rank=rank, world_size=world_size, channels_last=channels_last,
         threads=(isinstance(config, ImageFolders | CustomData) and config.threads) or cores, ahead=config.prefetch,

@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from structlearn.hpc.data.dataset import DataSet, PartName, TensorSamples
+from structlearn.hpc.data.dataset import DataSet, PartName
 from structlearn.hpc.data.lazy_samples import BatchFormat, LazySamples, PendingBatch, RawBatch
 from structlearn.hpc.data.loading.batch_loader import Batch, BatchLoader
 
@@ -48,7 +48,7 @@ class StreamingLoader(BatchLoader):
         ahead: int = 2,
     ) -> None:
         super().__init__(len(dataset.train), batch_size, seed=seed, rank=rank, world_size=world_size)
-        self._parts = {name: part for name, part in dataset.parts().items() if not isinstance(part, TensorSamples)}
+        self._parts = {name: part for name, part in dataset.parts().items() if isinstance(part, LazySamples)}
         scaler = dataset.scaler and dataset.scaler.to(device)
         self._format = BatchFormat(device, dataset.mean.to(device), dataset.std.to(device), channels_last, scaler)
         self._ahead = ahead

@@ -1,0 +1,80 @@
+"""Arrays with a row for each sample, in a dict or a tuple, as a map-style dataset."""
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from structlearn.hpc.data.batch_tree import Batch
+from structlearn.hpc.data.custom.arrays import is_array
+from structlearn.hpc.data.stratified_sampling import Indices
+from structlearn.hpc.data.trees.collate import array_to_tensor
+from structlearn.hpc.errors import ConfigError
+
+
+def is_columns(value: Any) -> bool:
+    """Return whether a value is an array, or dicts and tuples of arrays."""
+    if isinstance(value, Mapping | tuple):
+        return bool(value) and all(map(is_columns, value.values() if isinstance(value, Mapping) else value))
+    return is_array(value) and getattr(value, "ndim", 1) > 0
+
+
+class Columns:
+    """A dataset whose samples have the structure of `tree`, with one row of each column.
+
+    Args:
+        tree: the columns; see :func:`is_columns`.
+        what: name of the data in errors.
+
+    Raises:
+        ConfigError: the columns differ in length.
+    """
+
+    def __init__(self, tree: Any, what: str) -> None:
+        self.tree = _map_columns(_to_column, tree)
+        (first, column), *others = _named_columns(self.tree, "")
+        self._length = len(column)
+        for name, other in others:
+            if len(other) != self._length:
+                raise ConfigError(
+                    f"{what} has {self._length} rows in {first}, but {len(other)} in {name}; give each column a row "
+                    f"for each sample"
+                )
+        self.has_only_tensors = all(isinstance(each, Tensor) for _, each in _named_columns(self.tree, ""))
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __getitem__(self, index: int) -> Any:
+        """Return a sample. Its tensors are copies, since a collate function may change them."""
+        return _map_columns(lambda each: each[index].clone() if isinstance(each, Tensor) else each[index], self.tree)
+
+    def select_rows(self, index: Indices) -> Batch:
+        """Return the stacked samples, if all columns are tensors."""
+        rows = torch.from_numpy(index)
+        return _map_columns(lambda column: column.index_select(0, rows), self.tree)
+
+
+def _to_column(values: Any) -> Tensor | list[Any]:
+    if isinstance(values, list):
+        return values
+    if isinstance(values, Tensor):
+        return values.detach().to("cpu", torch.float32 if values.dtype == torch.float64 else values.dtype)
+    array = np.asarray(values)
+    return array_to_tensor(array) if array.dtype.kind in "biuf" else list(array.tolist())
+
+
+def _map_columns(function: Callable[[Any], Any], tree: Any) -> Any:
+    if isinstance(tree, Mapping):
+        return {key: _map_columns(function, value) for key, value in tree.items()}
+    return tuple(_map_columns(function, each) for each in tree) if isinstance(tree, tuple) else function(tree)
+
+
+def _named_columns(tree: Any, path: str) -> Iterator[tuple[str, Any]]:
+    if isinstance(tree, dict | tuple):
+        for key, value in tree.items() if isinstance(tree, dict) else enumerate(tree):
+            yield from _named_columns(value, f"{path}[{key!r}]")
+    else:
+        yield path, tree

@@ -1,0 +1,149 @@
+"""Samples of any structure that are read by index: from a map-style dataset, a list, or columns."""
+
+from dataclasses import dataclass, replace
+from typing import Any, Final, Self
+
+import numpy as np
+from torch import Tensor
+from torch.utils.data import Subset
+
+from structlearn.hpc.data.batch_tree import Batch
+from structlearn.hpc.data.custom.map_style import FINGERPRINT_SAMPLES, MAX_HASHED_SAMPLES
+from structlearn.hpc.data.dataset import PartName
+from structlearn.hpc.data.sample_hashing import Keys, splitmix64
+from structlearn.hpc.data.stratified_sampling import Indices
+from structlearn.hpc.data.trees.batcher import Batcher
+from structlearn.hpc.data.trees.columns import Columns
+from structlearn.hpc.data.trees.tree_hash import count_bytes, hash_tree, split_sample
+from structlearn.hpc.errors import RunError
+from structlearn.hpc.user_code import user_error_location
+from structlearn.seeding import per_sample_uniforms
+
+MAX_HASHED_BYTES: Final = 1 << 26
+"""Limit on a dataset that is read once to hash its inputs. Samples of larger ones are recognized by index."""
+_CHUNK: Final = 256
+
+
+def evenly_spaced(samples: int, count: int) -> Indices:
+    """Return up to `count` evenly spaced indices below `samples`."""
+    count = min(count, samples)
+    return np.arange(count) * (samples - 1) // max(count - 1, 1)
+
+
+@dataclass(frozen=True, eq=False)
+class TreeSamples:
+    """A subset of a dataset whose batches are trees.
+
+    Attributes:
+        dataset: an object with a length and samples by index.
+        part: the part of the data that it holds.
+        batcher: makes the batches.
+        indices: the samples' indices in the dataset.
+        classes: the class of each sample of the dataset; None if there are none, or they are unknown.
+        checksum: the fingerprint, for samples from a stream, whose number depends on ``evaluation.samples``.
+    """
+
+    dataset: Any
+    part: PartName
+    batcher: Batcher
+    indices: Indices
+    classes: Indices | None = None
+    checksum: str = ""
+
+    @classmethod
+    def of(cls, dataset: Any, part: PartName, batcher: Batcher, checksum: str = "") -> Self:
+        """Return all samples of a dataset."""
+        return cls(dataset, part, batcher, np.arange(len(dataset)), checksum=checksum)
+
+    def __len__(self) -> int:
+        return len(self.indices)
+
+    @property
+    def strata(self) -> Indices | None:
+        """The class of each sample, if it is known."""
+        return None if self.classes is None else self.classes[self.indices]
+
+    @property
+    def in_memory(self) -> bool:
+        """Whether reading a sample runs none of the user's code."""
+        return type(self.dataset) in {list, Columns}
+
+    def select(self, index: Tensor) -> Self:
+        """Return the samples with these indices."""
+        return replace(self, indices=self.indices[index.numpy()])
+
+    def fingerprint(self) -> str:
+        """Return a string that changes with the selection of samples, and with their values.
+
+        It covers all values in memory, and otherwise those of a few samples, and the classes.
+        """
+        if self.checksum or not len(self):
+            return self.checksum
+        if self.in_memory:
+            values = self.dataset.tree if isinstance(self.dataset, Columns) else self.dataset
+        else:
+            values = self.batcher.reader.call(lambda: self.read_samples(evenly_spaced(len(self), FINGERPRINT_SAMPLES)))
+        return f"{len(self.dataset)} {hash_tree((self.indices, self.classes, values)):016x}"
+
+    def sample_keys(self) -> Keys:
+        """Return a hash of each sample's inputs or, if the dataset is large and not in memory, of its index."""
+
+        def read_keys() -> Keys:
+            if not self.in_memory:
+                base, index = _unwrap_subsets(self.dataset, self.indices)
+                first = split_sample(self.of(base, self.part, self.batcher).read_samples(np.zeros(1, np.int64))[0])[0]
+                if len(base) > MAX_HASHED_SAMPLES or len(base) * count_bytes(first) > MAX_HASHED_BYTES:
+                    return splitmix64(index.astype(np.uint64) + np.uint64(hash_tree(first)))
+            chunks = np.split(np.arange(len(self)), range(_CHUNK, len(self), _CHUNK))
+            samples = (each for chunk in chunks for each in self.read_samples(chunk))
+            return np.array([hash_tree(split_sample(each)[0]) for each in samples], np.uint64)
+
+        return self.batcher.reader.call(read_keys)
+
+    def read_batch(self, index: Indices, epoch: int | None = None) -> Batch:
+        """Read and collate samples, in a reader thread. Random numbers depend on seed, epoch and samples only."""
+        chosen = self.indices[index]
+        what = f"the batch of {self.part!r} that begins with sample {chosen[0]}"
+        stacks = isinstance(self.batcher.collate, str)
+        if stacks and isinstance(self.dataset, Columns) and self.dataset.has_only_tensors:
+            return self.batcher.convert(self.dataset.select_rows(chosen), what)
+        draw = 0 if stacks else self._draws(chosen[:1], epoch)[0][1]
+        return self.batcher.make_batch(self.read_samples(index, epoch), draw, what)
+
+    def read_samples(self, index: Indices, epoch: int | None = None) -> list[Any]:
+        """Read samples, in a reader thread. Raises RunError if the dataset raises an error."""
+        chosen, reader = self.indices[index], self.batcher.reader
+        reader.report_progress()
+        if self.in_memory:
+            return [self.dataset[each] for each in chosen.tolist()]
+        base, rows = _unwrap_subsets(self.dataset, chosen)
+        draws, samples = self._draws(chosen, epoch), list[Any]()
+        at_once = callable(getattr(base, "__getitems__", None))
+        try:
+            if at_once:
+                with reader.seeded(draws[0][0]):
+                    return list(base.__getitems__(rows.tolist()))
+            for row, (draw, _) in zip(rows.tolist(), draws, strict=True):
+                with reader.seeded(draw):
+                    samples.append(base[row])
+                reader.report_progress()
+        except Exception as error:
+            which = f"the batch that begins with sample {chosen[0]}" if at_once else f"sample {chosen[len(samples)]}"
+            raise RunError(
+                f"{self.batcher.name}: {which} of {self.part!r} cannot be read: {type(error).__name__}: {error}"
+                f"{user_error_location(error)}"
+            ) from error
+        return samples
+
+    def _draws(self, chosen: Indices, epoch: int | None) -> list[list[int]]:
+        """Return two seeds for each sample: to read it, and to collate a batch that begins with it."""
+        shares = per_sample_uniforms(self.batcher.seed, "data", 0 if epoch is None else 1 + epoch, chosen, 2)
+        draws: list[list[int]] = (shares * 2.0**53).astype(np.int64).tolist()
+        return draws
+
+
+def _unwrap_subsets(dataset: Any, index: Indices) -> tuple[Any, Indices]:
+    """Return the dataset behind torch's Subset, and the indices in it. A subclass may change the samples."""
+    while type(dataset) is Subset:
+        dataset, index = dataset.dataset, np.array([int(dataset.indices[each]) for each in index.tolist()], np.int64)
+    return dataset, index

@@ -1,0 +1,186 @@
+"""Streams: sharding, passes, held-out samples, and resuming."""
+
+import json
+import random
+import re
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from itertools import count, cycle, islice
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import IterableDataset, default_collate
+
+from structlearn.hpc.config.sections.data import CustomData
+from structlearn.hpc.data import DataSet, ReadLimits, build_loader, load_dataset
+from structlearn.hpc.data.trees import stream_split
+from structlearn.hpc.errors import RunError
+
+Loaded = Callable[..., DataSet]
+ALL = {"validation": 0.0, "test": 0.0}
+
+
+class Stream(IterableDataset[Any]):
+    """Samples whose numbers a function gives for each pass."""
+
+    def __init__(self, numbers: Callable[[int], Iterable[float]]) -> None:
+        self.numbers, self.epoch, self.opened = numbers, 0, list[int]()
+
+    def set_epoch(self, epoch: int) -> None:
+        self.epoch = epoch
+
+    def __iter__(self) -> Iterator[Any]:
+        self.opened.append(self.epoch)
+        return ({"x": torch.tensor([float(each)])} for each in self.numbers(self.epoch))
+
+
+@pytest.fixture(autouse=True)
+def _small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in (("SCANNED", 100), ("HEAD", 8), ("MAX_COUNTED", 500), ("MAX_EVALUATION", 50)):
+        monkeypatch.setattr(stream_split, f"{name}_SAMPLES", value)
+
+
+@pytest.fixture
+def load_stream(user_module: Any) -> Loaded:
+    """Load what a function returns, with limits."""
+
+    def load(result: Any, limits: ReadLimits = stream_split.DEFAULT_LIMITS, **keys: Any) -> DataSet:
+        user_module.load = lambda: result
+        return load_dataset(CustomData(name="mine:load", **keys), 0, limits=limits)
+
+    return load
+
+
+def loader(dataset: DataSet, batch_size: int, rank: int = 0, world_size: int = 1, accumulate: int = 1) -> Any:
+    config = CustomData(name="mine:load", batch_size=batch_size)
+    found = build_loader(dataset, config, torch.device("cpu"), seed=0, rank=rank, world_size=world_size)
+    return found.with_accumulation(accumulate)
+
+
+def numbers(batches: Iterable[Any], limit: int | None = None) -> list[float]:
+    return [value for batch in islice(batches, limit) for value in batch["x"].flatten().tolist()]
+
+
+def shuffled(epoch: int) -> list[int]:
+    return random.Random(epoch).sample(range(50), 50)
+
+
+def test_ranks_share_the_passes_without_gap_or_overlap(load_stream: Loaded) -> None:
+    data = load_stream(Stream(lambda epoch: shuffled(epoch)[: 23 + epoch]), **ALL)
+    expected = [each for epoch in range(5) for each in shuffled(epoch)[: 23 + epoch]][:120]
+    assert numbers(loader(data, 12).training_batches(0), 10) == expected
+    ranks = [loader(data, 2, rank, 3, accumulate=2).training_batches(0) for rank in range(3)]
+    assert [each for _ in range(10) for batches in ranks for each in numbers(batches, 2)] == expected
+
+
+def test_a_pause_keeps_the_stream_open_and_a_resume_replays_one_pass(load_stream: Loaded, user_module: Any) -> None:
+    collated = list[float]()
+
+    def collate(samples: list[Any]) -> Any:
+        collated.append(float(samples[0]["x"]))
+        return default_collate(samples)
+
+    user_module.collate, stream = collate, Stream(lambda epoch: range(100 * epoch, 100 * epoch + 25))
+    data = load_stream(stream, collate="mine:collate", **ALL)
+    stream.opened.clear()
+    first = loader(data, 4)
+    seen = [each for step in range(0, 15, 5) for each in numbers(first.training_batches(step), 5)]
+    assert seen == [*range(25), *range(100, 125), *range(200, 210)]
+    state = json.loads(json.dumps(first.state_dict(15)))
+    data.train.batcher.reader.call(lambda: None)  # type: ignore[union-attr]
+    assert stream.opened == [0, 1, 2]
+    collated.clear()
+    second = loader(data, 3, rank=1, world_size=2)
+    second.load_state_dict(state, 9)
+    assert numbers(second.training_batches(9), 2) == [213, 214, 215, 219, 220, 221]
+    assert stream.opened[3] == 2
+    assert collated[0] == 213
+
+
+@pytest.mark.parametrize("seeds_torch", [False, True])
+def test_random_numbers_follow_from_the_position(load_stream: Loaded, user_module: Any, seeds_torch: bool) -> None:
+    def drawn(epoch: int) -> Iterator[float]:
+        if seeds_torch:
+            torch.manual_seed(epoch)
+        for _ in range(30):
+            yield float(torch.rand(())) + random.random() + np.random.rand()  # noqa: NPY002
+
+    user_module.collate = lambda samples: {**default_collate(samples), "mask": torch.rand(1) + random.random()}
+    data = load_stream(Stream(drawn), collate="mine:collate")
+    before, whole = torch.get_rng_state(), loader(data, 4)
+    batches = list(islice(whole.training_batches(0), 3))
+    assert numbers(whole.evaluation_batches("valid"))
+    batches += islice(whole.training_batches(3), 9)
+    torch.testing.assert_close(list(islice(loader(data, 4).training_batches(7), 5)), batches[7:], rtol=0, atol=0)
+    assert numbers(loader(data, 3).training_batches(0), 16) == numbers(batches)
+    assert len(set(numbers(batches))) == 48
+    assert torch.equal(torch.get_rng_state(), before)
+
+
+@pytest.mark.parametrize(
+    "order",
+    [lambda _: range(50), shuffled, lambda _: cycle(range(50)), lambda _: (i + random.random() / 2 for i in range(50))],
+    ids=["fixed", "shuffled", "cyclic", "augmented"],
+)
+def test_held_out_samples_are_never_trained_on(load_stream: Loaded, order: Any) -> None:
+    batches = loader(load_stream(Stream(order)), 4)
+    valid, test = (list(map(int, numbers(batches.evaluation_batches(part)))) for part in ("valid", "test"))
+    train = list(map(int, numbers(batches.training_batches(0), 27)))
+    assert (len(valid), len(test)) == (4, 10)
+    for start in (0, 36, 72):
+        assert sorted(train[start : start + 36] + valid + test) == list(range(50))
+
+
+def test_the_length_is_found_only_for_epochs(load_stream: Loaded) -> None:
+    by_epochs, sized = ReadLimits(needs_length=True), type("Sized", (Stream,), {"__len__": lambda _: 1000})
+    assert len(load_stream(Stream(lambda _: range(300)), by_epochs).train) == 300 - 28
+    assert len(load_stream(sized(lambda _: range(1000)), by_epochs, **ALL).train) == 1000
+    endless = Stream(lambda _: count())
+    assert numbers(loader(load_stream(endless, **ALL), 2).training_batches(400), 1) == [800, 801]
+    assert numbers(loader(load_stream(endless, by_epochs, train_size=3, **ALL), 2).training_batches(1), 1) == [2, 0]
+    with pytest.raises(RunError, match=r"more than 500 samples.*give the key steps"):
+        load_stream(endless, by_epochs)
+
+
+def test_validation_streams_are_bounded(load_stream: Loaded) -> None:
+    parts = {name: Stream(lambda _: count()) for name in ("train", "valid", "test")}
+    whole, few = load_stream(parts), load_stream(parts, ReadLimits(evaluation_samples=7))
+    assert (len(whole.valid), whole.fingerprint()) == (50, few.fingerprint())
+    assert numbers(each for rank in (0, 1) for each in loader(few, 2, rank, 2).evaluation_batches("test")) == [
+        *range(7)
+    ]
+    assert "scores are of the first 7 samples of the stream 'valid' (evaluation.samples)" in few.notes
+
+
+def test_a_stream_that_hangs_ends_at_the_deadline(load_stream: Loaded) -> None:
+    released = threading.Event()
+    with pytest.raises(RunError, match=r"mine:load gave no sample for 0\.05 s.*compute\.deadline_s"):
+        load_stream(Stream(lambda _: [released.wait(60)]), ReadLimits(deadline_s=0.05))
+    released.set()
+
+
+def used_up() -> Stream:
+    once = iter(range(60))
+    return Stream(lambda _: once)
+
+
+@pytest.mark.parametrize(
+    ("make", "keys", "message"),
+    [
+        (lambda: Stream(lambda _: []), {}, "returned no samples for 'train'"),
+        (used_up, {}, "must start again from the beginning"),
+        (used_up, ALL, "must start again from the beginning"),
+        (
+            lambda: Stream(lambda _: (1 / (40 - i) for i in count())),
+            {},
+            "sample 40 of the stream 'train' cannot be read",
+        ),
+        (lambda: Stream(shuffled), {"threads": 2}, "data.threads: got 2, but one thread reads a stream"),
+        (lambda: Stream(shuffled), {"train_size": 40}, "data.train_size: the stream has 36 training samples"),
+    ],
+)
+def test_what_cannot_be_used(load_stream: Loaded, make: Any, keys: Any, message: str) -> None:
+    with pytest.raises(RunError, match=re.escape(message)):
+        load_stream(make(), **keys)
