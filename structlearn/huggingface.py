@@ -1,4 +1,4 @@
-"""transformers' `Trainer` for a prepared model. No other module imports transformers."""
+"""transformers' `Trainer` for a prepared model. Nothing imports this module, so transformers stays optional."""
 
 from __future__ import annotations
 

@@ -54,7 +54,8 @@ class ModelLossTask(Task):
         if self.batch_reduction == "weighted":
             weight = self._count(batch) / self.typical_count
             loss = torch.where(weight == 0, 0.0, loss)
-        return BatchLoss(loss, loss.detach(), weight, find_logits(output), split_batch(batch)[1])
+        targets = self.call.shift_targets(split_batch(batch)[1])
+        return BatchLoss(loss, loss.detach(), weight, find_logits(output), targets)
 
     def predict(self, model: ForwardFn, batch: Batch) -> tuple[Tensor, Any]:
         """Return the model's logits for a batch, in float32, and the targets that they predict."""

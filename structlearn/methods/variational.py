@@ -1,5 +1,6 @@
 """The `variational` method: variational inference with a Gaussian posterior over the weights."""
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Literal
 
 from structlearn import method_defaults as defaults
@@ -55,8 +56,14 @@ class variational(Method):
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model."""
         from structlearn import regularizers
+        from structlearn.torch_utils.example_inputs import call_on_copy, example_arguments
+        from structlearn.torch_utils.model_outputs import find_logits
 
         refuse_tasks(setting, "it averages the predictions of a built-in task over draws", "custom")
+        if hasattr(model, "main_input_name") and isinstance(setting.inputs, Mapping):  # a model of transformers
+            output = call_on_copy(model, example_arguments(model, setting.inputs))
+            if find_logits(output) is None:
+                raise ValueError(f"it averages logits over draws, and a {type(output).__name__} has none; leave it out")
         return regularizers.Variational(
             model, strength=setting.share(self.strength, self.share), prior=self.prior,
             prior_deviation=self.prior_deviation, deviation=self.deviation, samples=self.samples, task=setting.task,

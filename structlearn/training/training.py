@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import warnings
 from math import inf
 from typing import TYPE_CHECKING, Any
 
@@ -333,6 +334,13 @@ class Training:
         and no regularizers. Training can continue afterwards.
         """
         self._manual_updates.check()
+        has_stepped = self._optimizer is not None and bool(self._optimizer.state)
+        if self.pruner and has_stepped and not self._tracker.epochs and hasattr(self.model, "main_input_name"):
+            warnings.warn(  # transformers' own Trainer has made the steps, most likely
+                "no unit was removed, because run.end_epoch was never called; call it after each epoch, or train with "
+                "structlearn.huggingface.Trainer",
+                stacklevel=2,
+            )
         with self._manual_updates.detached():
             model, regularizers = deep_copy((self.model, self.regularizers), self.model)
         for each in self._cut_followers():

@@ -32,6 +32,7 @@ def modules_of(*packages: str) -> list[str]:
 def methods(names: set[str]) -> set[str]:
     """Of the modules, those that a network is trained with: structlearn without options and the rest of the house."""
     rest = {"hpc", "jobs", "analysis", "methods", "step_hook", "training", "_old_names", "spellings", "method_defaults"}
+    rest.add("huggingface")
     return {name for name in names if name.startswith("structlearn.") and name.split(".")[1] not in rest}
 
 
@@ -116,5 +117,6 @@ def test_structlearn_names_torch_numpy_and_the_standard_library_only() -> None:
             for name in names:
                 named.setdefault(name.partition(".")[0], set()).add(path.name)
     assert "torch" in named
+    assert named.pop("transformers") | named.pop("safetensors") == {"huggingface.py"}
     assert named.pop("pydantic") | named.pop("pydantic_core") <= options
     assert {name: files for name, files in named.items() if name not in allowed} == {}

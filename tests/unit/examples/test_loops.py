@@ -48,6 +48,14 @@ def test_an_example_learns_and_ends_with_a_smaller_network(environment, command)
     learnt(started(environment, EXAMPLES / command[0]))
 
 
+@pytest.mark.slow
+@needs("transformers")
+def test_the_trainer_example_learns_and_saves_a_sparse_model(monkeypatch, capsys):
+    monkeypatch.syspath_prepend(EXAMPLES)
+    assert runpy.run_path(str(EXAMPLES / "loop_trainer.py"))["accuracy"] > 0.8
+    assert "50% of the saved output layer is zero" in capsys.readouterr().out
+
+
 def learnt(printed):
     assert len(re.findall(r"^epoch \d+: accuracy", printed, re.MULTILINE)) == 10
     accuracy, parameters = re.findall(r"^plain network: accuracy (\S+), (\d+) param", printed, re.MULTILINE)[0]

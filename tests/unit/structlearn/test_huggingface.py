@@ -230,6 +230,11 @@ def test_the_plain_trainer_does_not_bypass_a_method(tmp_path):
     ours = trainer_of(prepared("bert"), "bert", tmp_path, eval_strategy="no")
     with pytest.raises(RuntimeError, match=r"structlearn\.huggingface\.Trainer"):
         transformers.Trainer(prepared("bert", m.ema()).model, ours.args, train_dataset=ours.train_dataset).train()
+    run = prepared("bert", METHODS["norm"])
+    optimizers = run.optimizer(torch.optim.AdamW), None
+    transformers.Trainer(run.model, ours.args, train_dataset=ours.train_dataset, optimizers=optimizers).train()
+    with pytest.warns(UserWarning, match="end_epoch was never called"):
+        run.export_model()
 
 
 @pytest.mark.parametrize("kind", ["bert", "gpt2", "tokens"])
