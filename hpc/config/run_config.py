@@ -128,14 +128,14 @@ class Config:
         sections = {"data": self.data, "model": self.model, "task": self.task, "loss": self.loss} | {
             f"regularizers.{number}": each for number, each in enumerate(self.regularizers)
         }
-        sections |= custom_optimizers(self.optimizer)
         sections |= {"schedule": self.schedule} | {f"callbacks.{n}": each for n, each in enumerate(self.callbacks)}
-        return {key: each for key, each in sections.items() if isinstance(each, CustomSection)}
+        named = {key: each for key, each in sections.items() if isinstance(each, CustomSection)}
+        return {**named, **custom_optimizers(self.optimizer)}
 
     @property
     def uses_custom_code(self) -> bool:
-        """Whether a training step calls custom code."""
-        return bool(self.custom_sections.keys() - {"schedule", "data"})
+        """Whether a training step calls custom code that sees its batch."""
+        return any(key.partition(".")[0] not in {"schedule", "data", "optimizer"} for key in self.custom_sections)
 
     @property
     def total_epochs(self) -> int:

@@ -50,7 +50,7 @@ class CombinedOptimizer(Optimizer):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state in the form of one optimizer's. `parts` has what belongs to no parameter or group."""
-        state, groups, rests, start = {}, [], [], 0
+        state, groups, rests, start = dict[int, Any](), [], [], 0
         for part in self.parts:
             saved, indices = part.state_dict(), range(len(_parameters_of(part)))
             state |= {start + key: value for key, value in saved["state"].items() if key in indices}

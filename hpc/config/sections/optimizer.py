@@ -182,7 +182,9 @@ OptimizerConfig = Annotated[
     name_discriminator("sgd", custom=True),
 ]
 
-_GROUP_OPTIMIZERS: Final = {each.name: each for each in (Sgd, Adam, Adagrad, RmsProp)}
+_GROUP_OPTIMIZERS: Final[dict[str, type[Sgd | Adam | Adagrad | RmsProp]]] = {
+    each.name: each for each in (Sgd, Adam, Adagrad, RmsProp)
+}
 _SECTION_KEYS: Final = {"name", *(field.name for field in fields(OptimizerSection))} - {"weight_decay"}
 """Keys that are not options of an update rule."""
 

@@ -1,4 +1,4 @@
-"""The layers of any model for layer-wise learning rate decay, numbered as in BEiT (Bao and others 2022)."""
+"""The layers of any model for layer-wise learning rate decay, numbered as in BEiT (Bao 2022)."""
 
 from collections import Counter
 from collections.abc import Iterator
