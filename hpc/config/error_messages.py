@@ -102,8 +102,9 @@ def _expected_form(problem: Any, key: str, known: list[str]) -> str | None:
         return f"a list of sections; write {key}: [{{name: {given['name']}, ...}}]" if of_sections else None
     if "name" not in known or not isinstance(given, str):
         return f"a section with the keys {', '.join(known)}"
+    main_key = "match" if "match" in known else "name"
     in_list = key.rpartition(".")[2].isdigit()
-    return f"a section; write {'' if in_list else f'{key}: '}{{name: {given}}}"
+    return f"a section; write {'' if in_list else f'{key}: '}{{{main_key}: {given}}}"
 
 
 def _bad_choice_message(key: str, owner: Any, given: Any) -> str:
