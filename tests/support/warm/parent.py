@@ -160,7 +160,7 @@ def suits(request):
     """Is what was loaded here what the program would load? Not with other settings, nor beside files of these names."""
     loaded = {name.partition(".")[0] for name in sys.modules}
     cwd = request["cwd"]
-    before = [*_first(request["argv"], cwd, request["environ"]), *(os.path.join(cwd, path) for path in request["path"])]
+    before = [_first(request["argv"], cwd), *(os.path.join(cwd, path) for path in request["path"])]
     before = before[: next((place for place, path in enumerate(before) if path in sys.path[1:]), len(before))]
     masked = any(name.partition(".")[0] in loaded for path in before if path != sys.path[0] for name in _names(path))
     return _settings(request["environ"]) == SETTINGS and not masked
@@ -173,11 +173,9 @@ def _names(folder):
         return []
 
 
-def _first(argv, cwd, environ):
-    """Where Python looks first for what a program imports: one folder, or none."""
-    if environ.get("PYTHONSAFEPATH"):
-        return []
-    return [cwd if argv[1] in {"-c", "-m"} else os.path.dirname(os.path.normpath(os.path.join(cwd, argv[1])))]
+def _first(argv, cwd):
+    """Where Python looks first for what a program imports."""
+    return cwd if argv[1] in {"-c", "-m"} else os.path.dirname(os.path.normpath(os.path.join(cwd, argv[1])))
 
 
 def become(request):
@@ -228,7 +226,7 @@ def run(argv, path):
     if kind in {"-c", "-m"}:
         program, *rest = rest
     sys.argv = [kind, *rest]
-    sys.path[:] = [*("" if kind == "-c" else first for first in _first(argv, os.getcwd(), os.environ)), *path]
+    sys.path[:] = ["" if kind == "-c" else _first(argv, os.getcwd()), *path]
     importlib.invalidate_caches()
     if kind == "-m":
         sys.modules.pop(program, None)
