@@ -33,7 +33,7 @@ def start(tmp_path, environment):
         line = [sys.executable, *program, "doctor", "--json", *arguments]
         pipe = subprocess.PIPE
         return subprocess.Popen(
-            line, env=environment | cluster.env(), cwd=tmp_path / "here", stdout=pipe, stderr=pipe, text=True
+            line, env=cluster.env() | environment, cwd=tmp_path / "here", stdout=pipe, stderr=pipe, text=True
         )
 
     return begin

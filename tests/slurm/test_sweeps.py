@@ -29,7 +29,7 @@ def structlearn(slurm, tmp_path, environment):
     """The command, on the cluster's login node."""
 
     def run(*arguments: str) -> str:
-        env = environment | slurm.env()
+        env = slurm.env() | environment
         command = [sys.executable, "-m", "structlearn.jobs", *arguments]
         done = subprocess.run(command, env=env, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
         assert done.returncode == 0, done.stderr + slurm.logs()
