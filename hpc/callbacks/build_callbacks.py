@@ -47,7 +47,7 @@ def build_callbacks(
         assert isinstance(model, Alrao)
         assert isinstance(optimizer, PerUnit)
         builtin.append(AlraoCallback(config.optimizer, model, optimizer))
-    if config.record.noise_every is not None and isinstance(exchange, SyncStrategy):
+    if config.record.noise_every is not None and isinstance(exchange, SyncStrategy) and not config.compute.scales_loss:
         builtin.append(GradientNoiseCallback(config, model, task, exchange, notify))
     if (every := config.record.smoothness_every) is not None:
         builtin.append(SmoothnessCallback(every, model, task, exchange, lr))
