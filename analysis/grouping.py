@@ -34,6 +34,8 @@ _PER_RUN_COLUMNS = {  # keys that may differ within a setting: the seed, and tho
 def setting_columns(runs: pd.DataFrame) -> list[str]:
     """Return the columns of `runs` that define a setting: the config without per-run keys such as seed and folder."""
     config = [str(name) for name in runs.columns if str(name).startswith("config.") and name not in _PER_RUN_COLUMNS]
+    if "config.steps" in config and runs["config.steps"].notna().all():  # their epochs follow from the steps
+        config = [name for name in config if name != "config.epochs"]
     return [*config, "world_size"]
 
 

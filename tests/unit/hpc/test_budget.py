@@ -7,9 +7,11 @@ import runpy
 from pathlib import Path
 
 import h5py
+import pandas as pd
 import pytest
 import torch
 
+from structlearn.analysis.grouping import distinguishing_columns
 from structlearn.hpc.budget import Budget
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.all_checks import check_config
@@ -69,6 +71,11 @@ def test_the_default_interval_is_a_tenth_and_capped(steps, every, epochs):
     config = resolve_config({"steps": steps})
     assert (config.evaluation.every_steps, config.epochs) == (every, epochs)
     assert resolve_config(config_to_dict(config)) == config
+
+
+def test_a_report_names_runs_by_their_steps_not_by_the_epochs_that_follow():
+    runs = pd.DataFrame({"config.epochs": [9, 10], "config.steps": [25, 100], "world_size": 1})
+    assert distinguishing_columns(runs) == ["config.steps"]
 
 
 def test_an_override_replaces_the_other_kind_of_length(tmp_path):
