@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -151,6 +152,8 @@ def column_format(name: str, names: SettingLabels | None = None) -> ColumnFormat
         return _REPORT_COLUMN_FORMATS[name]
     if name in _COLUMN_FORMATS:
         return _COLUMN_FORMATS[name]
+    if (score := re.fullmatch(r"(valid|test)_(\w+)", name)) and names:  # a metric of the runs
+        return ColumnFormat(f"{score[1]} {score[2]}", format_loss)
     # The key `epochs` is the number that a run was asked for, the column `epochs` the number that it made.
     heading = column_title(name)
     return ColumnFormat(f"{heading} (config)" if heading in _COLUMN_FORMATS else heading)
@@ -180,7 +183,7 @@ def format_frame(frame: pd.DataFrame, names: SettingLabels | None = None) -> pd.
     shown: dict[str, list[str]] = {}
     for name in map(str, frame.columns):
         how = column_format(name, names)
-        if (name.endswith("_std") and not name.startswith("config.")) or (
+        if (name.endswith("_std") and not name.startswith("config.") and not _is_metric(name, frame)) or (
             how.write is not None and len(frame) and frame[name].isna().all()
         ):
             continue
@@ -192,11 +195,15 @@ def format_frame(frame: pd.DataFrame, names: SettingLabels | None = None) -> pd.
     return pd.DataFrame(shown, dtype="object", index=frame.index)
 
 
+def _is_metric(name: str, frame: pd.DataFrame) -> bool:
+    """Return whether a column that ends in `_std` is a metric of its own, and not the deviation of another."""
+    return name.startswith(("valid_", "test_")) and name.removesuffix("_std") not in frame
+
+
 def _format_spread(name: str, value: Any, std: float, names: SettingLabels | None) -> str:
     """Format the standard deviation with the mean's decimals; empty if undefined, or if all runs must agree."""
     if math.isnan(std) or format_cell(name, value) == MISSING or (std == 0 and name in ("parameters", "epochs")):
         return ""
-    text = format_cell(name, value)
-    if name.endswith("_loss") and "e" not in text:
-        return f" ± {std:.4f}"
+    if column_format(name, names).write is format_loss or name.endswith("_loss"):
+        return f" ± {std:.4f}" if "e" not in format_cell(name, value, names) else f" ± {format_cell(name, std, names)}"
     return f" ± {format_cell(name, std, names)}"

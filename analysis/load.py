@@ -19,6 +19,8 @@ import pandas as pd
 from structlearn.analysis.records.config_columns import config_columns
 from structlearn.analysis.records.discovery import expand_path, find_runs, is_collection, iter_prefetched
 from structlearn.analysis.records.record_schema import (
+    METRICS,
+    MONITOR,
     OPTIONAL_COLUMNS,
     OPTIONAL_GROUPS,
     PHASES,
@@ -70,7 +72,9 @@ class Records:
             "chance"), and `averaged` whether tables and figures average it with others that differ in the seed only.
             `inference_ms` is the time for one sample, and `inference_batch_ms` for `inference_batch` samples, on
             `inference_device`; NaN and empty unless they were measured after the run's last epoch.
-        epochs: One row for each run and epoch.
+            If any run has metrics or a monitor, there are also `valid_NAME` and `test_NAME` for each metric, `metrics`
+            (their directions, as JSON) and `monitor`.
+        epochs: One row for each run and epoch, with the columns of all metrics that any run has.
         exchange: One row for each run and rank.
         profile: One row for each run and epoch: seconds by phase.
         steps: One row for each recorded step.
@@ -199,6 +203,12 @@ def _read_once(location: RunLocation, seen: dict[str, RunRecord]) -> RunRecord:
 def _build_records(root: Path, found: dict[str, RunRecord], problems: list[RecordError]) -> Records:
     """Build the frames of all runs."""
     outcomes = pd.DataFrame([summarize_run(name, _relative_folder(run.file, root), run) for name, run in found.items()])
+    if MONITOR in outcomes:
+        outcomes[[METRICS, MONITOR]] = outcomes[[METRICS, MONITOR]].fillna("")
+    scores = {
+        f"{part}_{name}": "float64" for run in found.values() for name in run.metrics for part in ("valid", "test")
+    }
+    frames = _FRAME_DTYPES | {"epochs": _FRAME_DTYPES["epochs"] | scores}
     added_keys = (run.attributes["added_keys"] for run in found.values())
     settings = config_columns([run.config for run in found.values()], added_keys)
     return Records(
@@ -206,7 +216,7 @@ def _build_records(root: Path, found: dict[str, RunRecord], problems: list[Recor
         runs=pd.concat([outcomes, settings], axis=1),
         sources=pd.DataFrame([_source_row(root, name, run) for name, run in found.items()]),
         problems=problems,
-        **{group: _build_frame(found, group, dtypes) for group, dtypes in _FRAME_DTYPES.items()},
+        **{group: _build_frame(found, group, dtypes) for group, dtypes in frames.items()},
     )
 
 
@@ -217,7 +227,10 @@ def _build_frame(found: dict[str, RunRecord], group: str, dtypes: dict[str, str]
     names = np.repeat(np.array(list(parts), dtype=object), lengths)
     columns = {"run": pd.Series(names, dtype="str" if len(names) else "object")}
     for column, dtype in dtypes.items():
-        arrays = [part[column] for part in parts.values()]
+        arrays = [
+            part[column] if column in part else np.full(rows, np.nan)
+            for part, rows in zip(parts.values(), lengths, strict=True)
+        ]
         columns[column] = pd.Series(np.concatenate([*arrays, np.zeros(0, dtype=dtype)]).astype(dtype, copy=False))
     return pd.DataFrame(columns)
 

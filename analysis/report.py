@@ -58,6 +58,7 @@ def report(
     panel: OptionValues = (),
     width: float | None = None,
     export: OptionValues = (),
+    metric: str = "",
     options: Path | str | None = None,
 ) -> Path:
     """Write `index.html`, and beside it the tables, the figures and their provenance.
@@ -78,6 +79,8 @@ def report(
         panel: The metrics of the learning curves, in their order.
         width: The width of figures in centimetres.
         export: Formats to write the chosen runs in, each to a folder of its name: tensorboard, wandb, csv.
+        metric: The validation score that ranks the settings: `valid_f1`, or with a direction `valid_NAME=min`; by
+            default the runs' monitor.
         options: A YAML file with any of the keywords above. Arguments take precedence.
 
     Returns:
@@ -91,7 +94,7 @@ def report(
     """
     chosen = read_options(
         options, strict=strict, with_failed=with_failed, only=only, label=label, order=order, baseline=baseline,
-        figure=figure, panel=panel, width=width, export=export,
+        figure=figure, panel=panel, width=width, export=export, metric=metric,
     )  # fmt: skip
     return write_report(source, out, chosen)["report"][0]
 

@@ -22,6 +22,7 @@ from structlearn.analysis.grouping import (
     value_text,
     varied_columns,
 )
+from structlearn.analysis.metric_columns import ACCURACIES, Ranking, metric_columns, monitored
 from structlearn.analysis.records.record_schema import PHASES
 from structlearn.analysis.seed_statistics import mean_and_std
 
@@ -31,8 +32,10 @@ _MIN_CLASSES_FOR_TOP5 = 20
 """Number of classes up to which top-5 accuracy is uninformative: five guesses are often right."""
 _TASK_LOSSES = ("test_task_loss", "valid_task_loss")
 _SELECTION_METRICS = ("valid_accuracy", "valid_task_loss", "valid_loss", "test_accuracy", "test_task_loss", "test_loss")
-HIGHER_IS_BETTER = ("test_accuracy", "valid_accuracy")
-"""Metrics for which higher is better; for losses, lower is better."""
+HIGHER_IS_BETTER = ACCURACIES
+"""The standard scores for which higher is better. For any score, see `metric_columns.higher_is_better`."""
+_RANKING = "ranking"
+"""The key of `DataFrame.attrs` under which a `group_table` has the monitor of its runs."""
 
 
 def run_table(runs: pd.DataFrame) -> pd.DataFrame:
@@ -44,7 +47,9 @@ def run_table(runs: pd.DataFrame) -> pd.DataFrame:
     last = ["best_epoch", "seconds", "samples_per_second", "parameters"]
     # The validation loss stands in where there is no accuracy; both would make the table too wide to read.
     valid = "valid_loss" if frame["valid_accuracy"].isna().all() else "valid_accuracy"
-    results = ["test_accuracy", "test_loss", valid, *_top5_columns(frame)]
+    results = ["test_accuracy", "test_loss", valid, *_further_columns(frame)]
+    if (ranking := monitored(frame)) and ranking.column not in results:
+        results.append(ranking.column)
     ended = ["state", "ended_by", *(["failed"] if (frame["failed"] != "").any() else [])]
     columns = [*first, *ended, "epochs", *results, *(["test_epoch"] if late else []), *last]
     return frame[columns]
@@ -55,7 +60,7 @@ def group_table(runs: pd.DataFrame) -> pd.DataFrame:
     frame = group_runs(runs)
     chosen, means = (
         varied_columns(runs),
-        (*score_columns(frame), *_top5_columns(frame), "parameters", "epochs", "seconds"),
+        dict.fromkeys((*score_columns(frame), *_further_columns(frame), "parameters", "epochs", "seconds")),
     )
     averaged, ended = is_averaged(frame).to_numpy(), run_outcomes(frame).to_numpy()
     names = {name: frame[name].to_numpy() for name in chosen or ["group"]}
@@ -75,25 +80,32 @@ def group_table(runs: pd.DataFrame) -> pd.DataFrame:
             row[name], row[f"{name}_std"] = mean_and_std(column[counted])
         rows.append(row)
     # pandas would make a missing key of a null among numbers.
-    return pd.DataFrame(rows).assign(**{name: _series_keeping_none([row[name] for row in rows]) for name in names})
+    table = pd.DataFrame(rows).assign(**{name: _series_keeping_none([row[name] for row in rows]) for name in names})
+    if ranking := monitored(frame):
+        table.attrs[_RANKING] = ranking
+    return table
 
 
 def score_columns(runs: pd.DataFrame) -> list[str]:
     """Return the score columns of some runs. If their losses differ, the task loss is added as a common metric."""
     common = [name for name in _TASK_LOSSES if name in runs and runs[name].notna().any()]
-    return [*_SCORE_COLUMNS, *(common if len(set(loss_identities(runs))) > 1 else ())]
+    monitor = [ranking.column] if (ranking := monitored(runs)) else []
+    common = common if len(set(loss_identities(runs))) > 1 else []
+    return list(
+        dict.fromkeys([*_SCORE_COLUMNS, *common, *(name for name in monitor if name not in metric_columns(runs))])
+    )
 
 
 def _series_keeping_none(values: list[Any]) -> pd.Series[Any]:
     return pd.Series(values, dtype=object if None in values else None)
 
 
-def _top5_columns(runs: pd.DataFrame) -> list[str]:
-    """Return the top-5 accuracy columns that are informative for these runs."""
+def _further_columns(runs: pd.DataFrame) -> list[str]:
+    """Return the columns of the runs' metrics, and of the top-5 accuracy if it is informative for them."""
     many = runs[
         (runs["outputs"] > _MIN_CLASSES_FOR_TOP5) | (runs["outputs"] == 0)
     ]  # 0: an older record does not say it
-    return [name for name in _TOP5_COLUMNS if many[name].notna().any()]
+    return [*metric_columns(runs), *(name for name in _TOP5_COLUMNS if many[name].notna().any())]
 
 
 def _describe_left_out(ended: np.ndarray, runs: int) -> str:
@@ -105,7 +117,7 @@ def _describe_left_out(ended: np.ndarray, runs: int) -> str:
 def best_setting(settings: pd.DataFrame) -> tuple[int, str] | None:
     """Return the row of the best setting and the metric that decided; None if there is no score.
 
-    The metric is a validation score, or a test score if there is no validation score.
+    The metric is the runs' monitor, or a validation score, or a test score if there is no validation score.
 
     Args:
         settings: The result of `group_table`.
@@ -116,15 +128,18 @@ def best_setting(settings: pd.DataFrame) -> tuple[int, str] | None:
 
 def selection_metric(scores: pd.DataFrame) -> str | None:
     """Return the metric by which runs or settings are selected; None if they have no score."""
-    return next((name for name in _SELECTION_METRICS if name in scores and scores[name].notna().any()), None)
+    ranking: Ranking | None = scores.attrs.get(_RANKING) or monitored(scores)
+    names = (ranking.column, *_SELECTION_METRICS) if ranking else _SELECTION_METRICS
+    return next((name for name in names if name in scores and scores[name].notna().any()), None)
 
 
 def rank_settings(settings: pd.DataFrame) -> np.ndarray:
     """Return the rows of a `group_table` from the best to the worst, then those without a score."""
     name = selection_metric(settings) or _SELECTION_METRICS[0]
-    loss = name.replace("accuracy", "task_loss" if "valid_task_loss" in settings else "loss")
+    high = name in HIGHER_IS_BETTER or settings.attrs.get(_RANKING) == Ranking(name, high=True)
+    loss = name.partition("_")[0] + ("_task_loss" if "valid_task_loss" in settings else "_loss")
     scores, losses = settings[[name, loss if loss in settings else name]].to_numpy(dtype="float64").T
-    order: np.ndarray = np.lexsort((losses, -scores if name in HIGHER_IS_BETTER else scores))
+    order: np.ndarray = np.lexsort((losses, -scores if high else scores))
     return order
 
 

@@ -1,6 +1,6 @@
 """The components of a run: the objects that the training loop, recovery and reporting work with."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 import torch
@@ -17,6 +17,7 @@ from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.files.heartbeat import Heartbeat
 from structlearn.hpc.files.record_writer import RecordWriter
 from structlearn.hpc.methods.restructuring import Restructuring
+from structlearn.hpc.task.metrics.metric_set import MetricSet
 from structlearn.hpc.task.task import Task
 from structlearn.training import Training
 
@@ -58,6 +59,7 @@ class Components:
     heartbeat: Heartbeat
     stop: StopFlag
     record_file: RecordWriter
+    metrics: MetricSet = field(default_factory=MetricSet)
     rung: int = 0
     """Number of epochs after which this attempt pauses, in a sweep with successive halving; 0: no pause."""
     example_batch: Any = None

@@ -215,8 +215,8 @@ class Engine:
             components.callbacks.consensus(components.comm),
         ):
             valid, test, stopped = self._score_epoch(train_loss)
-            best = components.pruning.after_epoch(valid, state.best)
-            state.schedule.after_epoch(valid.loss)
+            best = components.pruning.after_epoch(valid, state.best_score(components))
+            state.schedule.after_epoch(valid.watched_loss)
             progress.ended_by = self._reason_to_end(train_loss, valid, stopped=stopped)
             state.select_model(components, valid, best=best)
         if progress.ended_by and not components.exchange.replicated and components.comm.size > 1:
@@ -260,21 +260,17 @@ class Engine:
         """Add the epoch's row to /epochs."""
         components, state, progress = self.components, self.state, self.state.progress
         progress.seconds = self.reporter.seconds()
+        monitor = components.config.monitor
+        state.record.declare_metrics(components.metrics.modes, monitor.name if monitor else "")
         state.record["epochs"].append(
             epoch=progress.epoch,
             step=progress.step,
             seconds=progress.seconds,
             train_loss=train_loss,
-            valid_loss=valid.loss,
-            valid_accuracy=valid.accuracy,
-            test_loss=test.loss,
-            test_accuracy=test.accuracy,
             parameters=sum(parameter.numel() for parameter in components.model.parameters()),
             lr=lr,
-            valid_top5_accuracy=valid.top5_accuracy,
-            test_top5_accuracy=test.top5_accuracy,
-            valid_task_loss=valid.task_loss,
-            test_task_loss=test.task_loss,
+            **valid.by_name("valid_"),
+            **test.by_name("test_"),
         )
 
     def _evaluate(self, part: Any, *, alone: bool = False) -> Score:
@@ -283,9 +279,9 @@ class Engine:
         batches = components.loader.evaluation_batches(
             part, whole=whole, batch_size=components.config.evaluation.batch_size
         )
-        return evaluate_model(
-            self._forward, batches, components.task, SingleProcess() if alone else components.comm, part
-        )
+        if alone:
+            return evaluate_model(self._forward, batches, components.task, SingleProcess(), part)
+        return evaluate_model(self._forward, batches, components.task, components.comm, part, components.metrics)
 
     def _evaluate_each_rank(self) -> None:
         """Evaluate each rank's own final model, in addition to the consensus model."""
@@ -309,7 +305,7 @@ class Engine:
         if self.components.pruning.done:
             return "pruned"
         watching = self.components.pruning.phase != "pruning"  # penalty and cuts disturb the loss
-        if state.patience is not None and watching and state.patience.exhausted(valid.loss):
+        if state.patience is not None and watching and state.patience.exhausted(valid.watched_loss):
             return "early_stopping"
         if state.progress.epoch < state.budget.total_epochs:
             return ""

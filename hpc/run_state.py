@@ -93,13 +93,11 @@ class RunState:
         """Steps in one epoch."""
         return self.budget.steps_per_epoch
 
-    @property
-    def best(self) -> Score:
-        """Validation score of the best model so far."""
+    def best_score(self, components: Components) -> Score:
+        """Return the validation score of the best model so far."""
         if not self.record.selected_epoch:
             return UNKNOWN_SCORE
-        row = self.record.selected_row()
-        return Score(row["valid_loss"], row["valid_accuracy"])
+        return components.metrics.monitored(Score.from_columns(self.record.selected_row(), "valid"))
 
     @property
     def level(self) -> int:
@@ -150,7 +148,9 @@ class RunState:
         if components.config.swa is not None and self.record.selected_epoch and not best and math.isfinite(valid.loss):
             # SWA beats these epochs, which pruning does not know.
             plain = self.budget.epoch_of(self._swa_start_step(components))
-            best = plain < self.progress.epoch and (self.record.selected_epoch <= plain or valid.beats(self.best))
+            best = plain < self.progress.epoch and (
+                self.record.selected_epoch <= plain or valid.beats(self.best_score(components))
+            )
         if components.config.answer == "last":
             best, self.record.selected_epoch, self.selected_weights = False, 0, None
         if best:

@@ -10,6 +10,13 @@ from typing import TYPE_CHECKING, Final
 import pandas as pd
 
 from structlearn.analysis import grouping, tables
+from structlearn.analysis.metric_columns import (
+    ACCURACIES,
+    counterpart_on_test,
+    higher_is_better,
+    metric_columns,
+    monitored,
+)
 
 if TYPE_CHECKING:
     from structlearn.analysis.setting_labels import SettingLabels
@@ -37,20 +44,34 @@ class ComparableRuns:
 
     @cached_property
     def chosen_by(self) -> str:
-        """The selection metric: validation accuracy or loss, or the test score if there is no validation split."""
+        """The selection metric: the monitor, or validation accuracy or loss, or else the test score."""
+        ranking = monitored(self.runs)
+        if ranking and self.runs[ranking.column].notna().any():
+            return ranking.column
         scores = self.runs[tables.score_columns(self.runs)]
         return tables.selection_metric(self.settings) or tables.selection_metric(scores) or "valid_loss"
 
     @property
     def tested(self) -> str:
         """The same metric on the test split, if there is one."""
-        name = self.chosen_by.replace("valid", "test")
+        name = counterpart_on_test(self.chosen_by)
         return name if name in self.settings and self.settings[name].notna().any() else self.chosen_by
 
     @property
     def high(self) -> bool:
         """Whether a higher score is better."""
-        return self.chosen_by in tables.HIGHER_IS_BETTER
+        return higher_is_better(self.runs, self.chosen_by)
+
+    @property
+    def in_percent(self) -> bool:
+        """Whether the score is shown in percent."""
+        return self.chosen_by in ACCURACIES
+
+    @property
+    def score_name(self) -> str:
+        """The score without its split, for titles: accuracy, loss, or the name of a metric."""
+        name = self.chosen_by.partition("_")[2]
+        return "loss" if name == "task_loss" else name
 
 
 def split_by_task(runs: pd.DataFrame, names: SettingLabels) -> list[ComparableRuns]:
@@ -61,7 +82,8 @@ def split_by_task(runs: pd.DataFrame, names: SettingLabels) -> list[ComparableRu
     if "config.data.name" not in data:
         return [ComparableRuns("all runs", runs)]
     kind = data["config.data.name"].astype(str)
-    classes = runs[list(tables.HIGHER_IS_BETTER)].notna().any(axis=1).groupby(kind).transform("any")
+    monitors = set(runs.get("monitor", ())) & set(metric_columns(runs))  # like accuracies, the same for all losses
+    classes = runs[[*ACCURACIES, *monitors]].notna().any(axis=1).groupby(kind).transform("any")
     scored = runs[["valid_loss", "test_loss"]].notna().any(axis=1) & ~grouping.has_diverged(runs)
     has_common = runs.filter(["valid_task_loss", "test_task_loss"]).notna().any(axis=1)
     comparable = classes | (has_common | ~scored).groupby(kind).transform("all")

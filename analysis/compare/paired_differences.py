@@ -10,11 +10,11 @@ import pandas as pd
 
 from structlearn.analysis import formatting
 from structlearn.analysis.grouping import is_averaged, is_excluded
+from structlearn.analysis.metric_columns import ACCURACIES, higher_is_better
 from structlearn.analysis.plots.drawing import grow_figure, metric_name
 from structlearn.analysis.plots.panel_layout import draw_intervals, make_figure
 from structlearn.analysis.seed_statistics import summarize_by_setting, t_critical_value
 from structlearn.analysis.style import PAGE_WIDTH, figure_style
-from structlearn.analysis.tables import HIGHER_IS_BETTER
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -43,10 +43,10 @@ def paired_differences(runs: pd.DataFrame, baseline: str, measure: str) -> pd.Da
     failures, learned = (
         part.groupby("group")["seed"].agg(set).to_dict() for part in (runs[is_excluded(runs)], counted)
     )
-    rows = []
+    rows, high = [], higher_is_better(runs, measure)
     for group, pairs, mean, std in table[table["count"] > 0].itertuples():
         half = t_critical_value(pairs - 1) * std / math.sqrt(pairs) if pairs > 1 else math.nan
-        side = "better" if (mean > 0) == (measure in HIGHER_IS_BETTER) else "worse"
+        side = "better" if (mean > 0) == high else "worse"
         leader, other = (group, baseline) if side == "better" else (baseline, group)
         if failures.get(leader, set()) & learned[other]:  # it leads only at the seeds that it has survived
             side = "unclear"
@@ -58,18 +58,20 @@ def paired_differences(runs: pd.DataFrame, baseline: str, measure: str) -> pd.Da
 
 def format_differences(table: pd.DataFrame) -> pd.DataFrame:
     """Format `paired_differences` for display: accuracies in percentage points, and the interval in one cell."""
-    write = "{:+.2%}" if table["measure"].iloc[0] in HIGHER_IS_BETTER else "{:+.3g}"
+    write = "{:+.2%}" if table["measure"].iloc[0] in ACCURACIES else "{:+.3g}"
     texts = table[["difference", "low", "high"]].map(lambda value: write.format(value).rstrip("%").replace("-", "−"))
     interval = (texts["low"] + " to " + texts["high"]).where(table["pairs"] > 1, formatting.MISSING)
     return table[["group", "pairs"]].assign(paired=texts["difference"], between=interval, verdict=table["verdict"])
 
 
-def difference_figure(table: pd.DataFrame, title: str, width: float = PAGE_WIDTH) -> Figure:
-    """Plot each row of `paired_differences` as a point with its interval, filled if the difference is clear."""
+def difference_figure(table: pd.DataFrame, title: str, width: float = PAGE_WIDTH, *, high: bool = False) -> Figure:
+    """Plot each row of `paired_differences` as a point with its interval, filled if the difference is clear.
+
+    `high` says that higher scores are better, as those of an accuracy always are.
+    """
     measure, pairs = table["measure"].iloc[0], table["pairs"]
-    scale, unit, sides = (
-        (100, " (points)", "← worse, better →") if measure in HIGHER_IS_BETTER else (1, "", "← better, worse →")
-    )
+    scale, unit = (100, " (points)") if measure in ACCURACIES else (1, "")
+    sides = "← worse, better →" if high or measure in ACCURACIES else "← better, worse →"
     labels = table["group"] if pairs.min() == pairs.max() else table["group"] + " (n = " + pairs.astype(str) + ")"
     note = f"mean and 95 % interval, paired over {formatting.describe_seeds(pairs)}; filled: a clear difference"
     with figure_style():
@@ -80,7 +82,7 @@ def difference_figure(table: pd.DataFrame, title: str, width: float = PAGE_WIDTH
         grow_figure(
             figure, draw_intervals(axes, list(labels), values, clear, list(format_differences(table)["paired"]))
         )
-        if measure in HIGHER_IS_BETTER and np.nanmax(abs(values)) > 20 * max(1, abs(values[:, 0]).min()):
+        if measure in ACCURACIES and np.nanmax(abs(values)) > 20 * max(1, abs(values[:, 0]).min()):
             # Settings that hardly learn would hide the intervals of the close ones.
             axes.set_xscale("symlog", linthresh=1)
             axes.xaxis.set_major_formatter("{x:g}")

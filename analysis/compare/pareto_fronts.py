@@ -9,7 +9,7 @@ import numpy as np
 
 from structlearn.analysis import formatting
 from structlearn.analysis.grouping import is_averaged, value_text
-from structlearn.analysis.plots.drawing import METRIC_TITLES, draw_legend, metric_name
+from structlearn.analysis.plots.drawing import draw_legend, metric_name, metric_title
 from structlearn.analysis.plots.mean_curves import MAX_DISTINCT_STYLES, LegendStyles
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
 from structlearn.analysis.plots.pareto import draw_points, draw_staircase, format_cost_axis, front
@@ -65,7 +65,7 @@ def front_figure(
         entry: line_style(index) if methods else replace(line_style(index), dash="none")
         for index, entry in enumerate(filter(None, table["entry"].unique()))
     }
-    measures, scale = list(dict.fromkeys([task.chosen_by, task.tested])), 100 if task.high else 1
+    measures, scale = list(dict.fromkeys([task.chosen_by, task.tested])), 100 if task.in_percent else 1
     far = _is_far_worse(table, task)
     note = f"filled: {'each' if methods else 'the'} Pareto front, by {metric_name(task.chosen_by)}"
     note += f"; {formatting.describe_spread(table['seeds'])}" + (
@@ -88,7 +88,7 @@ def front_figure(
             if not methods:
                 best = table[table["front"]]
                 draw_staircase(axes, best[cost], scale * best[measure], LineStyle(GREY))
-            axes.set_ylabel(METRIC_TITLES[measure])
+            axes.set_ylabel(metric_title(measure))
             format_cost_axis(axes, axis)
         draw_legend(figure, None, LegendStyles({}, list(looks.items())), cells)
         return figure

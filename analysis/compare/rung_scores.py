@@ -10,7 +10,7 @@ import pandas as pd
 from structlearn.analysis.formatting import format_frame
 from structlearn.analysis.grouping import has_diverged, rung_epochs
 from structlearn.analysis.seed_statistics import summarize_by_setting
-from structlearn.analysis.tables import HIGHER_IS_BETTER
+from structlearn.analysis.setting_labels import SettingLabels
 
 if TYPE_CHECKING:
     from structlearn.analysis.compare.comparable_runs import ComparableRuns
@@ -21,7 +21,7 @@ def scores_at_epoch(runs: pd.DataFrame, epochs: pd.DataFrame, measure: str, epoc
 
     As in halving itself, a run that finished earlier counts with its final score.
     """
-    if measure.endswith("task_loss"):  # runs without a custom loss have it as their loss
+    if measure in {"valid_task_loss", "test_task_loss"}:  # runs without a custom loss have it as their loss
         epochs = epochs.assign(**{measure: epochs[measure].fillna(epochs[measure.replace("task_", "")])})
     last = epochs[epochs["epoch"] <= epoch].groupby("run")[measure].last()
     scores = runs["run"].map(last).astype("float64")
@@ -41,16 +41,14 @@ def rung_table(task: ComparableRuns, epochs: pd.DataFrame) -> pd.DataFrame:
         scores = scores_at_epoch(runs, epochs, measure, epoch)
         reached = np.isfinite(scores)
         part = summarize_by_setting(scores[reached], runs["group"][reached])
-        parts.append(
-            part.sort_values("mean", ascending=measure not in HIGHER_IS_BETTER, kind="stable").assign(epoch=epoch)
-        )
+        parts.append(part.sort_values("mean", ascending=not task.high, kind="stable").assign(epoch=epoch))
     table = pd.concat(parts).reset_index()[["group", "epoch", "count", "mean", "std"]]
     return table.set_axis(["group", "epoch", "runs", measure, f"{measure}_std"], axis=1)
 
 
 def format_rung_table(table: pd.DataFrame, measure: str) -> pd.DataFrame:
     """Format a `rung_table` for display, with one column per epoch."""
-    texts = format_frame(table[[measure, f"{measure}_std"]]).iloc[:, 0]
+    texts = format_frame(table[[measure, f"{measure}_std"]], SettingLabels()).iloc[:, 0]
     if len(set(table["runs"])) > 1:
         texts += " (n = " + table["runs"].astype(str) + ")"
     wide = pd.DataFrame({"group": table["group"].unique()})

@@ -19,10 +19,10 @@ from structlearn.analysis.grouping import (
     value_text,
     varied_columns,
 )
-from structlearn.analysis.plots.drawing import CHARS_PER_INCH, METRIC_TITLES, escape_math, grow_figure, wrap_label
+from structlearn.analysis.metric_columns import ACCURACIES
+from structlearn.analysis.plots.drawing import CHARS_PER_INCH, escape_math, grow_figure, metric_title, wrap_label
 from structlearn.analysis.plots.panel_layout import add_panel_grid, draw_intervals, make_figure
 from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
-from structlearn.analysis.tables import HIGHER_IS_BETTER
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -43,17 +43,24 @@ class SearchResults:
         scores: The mean score of each setting over its seeds; NaN if a run diverged.
         measure: The name of the metric.
         epoch: The first rung, at which the scores are taken; None without halving.
+        maximized: Whether higher scores are better, as those of an accuracy always are.
     """
 
     settings: pd.DataFrame
     scores: np.ndarray
     measure: str
     epoch: int | None
+    maximized: bool = False
+
+    @property
+    def high(self) -> bool:
+        """Whether a higher score is better."""
+        return self.maximized or self.measure in ACCURACIES
 
     @cached_property
     def effects(self) -> pd.DataFrame:
         """The `key_importance` for the score's rank: a few failing settings would dominate the raw score's variance."""
-        ranks = pd.Series(self.scores).rank(ascending=self.measure not in HIGHER_IS_BETTER, na_option="bottom")
+        ranks = pd.Series(self.scores).rank(ascending=not self.high, na_option="bottom")
         return key_importance(self.settings, ranks)
 
 
@@ -76,7 +83,7 @@ def collect_search_results(task: ComparableRuns, epochs: pd.DataFrame, names: Se
         for name in varied_columns(settings)
     }
     means[np.isinf(means)] = np.nan
-    return SearchResults(varying_factors(pd.DataFrame(values, dtype=object)), means, task.chosen_by, first)
+    return SearchResults(varying_factors(pd.DataFrame(values, dtype=object)), means, task.chosen_by, first, task.high)
 
 
 def effect_figure(found: SearchResults, title: str, width: float = PAGE_WIDTH) -> Figure:
@@ -84,17 +91,15 @@ def effect_figure(found: SearchResults, title: str, width: float = PAGE_WIDTH) -
     table = found.effects.dropna(subset="share")
     keys = list(table["key"][table["verdict"] != "little"][:_MAX_PANELS]) or list(table["key"][:1])
     note = "dots: settings; line: their median"
-    shown = found.scores * (100 if found.measure in HIGHER_IS_BETTER else 1)
+    shown = found.scores * (100 if found.measure in ACCURACIES else 1)
     # Settings that fail would leave no room for the differences between the others.
     low, high = np.nanquantile(shown, [0.25, 0.75])
-    far = shown < low - 3 * (high - low) if found.measure in HIGHER_IS_BETTER else shown > high + 3 * (high - low)
+    far = shown < low - 3 * (high - low) if found.high else shown > high + 3 * (high - low)
     outside = np.isnan(shown) | (far & (high > low))
     if outside.any():
         note += "; ×: diverged, or far worse"
         least, most = shown[~outside].min(), shown[~outside].max()
-        shown[outside] = (
-            least - (most - least) / 15 if found.measure in HIGHER_IS_BETTER else most + (most - least) / 15
-        )
+        shown[outside] = least - (most - least) / 15 if found.high else most + (most - least) / 15
     with figure_style():
         figure = make_figure(width, 0.5, title, note)
         parts = figure.add_gridspec(2)
@@ -106,7 +111,7 @@ def effect_figure(found: SearchResults, title: str, width: float = PAGE_WIDTH) -
         rows = add_panel_grid(figure, len(keys), 3 if width > 5 else 2, 1.7, parts[1])
         parts.set_height_ratios([0.5 + height, 1.7 * len(rows)])
         for row in rows:
-            row[0].set_ylabel(METRIC_TITLES[found.measure])
+            row[0].set_ylabel(metric_title(found.measure))
             for axes in row:
                 axes.sharey(rows[0][0])
                 axes.tick_params(labelleft=axes is row[0])

@@ -15,6 +15,7 @@ from structlearn.analysis.compare.rung_scores import format_rung_table, rung_tab
 from structlearn.analysis.compare.search_results import SearchResults, collect_search_results, effect_figure
 from structlearn.analysis.html_report.report_options import FIGURE_NAMES, OptionError, unknown_value_error
 from structlearn.analysis.html_report.run_selection import match_conditions
+from structlearn.analysis.metric_columns import metric_columns
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.plots.layer_widths import MAX_PANELS, layer_widths
 from structlearn.analysis.plots.learning_curves import learning_curves, measured
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from structlearn.analysis.setting_labels import SettingLabels
 
 _MAX_FIGURES_PER_KIND: Final = 8  # figures of one kind; further data sets and devices have only their tables
+_MAX_METRIC_PANELS: Final = 12  # in the learning curves, unless --panel chooses
 
 
 @dataclass(frozen=True)
@@ -110,7 +112,7 @@ def build_sections(study: ReportData) -> dict[str, Section]:
 def _rung_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
     if grouping.rung_epochs(task.runs) and len(table := rung_table(task, study.records.epochs)):
         caption = (
-            f"{metric_name(task.chosen_by).capitalize()}{' (%)' * task.high} after the same number of epochs;"
+            f"{metric_name(task.chosen_by).capitalize()}{' (%)' * task.in_percent} after the same number of epochs;"
             f" {formatting.describe_spread(table['runs'])}. Halving has paused"
             f" {grouping.is_paused_at_rung(task.runs).sum()} of {len(task.runs)} runs."
             " They are in no final result, difference or front."
@@ -132,15 +134,18 @@ def _difference_sections(study: ReportData, task: ComparableRuns) -> Iterator[Se
     if not (table["pairs"] > (0 if asked else 1)).any():
         return
     why = f", the best of {len(candidates)} by {metric_name(task.chosen_by)}" if len(candidates) > 1 else ""
+    unit = " in percentage points" * task.in_percent
     caption = (
-        f"{metric_name(task.tested).capitalize()}{' in percentage points' * task.high}, each setting minus the baseline"
+        f"{metric_name(task.tested).capitalize()}{unit}, each setting minus the baseline"
         f" ({baseline}{why}), paired by seed: mean and Student's 95 % interval, not corrected for the number of"
         " settings. Unclear does not mean equal."
     )
     title = f"{task.name}: difference from {baseline}"
     best = task.ranked.index[task.ranked.index.isin(table["group"])][: paired_differences.MAX_ROWS]
     heading = title + (f"; the {len(best)} best of {len(table)} settings" if len(best) < len(table) else "")
-    draw = partial(paired_differences.difference_figure, table[table["group"].isin(best)], heading, study.width)
+    draw = partial(
+        paired_differences.difference_figure, table[table["group"].isin(best)], heading, study.width, high=task.high
+    )
     yield Section(title, caption, draw if len(best) else None, table, paired_differences.format_differences(table))
 
 
@@ -173,7 +178,7 @@ def _pareto_sections(
     table = front_table(task, cost)
     if table[cost].nunique() < 2:
         return
-    title = f"{task.name}: {'accuracy' if task.high else 'loss'} against {what}"
+    title = f"{task.name}: {task.score_name} against {what}"
     caption = (
         f"The table has the Pareto front of {len(table)} settings: no other is as cheap and has a better"
         f" {metric_name(task.chosen_by)}; {formatting.describe_spread(table['seeds'])}.{note}"
@@ -203,7 +208,10 @@ def _latency_sections(study: ReportData, task: ComparableRuns, cost: str) -> Ite
 
 def _curve_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
     epochs = _rows_of_task(study.records.epochs, task)
-    panels = [name for name in study.options.panel or measured(epochs) if name in measured(epochs)]
+    known, surplus = measured(epochs), metric_columns(task.runs)[_MAX_METRIC_PANELS:]
+    panels = [
+        name for name in study.options.panel or known if name in known and (study.options.panel or name not in surplus)
+    ]
     if not panels:
         return
     title, ranked = f"{task.name}: learning curves", list(task.ranked.index)
@@ -264,10 +272,12 @@ def _width_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section
 def _sparsity_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
     if not task.runs.loc[task.runs["state"] == "done", "run"].isin(study.records.sparsity["run"]).any():
         return
-    tested = task.tested.replace("task_", "")  # each line shows the loss of its own runs
+    tested = (
+        task.tested.replace("_task_loss", "_loss") if task.score_name == "loss" else task.tested
+    )  # each line shows the loss of its own runs
     table = level_table(study.records, task.runs, study.names, tested)
     title, lines = (
-        f"{task.name}: {'accuracy' if task.high else 'loss'} against the weights kept",
+        f"{task.name}: {task.score_name} against the weights kept",
         table["line"].nunique(),
     )
     caption = (

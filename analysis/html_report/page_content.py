@@ -19,6 +19,7 @@ from structlearn.analysis.grouping import (
     run_outcomes,
 )
 from structlearn.analysis.html_report.provenance import tool_versions
+from structlearn.analysis.metric_columns import metric_columns, monitored
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.setting_labels import SettingLabels
 
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 
 _MAX_UNFOLDED_ROWS = 24  # tables with more rows are folded
 _PREVIEW_ROWS = 10  # rows of a folded table that are shown above it
+_MAX_METRICS = 3  # metrics in a table of the page
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,11 +97,23 @@ def _css_class(name: str, names: SettingLabels | None) -> str:
     return "" if formatting.column_format(name, names).write is None else "number"
 
 
-def _drop_wide_columns(settings: pd.DataFrame) -> pd.DataFrame:
+def _surplus_metrics(runs: pd.DataFrame) -> list[str]:
+    """Return the columns of metrics that the page has no room for. It shows the monitor, and a few test scores."""
+    columns, ranking = metric_columns(runs), monitored(runs)
+    tested = [name for name in columns if name.startswith("test_")] or columns
+    shown = [*tested[:_MAX_METRICS], *([ranking.column] if ranking else [])]
+    return [name for name in columns if name not in shown]
+
+
+def _drop_wide_columns(settings: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
     """Drop columns of the settings table until it fits the page; the table's files keep all columns."""
     dropped = ["runs", "finished", "epochs", "epochs_std"]
-    if settings["valid_accuracy"].notna().any():
-        dropped += ["valid_loss", "valid_loss_std"]
+    surplus, ranking = _surplus_metrics(runs), monitored(runs)
+    if ranking:
+        surplus += {"valid_loss", "valid_accuracy"} - {ranking.column}
+    elif settings["valid_accuracy"].notna().any():
+        surplus.append("valid_loss")
+    dropped += [f"{name}{ending}" for name in surplus for ending in ("", "_std")]
     if (settings["left_out"] == "").all():
         dropped.append("left_out")
     return settings.drop(columns=dropped)
@@ -123,10 +137,10 @@ def _settings_tables(
     """Return the settings table and, if it is collapsed, a table of the best settings on each dataset."""
     settings = tables.group_table(runs).set_axis(list(runs["group"].unique()))
     bold, note = best_rows_and_note(runs, found)
-    whole = make_page_table(_drop_wide_columns(settings), "settings", note, best=bold, names=names)
+    whole = make_page_table(_drop_wide_columns(settings, runs), "settings", note, best=bold, names=names)
     best = [group for task in found for group in task.ranked.index[: max(1, _PREVIEW_ROWS // len(found))]]
     indices = [best.index(settings.index[index]) for index in bold]
-    top = make_page_table(_drop_wide_columns(settings.loc[best]), "settings", best=indices, names=names)
+    top = make_page_table(_drop_wide_columns(settings.loc[best], runs), "settings", best=indices, names=names)
     return {"settings": whole if len(runs) > 1 else None, "top": top if whole.long and best else None}
 
 
@@ -152,7 +166,9 @@ def template_context(records: Records, names: SettingLabels | None = None) -> di
     return {
         "name": records.name,
         "summary": summary_line(records, names),
-        "runs": make_page_table(_merge_state_columns(tables.run_table(runs)), "runs", names=names),
+        "runs": make_page_table(
+            _merge_state_columns(tables.run_table(runs).drop(columns=_surplus_metrics(runs))), "runs", names=names
+        ),
         **_settings_tables(runs, found, names),
         "failed": sorted(set(runs["failed"]) - {""}),
         "all_averaged": bool(runs.loc[runs["failed"] != "", "averaged"].all()),
@@ -214,7 +230,7 @@ def summary_line(records: Records, names: SettingLabels | None = None) -> str:
         text += f" {changed} run{'s' * (changed != 1)} resumed with other settings; the last ones are shown."
     found = split_by_task(runs, names)
     scored = [task for task in found if len(task.ranked)]
-    if len(set(loss_identities(runs))) > 1 and not all(task.high for task in scored):
+    if len(set(loss_identities(runs))) > 1 and any(task.score_name == "loss" for task in scored):
         text += " The runs minimize different losses, whose values cannot be compared."
     return text + "".join(
         f" On {task.name}:" * (len(found) > 1) + _describe_best_setting(task) for task in scored[:_PREVIEW_ROWS]
@@ -235,8 +251,11 @@ def _describe_best_setting(task: ComparableRuns) -> str:
     """Describe the best setting, chosen by validation if available, and its test score."""
     best, chosen_by = task.ranked.iloc[:1], task.chosen_by
     tested = task.tested if best[task.tested].notna().all() else chosen_by
-    cells = formatting.format_frame(best).iloc[0]
-    values = {name: cells[formatting.column_format(name).heading] + " %" * task.high for name in (tested, chosen_by)}
+    cells = formatting.format_frame(best, names := SettingLabels()).iloc[0]
+    values = {
+        name: cells[formatting.column_format(name, names).heading] + " %" * task.in_percent
+        for name in (tested, chosen_by)
+    }
     if len(task.settings) == 1:
         return f" {metric_name(tested).capitalize()}: {values[tested]}."
     seeds = formatting.describe_seeds(best["seeds"])

@@ -49,6 +49,7 @@ class ReportOptions:
     width: float | None = None
     with_failed: bool = False
     strict: bool = False
+    metric: str = ""
 
 
 def read_options(file: Path | str | None = None, **given: Any) -> ReportOptions:
@@ -84,6 +85,10 @@ def _validate_option(name: str, value: Any) -> Any:
         raise unknown_value_error("no such option", name, names)
     if name == "width":
         return _parse_width(value)
+    if name == "metric":
+        if not isinstance(value, str):
+            raise OptionError(f"--metric: got {value}; give one name, such as valid_f1")
+        return value.strip()
     if name in ("with_failed", "strict"):
         if isinstance(value, str | list | dict) and str(value).lower() not in _BOOLEAN_WORDS:
             raise unknown_value_error(name, str(value), ["true", "false"])
@@ -93,7 +98,7 @@ def _validate_option(name: str, value: Any) -> Any:
         return _as_arguments(value)
     words = [part.strip() for word in _as_arguments(value) for part in word.split(",")]
     for word in words:
-        if word not in allowed:
+        if word not in allowed and not (name == "panel" and word.startswith(("valid_", "test_"))):  # or a metric
             raise unknown_value_error(f"--{name}", word, allowed)
     return list(dict.fromkeys(words))
 

@@ -1,7 +1,8 @@
-"""Filter, label and sort the runs of a report: `--only`, `--label` and `--order`."""
+"""Filter, label and sort the runs of a report: `--only`, `--label`, `--order` and `--metric`."""
 
 from __future__ import annotations
 
+import json
 import math
 import operator
 import re
@@ -17,6 +18,8 @@ import pandas as pd
 from structlearn.analysis import formatting, grouping, tables
 from structlearn.analysis.grouping import column_title, sorted_unique, value_text
 from structlearn.analysis.html_report.report_options import OptionError, unknown_value_error
+from structlearn.analysis.metric_columns import metric_columns, metric_modes
+from structlearn.analysis.records.record_schema import METRICS, MONITOR
 from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.spellings import ALIASES, KeyAlias, value_aliases
 
@@ -109,6 +112,8 @@ def arrange_records(records: Records, options: ReportOptions) -> tuple[Records, 
         records = replace(records, runs=records.runs.assign(averaged=records.runs["state"] == "done"))
     names, positions = parse_labels(records.runs, options.label), _parse_order(records.runs, options.order)
     records = select_records(records, options.only)
+    if options.metric:
+        records = replace(records, runs=_rank_by(records.runs, options.metric))
     runs = records.runs
     apart = grouping.differing_columns(runs)
     names = replace(
@@ -122,6 +127,23 @@ def arrange_records(records: Records, options: ReportOptions) -> tuple[Records, 
         rows["best"] = np.argsort(ranking)[pd.factorize(runs["group"])[0]]
     runs = runs.loc[rows.sort_values(list(positions), kind="stable").index].reset_index(drop=True)
     return replace(records, runs=runs), names
+
+
+def _rank_by(runs: pd.DataFrame, metric: str) -> pd.DataFrame:
+    """Return the runs with `NAME` or `NAME=MODE` as their monitor. Raises OptionError."""
+    given, _, mode = (part.strip() for part in metric.partition("="))
+    name, modes = given.removeprefix("valid_"), metric_modes(runs)
+    columns = ["valid_loss", "valid_accuracy", *metric_columns(runs)]
+    known = [each for each in columns if each.startswith("valid_") and runs[each].notna().any()]
+    if f"valid_{name}" not in known:
+        raise unknown_value_error("--metric: settings are ranked by a validation score", given, known or ["none"])
+    if name in modes:
+        modes[name] = mode or modes[name]
+        if modes[name] not in {"min", "max"}:
+            raise OptionError(f"--metric: is a lower or a higher {name} better? Give {given}=min or {given}=max")
+    elif mode:
+        raise OptionError(f"--metric: got {metric!r}, but the direction of {given} is fixed; leave out ={mode}")
+    return runs.assign(**{METRICS: json.dumps(modes), MONITOR: f"valid_{name}"})
 
 
 def _group_names(runs: pd.DataFrame, names: SettingLabels) -> list[str]:

@@ -34,9 +34,15 @@ LINE_HEIGHT = 0.125
 """Height of a line of text in inches."""
 
 
+def metric_title(measure: str) -> str:
+    """Return the title of a column of scores: "validation f1" for `valid_f1`."""
+    part, _, name = measure.partition("_")
+    return METRIC_TITLES.get(measure) or f"{'validation' if part == 'valid' else part} {name}"
+
+
 def metric_name(measure: str) -> str:
     """Return the name of a metric for use in a sentence."""
-    return METRIC_TITLES[measure].removesuffix(" (%)")
+    return metric_title(measure).removesuffix(" (%)")
 
 
 def grow_figure(figure: Figure, inches: float) -> None:
@@ -99,7 +105,8 @@ def format_epoch_axes(axes: Axes, epochs: pd.DataFrame, metrics: list[str]) -> N
     axes.set_xlim(1 - 0.04 * last if last > 1 else 0, last + 0.04 * last if last > 1 else 2)
     values = epochs[metrics].to_numpy(dtype="float64")
     values = values[np.isfinite(values)]
-    if metrics[0] in LOSS_TITLES and values.min() > 0 and values.max() / values.min() > _LOG_SCALE_RATIO:
+    is_loss = metrics[0].endswith(("_loss", "perplexity"))
+    if is_loss and values.min() > 0 and values.max() / values.min() > _LOG_SCALE_RATIO:
         axes.set_yscale("log")
         axes.yaxis.set_major_locator(
             LogLocator(subs=(1, 3) if values.max() < 1000 * values.min() else (1,), numticks=7)

@@ -11,15 +11,16 @@ from structlearn.analysis.grouping import group_runs, has_failed, is_averaged, i
 from structlearn.analysis.plots.drawing import (
     ACCURACY_TITLES,
     LOSS_TITLES,
-    METRIC_TITLES,
     draw_curve,
     draw_curve_collection,
     draw_legend,
     format_epoch_axes,
+    metric_title,
 )
 from structlearn.analysis.plots.mean_curves import MAX_DISTINCT_STYLES, assign_styles, curves_by_setting, setting_curves
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure, placeholder_figure
 from structlearn.analysis.plots.time_profile import BARS, folds, time_profile
+from structlearn.analysis.records.record_schema import OPTIONAL_COLUMNS
 from structlearn.analysis.style import PAGE_WIDTH, LineStyle, figure_style, line_style
 
 if TYPE_CHECKING:
@@ -41,7 +42,11 @@ _MAX_SEPARATE_LINES = 200  # more thin lines in a panel are drawn as one object
 def measured(epochs: pd.DataFrame) -> list[str]:
     """Return the metrics that have a curve: recorded scores, and the parameter count if it changes."""
     sizes = epochs.groupby("run")["parameters"]
-    scores = [name for name in (*LOSS_TITLES, *ACCURACY_TITLES) if np.isfinite(epochs[name]).any()]
+    further = [
+        name for name in epochs if str(name).startswith(("valid_", "test_")) and name not in OPTIONAL_COLUMNS["epochs"]
+    ]
+    names = dict.fromkeys(map(str, (*LOSS_TITLES, *ACCURACY_TITLES, *further)))
+    scores = [name for name in names if np.isfinite(epochs[name]).any()]
     return [*scores, "parameters"] if (sizes.min() < sizes.max()).any() else scores
 
 
@@ -55,7 +60,7 @@ def learning_curves(
     title: str = "",
     width: float = PAGE_WIDTH,
 ) -> Figure:
-    """Plot loss and accuracy against the epoch, for the training, validation and test splits.
+    """Plot loss, accuracy and metrics against the epoch, for the training, validation and test splits.
 
     For a single run, all splits share a panel. For several runs, each split has a panel with one line per setting: the
     mean over its finished runs, with a band of one standard deviation. Runs that are not averaged are separate thin
@@ -95,7 +100,7 @@ def learning_curves(
 def _single_run_figure(
     epochs: pd.DataFrame, run: pd.DataFrame, measures: list[str], heading: str, width: float
 ) -> Figure:
-    """Plot a single run, with one panel each for losses, accuracies and parameters."""
+    """Plot a single run, with one panel each for losses, accuracies, each metric and parameters."""
     panels = _group_metrics_by_kind(measures)
     figure = make_figure(width if len(panels) > 1 else min(width, 4.2), 0, heading)
     cells = [axes for row in add_panel_grid(figure, len(panels), 3 if width > 5 else 1, 2.2) for axes in row]
@@ -113,10 +118,10 @@ def _single_run_figure(
 
 
 def _group_metrics_by_kind(metrics: list[str]) -> dict[str, list[str]]:
-    """Group metrics by kind: loss, accuracy or parameters."""
+    """Group metrics by kind: loss, accuracy, parameters, or the name of a metric."""
     found: dict[str, list[str]] = {}
     for metric in metrics:
-        found.setdefault(METRIC_TITLES[metric].split(" ", 1)[-1], []).append(metric)
+        found.setdefault(metric_title(metric).split(" ", 1)[-1], []).append(metric)
     return found
 
 
@@ -202,4 +207,4 @@ def _draw_metric_panel(
         if label in best:
             draw_curve(axes, metric, curve, best[label], "_", thin=False, band=False)
             axes.lines[-1].set(linewidth=1.8, zorder=5)
-    axes.set_title(METRIC_TITLES[metric], loc="left")
+    axes.set_title(metric_title(metric), loc="left")

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Final
 import pandas as pd
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
-from structlearn.analysis.plots.drawing import METRIC_TITLES, draw_legend
+from structlearn.analysis.metric_columns import counterpart_on_test, metric_columns, monitored
+from structlearn.analysis.plots.drawing import ACCURACY_TITLES, draw_legend, metric_title
 from structlearn.analysis.plots.mean_curves import LegendStyles
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
 from structlearn.analysis.style import PAGE_WIDTH, figure_style, line_style
@@ -42,7 +43,12 @@ def levels(records: Records) -> pd.DataFrame:
     rows = rows.dropna(subset=["valid_loss", "test_loss"], how="all")
     rows = rows.sort_values("epoch", ascending=False).sort_values("valid_loss", kind="stable")
     best = rows.drop_duplicates(["run", "level"]).sort_values(["run", "level"], ignore_index=True)
-    return best[["run", "level", "kept", "live", "epoch", "step", *_SCORE_COLUMNS]]
+    ranking = monitored(records.runs)
+    metrics = [
+        *metric_columns(records.runs),
+        *([ranking.column, counterpart_on_test(ranking.column)] if ranking else []),
+    ]
+    return best[list(dict.fromkeys(["run", "level", "kept", "live", "epoch", "step", *_SCORE_COLUMNS, *metrics]))]
 
 
 def level_table(records: Records, runs: pd.DataFrame, names: SettingLabels, measure: str) -> pd.DataFrame:
@@ -84,14 +90,14 @@ def level_figure(table: pd.DataFrame, measure: str, title: str = "", width: floa
         width: Figure width in inches.
     """
     looks = {line: line_style(index) for index, line in enumerate(table["line"].unique()[:MAX_LINES])}
-    panels = {measure: METRIC_TITLES[measure], "step": "step of the lowest validation loss"}
+    panels = {measure: metric_title(measure), "step": "step of the lowest validation loss"}
     with figure_style():
         figure = make_figure(width, 0, title, "mean over the seeds; bars from the lowest to the highest")
         cells = [axes for row in add_panel_grid(figure, len(panels), 2 if width > 5 else 1, 2.4) for axes in row]
         for axes, (name, label) in zip(cells, panels.items(), strict=True):
             for line, curve_style in looks.items():
                 rows = table[table["line"] == line].sort_values("kept")
-                scale = 100 if name.endswith("accuracy") else 1
+                scale = 100 if name in ACCURACY_TITLES else 1
                 middle, low, high = (scale * rows[f"{name}{end}"] for end in ("", "_low", "_high"))
                 axes.errorbar(
                     100 * rows["kept"], middle, [(middle - low).clip(lower=0), (high - middle).clip(lower=0)],

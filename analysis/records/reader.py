@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import io
 import json
+import re
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -15,6 +16,7 @@ import yaml
 
 from structlearn.analysis.records.record_schema import (
     DTYPES,
+    METRICS,
     OPTIONAL_ATTRIBUTES,
     OPTIONAL_COLUMNS,
     OPTIONAL_GROUPS,
@@ -50,6 +52,7 @@ class RunRecord:
         size: The size of that file in bytes.
         status: State and error from the run's status file, which is not read once the record is done.
         inference: The content of the run's `inference.json`; empty if there is none.
+        metrics: The direction of each metric beside loss and accuracy, by name.
     """
 
     file: Path
@@ -61,6 +64,7 @@ class RunRecord:
     groups: dict[str, Columns] = field(default_factory=dict)
     status: tuple[str, str] = ("", "")
     inference: dict[str, Any] = field(default_factory=dict)
+    metrics: dict[str, str] = field(default_factory=dict)
 
 
 def read_record(file: Path) -> RunRecord:
@@ -97,6 +101,7 @@ def parse_record(file: Path, handle: h5py.Group | PackedRecord, sha256: str, siz
     """
     record = handle if isinstance(handle, PackedRecord) else Hdf5Record(handle)
     attributes = _read_attributes(file, record)
+    metrics = _parse_metrics(file, attributes[METRICS])
     return RunRecord(
         file=file,
         sha256=sha256,
@@ -106,7 +111,8 @@ def parse_record(file: Path, handle: h5py.Group | PackedRecord, sha256: str, siz
         if isinstance(record.config, dict)
         else _parse_mapping(file, "config", attributes["config"]),
         versions=_parse_mapping(file, "versions", attributes["versions"]),
-        groups=_read_groups(file, record),
+        groups=_read_groups(file, record, metrics),
+        metrics=metrics,
     )
 
 
@@ -167,7 +173,7 @@ def parse_yaml(text: str) -> Any:
 def _parse_mapping(file: Path, name: str, text: str) -> dict[str, Any]:
     """Return the mapping in an attribute's YAML or JSON text."""
     try:
-        value = json.loads(text) if name == "versions" else parse_yaml(text)
+        value = json.loads(text) if name != "config" else parse_yaml(text)
     except (ValueError, yaml.YAMLError) as error:
         reason = " ".join(str(error).split())
         raise _corrupt_record_error(file, f"attribute {name} does not parse ({reason})", "YAML or JSON text") from error
@@ -176,9 +182,20 @@ def _parse_mapping(file: Path, name: str, text: str) -> dict[str, Any]:
     return value
 
 
-def _read_groups(file: Path, record: StoredRecord) -> dict[str, Columns]:
-    """Return all groups of a file that the schema names."""
-    groups = {name: _read_required_group(file, record, name, kinds) for name, kinds in REQUIRED_GROUPS.items()}
+def _parse_metrics(file: Path, text: str) -> dict[str, str]:
+    """Return the directions in the attribute `metrics`. The names become parts of paths, headings and tags."""
+    modes = _parse_mapping(file, METRICS, text) if text else {}
+    if not all(re.fullmatch(r"\w+", name) and mode in ("min", "max", "") for name, mode in modes.items()):
+        allowed = "names of letters, digits and underscores, each with min, max or an empty text"
+        raise _corrupt_record_error(file, f"attribute {METRICS}: {text[:100]!r}", allowed)
+    return modes
+
+
+def _read_groups(file: Path, record: StoredRecord, metrics: dict[str, str]) -> dict[str, Columns]:
+    """Return all groups of a file that the schema names, with the columns of its metrics in `epochs`."""
+    scores: dict[str, ColumnKind] = {f"{part}_{name}": "float" for name in metrics for part in ("valid", "test")}
+    required = REQUIRED_GROUPS | {"epochs": REQUIRED_GROUPS["epochs"] | scores}
+    groups = {name: _read_required_group(file, record, name, kinds) for name, kinds in required.items()}
     groups |= {
         name: _read_columns(file, record, name, kinds) for name, kinds in OPTIONAL_GROUPS.items() if name in record
     }

@@ -39,11 +39,17 @@ REQUIRED_ATTRIBUTES: Final[dict[str, type[int | str]]] = {
 
 SELECTED_EPOCH: Final = "answer_epoch"
 """The attribute with the epoch of the run's selected model; 0 before the first epoch."""
+METRICS: Final = "metrics"
+"""The attribute with the metrics of a run, as JSON: min, max or "" by name. Each has `valid_NAME` and `test_NAME`."""
+MONITOR: Final = "monitor"
+"""The attribute with the column of /epochs that selected the model; empty for the default rule."""
 OPTIONAL_ATTRIBUTES: Final[dict[str, int | str]] = {
     SELECTED_EPOCH: 0,
     "failed": "",  # why a run that is done has failed to learn: diverged, chance
     "outputs": 0,  # of the network: number of classes, in a regression of targets
     "added_keys": "",  # JSON: the settings that older records may lack, with the values that then stand for them
+    METRICS: "",
+    MONITOR: "",
 }
 """Attributes that older records lack, with their defaults."""
 

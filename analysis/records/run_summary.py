@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from structlearn.analysis.records.record_schema import SELECTED_EPOCH, STATES
+from structlearn.analysis.records.record_schema import METRICS, MONITOR, SELECTED_EPOCH, STATES
 
 if TYPE_CHECKING:
     from structlearn.analysis.records.reader import Columns, RunRecord
@@ -21,7 +21,8 @@ def summarize_run(name: str, path: str, run: RunRecord) -> dict[str, Any]:
     begun = len(epochs["epoch"]) > 0
     until = bisect_right(epochs["epoch"].tolist(), run.attributes[SELECTED_EPOCH] or np.inf)
     last = {key: float(epochs[key][-1]) if begun else np.nan for key in ("epoch", "step", "seconds", "train_loss")}
-    valid, test = _last_scores(epochs, "valid", until), _last_scores(epochs, "test", until)
+    parts = {part: _last_scores(epochs, part, until) for part in ("valid", "test")}
+    valid, test = parts.values()
     batch = run.config.get("data", {}).get("batch_size") if isinstance(run.config.get("data"), dict) else None
     batches = last["step"] * run.config.get("accumulate", 1) * run.attributes["world_size"]
     samples = batches * batch if isinstance(batch, int) else np.nan
@@ -53,7 +54,7 @@ def summarize_run(name: str, path: str, run: RunRecord) -> dict[str, Any]:
         "valid_accuracy": valid["valid_accuracy"],
         "valid_task_loss": valid["valid_task_loss" if run.config.get("loss") else "valid_loss"],
         "valid_top5_accuracy": valid["valid_top5_accuracy"],
-        "best_epoch": _best_epoch(epochs),
+        "best_epoch": _best_epoch(run),
         "test_loss": test["test_loss"],
         "test_accuracy": test["test_accuracy"],
         "test_task_loss": test["test_task_loss" if run.config.get("loss") else "test_loss"],
@@ -62,6 +63,8 @@ def summarize_run(name: str, path: str, run: RunRecord) -> dict[str, Any]:
         "seconds": last["seconds"],
         "samples_per_second": samples / last["seconds"] if last["seconds"] > 0 else np.nan,
         **_inference_columns(run.inference if timed else {}),
+        **{f"{part}_{name}": row[f"{part}_{name}"] for name in run.metrics for part, row in parts.items()},
+        **({key: run.attributes[key] for key in (METRICS, MONITOR)} if run.metrics or run.attributes[MONITOR] else {}),
     }
 
 
@@ -77,18 +80,19 @@ def _inference_columns(measured: dict[str, Any]) -> dict[str, Any]:
 
 def _last_scores(epochs: Columns, part: str, rows: int) -> dict[str, float]:
     """Return the last evaluation in the first `rows` epochs, since not every epoch has one; NaN if there is none."""
-    scores = [f"{part}_{name}" for name in ("loss", "accuracy", "top5_accuracy", "task_loss")]
-    loss, accuracy, *_ = names = [*scores, "epoch"]
+    loss, accuracy = f"{part}_loss", f"{part}_accuracy"
+    names = [name for name in epochs if name.startswith(f"{part}_") or name == "epoch"]
     for row in reversed(range(rows)):
         if not (math.isnan(epochs[loss][row]) and math.isnan(epochs[accuracy][row])):
             return {name: float(epochs[name][row]) for name in names}
     return dict.fromkeys(names, np.nan)
 
 
-def _best_epoch(epochs: Columns) -> float:
-    """Return the epoch with the highest validation accuracy (ties: lowest loss), or else the lowest validation loss."""
-    for column, sign in (("valid_accuracy", 1.0), ("valid_loss", -1.0)):
-        values = sign * epochs[column]
+def _best_epoch(run: RunRecord) -> float:
+    """Return the best epoch by the monitor, else by validation accuracy, else by loss. Ties go to the lowest loss."""
+    epochs, modes = run.groups["epochs"], {"accuracy": "max", "top5_accuracy": "max"} | run.metrics
+    for column in filter(epochs.__contains__, (run.attributes[MONITOR], "valid_accuracy", "valid_loss")):
+        values = epochs[column] if modes.get(column.removeprefix("valid_")) == "max" else -epochs[column]
         if len(finite := values[np.isfinite(values)]):
             best = values == finite.max()
             return float(epochs["epoch"][best][epochs["valid_loss"][best].argsort(kind="stable")[0]])

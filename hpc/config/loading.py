@@ -152,6 +152,10 @@ def config_json_schema(*, aliases: bool = True) -> dict[str, Any]:
     add_field_descriptions(generated)
     for custom in (*CustomSection.__subclasses__(), ParamGroup):  # other keys are options of the custom function
         generated["$defs"].get(custom.__name__, {})["additionalProperties"] = True
+    if aliases:  # a name stands for its section
+        keys, name = generated["properties"], {"type": "string"}
+        keys["metrics"]["items"] = {"anyOf": [name, keys["metrics"]["items"]]}
+        keys["monitor"]["anyOf"].append(name)
     for alias in sorted(ALIASES, key=lambda each: isinstance(each, KeyAlias)) if aliases else ():  # values first
         _add_alias_to_schema(generated, alias)
     return {"$schema": "https://json-schema.org/draft/2020-12/schema"} | generated

@@ -9,6 +9,7 @@ from structlearn.hpc.config.identity import NON_IDENTITY_KEYS
 from structlearn.hpc.config.loading import config_to_dict
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.pruning import count_levels
+from structlearn.methods.unit_pruning import UnitPruning
 
 CHANGEABLE_KEYS: Final = (
     "epochs",
@@ -18,6 +19,8 @@ CHANGEABLE_KEYS: Final = (
     "exchange",
     "schedule",
     "early_stopping",
+    "metrics",
+    "monitor",
     "evaluation.every_epochs",
     "evaluation.every_steps",
     "evaluation.batch_size",
@@ -83,8 +86,18 @@ def resume_objection(ended_by: str, epochs_done: int, before: Config, now: Confi
         now: the changed configuration.
         steps_done: number of steps taken.
     """
+    if before.monitor != now.monitor and isinstance(now.pruning, UnitPruning):
+        return (
+            f"monitor: it cannot change in {now.run_dir}, because the phases of pruning.name: {now.pruning.name} "
+            f"depend on its past values; give the earlier one, or another run_dir"
+        )
     if before.steps or now.steps:
         return _steps_objection(ended_by, steps_done, before, now)
+    return _epochs_objection(ended_by, epochs_done, before, now)
+
+
+def _epochs_objection(ended_by: str, epochs_done: int, before: Config, now: Config) -> str:
+    """Return :func:`resume_objection` for a budget in epochs."""
     if now.total_epochs > now.epochs != before.epochs:
         return (
             f"epochs: got {now.epochs}, but each level of the ticket in {now.run_dir} has {before.epochs}; give "
@@ -141,5 +154,5 @@ def _steps_objection(ended_by: str, steps_done: int, before: Config, now: Config
 
 def _removes_reason(ended_by: str, changed: Sequence[ConfigChange]) -> bool:
     """Return whether the changes concern the reason why a run has ended early."""
-    section = {"early_stopping": "early_stopping", "callback": "callbacks", "diverged": ""}.get(ended_by)
-    return section is not None and any(change.key.startswith(section) for change in changed)
+    sections = {"early_stopping": ("early_stopping", "monitor"), "callback": ("callbacks",), "diverged": ("",)}
+    return any(change.key.startswith(sections.get(ended_by, ())) for change in changed)

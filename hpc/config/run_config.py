@@ -15,6 +15,7 @@ from structlearn.hpc.config.sections.evaluation import EarlyStopping, Evaluation
 from structlearn.hpc.config.sections.exchange import ExchangeConfig, Sync
 from structlearn.hpc.config.sections.loss import Loss
 from structlearn.hpc.config.sections.lr_schedule import ConstantSchedule, ScheduleConfig
+from structlearn.hpc.config.sections.metrics import MetricConfig, MonitorConfig
 from structlearn.hpc.config.sections.model import Mlp, ModelConfig
 from structlearn.hpc.config.sections.optimizer import OptimizerConfig, Sgd, custom_optimizers
 from structlearn.hpc.config.sections.pruning import NoPruning, PruningConfig, SparsityConfig, count_levels
@@ -55,12 +56,20 @@ class Config:
     """The update rule."""
     schedule: ScheduleConfig = ConstantSchedule()
     """Change of the learning rate over the run."""
+    metrics: tuple[MetricConfig, ...] = ()
+    """Metrics that every evaluation computes beside loss and accuracy, recorded as `valid_NAME` and `test_NAME`
+    ([more](metrics.md)). A name alone stands for a section: `[f1, auroc, "module:Class"]`.
+    """
+    monitor: MonitorConfig = None
+    """The validation score that selects the best model, and that early stopping, plateaus, pruning and halving watch;
+    null: the accuracy selects (in a regression, the loss), and early stopping and plateaus watch the loss.
+    """
     early_stopping: EarlyStopping | None = None
     """Rule for ending the run before its last epoch; null: none. If ``pruning`` removes units, it applies only in
     fine-tuning."""
     answer: Literal["best", "last"] = "best"
-    """Which model the run keeps and exports. ``best``: among the evaluated epochs, the one with the highest validation
-    accuracy (ties go to the lowest validation loss; in a regression, the lowest loss). If ``pruning`` has a fine-tuning
+    """Which model the run keeps and exports. ``best``: among the evaluated epochs, the best by ``monitor``, or else by
+    validation accuracy (ties, and regressions, go by the lowest validation loss). If ``pruning`` has a fine-tuning
     phase, only its epochs count, and a run that ends before it keeps its last model. So does a run without validation
     samples. ``last``: the model of the last epoch.
     """
@@ -129,13 +138,15 @@ class Config:
             f"regularizers.{number}": each for number, each in enumerate(self.regularizers)
         }
         sections |= {"schedule": self.schedule} | {f"callbacks.{n}": each for n, each in enumerate(self.callbacks)}
+        sections |= {f"metrics.{number}": each for number, each in enumerate(self.metrics)}
         named = {key: each for key, each in sections.items() if isinstance(each, CustomSection)}
         return {**named, **custom_optimizers(self.optimizer)}
 
     @property
     def uses_custom_code(self) -> bool:
         """Whether a training step calls custom code that sees its batch."""
-        return any(key.partition(".")[0] not in {"schedule", "data", "optimizer"} for key in self.custom_sections)
+        outside = {"schedule", "data", "optimizer", "metrics"}
+        return any(key.partition(".")[0] not in outside for key in self.custom_sections)
 
     @property
     def total_epochs(self) -> int:

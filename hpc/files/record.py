@@ -11,12 +11,14 @@ Schema 1: attributes ``schema_version``, ``run_id``, ``config`` (YAML), ``versio
 ``state``, ``ended_by``, ``answer_epoch``; groups ``epochs``, ``exchange``, ``profile`` and, where they apply,
 ``steps``, ``consensus``, ``ranks``, ``resized``, ``lost``, ``noise`` and ``smoothness``, each with a one-dimensional
 dataset for each column, all of equal length; and ``alrao``, ``structure``, ``changes`` and ``sparsity``
-(`record_tables.py`). A packed copy follows (`record_packed_copy.py`).
+(`record_tables.py`). A run with metrics has the attributes ``metrics`` and ``monitor``, and two more columns of
+``epochs`` for each. A packed copy follows (`record_packed_copy.py`).
 
 To add a table, add it to :data:`COLUMNS` and to the copy of the schema in `analysis`.
 """
 
 import io
+import json
 import math
 from collections.abc import Mapping
 from pathlib import Path
@@ -104,13 +106,21 @@ class Table:
         self._types = dict(columns)
         self.columns: dict[str, list[Any]] = {name: [] for name in columns}
         self._converted = {name: IncrementalArray(kind) for name, kind in columns.items()}
+        self._omissible = set(OPTIONAL_COLUMNS & columns.keys())
 
     def __len__(self) -> int:
         return len(next(iter(self.columns.values())))
 
+    def add_column(self, name: str) -> None:
+        """Add a column of floats, unless it exists. It is nan in the rows so far, and in those that omit it."""
+        if name not in self.columns:
+            self.columns[name] = [math.nan] * len(self)
+            self._types[name], self._converted[name] = float, IncrementalArray(float)
+            self._omissible.add(name)
+
     def append(self, **row: float) -> None:
         """Add a row. Raises KeyError where its keys are not the columns."""
-        row = dict.fromkeys(OPTIONAL_COLUMNS & self.columns.keys(), math.nan) | row
+        row = dict.fromkeys(self._omissible, math.nan) | row
         if row.keys() != self.columns.keys():
             raise KeyError(f"got the columns {sorted(row)}, but the table has {sorted(self.columns)}")
         values = {name: self._types[name](value) for name, value in row.items()}  # convert all before appending any
@@ -152,6 +162,18 @@ class Record:
         self.sparsity = SparsityTable()
         self.selected_epoch = 0
         """Epoch of the selected model, which is the run's result; 0: the last epoch."""
+        self.metrics: dict[str, str] = {}
+        """The direction of each metric that the run has ever had, by name: min, max, or empty if it is unknown."""
+        self.monitor = ""
+        """The column of /epochs that selects the model; empty for the default rule."""
+
+    def declare_metrics(self, modes: Mapping[str, str | None], monitor: str) -> None:
+        """Give /epochs the columns `valid_NAME` and `test_NAME` of some metrics, and note the monitor."""
+        self.monitor = monitor
+        for name, mode in modes.items():
+            self.metrics[name] = mode or ""
+            for part in ("valid", "test"):
+                self["epochs"].add_column(f"{part}_{name}")
 
     def selected_row(self) -> dict[str, Any]:
         """Return the row of /epochs for the selected model; empty if there is none."""
@@ -163,6 +185,10 @@ class Record:
 
     def __getitem__(self, name: str) -> Table:
         return self.tables[name]
+
+    @property
+    def _has_metrics(self) -> bool:
+        return bool(self.metrics or self.monitor)
 
     def state_dict(self) -> dict[str, dict[str, Any]]:
         """Return every column as a tensor."""
@@ -178,10 +204,13 @@ class Record:
             "changes": self.changes.state_dict(),
             **({"sparsity": self.sparsity.state_dict()} if len(self.sparsity) else {}),
             "answer": {"epoch": torch.tensor(self.selected_epoch)},
+            **({"metrics": {"modes": dict(self.metrics), "monitor": self.monitor}} if self._has_metrics else {}),
         }
 
     def load_state_dict(self, state: Mapping[str, Mapping[str, Any]]) -> None:
         """Restore what :meth:`state_dict` returned."""
+        self.tables["epochs"], self.metrics = Table(COLUMNS["epochs"]), {}
+        self.declare_metrics(**state.get("metrics", {"modes": {}, "monitor": ""}))
         for name, table in self.tables.items():
             if name in ADDED_TABLES and name not in state:
                 table.clear()
@@ -200,6 +229,8 @@ class Record:
             "sparsity": self.sparsity,
         }  # fmt: skip
         always = COLUMNS.keys() - OPTIONAL_TABLES
+        if self._has_metrics:
+            attributes = {**attributes, "metrics": json.dumps(self.metrics), "monitor": self.monitor}
         return RecordContents(
             {"schema_version": SCHEMA_VERSION, **attributes, "answer_epoch": self.selected_row().get("epoch", 0)},
             {name: table.arrays() for name, table in groups.items() if len(table) or name in always},

@@ -23,6 +23,8 @@ from structlearn.hpc.methods.restructuring import Restructuring
 from structlearn.hpc.methods.sparsity_levels import SparsityLevels
 from structlearn.hpc.methods.structured_pruning import build_pruning
 from structlearn.hpc.methods.weight_init import init_weights
+from structlearn.hpc.task.metrics.metric_set import MetricSet
+from structlearn.hpc.task.metrics_setup import prepare_metrics
 from structlearn.hpc.task.model_call import ModelCall
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.supervised_setup import (
@@ -45,6 +47,7 @@ class RunModel(NamedTuple):
     model: nn.Module
     optimizer: Optimizer
     task: Task
+    metrics: MetricSet
     pruning: Restructuring
     data: dict[str, Any]
     probe: Tensor | None
@@ -116,4 +119,5 @@ def build_run_model(
     if config.sparsity is not None:
         indices = saliency_batch_indices(dataset, config.data.batch_size, config.seed)
         pruning = SparsityLevels(config, training, FixedBatches(loader, indices, call.inputs), saliency_criterion(task))
-    return RunModel(training, model, optimizer, task, pruning, about, probe)
+    metrics = prepare_metrics(config, task, model, dataset, loader, comm)
+    return RunModel(training, model, optimizer, task, metrics, pruning, about, probe)

@@ -122,8 +122,8 @@ class StructuredPruning(Restructuring):
         self.last_decision, self._changed = decision, self._remaining_units < before
 
     def after_epoch(self, valid: Score, best: Score) -> bool:
-        """Score the epoch by accuracy (regression: by loss). If there is fine-tuning, the best epoch is one of its."""
-        self._pruner.after_epoch(-valid.loss if math.isnan(valid.accuracy) else valid.accuracy)
+        """Score the epoch by its merit. If there is fine-tuning, the best epoch is one of its."""
+        self._pruner.after_epoch(valid.merit)
         if self._epoch == self._until:
             self._pruner.fine_tune()
         return self._pruner.best

@@ -2,6 +2,7 @@
 
 import time
 from pathlib import Path
+from typing import Any
 
 from structlearn.hpc import exchange
 from structlearn.hpc.comm.single_process import SingleProcess
@@ -50,7 +51,7 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
     ):
         raise ConfigError(why)
     saved_exchange = _checkpoint_exchange(before, components)
-    state.load_shared_state(shared)
+    state.load_shared_state(shared if before.monitor == components.config.monitor else _without_patience(shared))
     epoch_steps = shared["epoch_steps"]
     if before.evaluation.every_steps and changed and state.budget.levels == 1:
         epoch_steps = epoch_steps // before.evaluation.every_steps * state.steps_per_epoch
@@ -75,6 +76,11 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
     for change in changed:
         state.record.changes.append(state.progress.epoch + 1, state.progress.step, *change)
     return changed
+
+
+def _without_patience(shared: dict[str, Any]) -> dict[str, Any]:
+    """Return a shared state without the best values of early stopping and plateaus, for a run with a new monitor."""
+    return shared | {"patience": None, "schedule": shared["schedule"] | {"plateau": None}}
 
 
 def _restore_schedule_and_callbacks(

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TextIO, cast
 
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.metrics import metric_scores
 from structlearn.hpc.console import SafeOutput, message_stream, print_line
 from structlearn.hpc.reporting.learning_failure import learning_failure_advice
 from structlearn.hpc.reporting.progress_display import format_duration
@@ -47,6 +48,9 @@ def build_final_table(summary: dict[str, Any]) -> "Table":
 
     run_dir = Path(summary["run_dir"])
     reason, failed = _END_REASONS.get(summary["ended_by"], ""), _FAILED.get(summary.get("failed", ""), "")
+    if monitor := summary.get("monitor", ""):
+        reason = reason.replace("the validation loss", monitor)
+    metrics = ({monitor: summary[monitor]} if monitor.endswith("_loss") else {}) | metric_scores(summary)
     rows = {
         "state": f"{summary['state']}{reason}{failed}",
         "epochs": f"{summary['epochs']} ({summary['steps']:,} steps in {format_duration(summary['seconds'])})",
@@ -61,6 +65,7 @@ def build_final_table(summary: dict[str, Any]) -> "Table":
         "test accuracy, top 5": _format_percent(summary.get("test_top5_accuracy")),
         "of ranks' last networks": _format_rank_accuracies(summary.get("rank_accuracies", [])),
         "test loss": None if summary["test_loss"] is None else f"{summary['test_loss']:.4f}",
+        **{key.replace("_", " ", 1): None if value is None else f"{value:.4g}" for key, value in metrics.items()},
         "record": str(run_dir / RECORD_FILE),
     }
     table = Table(box=box.SIMPLE, show_header=False, pad_edge=False)

@@ -2,15 +2,18 @@
 
 import math
 import time
+from collections.abc import Mapping
 from typing import Any, Final
 
 from structlearn.hpc.components import Components
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG
+from structlearn.hpc.config.sections.metrics import metric_scores
 from structlearn.hpc.reporting.final_table import build_final_table as build_final_table  # noqa: PLC0414 - offered here, too
 from structlearn.hpc.reporting.learning_failure import detect_learning_failure
 from structlearn.hpc.run_state import RunState
 from structlearn.hpc.task.task import Task
 
+_SCORE_KEYS: Final = ("test_accuracy", "test_loss", "valid_accuracy", "valid_loss")
 TOP5_KEYS: Final = ("valid_top5_accuracy", "test_top5_accuracy")
 
 _MIN_CLASSES_FOR_TOP5: Final = 20
@@ -42,8 +45,9 @@ def summarize_run(components: Components, state: RunState, final_state: str) -> 
         "steps": progress.step,
         "parameters": selected.get("parameters", sum(parameter.numel() for parameter in components.model.parameters())),
         **({"weights": sum(sparse.weights.values()), "weights_kept": sparse.kept} if len(sparse) else {}),
-        **{key: _finite_or_none(selected.get(key)) for key in ("test_accuracy", "test_loss", "valid_accuracy")},
+        **{key: _finite_or_none(selected.get(key)) for key in _SCORE_KEYS},
         **{key: _finite_or_none(selected.get(key)) for key in TOP5_KEYS if shows_top5(components.task)},
+        **summarize_metrics(components, selected),
         **({"answer_epoch": epoch} if (epoch := selected.get("epoch", 0)) < progress.epoch else {}),
         **({"rank_accuracies": [_finite_or_none(accuracy) for accuracy in single]} if single else {}),
         "seconds": round(progress.seconds, 3),
@@ -62,6 +66,14 @@ def summarize_run(components: Components, state: RunState, final_state: str) -> 
             **about,
         )
     return summary
+
+
+def summarize_metrics(components: Components, row: Mapping[str, float]) -> dict[str, Any]:
+    """Return the run's metrics in a row of /epochs, with the name and value of its monitor; None for missing ones."""
+    keys = [f"{part}_{name}" for name in components.metrics.modes for part in ("valid", "test")]
+    monitor = components.config.monitor
+    keys += [*metric_scores(row), *([monitor.name] if monitor else [])]
+    return ({"monitor": monitor.name} if monitor else {}) | {key: _finite_or_none(row.get(key)) for key in keys}
 
 
 def _finite_or_none(value: float | None) -> float | None:

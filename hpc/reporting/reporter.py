@@ -2,12 +2,15 @@
 
 import math
 import time
+from typing import Final
 
 from structlearn.hpc.components import Components
-from structlearn.hpc.reporting.json_summary import shows_top5
+from structlearn.hpc.reporting.json_summary import shows_top5, summarize_metrics
 from structlearn.hpc.reporting.progress_display import ProgressDisplay, format_duration
 from structlearn.hpc.run_state import RunState
 from structlearn.hpc.task.score import Score
+
+_MAX_SHOWN_METRICS: Final = 6
 
 
 class Reporter:
@@ -59,10 +62,11 @@ class Reporter:
             seconds=round(now - self._started, 3),
             samples_per_second=round(self.components.samples_per_step / pace, 1) if made else None,
             seconds_left=round((steps - progress.step) * pace, 1) if made else None,
+            **summarize_metrics(self.components, self.state.record.selected_row()),
         )
 
     def show_epoch(self, train_loss: float, valid: Score, test: Score) -> None:
-        """Show the losses and accuracies of an epoch that has ended."""
+        """Show the scores of an epoch that has ended."""
         progress = self.state.progress
         scores = [f"train {train_loss:.4f}"]
         for name, score in (("valid", valid), ("test", test)):
@@ -70,7 +74,8 @@ class Reporter:
                 accuracy = "" if math.isnan(score.accuracy) else f" {100 * score.accuracy:.2f} %"
                 if shows_top5(self.components.task):
                     accuracy += f" (top 5: {100 * score.top5_accuracy:.2f} %)"
-                scores.append(f"{name} {score.loss:.4f}{accuracy}")
+                metrics = "".join(f" {key} {score.metrics[key]:.4g}" for key in self._shown_metrics(score))
+                scores.append(f"{name} {score.loss:.4f}{accuracy}{metrics}")
         if line := self.components.pruning.epoch_summary():
             scores.append(line)
         if self.display is not None:
@@ -82,6 +87,10 @@ class Reporter:
             for text in (*self._early_end_messages(), *self.components.pruning.epoch_messages(progress.ended_by)):
                 self.display.message(text)
         self.write_heartbeat("training")
+
+    def _shown_metrics(self, score: Score) -> list[str]:
+        """Return the metrics that a line has room for, with the monitor first."""
+        return sorted(score.metrics, key=lambda name: name != self.components.metrics.monitor)[:_MAX_SHOWN_METRICS]
 
     def show_level(self) -> None:
         """Show what a level of a sparse run has kept, when it begins."""
@@ -101,7 +110,7 @@ class Reporter:
             case "diverged":
                 return [f"the training loss is not finite any more: {ends}"]
             case "early_stopping":
-                return [f"the validation loss has stopped improving: {ends}"]
+                return [f"{self.state.record.monitor or 'the validation loss'} has stopped improving: {ends}"]
             case "callback":
                 return [f"a callback has asked to stop: {ends}"]
             case "pruned":

@@ -1,18 +1,29 @@
 """Distributed evaluation: every rank scores its shard of the samples, and the sums are all-reduced."""
 
 from collections.abc import Iterable
+from functools import partial
 
 import torch
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.data.batch_tree import Batch
+from structlearn.hpc.task.metrics.metric_set import MetricSet
 from structlearn.hpc.task.model_call import ForwardFn
 from structlearn.hpc.task.recurrent_state import RecurrentState
 from structlearn.hpc.task.score import Score
 from structlearn.hpc.task.task import Task
 
 
-def evaluate_model(model: ForwardFn, batches: Iterable[Batch], task: Task, comm: Communicator, what: str) -> Score:
+def evaluate_model(
+    model: ForwardFn,
+    batches: Iterable[Batch],
+    task: Task,
+    comm: Communicator,
+    what: str,
+    metrics: MetricSet | None = None,
+    *,
+    strict: bool = False,
+) -> Score:
     """Evaluate a model on samples that are sharded over the ranks. Collective.
 
     Args:
@@ -21,10 +32,18 @@ def evaluate_model(model: ForwardFn, batches: Iterable[Batch], task: Task, comm:
         task: the task.
         comm: the ranks.
         what: name of the samples, for the message of a timeout.
+        metrics: what to compute beside the task's own scores, from ``build_metrics``.
+        strict: whether a metric's error is raised even if the loss is not finite.
     """
+    is_duplicate = task.is_joint and comm.rank > 0  # each scores all samples, but they may round differently
+    observe = None
+    if metrics is not None and metrics.entries:
+        metrics.reset()  # the last evaluation may have ended with the loss of a rank
+        observe = None if is_duplicate else partial(metrics.update, ranks=1 if task.is_joint else comm.size)
     with torch.no_grad():
-        total = task.score_sums(RecurrentState(model).wrap(model), batches).cpu()
-    if task.is_joint and comm.rank > 0:  # each has scored all samples, but they may round differently
+        total = task.score_sums(RecurrentState(model).wrap(model), batches, observe).cpu()
+    if is_duplicate:
         total.zero_()
     comm.all_reduce_(total, f"evaluate on {what}")
-    return task.score_from_sums(total.tolist())
+    score = task.score_from_sums(total.tolist())
+    return score if metrics is None else metrics.finish(score, comm, what, strict=strict)

@@ -3,7 +3,9 @@
 import math
 from collections.abc import Mapping
 from types import MappingProxyType
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Self
+
+from structlearn.hpc.config.sections.metrics import STANDARD_SCORES
 
 
 class Score(NamedTuple):
@@ -17,11 +19,37 @@ class Score(NamedTuple):
     """Beside a custom loss, the cross-entropy or mean squared error; nan if the outputs do not predict the targets."""
     metrics: Mapping[str, float] = MappingProxyType({})
     """Further metrics, by name."""
+    monitored: float | None = None
+    """The value of the run's monitor, negated if lower is better; None: the run has none."""
+
+    @classmethod
+    def from_columns(cls, row: Mapping[str, float], part: str) -> Self:
+        """Return the score of a part, `valid` or `test`, in a row of the record."""
+        values = {key.removeprefix(f"{part}_"): value for key, value in row.items() if key.startswith(f"{part}_")}
+        loss, accuracy, top5_accuracy, task_loss = (values.pop(name) for name in STANDARD_SCORES)
+        return cls(loss, accuracy, top5_accuracy, task_loss, values)
+
+    def by_name(self, prefix: str = "") -> dict[str, float]:
+        """Return the standard scores and the metrics, by their names after a prefix such as `valid_`."""
+        values = {name: getattr(self, name) for name in STANDARD_SCORES} | dict(self.metrics)
+        return {prefix + name: value for name, value in values.items()}
+
+    @property
+    def merit(self) -> float:
+        """The number that selects models, higher for better: the monitor, else the accuracy, else minus the loss."""
+        if self.monitored is not None:
+            return self.monitored
+        return -self.loss if math.isnan(self.accuracy) else self.accuracy
+
+    @property
+    def watched_loss(self) -> float:
+        """The number that early stopping and plateaus watch, lower for better: by the monitor, else the loss."""
+        return self.loss if self.monitored is None else -self.monitored
 
     def beats(self, other: "Score") -> bool:
-        """Return whether this score is better: a higher accuracy, with ties broken by the lower loss.
+        """Return whether this score is better: a higher `merit`, with ties broken by the lower loss.
 
-        In a regression the lower loss wins. A score whose loss is nan beats none, and is beaten by all others.
+        A score whose loss is nan beats none, and is beaten by all others.
         """
         return self.sort_key > other.sort_key
 
@@ -30,7 +58,7 @@ class Score(NamedTuple):
         """The tuple by which scores are ordered."""
         if math.isnan(self.loss):
             return -math.inf, -math.inf
-        return -self.loss if math.isnan(self.accuracy) else self.accuracy, -self.loss
+        return -math.inf if math.isnan(self.merit) else self.merit, -self.loss
 
 
 UNKNOWN_SCORE: Final = Score(math.nan, math.nan)

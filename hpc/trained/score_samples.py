@@ -65,8 +65,7 @@ def score_model(network: TrainedModel, data: Mapping[str, Any] | None = None) ->
     found: dict[str, Any] = {}
     for part, (count, batches) in _splits_to_score(network, config, given=bool(data)).items():
         score = evaluate_model(network.model, batches, objective, SingleProcess(), part)
-        numbers = {"samples": count, **score._asdict(), **score.metrics}
-        del numbers["metrics"]
+        numbers = {"samples": count, **score.by_name()}
         if objective.criterion is None:  # it is the loss itself
             del numbers["task_loss"]
         found |= {f"{part}_{key}": value if math.isfinite(value) else None for key, value in numbers.items()}

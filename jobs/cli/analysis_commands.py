@@ -46,7 +46,7 @@ _FIGURES = (
     "differences, effects, pareto_size, pareto_time, pareto_batch, "
     "sparsity, learning_curves, layer_widths, smoothness, time_profile"
 )
-_PANELS = "train_loss, valid_loss, test_loss, valid_accuracy, test_accuracy, parameters"
+_PANELS = "train_loss, valid_loss, test_loss, valid_accuracy, test_accuracy, parameters, valid_METRIC, test_METRIC"
 
 
 def report(
@@ -73,6 +73,10 @@ def report(
     export: Annotated[
         _Strings, _repeatable_option("FORMAT", "Also write the runs for tensorboard or wandb, or as csv.")
     ] = None,
+    metric: Annotated[
+        str | None,
+        typer.Option(metavar="NAME", help="Rank settings by this, such as valid_f1; default: the monitor."),
+    ] = None,
     width: Annotated[float | None, typer.Option(metavar="CM", help="The width of figures; 8.5 for a column.")] = None,
     options: Annotated[Path | None, typer.Option(metavar="FILE", help="A YAML file with any of these options.")] = None,
 ) -> None:
@@ -88,7 +92,7 @@ def report(
     try:
         report_options = read_options(
             options, strict=strict, with_failed=with_failed, only=only, label=label, order=order, baseline=baseline,
-            figure=figure, panel=panel, width=width, export=export,
+            figure=figure, panel=panel, width=width, export=export, metric=metric,
         )  # fmt: skip
         written = write_report(source, out, report_options)
     except OptionError as error:

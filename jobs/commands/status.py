@@ -38,6 +38,7 @@ _FAILED_TO_LEARN_HINT: Final = (
     "runs that diverged or are at chance are not restarted: try another learning rate (usually lower) or a warm-up"
 )
 _COLUMNS: Final = ("run", "label", "state", "epoch", "samples/s", "left", "test", "stops")
+_MAX_METRIC_COLUMNS: Final = 3
 _REQUIRED_COLUMNS: Final = frozenset({"run", "label", "state"})
 _NUMERIC_COLUMNS: Final = frozenset({"epoch", "samples/s", "left", "test", "stops"})
 _URGENCY_ORDER: Final[tuple[StateKind, ...]] = (
@@ -124,8 +125,12 @@ def runs_table(states: Sequence[RunStatus], max_rows: int | None, width: int) ->
         width: the terminal's width. Labels wrap on a narrow terminal, because truncated ones would look alike.
     """
     ordered = sorted(states, key=_urgency_key)[:max_rows]
-    cells = [_row_cells(state) for state in ordered]
-    shown = [name for name in _COLUMNS if name in _REQUIRED_COLUMNS or any(row[name] for row in cells)]
+    metrics = _metric_columns(ordered)
+    cells = [
+        _row_cells(state) | {name: _format_metric(state.metrics.get(name)) for name in metrics} for state in ordered
+    ]
+    columns = (*_COLUMNS[:-1], *metrics, _COLUMNS[-1])
+    shown = [name for name in columns if name in _REQUIRED_COLUMNS or any(row[name] for row in cells)]
     widest = {name: max([len(name), *(len(row[name]) for row in cells)]) for name in shown}
     others = sum(size for name, size in widest.items() if name != "label") + 2 * len(shown) + 2  # between columns
     widest["label"] = max(8, min(widest["label"], width - others))
@@ -133,7 +138,7 @@ def runs_table(states: Sequence[RunStatus], max_rows: int | None, width: int) ->
     for name in shown:
         folds = name == "label"
         table.add_column(
-            "" if folds else name, justify="right" if name in _NUMERIC_COLUMNS else "left",
+            "" if folds else name, justify="right" if name in {*_NUMERIC_COLUMNS, *metrics} else "left",
             overflow="fold" if folds else "ellipsis", no_wrap=not folds, width=widest[name],
             style="dim" if name == "run" else "",
         )  # fmt: skip
@@ -141,6 +146,19 @@ def runs_table(states: Sequence[RunStatus], max_rows: int | None, width: int) ->
         color = STATE_COLORS["failed" if _failed_to_learn(state) else state.kind]
         table.add_row(*[Text(row[name], color if name == "state" else "") for name in shown])
     return table
+
+
+def _metric_columns(states: Sequence[RunStatus]) -> list[str]:
+    """Return the scores that the table has room for: the monitor, then test scores, or else validation scores."""
+    names = {name: None for state in states for name, value in state.metrics.items() if value is not None}
+    monitors = [state.monitor for state in states if state.monitor in names]
+    tested = [name for name in names if name.startswith("test_")] or list(names)
+    tested.sort(key=lambda name: name.replace("test_", "valid_", 1) not in monitors[:1])
+    return list(dict.fromkeys([*monitors, *tested]))[:_MAX_METRIC_COLUMNS]
+
+
+def _format_metric(value: float | None) -> str:
+    return "" if value is None else f"{value:.4g}"
 
 
 def _urgency_key(state: RunStatus) -> tuple[int, bool, int]:

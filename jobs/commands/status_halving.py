@@ -27,7 +27,9 @@ def summarize_halving(halving: HalvingState, states: Sequence[RunStatus]) -> dic
             "epochs": rung.epochs,
             "reached": len(rung.ranked),
             "promoted": len(rung.promoted),
-            "best": _best_setting(halving.rule.metric, rung, level, labels) if comparable else None,
+            "best": _best_setting(halving.rule.metric or halving.rule.column, rung, level, labels)
+            if comparable
+            else None,
         }
         for level, rung in enumerate(standing.rungs)
     ]
@@ -42,16 +44,18 @@ def summarize_halving(halving: HalvingState, states: Sequence[RunStatus]) -> dic
 
 def _best_setting(metric: str, rung: Rung, level: int, labels: Mapping[str, str]) -> dict[str, Any] | None:
     setting = rung.ranked[0] if rung.ranked else []
-    lost, accuracy, loss = mean_score(setting, level)
+    lost, value, loss = mean_score(setting, level)
     if lost >= 1:
         return None
     label = labels.get(setting[0].id, "")
+    if metric == "valid_accuracy" and not value:  # custom data may turn out to be a regression
+        metric = "valid_loss"
     return {
         "label": re.sub(r"(^| )seed=\d+", "", label).strip() if len(setting) > 1 else label,
         "runs": [trial.id for trial in setting],
         "epochs": rung.epochs,
-        "metric": metric if accuracy else "valid_loss",  # custom data may turn out to be a regression
-        "score": accuracy if accuracy and metric == "valid_accuracy" else loss,
+        "metric": metric,
+        "score": loss if metric == "valid_loss" else value,
     }
 
 
@@ -78,4 +82,5 @@ def render_halving(about: Mapping[str, Any]) -> Group:
 
 
 def _format_score(best: Mapping[str, Any]) -> str:
-    return f"{100 * best['score']:.2f} %" if best["metric"] == "valid_accuracy" else f"loss {best['score']:.4g}"
+    name = best["metric"].removeprefix("valid_")
+    return f"{100 * best['score']:.2f} %" if name == "accuracy" else f"{name} {best['score']:.4g}"

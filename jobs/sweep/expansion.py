@@ -141,7 +141,7 @@ def load_sweep(path: Path, overrides: Sequence[str] = ()) -> ExpandedSweep:
     expanded, halving = _expand_as_begun(expand, folder), sweep.halving
     if halving and (problems := list(halving.problems([run.config for run in expanded.runs]))):
         raise ConfigError(problems)
-    return replace(expanded, halving=halving)
+    return replace(expanded, halving=halving and halving.for_runs([run.config for run in expanded.runs]))
 
 
 def _expand_as_begun(expand: Callable[[int], ExpandedSweep], folder: Path) -> ExpandedSweep:

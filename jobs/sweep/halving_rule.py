@@ -6,15 +6,16 @@ changed, runs may be added, and a process may die at any moment.
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from operator import itemgetter
-from typing import Annotated, Final, Literal, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
 from pydantic import Field
 
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.metrics import CustomMetric, recorded_name
 from structlearn.hpc.errors import ConfigError
-from structlearn.methods.options import Count, section
+from structlearn.methods.options import Count, Text, section
 from structlearn.methods.sparsity import ticket
 
 MAX_TRIALS: Final = 20_000
@@ -25,13 +26,24 @@ MAX_TRIALS: Final = 20_000
 class Halving:
     """Successive halving: runs pause at rungs, and only the best are promoted ([how](halving.md))."""
 
-    metric: Literal["valid_accuracy", "valid_loss"] = "valid_accuracy"
-    """Score by which settings are compared, as the mean over their seeds. Of equal accuracies the lower loss wins.
+    metric: Text | None = None
+    """Score by which settings are compared, as the mean over their seeds: `valid_accuracy`, `valid_loss`, or `valid_`
+    and the name of a metric; null: the runs' `monitor`, or else `valid_accuracy`. Of equal scores the lower loss wins.
     Where `loss` varies, the cross-entropy or the mean squared error is compared instead."""
     factor: Annotated[Count, Field(ge=2, le=100)] = 3
     """The best 1 / `factor` of the settings is promoted from a rung; the next rung has `factor` times the epochs."""
     from_epochs: Count = 1
     """Epochs that every run trains: the first rung. It is a multiple of `evaluation.every_epochs`."""
+
+    def for_runs(self, configs: Sequence[Config]) -> "Halving":
+        """Return the rule with the metric that it has for these runs."""
+        monitors = (config.monitor.name for config in configs if config.monitor)
+        return replace(self, metric=self.metric or next(monitors, "valid_accuracy"))
+
+    @property
+    def column(self) -> str:
+        """The column of the records that scores hold beside the loss."""
+        return "valid_accuracy" if self.metric in {None, "valid_loss"} else str(self.metric)
 
     def rungs(self, epochs: int) -> list[int]:
         """Return the rungs below a number of epochs."""
@@ -43,6 +55,14 @@ class Halving:
 
     def problems(self, configs: Sequence[Config]) -> Iterator[str]:
         """Yield a message for each reason why these runs cannot be compared at rungs."""
+        metric = str(self.for_runs(configs).metric)
+        if self.metric is None and len({config.monitor for config in configs}) > 1:
+            yield "sweep.halving.metric: monitor varies over the runs; name the score by which they are compared"
+        elif lacking := next((each for each in configs if metric not in _ranking_scores(each)), None):
+            yield (
+                f"sweep.halving.metric: got {metric}; allowed: {', '.join(_ranking_scores(lacking))}. A built-in "
+                f"metric must be in metrics, and a custom one must be the monitor or have a mode"
+            )
         if self.from_epochs >= (most := max(config.epochs for config in configs)):
             yield (
                 f"sweep.halving.from_epochs: got {self.from_epochs}, but no run has more than {most} epoch(s), so none "
@@ -52,10 +72,10 @@ class Halving:
             yield "sweep.halving: the runs of sparsity.name: ticket restart at each level; leave halving out"
         if any(config.data.validation == 0 for config in configs):
             yield (
-                f"sweep.halving: it compares runs by {self.metric}, but data.validation is 0; hold some samples out, "
+                f"sweep.halving: it compares runs by {metric}, but data.validation is 0; hold some samples out, "
                 f"for example data.validation: 0.1"
             )
-        if self.metric == "valid_accuracy" and any(getattr(each.data, "task", "") == "regression" for each in configs):
+        if metric == "valid_accuracy" and any(getattr(each.data, "task", "") == "regression" for each in configs):
             yield "sweep.halving.metric: a regression has no valid_accuracy; give valid_loss"
         for key in ("name", "target", "task"):
             if len({getattr(config.data, key, None) for config in configs}) > 1:
@@ -66,6 +86,13 @@ class Halving:
                 f"sweep.halving.from_epochs: got {self.from_epochs}, but not all runs are evaluated then "
                 f"(evaluation.every_epochs); give a multiple of {every}"
             )
+
+
+def _ranking_scores(config: Config) -> list[str]:
+    """Return the scores that a run is certain to record with a direction."""
+    directed = [each for each in config.metrics if not isinstance(each, CustomMetric) or each.mode]
+    names = [f"valid_{name}" for name in ("accuracy", "loss", *map(recorded_name, directed))]
+    return list(dict.fromkeys([*names, *([config.monitor.name] if config.monitor else [])]))
 
 
 def losses_differ(configs: Sequence[Config]) -> bool:
@@ -87,7 +114,7 @@ def check_trial_count(runs: int) -> None:
 
 
 Score = Sequence[float] | None
-"""Validation accuracy (0 in a regression) and loss; None if the loss is unknown or not finite."""
+"""The value in the rule's `column` (an accuracy of 0 in a regression) and the loss; None if either is not finite."""
 
 
 @dataclass
@@ -108,6 +135,7 @@ class Trial:
         aside: whether it was removed from the sweep file. It does not compete, and stays at its next rung.
         loss_column: the column of its record with the loss by which it is compared.
         incomparable: whether the ranking depends on that loss, but its record lacks it.
+        minimized: whether its record says that lower values of the rule's metric are better.
     """
 
     id: str
@@ -123,6 +151,7 @@ class Trial:
     aside: bool = False
     loss_column: str = "valid_loss"
     incomparable: bool = False
+    minimized: bool = False
 
     def score(self, level: int) -> Score:
         """Return the score at rung number `level`. A final score holds for all later rungs, a divergence for all."""
@@ -196,12 +225,13 @@ def _ranking_key(rule: Halving, setting: Setting, level: int) -> tuple[float, fl
     there = [run for run in setting if run.done or level < len(run.scores)]
     if not there:
         return None
-    diverged, accuracy, loss = mean_score(there, level)
-    return diverged, -accuracy if rule.metric == "valid_accuracy" else 0.0, loss, setting[0].setting
+    diverged, value, loss = mean_score(there, level)
+    sign = 0 if rule.metric == "valid_loss" else 1 if any(run.minimized for run in there) else -1
+    return diverged, sign * value, loss, setting[0].setting
 
 
 def mean_score(setting: Setting, level: int) -> tuple[float, float, float]:
-    """Return the fraction of a setting's runs at a rung that diverged, and the mean accuracy and loss of the others.
+    """Return the fraction of a setting's runs at a rung that diverged, and the mean score and loss of the others.
 
     The fraction is infinite if all runs at the rung have failed or are cancelled.
     """
@@ -209,5 +239,5 @@ def mean_score(setting: Setting, level: int) -> tuple[float, float, float]:
     finite = list(filter(None, scores))
     if not finite:
         return 1.0 if scores else math.inf, 0.0, 0.0
-    accuracy, loss = map(math.fsum, zip(*finite, strict=True))
-    return 1 - len(finite) / len(scores), accuracy / len(finite), loss / len(finite)
+    value, loss = map(math.fsum, zip(*finite, strict=True))
+    return 1 - len(finite) / len(scores), value / len(finite), loss / len(finite)

@@ -14,6 +14,7 @@ from typing import Any
 
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.config.identity import run_identity
+from structlearn.hpc.config.sections.metrics import mode_by_name
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.hdf5_unlocked import open_unlocked
 from structlearn.hpc.locks.atomic_write import write_atomically
@@ -74,7 +75,7 @@ class HalvingState:
         check_trial_count(len(self.trials.keys() | named))
         differ = losses_differ([run.config for run in runs])
         columns = {run.id: "valid_task_loss" if differ and run.config.loss else "valid_loss" for run in runs}
-        other_rungs = replace(rule, metric=self.rule.metric) != self.rule
+        other_rungs = replace(rule, metric=self.rule.metric) != self.rule or rule.column != self.rule.column
         for old in self.trials.values():
             other_loss = old.loss_column != columns.get(old.id, old.loss_column) or (differ and rule != self.rule)
             if other_rungs or other_loss:  # its scores are read again
@@ -100,8 +101,8 @@ class HalvingState:
             not done and (needs_manual_retry(read_attempts(run_dir)) or not (run_dir / CONFIG_FILE).exists()),
         )
         if done or trial.out or paused >= trial.until:
-            scores, selected_epoch, trial.incomparable = _read_scores(
-                run_dir / RECORD_FILE, trial.loss_column, self.rule.metric
+            scores, selected_epoch, trial.incomparable, trial.minimized = _read_scores(
+                run_dir / RECORD_FILE, trial.loss_column, self.rule
             )
             trial.until, trial.epoch = 0, int(status.get("epoch", 0)) if done or paused else max(scores, default=0)
             trial.unread = bool(trial.epoch) and not scores
@@ -207,26 +208,29 @@ def _short_hash(values: dict[str, Any]) -> str:
     return hashlib.blake2b(json.dumps(values, sort_keys=True).encode(), digest_size=6).hexdigest()
 
 
-def _read_scores(record: Path, loss_column: str, metric: str) -> tuple[dict[int, Score], int, bool]:
-    """Return a record's scores by epoch, its selected epoch, and whether it lacks a loss that the ranking needs.
+def _read_scores(record: Path, loss_column: str, rule: Halving) -> tuple[dict[int, Score], int, bool, bool]:
+    """Return a record's scores by epoch, its selected epoch, and `Trial.incomparable` and `Trial.minimized`.
 
     An unreadable record has no scores.
     """
     try:
         with open_unlocked(record) as file:
             table = file["epochs"]
-            epochs, accuracies, valid_losses = (
-                table[name][()].tolist() for name in ("epoch", "valid_accuracy", "valid_loss")
+            epochs, valid_losses = (table[name][()].tolist() for name in ("epoch", "valid_loss"))
+            values, losses = (
+                table[name][()].tolist() if name in table else [math.nan] * len(epochs)
+                for name in (rule.column, loss_column)
             )
-            losses = table[loss_column][()].tolist() if loss_column in table else [math.nan] * len(valid_losses)
+            name = rule.column.removeprefix("valid_")
+            mode = json.loads(file.attrs.get("metrics", "{}")).get(name) or mode_by_name(name)
             selected_epoch = int(file.attrs.get("answer_epoch", max(epochs, default=0)))
-        rows = list(zip(epochs, accuracies, valid_losses, losses, strict=True))
+        rows = list(zip(epochs, values, valid_losses, losses, strict=True))
     except (OSError, KeyError, ValueError, RuntimeError):
-        return {}, 0, False
+        return {}, 0, False, False
     scores: dict[int, Score] = dict.fromkeys(epochs)
     lacking = False
-    for epoch, accuracy, valid_loss, loss in rows:
-        if math.isfinite(valid_loss):
-            scores[epoch] = [accuracy if math.isfinite(accuracy) else 0.0, math.inf if math.isnan(loss) else loss]
-            lacking |= math.isnan(loss) and (metric == "valid_loss" or math.isnan(accuracy))
-    return scores, selected_epoch, lacking
+    for epoch, value, valid_loss, loss in rows:
+        if math.isfinite(valid_loss) and (math.isfinite(value) or rule.column == "valid_accuracy"):
+            scores[epoch] = [value if math.isfinite(value) else 0.0, math.inf if math.isnan(loss) else loss]
+            lacking |= math.isnan(loss) and (rule.metric == "valid_loss" or math.isnan(value))
+    return scores, selected_epoch, lacking, mode == "min"

@@ -4,10 +4,11 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, Literal
 
+from structlearn.hpc.config.sections.metrics import metric_scores
 from structlearn.hpc.run_folder import process_state, read_status, watch_locks
 from structlearn.jobs.sweep.attempts import CANCELLED, RETRIED, Attempt, has_given_up, is_cancelled, read_attempts
 from structlearn.jobs.sweep.job_names import job_log_path
@@ -51,6 +52,8 @@ class RunStatus:
         host: the machine on which its last completed attempt began.
         starting: whether it is running, but has not begun to train in this attempt.
         cancelled: whether it is unfinished, was cancelled, and has not been submitted since.
+        monitor: the score that selects its model, such as `valid_f1`; empty for the default rule.
+        metrics: the monitor, and `valid_NAME` and `test_NAME` of each metric, for the model that is selected so far.
     """
 
     id: str
@@ -69,6 +72,8 @@ class RunStatus:
     host: str = ""
     starting: bool = False
     cancelled: bool = False
+    monitor: str = ""
+    metrics: Mapping[str, float | None] = field(default_factory=dict, hash=False)
 
 
 def count_states(states: Sequence[RunStatus]) -> dict[str, int]:
@@ -201,6 +206,8 @@ def derive_run_state(
         host=finished[-1].host if finished else "",
         starting=starting,
         cancelled=kind != "done" and is_cancelled(attempts),
+        monitor=(monitor := str(status.get("monitor", ""))),
+        metrics=({monitor: status[monitor]} if monitor in status else {}) | metric_scores(status),
     )
 
 

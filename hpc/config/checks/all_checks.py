@@ -11,6 +11,7 @@ from structlearn.hpc.config.checks.distributed_checks import (
     parameter_server_problems,
     persyn_problems,
 )
+from structlearn.hpc.config.checks.metric_checks import metric_problems, monitor_problems
 from structlearn.hpc.config.checks.model_checks import architecture_problems, init_problems
 from structlearn.hpc.config.checks.optimizer_checks import optimizer_problems, precision_problems
 from structlearn.hpc.config.checks.pretrained_checks import pretrained_problems
@@ -40,6 +41,8 @@ def check_config(config: Config, local_ranks: int | None, world_size: int) -> No
         *training_checks.task_problems(config),
         *unused_data_key_problems(config),
         *evaluation_problems(config),
+        *metric_problems(config),
+        *monitor_problems(config),
         *model_data_problems(config),
         *device_problems(config, local_ranks),
         *architecture_problems(config),

@@ -1,0 +1,60 @@
+"""The columns of the metrics that runs have recorded, their directions, and the score that ranks the runs."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from structlearn.analysis.records.record_schema import METRICS, MONITOR
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+ACCURACIES: Final = ("test_accuracy", "valid_accuracy")
+"""The scores that are shown in percent."""
+
+
+class Ranking(NamedTuple):
+    """The column by which runs are ranked, and whether higher values are better."""
+
+    column: str
+    high: bool
+
+
+def metric_modes(runs: pd.DataFrame) -> dict[str, str]:
+    """Return the direction of each metric of some runs, by its name: min, max, or empty if it is unknown."""
+    modes: dict[str, str] = {}
+    for text in dict.fromkeys(runs.get(METRICS, ())):
+        for name, mode in json.loads(text or "{}").items():
+            modes[name] = modes.get(name) or mode
+    return modes
+
+
+def metric_columns(runs: pd.DataFrame) -> list[str]:
+    """Return the test and validation columns of the metrics that have values, with those of the monitor first."""
+    modes, ranking = metric_modes(runs), monitored(runs)
+    # In a table of means, `NAME_std` is the deviation of NAME over the seeds.
+    names = [name for name in modes if not (name.endswith("_std") and f"valid_{name[:-4]}" in runs)]
+    names.sort(key=lambda name: ranking is None or ranking.column != f"valid_{name}")
+    columns = [f"{part}_{name}" for name in names for part in ("test", "valid")]
+    return [name for name in columns if name in runs and runs[name].notna().any()]
+
+
+def higher_is_better(runs: pd.DataFrame, column: str) -> bool:
+    """Return whether higher values of a score are better."""
+    name = column.partition("_")[2]
+    return name in {"accuracy", "top5_accuracy"} or metric_modes(runs).get(name) == "max"
+
+
+def monitored(runs: pd.DataFrame) -> Ranking | None:
+    """Return the monitor of some runs; None if they have none or several, or if one with scores lacks it."""
+    names = set(runs.get(MONITOR, ())) - {""}
+    if len(names) != 1 or (column := names.pop()) not in runs:
+        return None
+    lacking = (runs[MONITOR] == "") & runs["valid_loss"].notna() & runs[column].isna()
+    return None if lacking.any() else Ranking(column, higher_is_better(runs, column))
+
+
+def counterpart_on_test(column: str) -> str:
+    """Return the test column of a score."""
+    return f"test_{column.partition('_')[2]}"

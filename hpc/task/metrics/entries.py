@@ -1,0 +1,173 @@
+"""Turn the entries of ``metrics``, and the metric objects of a custom task, into metrics that can be fed."""
+
+import inspect
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial
+from importlib.util import find_spec
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn.functional import cross_entropy
+
+from structlearn.hpc.config.sections.metrics import (
+    ClassMetric,
+    CustomMetric,
+    MetricConfig,
+    Mode,
+    mode_by_name,
+    recorded_name,
+    snake_case,
+)
+from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.task.metrics.accumulators import (
+    Accumulator,
+    GatheredMetric,
+    SummedMetric,
+    TorchMetric,
+    base_modules,
+    has_update_and_compute,
+    is_torchmetric,
+)
+from structlearn.hpc.task.metrics.predictions import Predictions, UnsuitedMetricError
+from structlearn.hpc.user_code import call_user_function, load_user_function
+
+
+@dataclass(frozen=True)
+class MetricEntry:
+    """A metric before it has seen a batch.
+
+    Attributes:
+        title: its key and name, with which a message about it begins.
+        name: under which a single result is recorded.
+        build: makes it for the first batch, whose shapes give the number of classes.
+        mode: its direction, if the configuration gives or implies one.
+        prefix: of the names of a result that is a dict.
+        is_mean: whether it is recorded as the mean of its results, one for each target.
+        is_fallback: whether it is the plain accuracy, which counts only where the task has none.
+    """
+
+    title: str
+    name: str
+    build: Callable[[Predictions], Accumulator]
+    mode: Mode | None = None
+    prefix: str = ""
+    is_mean: bool = False
+    is_fallback: bool = False
+
+
+def configured_entry(key: str, section: MetricConfig, device: torch.device) -> MetricEntry:
+    """Return the entry for a section of ``metrics``. Raises ConfigError if its code cannot be loaded."""
+    title, name = f"{key}: {section.name}", recorded_name(section)
+    if isinstance(section, CustomMetric):
+        found = load_user_function(key, section)
+        if not callable(found) and not has_update_and_compute(found):
+            raise ConfigError(f"{title} is of type {type(found).__name__}; name a class or a function")
+        is_accuracy = section.name.startswith("torchmetrics") and name == "accuracy" and not section.options
+        build = partial(_build_custom, key, section, found, device)
+        prefix = f"{section.alias}_" if section.alias else ""
+        return MetricEntry(title, name, build, section.mode, prefix, is_fallback=is_accuracy)
+    mode, options = mode_by_name(section.name), section.arguments if isinstance(section, ClassMetric) else {}
+    if section.name in _SUMMED and not options:
+        summed = SummedMetric(*_SUMMED[section.name])
+        return MetricEntry(title, name, lambda _: summed, mode, is_fallback=name == "accuracy")
+    if section.name == "perplexity":
+        raise ConfigError(f"{title} has no option {next(iter(options))}; leave it out")
+    if find_spec("torchmetrics") is None:
+        raise ConfigError(f"{title} needs torchmetrics, which is not installed; pip install torchmetrics")
+    from structlearn.hpc.task.metrics import library
+
+    if isinstance(section, ClassMetric):
+        return MetricEntry(title, name, partial(library.build_class_metric, section, device=device), mode)
+    build_regression = partial(library.build_regression_metric, section.name, device=device)
+    return MetricEntry(title, name, build_regression, mode, is_mean=True)
+
+
+def task_entries(metrics: Any, device: torch.device) -> Iterator[MetricEntry]:
+    """Yield the entries for a task's attribute ``metrics``: a dict, a list or a MetricCollection; none for a method."""
+    if hasattr(metrics, "items"):
+        named = [(str(name), each) for name, each in metrics.items()]
+    elif isinstance(metrics, list | tuple | torch.nn.ModuleList) or has_update_and_compute(metrics):
+        listed = [metrics] if has_update_and_compute(metrics) else metrics
+        named = [(snake_case(getattr(each, "__name__", type(each).__name__)), each) for each in listed]
+    elif metrics is None or callable(metrics):
+        return
+    else:
+        raise ConfigError(f"task: its metrics is a {type(metrics).__name__}; make it a method, a dict or a list")
+    for name, metric in named:
+        if isinstance(metric, type) or not (callable(metric) or has_update_and_compute(metric)):
+            raise ConfigError(
+                f"task: its metric {name} is {metric!r}; give an object with update and compute, or a function"
+            )
+        yield MetricEntry(f"task: its metric {name}", name, partial(_wrap_object, metric, device))
+
+
+def _build_custom(key: str, section: CustomMetric, found: Any, device: torch.device, batch: Predictions) -> Accumulator:
+    """Construct a class, with the arguments that it needs to know about the task; or bind a function's options."""
+    if not isinstance(found, type):
+        made = partial(found, **section.options) if section.options else found
+        return _wrap_object(made, device, batch, flatten=section.flatten)
+    given: dict[str, Any] = {}
+    if "torchmetrics.metric" in base_modules(found):
+        from structlearn.hpc.task.metrics.library import task_arguments
+
+        given = task_arguments(found, batch, section.options)
+    if not found.__module__.startswith("torchmetrics."):
+        given |= {key: batch.width for key in ("num_classes", "num_labels") if _is_required(found, key, section)}
+    return _wrap_object(call_user_function(key, section, given), device, batch, flatten=section.flatten)
+
+
+def _is_required(cls: type, key: str, section: CustomMetric) -> bool:
+    """Return whether a class has a parameter without a default that the section does not give."""
+    parameter = inspect.signature(cls).parameters.get(key)
+    return parameter is not None and parameter.default is parameter.empty and key not in section.options
+
+
+def _wrap_object(metric: Any, device: torch.device, batch: Predictions, *, flatten: bool = True) -> Accumulator:
+    def feed(each: Predictions) -> tuple[Any, Any]:
+        return each.rows if flatten else (each.outputs, each.targets)
+
+    if is_torchmetric(metric):
+        from structlearn.hpc.task.metrics.library import family_feed
+
+        fed = family_feed(metric, batch) if flatten else feed
+        declares_state = any(each.metric_state for each in metric.modules() if is_torchmetric(each))
+        return TorchMetric(metric, fed, device) if declares_state else GatheredMetric(metric, fed)
+    if not callable(metric) and not has_update_and_compute(metric):
+        raise UnsuitedMetricError("is no metric; give it the methods update(outputs, targets) and compute()")
+    return GatheredMetric(metric, feed)
+
+
+def _accuracy_sums(batch: Predictions) -> Tensor:
+    if batch.has_classes:
+        right = batch.logits[0].argmax(1) == batch.logits[1]
+    else:
+        probabilities, labels = batch.probabilities
+        right = ((probabilities > 0.5) == labels)[labels >= 0]
+    return torch.stack([right.sum(), torch.ones_like(right).sum()]).double()
+
+
+def _cross_entropy_sums(batch: Predictions) -> Tensor:
+    losses = cross_entropy(*batch.logits, reduction="none").double()
+    return torch.stack([losses.sum(), losses.new_full((), len(losses))])
+
+
+def _r2_sums(batch: Predictions) -> Tensor:
+    outputs, targets = batch.numbers
+    return torch.stack([(outputs - targets).square(), targets, targets.square(), torch.ones_like(targets)]).sum(1)
+
+
+def _r2(sums: Tensor) -> Tensor:
+    """Return the mean R² of the targets; 0 or 1 for a constant one. torchmetrics returns 1 for any small errors."""
+    residual, total, squares, count = sums
+    spread = squares - total.square() / count
+    return torch.where(spread > 1e-14 * squares, 1 - residual / spread, (residual == 0).double()).mean()
+
+
+_SUMMED: Mapping[str, tuple[Callable[[Predictions], Tensor], Callable[[Tensor], Tensor]]] = {
+    "accuracy": (_accuracy_sums, lambda sums: sums[0] / sums[1]),
+    "perplexity": (_cross_entropy_sums, lambda sums: (sums[0] / sums[1]).exp()),
+    "r2": (_r2_sums, _r2),
+}
+"""The built-in metrics that need no torchmetrics."""

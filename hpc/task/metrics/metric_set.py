@@ -1,0 +1,243 @@
+"""All metrics of a run. :func:`build_metrics` makes them, and ``evaluate_model`` feeds them."""
+
+import math
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from numbers import Real
+from typing import Any, Final
+
+import numpy as np
+import torch
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.metrics import RESERVED_NAMES, Mode, mode_by_name, recorded_name
+from structlearn.hpc.data.batch_tree import describe_tree
+from structlearn.hpc.data.standardization import TargetScaler
+from structlearn.hpc.errors import RunError
+from structlearn.hpc.task.custom_task import CustomTask
+from structlearn.hpc.task.metrics.accumulators import Accumulator
+from structlearn.hpc.task.metrics.entries import MetricEntry, configured_entry, task_entries
+from structlearn.hpc.task.metrics.gather import gather_states, pack_state
+from structlearn.hpc.task.metrics.predictions import Predictions, UnsuitedMetricError
+from structlearn.hpc.task.score import Score
+from structlearn.hpc.task.supervised import SupervisedTask
+from structlearn.hpc.task.task import Task
+from structlearn.hpc.user_code import user_error_location
+
+MAX_STATE_BYTES: Final = 2**31
+"""Most bytes that all metrics may keep of one evaluation, over all ranks. One rank needs a few times as much."""
+
+_Result = tuple[str, str, float, Mode | None, bool]
+"""One value: its metric's title, its name, itself, its direction, and whether it is a fallback."""
+
+
+class MetricError(RunError):
+    """A metric has failed. All ranks raise it together."""
+
+
+class MetricComputeError(MetricError):
+    """A metric has taken all batches, but has no value for them. It may have one for others."""
+
+
+class MetricSet:
+    """The metrics of a run, and its monitor. It holds nothing from one evaluation to the next.
+
+    Args:
+        entries: the metrics of outputs and targets.
+        kind: the task's kind.
+        scaler: by which regression targets were standardized.
+        loss_perplexities: the names of perplexities that are the exponential of the task's loss.
+
+    Attributes:
+        modes: the direction of each metric that has had a value, by name; None if it is unknown.
+        monitor: the name of the monitored score, without ``valid_``; empty if there is none.
+        kept_bytes: what the metrics of all ranks kept of the samples in the last evaluation.
+    """
+
+    def __init__(
+        self,
+        entries: Sequence[MetricEntry] = (),
+        kind: str = "custom",
+        scaler: TargetScaler | None = None,
+        loss_perplexities: Sequence[str] = (),
+    ) -> None:
+        self.entries, self._kind, self._scaler, self._loss_perplexities = entries, kind, scaler, loss_perplexities
+        self.modes: dict[str, Mode | None] = {}
+        self.monitor, self.kept_bytes = "", 0
+        self._metrics: list[Accumulator] = []
+        self._has_samples, self._error = False, ""
+
+    def reset(self) -> None:
+        """Forget the batches so far."""
+        self._has_samples, self._error = False, ""
+        for metric in self._metrics:
+            metric.reset()
+
+    def update(self, outputs: Any, targets: Any, ranks: int = 1) -> None:
+        """Add a batch of one of `ranks` ranks. An error is kept for :meth:`finish`, so that no rank is left waiting."""
+        batch = Predictions(outputs, targets, self._kind, self._scaler)
+        if self._error or batch.is_empty:
+            return
+        for index, entry in enumerate(self.entries):
+            with self._guard(entry, batch):
+                if index == len(self._metrics):
+                    self._metrics.append(entry.build(batch))
+                self._metrics[index].update(batch)
+            if self._error:
+                return
+        self._has_samples = True
+        if (kept := ranks * sum(metric.kept_bytes for metric in self._metrics)) > MAX_STATE_BYTES:
+            self._error = too_large_message(kept)
+
+    def finish(self, score: Score, comm: Communicator, what: str, *, strict: bool = False) -> Score:
+        """Return the task's score with the values of all metrics, the same on all ranks. Collective.
+
+        Args:
+            score: the task's score of the batches.
+            comm: the ranks.
+            what: name of the samples, for messages.
+            strict: raise errors even if the loss is not finite. Otherwise a diverged model has no metrics.
+
+        Raises:
+            MetricError: a metric has failed, gives no number, or has the name of another.
+        """
+        results: list[_Result] = [("task", name, value, None, False) for name, value in score.metrics.items()]
+        perplexity = float(torch.tensor(score.loss, dtype=torch.float64).exp())
+        results += [("metrics: perplexity", name, perplexity, "min", False) for name in self._loss_perplexities]
+        try:
+            results += self._reduce(comm, f"gather the metrics of {what}") if self.entries else []
+        except MetricError:
+            if strict or math.isfinite(score.loss):
+                raise
+        finally:
+            self.reset()
+        return self.monitored(self._with_results(score, results))
+
+    def monitored(self, score: Score) -> Score:
+        """Return a score that compares by the monitor, if there is one."""
+        if not self.monitor:
+            return score
+        value = score.by_name().get(self.monitor, math.nan)
+        return score._replace(monitored=value if self.mode(self.monitor) == "max" else -value)
+
+    def mode(self, name: str) -> Mode | None:
+        """Return the direction of a metric or a standard score; None if it is unknown."""
+        return self.modes.get(name) or mode_by_name(name)
+
+    def _reduce(self, comm: Communicator, label: str) -> list[_Result]:
+        """Compute the metrics on the first rank that has samples, from the states of all, and share the results."""
+        packed = []
+        for entry, metric in zip(self.entries, self._metrics, strict=False) if self._has_samples else ():
+            with self._guard(entry):
+                packed.append(pack_state(metric.state()) if comm.size > 1 else b"")
+        kept = sum(metric.kept_bytes for metric in self._metrics)
+        everyone = self._share(comm, [kept, list(map(len, packed))], label, MetricError)
+        self.kept_bytes = sum(kept for kept, _ in everyone)
+        sizes = {rank: lengths for rank, (_, lengths) in enumerate(everyone) if lengths}
+        if not sizes:
+            return []
+        if (total := sum(map(sum, sizes.values()))) > MAX_STATE_BYTES:
+            raise MetricError(too_large_message(total))
+        others, results = gather_states(packed, sizes, comm, label), []
+        for entry, metric, states in zip(self.entries, self._metrics, others, strict=False):
+            if comm.rank == min(sizes) and not self._error:
+                with self._guard(entry):
+                    if states:
+                        metric.merge([metric.state(), *states])
+                    results += _named_results(entry, metric)
+        return [tuple(each) for each in self._share(comm, results, label, MetricComputeError)[min(sizes)]]
+
+    def _share(self, comm: Communicator, value: Any, label: str, error: type[MetricError]) -> list[Any]:
+        """Return the value of each rank, or raise the first error that any of them has kept."""
+        errors, values = zip(*comm.all_gather([self._error, value], label), strict=True)
+        if any(errors):
+            raise error(next(filter(None, errors)))
+        return list(values)
+
+    @contextmanager
+    def _guard(self, entry: MetricEntry, batch: Predictions | None = None) -> Iterator[None]:
+        """Keep the error of a metric's code as a message. Keep its random numbers from changing the training's."""
+        try:
+            with torch.random.fork_rng(devices=[]):
+                yield
+        except UnsuitedMetricError as error:
+            self._error = f"{entry.title} {error}"
+        except RunError as error:
+            self._error = str(error)
+        except (MemoryError, torch.OutOfMemoryError):
+            raise
+        except Exception as error:  # noqa: BLE001 - a user's code may raise anything
+            given = f"; {batch.describe()}" if batch is not None else ""
+            self._error = f"{entry.title} failed: {type(error).__name__}: {error}{user_error_location(error)}{given}"
+
+    def _with_results(self, score: Score, results: Sequence[_Result]) -> Score:
+        """Return the score with the results under their names, whose directions are noted."""
+        values: dict[str, float] = {}
+        for title, given, value, mode, is_fallback in results:
+            name = re.sub(r"\W+", "_", given).strip("_")
+            if name == "accuracy" and math.isnan(score.accuracy):
+                score = score._replace(accuracy=value)
+            elif not name or name in values or (name in RESERVED_NAMES and not is_fallback):
+                raise MetricError(
+                    f"{title} gives a metric named {given!r}, but that name is {'taken' if name else 'empty'}; rename "
+                    f"it (an entry of metrics takes alias: NAME)"
+                )
+            elif not is_fallback:
+                values[name] = value
+                self.modes.setdefault(name, mode or mode_by_name(name))
+        return score._replace(metrics=values)
+
+
+def build_metrics(config: Config, task: Task, scaler: TargetScaler | None = None) -> MetricSet:
+    """Build the metrics that a configuration and its task ask for, to be passed to ``evaluate_model``.
+
+    Args:
+        config: the run.
+        task: its task.
+        scaler: by which the outputs and targets of a regression are standardized; None if they are not.
+
+    Raises:
+        ConfigError: a metric cannot be loaded.
+    """
+    user = task.user if isinstance(task, CustomTask) else None
+    if user is None:  # the cross-entropy need not be computed twice
+        by_loss = isinstance(task, SupervisedTask) and task.criterion is None and task.target_kind.has_classes
+    else:  # without `predict`, only the user's loss knows how logits and tokens line up
+        by_loss = not hasattr(user, "predict") and task.kind in {"custom", "sequence"}
+    entries = [configured_entry(f"metrics.{index}", each, task.device) for index, each in enumerate(config.metrics)]
+    perplexities = [recorded_name(each) for each in config.metrics if by_loss and each.name == "perplexity"]
+    entries = [each for each in entries if each.name not in perplexities]
+    entries += task_entries(getattr(user, "metrics", None), task.device)
+    return MetricSet(entries, task.kind, scaler, perplexities)
+
+
+def too_large_message(size: float) -> str:
+    """Return the message for metrics that keep too much of an evaluation."""
+    return (
+        f"metrics: they keep {size / 2**30:,.1f} GiB or more of an evaluation, and {MAX_STATE_BYTES / 2**30:g} GiB are "
+        f"allowed; give auroc and average_precision thresholds: 200, write a custom metric as a torchmetrics.Metric "
+        f"that sums, or lower evaluation.samples"
+    )
+
+
+def _named_results(entry: MetricEntry, metric: Accumulator) -> list[_Result]:
+    """Compute a metric, and return its value or, for a dict, all its values."""
+    result, higher = metric.compute(), metric.higher_is_better
+    mode: Mode | None = entry.mode or (None if higher is None else "max" if higher else "min")
+    if isinstance(result, Mapping):
+        named = {f"{entry.prefix}{key}": value for key, value in result.items()}
+    else:
+        named = {entry.name: result.mean() if entry.is_mean else result}
+    return [(entry.title, name, _to_number(value), mode, entry.is_fallback) for name, value in named.items()]
+
+
+def _to_number(value: Any) -> float:
+    if isinstance(value, torch.Tensor | np.ndarray | np.generic) and math.prod(value.shape) == 1:
+        value = value.item()
+    if not isinstance(value, Real):
+        raise UnsuitedMetricError(
+            f"returns {describe_tree(value)}, but a metric is one number, or a dict of them; average it"
+        )
+    return float(value)

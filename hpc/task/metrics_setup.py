@@ -1,0 +1,108 @@
+"""Try a run's metrics before its first step, and resolve its monitor."""
+
+import math
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from itertools import islice
+from typing import Literal
+
+from torch import nn
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.config.checks.metric_checks import unknown_monitor_message
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.metrics import STANDARD_SCORES, Monitor
+from structlearn.hpc.data import BatchLoader, DataSet
+from structlearn.hpc.data.batch_tree import Batch, count_samples
+from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.task.evaluation import evaluate_model
+from structlearn.hpc.task.loss_reduction import preserve_loss_state
+from structlearn.hpc.task.metrics import metric_set
+from structlearn.hpc.task.metrics.metric_set import MetricComputeError, MetricError, MetricSet, build_metrics
+from structlearn.hpc.task.score import Score
+from structlearn.hpc.task.task import Task
+from structlearn.torch_utils.train_eval_modes import evaluating
+
+_Part = Literal["valid", "test"]
+
+
+def prepare_metrics(
+    config: Config, task: Task, model: nn.Module, dataset: DataSet, loader: BatchLoader, comm: Communicator
+) -> MetricSet:
+    """Build a run's metrics, and learn their names and directions from one batch of each rank. Collective.
+
+    Raises:
+        ConfigError: a metric cannot be computed, or the monitor is none of the run's scores.
+    """
+    metrics = build_metrics(config, task, dataset.scaler)
+    if not (config.metrics or config.monitor or metrics.entries or task.metric_names):
+        return metrics
+    sizes = {"valid": len(dataset.valid), "test": len(dataset.test)}
+    part: _Part = "valid" if sizes["valid"] else "test"
+    if config.monitor and part != "valid":
+        raise ConfigError(f"monitor: {config.monitor.name} needs validation samples; set data.validation above 0")
+    if config.metrics and not sizes[part]:
+        raise ConfigError("metrics: the run has no validation or test samples; set data.validation above 0")
+    seen: list[int] = []
+
+    def evaluate(max_batches: int | None) -> Score:
+        batches = loader.evaluation_batches(part, whole=task.is_joint, batch_size=config.evaluation.batch_size)
+        seen.clear()
+        with evaluating(model), preserve_loss_state(_user_object(task), task.device):
+            return evaluate_model(
+                model, _counting(islice(batches, max_batches), seen), task, comm, part, metrics, strict=True
+            )
+
+    try:
+        score = _first_usable_score(evaluate, config.monitor)
+    except MetricError as error:
+        raise ConfigError(str(error)) from None
+    counts = comm.all_gather(sum(seen), "try the metrics")
+    tried = counts[0] if task.is_joint else sum(counts)
+    if (expected := metrics.kept_bytes * max(sizes.values()) / max(1, tried)) > metric_set.MAX_STATE_BYTES:
+        raise ConfigError(metric_set.too_large_message(expected))
+    if config.monitor is not None:
+        _set_monitor(metrics, config.monitor, score)
+    return metrics
+
+
+def _user_object(task: Task) -> object:
+    """Return the user's task or loss, whose state the trial must not change."""
+    return getattr(task, "user", None) or getattr(task, "criterion", None)
+
+
+def _counting(batches: Iterator[Batch], counts: list[int]) -> Iterator[Batch]:
+    for batch in batches:
+        counts.append(count_samples(batch))
+        yield batch
+
+
+def _first_usable_score(evaluate: Callable[[int | None], Score], monitor: Monitor | None) -> Score:
+    """Return the score of one batch or, if that fails, of all samples: one batch may lack a class, or any label."""
+    with suppress(MetricComputeError):
+        score = evaluate(1)
+        if not math.isnan(score.loss) and (monitor is None or monitor.score in _available_scores(score)):
+            return score
+    return evaluate(None)
+
+
+def _available_scores(score: Score) -> Mapping[str, float]:
+    """Return the metrics, and the standard scores that apply."""
+    return {
+        name: value
+        for name, value in score.by_name().items()
+        if name == "loss" or name not in STANDARD_SCORES or not math.isnan(value)
+    }
+
+
+def _set_monitor(metrics: MetricSet, monitor: Monitor, score: Score) -> None:
+    if monitor.score not in (names := _available_scores(score)):
+        raise ConfigError(unknown_monitor_message(monitor, names))
+    if monitor.mode and monitor.score in metrics.modes:
+        metrics.modes[monitor.score] = monitor.mode
+    if metrics.mode(monitor.score) is None:
+        raise ConfigError(
+            f"monitor: it is not known whether a lower or a higher {monitor.name} is better; write monitor: "
+            f"{{name: {monitor.name}, mode: min}} or mode: max, or give the metric an attribute higher_is_better"
+        )
+    metrics.monitor = monitor.score

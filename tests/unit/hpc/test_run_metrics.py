@@ -1,0 +1,175 @@
+"""Metrics and the monitor in whole runs: what is recorded and shown, what decides, and what is refused."""
+
+import json
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+import yaml
+from jsonschema import validate
+
+from structlearn.analysis import load
+from structlearn.hpc.config.checks.all_checks import check_config
+from structlearn.hpc.config.loading import config_from_stored, config_json_schema, config_to_dict, resolve_config
+from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.rank import run_rank
+from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.task.metrics import metric_set
+from structlearn.jobs.commands.status import print_status
+from structlearn.jobs.commands.submit import submit_sweep
+
+BRIER, MARGIN = "custom_metrics:brier", "custom_metrics:median_margin"
+DIGITS = {"epochs": 3, "model": {"name": "mlp", "widths": [16]}, "data": {"name": "digits", "train_size": 256}}
+WORST = {"metrics": [BRIER], "monitor": {"name": "valid_brier", "mode": "max"}}
+"""A monitor that gets worse as the model learns, so that nothing else could give the same decisions."""
+
+
+@pytest.fixture(autouse=True)
+def _support(monkeypatch):
+    monkeypatch.syspath_prepend(Path(__file__).parents[2] / "support")
+    threads = torch.get_num_threads()
+    yield
+    torch.set_num_threads(threads)
+
+
+@pytest.fixture
+def train(tmp_path, capsys):
+    """Return a function that trains digits, and returns the summary, the rows of /epochs, and the messages."""
+
+    def run(folder="run", **sections):
+        config = resolve_config({**DIGITS, **sections, "run_dir": str(tmp_path / folder)})
+        check_config(config, 1, 1)
+        code = run_rank(config, StopRequest(), progress="plain", as_json=True)
+        out, err = capsys.readouterr()
+        if code == ConfigError.exit_code:
+            raise ConfigError(err)
+        assert code == 0, err
+        return json.loads(out), load(tmp_path / folder).epochs, err
+
+    return run
+
+
+def test_a_metric_is_everywhere_by_its_name_and_leaves_the_training_as_it_is(train, tmp_path, capsys):
+    dropout = {"name": "mlp", "widths": [16], "dropout": 0.2}
+    entries = ["accuracy", "F1", "perplexity", "custom_metrics:several"]
+    summary, epochs, text = train(model=dropout, metrics=entries, monitor="valid_f1")
+    best = epochs.loc[epochs["valid_f1"].idxmax()]
+    for key in ("valid_f1", "test_f1", "valid_loss", "test_top_logit"):
+        assert summary[key] == best[key]
+    np.testing.assert_allclose(epochs["test_perplexity"], np.exp(epochs["test_loss"]))
+    assert f"f1 {epochs['valid_f1'][0]:.4g}" in text
+    assert "test perplexity" in text
+    print_status(tmp_path / "run", everything=True, as_json=True)
+    assert json.loads(capsys.readouterr().out)["runs"][0]["metrics"]["test_f1"] == summary["test_f1"]
+    print_status(tmp_path / "run", everything=True, as_json=False)
+    assert f"{summary['valid_f1']:.4g}" in capsys.readouterr().out
+    plain, without, _ = train("plain", model=dropout)
+    assert without.drop(columns="seconds").iloc[:, 1:].equals(epochs[without.columns.drop(["run", "seconds"])])
+    assert "monitor" not in plain
+    assert "monitor" not in load(tmp_path / "plain").runs
+
+
+def test_the_monitor_selects_stops_early_and_finds_plateaus(train):
+    plateau = {"name": "plateau", "patience": 0, "factor": 0.5}
+    summary, epochs, text = train(epochs=9, early_stopping={"patience": 2}, schedule=plateau, **WORST)
+    assert epochs["valid_loss"].is_monotonic_decreasing
+    assert (summary["ended_by"], summary["epochs"], summary["answer_epoch"]) == ("early_stopping", 3, 1)
+    assert (epochs["lr"] / epochs["lr"][0]).tolist() == [1, 1, 0.5]
+    assert "valid_brier has stopped improving" in text
+
+
+def test_the_monitor_drives_the_patience_of_pruning(train):
+    pruning = {"name": "norm", "strength": 1e-9, "patience": 1}
+    assert train(epochs=6, pruning=pruning, **WORST)[0]["ended_by"] == "pruned"
+    with pytest.raises(ConfigError, match="monitor: it cannot change"):
+        train(epochs=9, pruning=pruning, metrics=[BRIER], monitor="valid_loss")
+
+
+def test_a_resumed_run_equals_the_whole_and_may_change_metrics_and_monitor(train, tmp_path):
+    _, whole, _ = train("whole", **WORST)
+    train(epochs=2, **WORST)
+    summary, resumed, _ = train(**WORST)
+    assert (resumed["valid_brier"].tolist(), summary["answer_epoch"]) == (whole["valid_brier"].tolist(), 1)
+    shutil.rmtree(tmp_path / "whole")
+    summary, epochs, _ = train(epochs=4, metrics=["perplexity"], monitor="valid_perplexity")
+    assert epochs["valid_perplexity"].isna().tolist() == [True, True, True, False]
+    assert epochs["valid_brier"].isna().tolist() == [False, False, False, True]
+    assert summary["valid_perplexity"] == epochs["valid_perplexity"][3]
+
+
+@pytest.mark.parametrize(
+    ("task", "name"),
+    [
+        ({"name": "custom_metrics:TaskWithMethod"}, "top_error"),
+        ({"name": "custom_metrics:TaskWithObjects", "form": "dict"}, "score"),
+        ({"name": "custom_metrics:TaskWithObjects", "form": "collection"}, "score"),
+        ({"name": "custom_metrics:TaskWithObjects", "form": "list"}, "multiclass_f1_score"),
+    ],
+)
+def test_a_custom_task_brings_its_metrics(train, task, name):
+    summary, _, _ = train(epochs=1, task=task, metrics=["accuracy", "f1"], monitor=f"valid_{name}")
+    expected = 1 - summary["test_accuracy"] if name == "top_error" else summary["test_f1"]
+    assert summary[f"test_{name}"] == pytest.approx(expected)
+
+
+def test_a_metric_that_fails_on_one_small_batch_is_tried_on_all(train):
+    summary, _, _ = train(epochs=1, metrics=["custom_metrics:needs_many"], evaluation={"batch_size": 8})
+    assert summary["test_needs_many"] == 359
+
+
+@pytest.mark.parametrize(
+    ("keys", "message"),
+    [
+        ({"metrics": ["f2"]}, r"metrics.0.name: got 'f2'.*f1"),
+        ({"metrics": [{"name": "f1", "avrage": "micro"}]}, "metrics.0.avrage: unknown key.*average"),
+        ({"metrics": ["mae"]}, "mae is for a regression"),
+        ({"metrics": ["f1", "f1"]}, "2 of them are named f1"),
+        ({"metrics": [{"name": "accuracy", "top_k": 2}]}, "needs a name of its own"),
+        ({"metrics": ["nowhere:f"]}, "no module 'nowhere'"),
+        ({"metrics": ["custom_metrics:by_class"]}, "a metric is one number"),
+        ({"metrics": ["custom_metrics:broken"]}, "ValueError: no good"),
+        ({"monitor": "valid_f1"}, "add f1 to metrics"),
+        ({"metrics": ["f1"], "monitor": "test_f1"}, "would bias their score; give valid_f1"),
+        ({"metrics": [BRIER], "monitor": "valid_briar"}, "did you mean valid_brier"),
+        ({"metrics": [MARGIN], "monitor": "valid_median_margin"}, "mode: min"),
+        ({"monitor": "valid_task_loss"}, "the run has valid_loss, valid_accuracy"),
+        ({"monitor": {"name": "valid_loss", "mode": "max"}}, "leave it out"),
+        ({"monitor": "valid_loss", "data": {"name": "digits", "validation": 0.0}}, "needs validation samples"),
+    ],
+)
+def test_bad_input_is_one_error_before_the_first_step(train, tmp_path, keys, message):
+    with pytest.raises(ConfigError, match=message) as caught:
+        train(**keys)
+    assert len(caught.value.problems) == 1
+    assert not (tmp_path / "run" / "record.h5").exists()
+
+
+def test_too_much_to_keep_is_foreseen_from_one_batch(train, monkeypatch):
+    monkeypatch.setattr(metric_set, "MAX_STATE_BYTES", 10_000)  # the validation samples fit, the test samples do not
+    with pytest.raises(ConfigError, match=r"evaluation\.samples"):
+        train(metrics=[BRIER], evaluation={"batch_size": 8})
+
+
+def test_names_are_short_for_sections_also_in_the_schema():
+    values = {"metrics": ["f1", {"name": "auroc", "thresholds": 9}, {"name": BRIER, "scale": 2}], "monitor": "valid_f1"}
+    validate(values, config_json_schema())
+    config = resolve_config(values)
+    assert config_from_stored(config_to_dict(config)) == config
+
+
+@pytest.mark.parametrize(("mode", "winner"), [("max", 1e-3), ("min", 0.1)])
+def test_halving_ranks_by_the_monitor(tmp_path, capsys, mode, winner):
+    sweep = {"grid": {"optimizer.lr": [1e-3, 0.1]}, "halving": {"factor": 2}}
+    keys = {"epochs": 2, "metrics": [BRIER], "monitor": {"name": "valid_brier", "mode": mode}, "sweep": sweep}
+    (file := tmp_path / "sweep.yaml").write_text(yaml.safe_dump(DIGITS | keys | {"run_dir": str(tmp_path / "sweep")}))
+    assert submit_sweep(file, (), "debug", dry_run=False, as_json=True) == 0
+    done = load(tmp_path / "sweep").runs.query("state == 'done'")
+    assert done["config.optimizer.lr"].tolist() == [winner]
+    capsys.readouterr()
+    print_status(tmp_path / "sweep", everything=True, as_json=True)
+    best = json.loads(capsys.readouterr().out)["halving"]["best"]
+    assert (best["metric"], best["score"]) == ("valid_brier", done["valid_brier"].item())
+    with pytest.raises(ConfigError, match="got valid_f1; allowed: valid_accuracy, valid_loss, valid_brier"):
+        submit_sweep(file, ("--sweep.halving.metric", "valid_f1"), "debug", dry_run=True, as_json=True)
