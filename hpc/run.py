@@ -156,7 +156,7 @@ def build_components(config: Config, comm: Communicator, stop: StopFlag, notify:
     dataset = data.limit_evaluation_samples(dataset, config.data, config.evaluation.samples, config.seed)
     for note in dataset.notes:
         notify(note)
-    _check_data_equal(fingerprint, comm)
+    _check_data_equal(f"{fingerprint} {len(dataset.train)}", comm)  # that of a stream does not cover its length
     workers = count_workers(config.exchange, comm.size)
     worker_rank = comm.rank - (comm.size - workers)  # below 0: a dedicated parameter server, which is rank 0
     loader = data.build_loader(
@@ -205,7 +205,10 @@ def _load_data_and_weights(
     earlier_version = resumes and not (run_dir / SAMPLES_FILE).exists()  # those took a target of -100 for a class
     classes = (str(IGNORE_INDEX),) if earlier_version else ()
     prior = data.PriorTraining(inherited, resumed=has_results(run_dir), classes=classes)
-    dataset = data.load_dataset(staged, config.seed, prior, check_files=comm.rank == 0, comm=comm, report=notify)
+    limits = data.ReadLimits(config.compute.deadline_s, config.evaluation.samples, needs_length=config.steps is None)
+    dataset = data.load_dataset(
+        staged, config.seed, prior, check_files=comm.rank == 0, comm=comm, report=notify, limits=limits
+    )
     if comm.rank == 0 and not resumes:
         data_inheritance.save_inheritance(run_dir, dataset, inherited)
     return dataset, pretrained

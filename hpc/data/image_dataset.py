@@ -21,8 +21,8 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.sections.data_common import IMAGENET_MEAN_STD
 from structlearn.hpc.config.sections.data_images import NO_COLUMNS, CustomImages, ImageColumns, ImageFolders, ImageNet
 from structlearn.hpc.data import standardization
-from structlearn.hpc.data.dataset import RawDataset, TensorSamples
-from structlearn.hpc.data.lazy_samples import BatchFormat, LazySamples, PendingBatch, RawBatch
+from structlearn.hpc.data.dataset import RawDataset, Samples
+from structlearn.hpc.data.lazy_samples import BatchFormat, PendingBatch, RawBatch
 from structlearn.hpc.data.loading.mixup_cutmix import MIXING_DRAWS, BatchMixer
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
 from structlearn.hpc.data.standardization import configured_mean_std
@@ -225,7 +225,7 @@ def image_size_at(config: ImageFolders, epoch: int) -> int:
     return grow.size + (config.size - grow.size) * epoch // grow.epochs // 32 * 32
 
 
-def image_mean_std(images: TensorSamples | LazySamples, config: ImageFolders) -> tuple[Tensor, Tensor]:
+def image_mean_std(images: Samples, config: ImageFolders) -> tuple[Tensor, Tensor]:
     """Return the per-channel mean and standard deviation, (3, 1, 1), with which images are normalized."""
     if config.normalize == "none":
         return torch.zeros(3, 1, 1), torch.ones(3, 1, 1)
@@ -238,7 +238,7 @@ def image_mean_std(images: TensorSamples | LazySamples, config: ImageFolders) ->
     )
 
 
-def content_checksum(*parts: TensorSamples | LazySamples) -> str:
+def content_checksum(*parts: Samples) -> str:
     """Return a checksum of the content of all images of these parts."""
     return keys_checksum(np.concatenate([part.sample_keys() for part in parts if isinstance(part, ImageSamples)]))
 

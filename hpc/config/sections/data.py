@@ -4,6 +4,7 @@ import re
 from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Tag
+from pydantic_core import PydanticCustomError
 
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.data_common import DataSection, Normalize
@@ -142,7 +143,7 @@ def is_collate_name(value: Any) -> bool:
 
 def _check_collate(value: str | None) -> str | None:
     if value is not None and not is_collate_name(value):
-        raise ValueError("write pad, or package.module:function")
+        raise PydanticCustomError("collate", "write pad, or package.module:function")
     return value
 
 

@@ -115,7 +115,8 @@ class StreamLoader(TreeLoader):
         """Return the position of this rank's batch with this number, counted from the start of the run."""
         assert self._rank is not None, "a rank that does not train has no batches"
         step, within = divmod(number, self._accumulation_steps)
-        first = max(0, self._offset + step * self._global_batch)  # below 0 where a lottery ticket starts again
+        first = step * self._global_batch
+        first += self._offset if first + self._offset >= 0 else 0  # below 0 where a lottery ticket starts again
         return first + (self._rank * self._accumulation_steps + within) * self._batch_size
 
     def _read(self, cursor: StreamCursor, position: int, known: PassStart) -> _Read:

@@ -8,9 +8,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from structlearn.hpc.data.batch_tree import LABEL_KEYS, Batch
+from structlearn.hpc.data.batch_tree import Batch
 from structlearn.hpc.data.custom.arrays import image_to_array, to_tensor
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+from structlearn.torch_utils.example_inputs import LABEL_KEYS
 
 TARGET_KEYS: Final = frozenset({*LABEL_KEYS, "targets", "target"})
 """Keys of a dict whose values are padded with -100."""
@@ -134,7 +135,7 @@ def _join(tensors: list[Tensor], path: str, *, pad: bool, is_target: bool) -> Te
     padded = torch.full((len(tensors), *sizes), fill, dtype=torch.int64 if fill and dtype == torch.uint8 else dtype)
     for row, each in enumerate(tensors):
         if each.numel():
-            padded[(row, *map(slice, each.shape))] = each
+            padded[row][tuple(slice(size) for size in each.shape)] = each
     return padded
 
 

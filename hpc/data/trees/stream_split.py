@@ -100,7 +100,7 @@ class _HeldOut(NamedTuple):
     samples: dict[PartName, list[Any]]
     keys: frozenset[int]
     indices: frozenset[int]
-    count: int
+    dropped: int
     """How many of the scanned samples are kept from training."""
     length: int | None
     """Length of the stream, if the scan reached its end."""
@@ -169,10 +169,10 @@ def _count_training_samples(stream: UserStream, config: CustomData, held: _HeldO
                 f"epochs: the stream of {config.name} has no __len__ and more than {MAX_COUNTED_SAMPLES:,} samples, so "
                 f"the length of an epoch is not known; give the key steps instead, or give the stream a __len__"
             )
-    if (left := length - held.count) < (config.train_size or 1):
+    if (left := length - held.dropped) < (config.train_size or 1):
         key = "data.train_size" if config.train_size else name
         raise ConfigError(
-            f"{key}: the stream has {max(left, 0)} training samples beside {held.count} that are held out, but "
+            f"{key}: the stream has {max(left, 0)} training samples beside {held.dropped} that are held out, but "
             f"{config.train_size or 1} are needed; give more samples, or ask for fewer"
         )
     return config.train_size or left
