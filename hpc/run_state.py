@@ -111,6 +111,10 @@ class RunState:
             self.local_steps % self.budget.steps if self.level else self.local_steps
         )  # a slow rank is in the last one
 
+    def steps_in_level(self, step: int) -> int:
+        """Return how many of the run's first ``step`` steps belong to the current level."""
+        return step - self.level * self.budget.steps
+
     def set_learning_rates(self, optimizer: torch.optim.Optimizer) -> None:
         """Apply the schedule for the next step. Pruning has a factor of its own."""
         budget, progress = self.budget, self.progress
@@ -180,6 +184,8 @@ class RunState:
             "answer_plan": self.selected_plan.as_dict(),
             "pruning": components.pruning.state_dict(),
         }
+        if position := components.loader.state_dict(self.steps_in_level(self.progress.step)):
+            shared["stream"] = position
         per_rank = {
             "buffers": buffers,
             "exchange": components.exchange.state_dict(),

@@ -68,6 +68,7 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
         _load_merged_state(state, components, loaded, saved_exchange, epoch_steps)
     if not state.progress.ended_by:
         _restore_schedule_and_callbacks(state, components, loaded, before)
+        components.loader.load_state_dict(shared.get("stream", {}), state.steps_in_level(state.progress.step))
         known = shared.get("sources", {})
         edited = [module for module, checksum in components.sources.items() if known.get(module, checksum) != checksum]
         changed += [ConfigChange(f"code of {module}", "", "changed") for module in edited]
@@ -249,6 +250,7 @@ def continue_with_survivors(engine: Engine, components: Components, agreement: S
     state.rollback = None  # if another rank is lost in this epoch, later steps are kept
     assert state.progress.epoch == agreement.epoch
     epoch_steps, schedule = state.steps_per_epoch * before.exchange.num_workers, state.schedule.state_dict()
+    position = before.loader.state_dict(state.steps_in_level(agreement.steps // before.exchange.num_workers))
     components.budget.extra_epochs = state.budget.extra_epochs
     state.budget, state.schedule = components.budget, build_schedule(components, state.initial_groups)
     state.schedule.load_state_dict(schedule)
@@ -257,6 +259,7 @@ def continue_with_survivors(engine: Engine, components: Components, agreement: S
         components.pruning.apply_decision(agreement.cut, components.exchange, components.optimizer)
     components.exchange.consensus_errors += sorted(consensus_errors.items())
     redistribute_steps(state, components, agreement.steps, epoch_steps)
+    components.loader.load_state_dict(position, state.steps_in_level(state.progress.step))
     _record_resize(state, components, before.comm.size)
     now = time.monotonic()
     for rank in agreement.lost:
