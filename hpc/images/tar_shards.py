@@ -107,7 +107,7 @@ class TarShards:
 
     def path_of(self, index: int) -> bytes:
         """Return the path of an image's shard."""
-        return os.fsencode(self._files[self._spans[index, 0]])
+        return os.fsencode(self._files[int(self._spans[index, 0])])
 
 
 def find_shards(folder: Path) -> list[Path]:

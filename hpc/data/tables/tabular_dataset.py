@@ -104,7 +104,7 @@ def _table_targets(
 
 def _label_columns(config: Tabular, tables: Mapping[str, Table], *, scoring: bool) -> dict[str, npt.NDArray[Any]]:
     """Return the multi-label targets of each part."""
-    found = {}
+    found: dict[str, npt.NDArray[Any]] = {}
     for part, table in tables.items():
         if config.target is None and not scoring and table.path.suffix.lower() != ".npz":
             raise ConfigError(  # by default all labels but the last would be inputs
