@@ -56,9 +56,9 @@ def set_sizes(module: nn.Module, *, depthwise: bool) -> None:  # noqa: C901  a c
 
 def _reapply_prune_masks(module: nn.Module) -> None:
     """Recompute weights masked by `torch.nn.utils.prune`, which caches the product of weight and mask."""
-    for key, original in module.named_parameters(recurse=False):
+    for key, original in module._parameters.items():  # noqa: SLF001  named_parameters(recurse=False) is slow
         name = key.removesuffix("_orig")
-        if name != key and hasattr(module, f"{name}_mask"):
+        if name != key and original is not None and hasattr(module, f"{name}_mask"):
             setattr(module, name, original * getattr(module, f"{name}_mask"))
 
 

@@ -140,7 +140,7 @@ def random_plan(structure: Structure, chance: np.random.Generator, *, every: flo
     for name, size in structure.widths.items():
         if chance.random() < every:
             left = int(chance.integers(max(1, int(least * size)), size + 1))
-            keep[name] = tuple(int(unit) for unit in chance.permutation(size)[:left])
+            keep[name] = tuple(chance.permutation(size)[:left].tolist())
     return Plan(keep)
 
 
@@ -150,12 +150,12 @@ def outgoing_entries(structure: Structure, plan: Plan) -> list[tuple[Tensor, int
     found = []
     for name, keep in plan.keep.items():
         each = structure.sets[name]
-        gone = torch.ones(each.size + 1, dtype=torch.bool)
+        gone = np.ones(each.size + 1, bool)
         gone[[*keep, -1]] = False  # the last stands for entries of no unit in this set
         for place in each.places:
             if place.role == "in":
-                entries = gone.to(place.units.device)[place.units].nonzero().flatten()
-                found.append((named[place.tensor], place.axis, entries))
+                entries = torch.from_numpy(gone[place.units.cpu().numpy()].nonzero()[0])
+                found.append((named[place.tensor], place.axis, entries.to(place.units.device)))
     return found
 
 
