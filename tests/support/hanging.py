@@ -4,7 +4,7 @@ import contextlib
 import json
 import os
 import subprocess
-import sys
+import sysconfig
 from pathlib import Path
 
 import psutil
@@ -12,7 +12,7 @@ import psutil
 ROOT = Path(__file__).parents[2]
 FRAMES = 10
 """What is shown of a thread: where it stands, and who called that."""
-FOREIGN = (sys.base_prefix, "<frozen", str(Path(__file__).parent / "warm"))
+FOREIGN = (sysconfig.get_path("stdlib"), "<frozen", str(Path(__file__).parent / "warm"))
 """Code that says nothing about who waits, by where it is; installed packages too."""
 SHARED = ("munged", "slurm", "mariadbd")
 """How the daemons are called that other tests need."""
