@@ -97,6 +97,7 @@ class CustomTask(Task):
         is_half = isinstance(outputs, Tensor) and outputs.dtype in {torch.float16, torch.bfloat16}
         return outputs.float() if is_half else outputs, targets
 
+    @torch.no_grad()
     def score_sums(self, model: ForwardFn, batches: Iterable[Batch], observe: Observer | None = None) -> Tensor:
         """Return the sum and the count of the loss, and of each metric. A mean counts by its batch's samples."""
         sums = torch.zeros(1 + len(self.metric_keys), 2, dtype=torch.float64, device=self.device)

@@ -49,10 +49,23 @@ class ReferenceBatch(NamedTuple):
         """
         with torch.enable_grad():
             leaf_outputs = self.outputs.clone().requires_grad_()
-            joined = loss(torch.cat([leaf_outputs, outputs.detach()]), torch.cat([self.targets, targets]))
+            no_target = 0 if targets.is_floating_point() else IGNORE_INDEX
+            joined = loss(_cat_padded(leaf_outputs, outputs.detach(), 0), _cat_padded(self.targets, targets, no_target))
             (shrunk,) = torch.autograd.grad(joined, leaf_outputs)
         weight = self.gradient.double().norm() / shrunk.double().norm() - 1
         return torch.where(weight.abs() < _NEGLIGIBLE, 0.0, weight)
+
+
+def _cat_padded(first: Tensor, second: Tensor, padding: int) -> Tensor:
+    """Concatenate two batches. If their samples differ in length or size, pad the smaller ones at their ends."""
+    if first.shape[1:] == second.shape[1:]:
+        return torch.cat([first, second])
+
+    def pad_to(batch: Tensor, other: Tensor) -> Tensor:
+        missing = [max(0, other.shape[axis] - batch.shape[axis]) for axis in range(batch.dim() - 1, 0, -1)]
+        return nn.functional.pad(batch, [amount for each in missing for amount in (0, each)], value=padding)
+
+    return torch.cat([pad_to(first, second), pad_to(second, first)])
 
 
 @dataclass(frozen=True)

@@ -61,6 +61,7 @@ class ModelLossTask(Task):
         """Return the model's logits for a batch, in float32, and the targets that they predict."""
         return self._predictions(self._forward(model, batch), batch)
 
+    @torch.no_grad()
     def score_sums(self, model: ForwardFn, batches: Iterable[Batch], observe: Observer | None = None) -> Tensor:
         """Return [the sum of the losses, their number, the three counts of the kind]."""
         sums = torch.zeros(5, dtype=torch.float64, device=self.device)

@@ -79,7 +79,7 @@ def build_task(
         regularizers,
         None if data.deviation is None else data.deviation.to(device),
         build_custom_loss(config.loss, device, data.kind),
-        call=call,
+        call=replace(call, labels_as=None) if isinstance(model, Alrao) else call,  # its own loss knows no heads
     )
     if data.batch is None:
         return built_in

@@ -347,6 +347,6 @@ def test_padding_counts_in_no_score_of_a_run(sections, train):
 
 def test_alrao_ignores_padding(train):
     data = {"name": "reduced:words", "pad": -100}
-    found, said = train("a", **TAGGER, data=data, optimizer={"name": "alrao"}, epochs=4)
+    found, said = train("a", **TAGGER, data=data, optimizer={"name": "alrao", "lr_min": 0.1}, epochs=4)
     assert found["test_accuracy"] == 1
     assert "targets of -100 (padding, or no label) are ignored" in said

@@ -148,6 +148,7 @@ def test_a_batch_without_labels_has_no_weight_and_no_gradient(case):
 
 def test_a_task_with_state_and_random_numbers_resumes_with_the_same_bits(capsys):
     sections = PLAIN | {"data": DIGITS, "model": {"name": "tasks:Vae"}, "task": {"name": "tasks:Elbo", "ramp": 8}}
+    sections["optimizer"] = {"name": "adam"}
     found = []
     for run_dir, epochs in (("whole", 3), ("parts", 1), ("parts", 3)):
         config = resolve_config(sections | {"run_dir": run_dir, "epochs": epochs})
