@@ -102,7 +102,7 @@ class ModelCall:
 
     def shift_logits(self, logits: Tensor) -> Tensor:
         """Return the logits that have a target: in a causal language model, all but the last of each sample."""
-        return logits[:, :-1] if self.shifts_labels else logits
+        return logits[..., :-1, :] if self.shifts_labels else logits
 
 
 def _loss_shifts_labels(call: ModelCall, model: nn.Module, batch: Batch) -> bool:

@@ -125,7 +125,8 @@ def test_the_accuracy_of_a_causal_model_is_that_of_the_next_token(sections):
     row = train(components)
     (batch,) = components.loader.evaluation_batches("test", batch_size=100)
     components.model.eval()
-    guesses, labels = components.model(**batch).logits[:, :-1].argmax(-1), batch["labels"][:, 1:]
+    labels = batch.pop("labels")[:, 1:]
+    guesses = components.model(**batch).logits[:, :-1].argmax(-1)
     assert row["test_accuracy"] == int((guesses == labels).sum()) / int((labels >= 0).sum()) > 0.3
 
 
