@@ -134,11 +134,9 @@ class Config:
     @property
     def custom_sections(self) -> dict[str, CustomSection]:
         """The sections that name a function or class by its import path, by their dotted keys."""
-        sections = {"data": self.data, "model": self.model, "task": self.task, "loss": self.loss} | {
-            f"regularizers.{number}": each for number, each in enumerate(self.regularizers)
-        }
-        sections |= {"schedule": self.schedule} | {f"callbacks.{n}": each for n, each in enumerate(self.callbacks)}
-        sections |= {f"metrics.{number}": each for number, each in enumerate(self.metrics)}
+        sections: dict[str, object] = {key: getattr(self, key) for key in ("data", "model", "task", "loss", "schedule")}
+        for key in ("regularizers", "callbacks", "metrics"):
+            sections |= {f"{key}.{number}": each for number, each in enumerate(getattr(self, key))}
         named = {key: each for key, each in sections.items() if isinstance(each, CustomSection)}
         return {**named, **custom_optimizers(self.optimizer)}
 

@@ -165,8 +165,9 @@ def test_a_module_that_lies_elsewhere_is_asked_for():
 
 def test_a_function_that_refuses_its_arguments_is_named_with_them(module):
     module("mine", make=lambda outputs: nn.Linear(1, outputs))
-    with pytest.raises(RunError, match=r"mine:make refused its arguments \['input_shape', 'outputs'\].*unexpected"):
-        build_model(CustomModel(name="mine:make"), DIGITS, 0)
+    assert build_model(CustomModel(name="mine:make"), DIGITS, 0).out_features == DIGITS.outputs
+    with pytest.raises(RunError, match=r"mine:make refused its arguments \['depth', 'outputs'\].*unexpected"):
+        build_model(CustomModel(name="mine:make", options={"depth": 2}), DIGITS, 0)
 
 
 @pytest.mark.parametrize(("value", "kind"), [(None, "NoneType"), ("text", "str"), (nn.Linear, "type")])
