@@ -7,7 +7,7 @@ from pydantic import AfterValidator, BeforeValidator, Tag
 from pydantic_core import PydanticCustomError
 
 from structlearn.hpc.config.sections.custom_code import CustomSection
-from structlearn.hpc.config.sections.data_common import DataSection, Normalize
+from structlearn.hpc.config.sections.data_common import ColumnName, DataSection, Normalize, as_text
 from structlearn.hpc.config.sections.data_images import CustomImages, ImageNet
 from structlearn.hpc.config.sections.named_unions import CUSTOM_TAG, name_discriminator
 from structlearn.methods.options import Count, Flag, Fraction, Natural, PathText, Text, section
@@ -71,13 +71,7 @@ class TextFiles(DataSection):
     """
 
 
-def _as_text(value: Any) -> Any:
-    """Return a number as text: that of a column without a name, or one that stands for a missing cell."""
-    return str(value) if isinstance(value, int | float) and not isinstance(value, bool) else value
-
-
-ColumnName = Annotated[Text, BeforeValidator(_as_text)]
-Cell = Annotated[str, BeforeValidator(_as_text)]
+Cell = Annotated[str, BeforeValidator(as_text)]
 
 
 @section
@@ -110,7 +104,7 @@ class Tabular(DataSection):
     """classification: the distinct values of the target are the classes; regression: predict the values of the
     targets; multilabel: each target column is a label that applies or not (1 or 0, true or false, yes or no; -100:
     unknown)."""
-    target: Annotated[Text | tuple[ColumnName, ...] | None, BeforeValidator(_as_text)] = None
+    target: Annotated[Text | tuple[ColumnName, ...] | None, BeforeValidator(as_text)] = None
     """Name of the target column, or several for regression and multilabel; null: the last column (npz: its array y).
     Columns without names are numbered from 0."""
     unlabelled: Literal["refuse", "drop"] = "refuse"
