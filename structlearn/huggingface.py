@@ -171,12 +171,26 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     def _save_methods(self, checkpoint: Path) -> None:
         """Write all that Trainer does not save itself."""
         state = self.run.state_dict()
-        outside = isinstance(self.run.model, Alrao)
-        state["model"] = {key: each for key, each in state["model"].items() if outside and not key.startswith("model.")}
+        state["model"] = self._unsaved_tensors(checkpoint)
         del state["optimizer"]
         skeleton, tensors = flatten_state(state)
         copies = {name: each.to("cpu", copy=True).contiguous() for name, each in tensors.items()}
         save_file(copies, checkpoint / STATE_FILE, metadata={"skeleton": json.dumps(skeleton)})
+
+    def _unsaved_tensors(self, checkpoint: Path) -> dict[str, Tensor]:
+        """Return the model's state that Trainer would not load from a checkpoint, without frozen parameters.
+
+        That is Alrao's own, and the weights that `save_pretrained` renames, such as most of a ViT's.
+        """
+        names: set[str] = set()
+        for path in checkpoint.glob("model*.safetensors"):
+            with safe_open(path, "pt") as file:
+                names.update(file.keys())
+        saved = [each for name, each in self.model.state_dict(keep_vars=True).items() if name in names]
+        skipped = {*map(id, saved), *(id(each) for each in self.model.parameters() if not each.requires_grad)}
+        return {
+            name: each for name, each in self.run.model.state_dict(keep_vars=True).items() if id(each) not in skipped
+        }
 
     def _load_methods(self, checkpoint: Path) -> None:
         """Restore the methods' state, and give the model the shape that it has in a checkpoint."""

@@ -64,6 +64,9 @@ def build(kind, **options):
         sizes |= {"n_embd": 8, "n_layer": 1, "n_head": 2, "n_positions": 8, "bos_token_id": 0, "eos_token_id": 0}
         return transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes))
     sizes |= {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 16}
+    if kind == "vit":  # save_pretrained renames its weights
+        config = transformers.ViTConfig(image_size=4, patch_size=2, num_labels=3, **sizes)
+        return transformers.ViTForImageClassification(config)
     family = transformers.BertForTokenClassification if kind == "tokens" else transformers.BertForSequenceClassification
     return family(transformers.BertConfig(**{"max_position_embeddings": 8, "num_labels": 3, **sizes}))
 
@@ -71,6 +74,8 @@ def build(kind, **options):
 def samples(kind):
     """Eight samples of different lengths."""
     ids = torch.randint(1, VOCABULARY, (8, 6), generator=torch.Generator().manual_seed(0))
+    if kind == "vit":
+        return {"pixel_values": ids.repeat(1, 8).view(8, 3, 4, 4) / VOCABULARY, "labels": ids[:, 0] % 3}
     mask = torch.arange(6) < torch.tensor([6, 5, 2, 3, 6, 2, 4, 6])[:, None]
     labels = ids[:, 0] % 3 if kind == "bert" else (ids if kind == "gpt2" else ids % 3).masked_fill(~mask, -100)
     return {"input_ids": ids, "attention_mask": mask.long(), "labels": labels}
@@ -182,6 +187,7 @@ def test_accumulated_batches_with_different_numbers_of_tokens_equal_one_large_ba
         ("gpt2", "norm ema reve"),
         ("bert", "shrinknets"),
         ("gpt2", "random variational"),
+        ("vit", "input_noise"),
     ],
 )
 def test_a_resumed_trainer_ends_with_the_same_model(kind, names, tmp_path):
