@@ -26,9 +26,8 @@ class input_noise(Method):
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model."""
         from structlearn import regularizers
-        from structlearn.regularizers.noise import has_numbers
 
-        if setting.inputs is not None and not has_numbers(setting.inputs):
+        if setting.inputs is not None and not regularizers.has_numbers(setting.inputs):
             raise ValueError(
                 "it is for numbers, and this model is given tokens; use dropout or noise on weights instead"
             )

@@ -22,6 +22,7 @@ from structlearn.regularizers.noise import BinaryLabelNoise as BinaryLabelNoise
 from structlearn.regularizers.noise import InputNoise as InputNoise
 from structlearn.regularizers.noise import LabelNoise as LabelNoise
 from structlearn.regularizers.noise import WeightNoise as WeightNoise
+from structlearn.regularizers.noise import has_numbers as has_numbers
 from structlearn.regularizers.norm_noise import NormNoise as NormNoise
 from structlearn.regularizers.regularizer import Regularizer as Regularizer
 from structlearn.regularizers.regularizer import Regularizers as Regularizers
