@@ -14,7 +14,12 @@ from structlearn.jobs.sweep.attempts import read_attempts
 pytestmark = [pytest.mark.slurm, pytest.mark.slow, pytest.mark.timeout(1300)]  # its own waits say more
 faults = runpy.run_path(str(Path(__file__).parent / "faults.py"))
 
-RUN = {"epochs": 15, "data": {"name": "digits"}, "model": {"name": "unhurried:build"}, "checkpoint": {"every_steps": 7}}
+RUN = {
+    "epochs": 15,
+    "data": {"name": "digits", "batch_size": 64},
+    "model": {"name": "unhurried:build"},
+    "checkpoint": {"every_steps": 7},
+}
 RESOURCES = {"ranks": 2, "nodes": 2, "timeout_min": 10, "signal_s": 20}
 AT_ONCE = 4
 """Faults, each on a cluster of its own: most of their time is spent waiting."""
@@ -74,7 +79,7 @@ def suffer(case: Case, cluster: Any, folder: Path, environment: dict[str, str]) 
         def due() -> bool:
             if case.early:
                 return len(made.ranks(victim)) == 2
-            return made.step(victim) >= 40 and made.ages().get(victim, 0) > 7
+            return made.step(victim) >= 20 and made.ages().get(victim, 0) > 7
 
         started.wait(due, "the run does not come so far", DEADLINE_S)
         faults[case.fault](made, [victim])

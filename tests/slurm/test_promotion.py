@@ -12,7 +12,7 @@ faults = runpy.run_path(str(Path(__file__).parent / "faults.py"))
 
 SWEEP = {
     "epochs": 30,
-    "data": {"name": "digits"},
+    "data": {"name": "digits", "batch_size": 128},
     "model": {"name": "unhurried:build"},
     "schedule": {"name": "cosine"},
     "sweep": {"grid": {"optimizer.lr": [0.05, 1e-6]}, "halving": {"factor": 30}},
@@ -24,7 +24,7 @@ def test_a_promoted_run_is_preempted_and_ends_with_the_same_bits(slurm, tmp_path
     sweep = faults["Sweep"](slurm, tmp_path / "sweep", environment=environment)
     sweep.submit(SWEEP)
     best, poor = sweep.runs
-    slurm.wait(lambda: sweep.step(best) >= 40, "the run is not promoted", 600)
+    slurm.wait(lambda: sweep.step(best) >= 10, "the run is not promoted", 600)
     faults["preempted"](sweep, [best])
     slurm.wait(lambda: sweep.done(best) and not sweep.ask("squeue", "-h"), "the run is not done", 600)
     assert [(each["kind"], each["epoch"]) for each in sweep.states()] == [("done", 30), ("paused", 1)]

@@ -11,7 +11,7 @@ class Unhurried(nn.Sequential):
 
     def forward(self, images: torch.Tensor) -> torch.Tensor:
         if self.training:
-            time.sleep(0.02)
+            time.sleep(0.08)
         return super().forward(images)
 
 

@@ -35,7 +35,13 @@ from between import stand_between
 from shown import COMMAND, ENVIRONMENT, TAKEN, address, show
 
 LIBRARIES = ("torch._dynamo", "torch.export", "torch.profiler", "mpi4py", "pytest")
-OURS = ("structlearn.jobs.cli", "structlearn.jobs.ranks.start_training", "structlearn.hpc.run")
+OURS = (
+    "structlearn.jobs.cli",
+    "structlearn.jobs.commands.status",
+    "structlearn.jobs.commands.submit",
+    "structlearn.jobs.ranks.start_training",
+    "structlearn.hpc.run",
+)
 FIRST_RUNS = (
     ("resumed", "--epochs 1 --model.norm batch --model.dropout 0.1"),
     ("resumed", "--epochs 2 --model.norm batch --model.dropout 0.1"),
