@@ -81,6 +81,15 @@ class Halving:
             if len({getattr(config.data, key, None) for config in configs}) > 1:
                 yield f"sweep.halving: data.{key} varies, so scores cannot be compared; make a sweep for each value"
                 break
+        yield from self._interval_problems(configs)
+
+    def _interval_problems(self, configs: Sequence[Config]) -> Iterator[str]:
+        """Check that all runs are evaluated at the rungs, after the same number of steps if that is their budget."""
+        if len({config.evaluation.every_steps for config in configs}) > 1:
+            yield (
+                "sweep.halving: evaluation.every_steps varies (its default follows steps), so runs would be compared "
+                "after different numbers of steps; give one value for all"
+            )
         if self.from_epochs % (every := math.lcm(*{config.evaluation.every_epochs for config in configs})):
             yield (
                 f"sweep.halving.from_epochs: got {self.from_epochs}, but not all runs are evaluated then "

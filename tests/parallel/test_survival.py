@@ -172,3 +172,19 @@ def test_the_best_network_outlives_the_rank_that_writes_it(ranks, tmp_path):
     model = final_model.load_finished_run(run_dir).model
     hits = sum(int((model(inputs).argmax(1) == targets).sum()) for inputs, targets in batches)
     assert summary["test_accuracy"] == hits / sum(len(targets) for _, targets in batches) > 0.2
+
+
+@pytest.mark.parallel
+@pytest.mark.slow
+@needs_ulfm
+def test_the_others_keep_the_budget_in_steps_and_their_callbacks(ranks, tmp_path):
+    config, run_dir = tmp_path / "small.yaml", tmp_path / "run"
+    budget = "steps: 110\nevaluation: {every_steps: 20}\ncallbacks: ['counting:Count']"
+    config.write_text(CONFIG.replace("epochs: 6", budget))
+    done = ranks(3, str(MORTAL), str(config), str(run_dir), "0@Engine._record_epoch:2", tolerant=True)
+    summary, _ = told(done, run_dir)
+    assert summary["ended_by"] == "steps"
+    assert 110 <= summary["steps"] < 120
+    for rank in range(2):
+        seen = json.loads((run_dir / f"seen-{rank}.json").read_text())
+        assert (seen["world_size"], seen["calls"]["epoch_start"], seen["calls"]["epoch_end"]) == (2, 6, 6)

@@ -20,6 +20,7 @@ from structlearn.hpc.config.loading import config_to_dict, load_config, resolve_
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.run import build_components, train_run
 from structlearn.hpc.stop_signals import StopRequest
+from structlearn.jobs.sweep.halving_rule import Halving
 
 differences = runpy.run_path(str(Path(__file__).parents[2] / "support" / "identical.py"))["differences"]
 SMALL = {"model": {"name": "mlp", "widths": [8]}, "data": {"name": "digits", "batch_size": 128}}  # 10 steps a pass
@@ -76,6 +77,13 @@ def test_the_default_interval_is_a_tenth_and_capped(steps, every, epochs):
 def test_a_report_names_runs_by_their_steps_not_by_the_epochs_that_follow():
     runs = pd.DataFrame({"config.epochs": [9, 10], "config.steps": [25, 100], "world_size": 1})
     assert distinguishing_columns(runs) == ["config.steps"]
+
+
+def test_halving_refuses_rungs_at_different_steps():
+    rule = Halving()
+    (problem,) = rule.problems([resolve_config({"steps": steps}) for steps in (100, 200)])
+    assert "evaluation.every_steps varies" in problem
+    assert not list(rule.problems([resolve_config({"steps": n, "evaluation": {"every_steps": 9}}) for n in (100, 200)]))
 
 
 def test_an_override_replaces_the_other_kind_of_length(tmp_path):

@@ -77,7 +77,7 @@ def scalar(kind: Any, limits: list[Any]) -> st.SearchStrategy[Any]:
         )
     if kind is str:
         pattern = next((limit.pattern for limit in limits if hasattr(limit, "pattern")), None)
-        return CUSTOM_NAMES if pattern else st.text()
+        return st.text() if not pattern else CUSTOM_NAMES if ":" in pattern else WORDS
     return {bool: st.booleans(), NoneType: st.none()}[kind]
 
 
@@ -86,6 +86,8 @@ def section(kind: Any) -> st.SearchStrategy[Any]:
     made = {field.name: values_of(hints[field.name]) for field in fields(kind) if field.name != "options"}
     if kind in {CustomModel, CustomData}:
         made["options"] = st.dictionaries(WORDS.filter(lambda word: word not in {"name", "options"}), JSON, max_size=3)
+    if kind is CustomData:
+        made["collate"] = st.sampled_from([None, "pad"]) | CUSTOM_NAMES
     if kind is Config:
         made["defaults_version"] = st.sampled_from(list(DEFAULT_SETS))
     chosen = st.fixed_dictionaries(made)
