@@ -25,6 +25,7 @@ from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.data.batch_tree import describe_tree, map_tensors
 from structlearn.hpc.data.custom.map_style import MapStyleSamples
 from structlearn.hpc.data.dataset import DataSet, InputType, RawDataset, Samples, TensorSamples
+from structlearn.hpc.data.pretrained_data import PretrainedData
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
 from structlearn.hpc.data.standardization import TargetScaler, configured_mean_std, loss_targets, mean_std
 from structlearn.hpc.data.train_test_split import Partition, draw_subset, split_dataset
@@ -76,8 +77,8 @@ def load_dataset(
     if isinstance(source.train, TreeSamples | StreamSamples):
         assert isinstance(config, CustomData)
         if isinstance(source.train, StreamSamples):  # the data's seed holds out what pretrained weights have not seen
-            return _tree_dataset(source, split_stream(source, config, data_seed, limits), config)
-        return _tree_dataset(source, split_dataset(source, config, seed, pretrained), config)
+            return _tree_dataset(source, split_stream(source, config, data_seed, limits), config, pretrained)
+        return _tree_dataset(source, split_dataset(source, config, seed, pretrained), config, pretrained)
     scaler: TargetScaler | None = None
     content = ""
     (train, valid, test), split, split_notes = split_dataset(source, config, seed, pretrained)
@@ -122,7 +123,9 @@ def load_dataset(
     )  # fmt: skip
 
 
-def _tree_dataset(source: RawDataset, partition: Partition, config: CustomData) -> DataSet:
+def _tree_dataset(
+    source: RawDataset, partition: Partition, config: CustomData, pretrained: PretrainedData | None
+) -> DataSet:
     """Return the dataset of samples whose batches are trees. Raises ConfigError if ``normalize`` does not apply."""
     train, valid, test = partition.parts
     assert isinstance(train, TreeSamples | StreamSamples)
@@ -135,12 +138,16 @@ def _tree_dataset(source: RawDataset, partition: Partition, config: CustomData) 
         )
     if inputs is not None and inputs.dtype != torch.int64 and (train.batcher.is_pair or config.normalize != "none"):
         some = [inputs]
-        if config.normalize == "channel":
+        if config.normalize == "channel" or pretrained is not None:
             batches = training_batches_on_host(train, STATISTICS_SAMPLES, config.batch_size)
             some = [each for each in map(sole_input, batches) if each is not None]
-        if len({each.shape[1:] for each in some}) > 1:
+        alike = [each for each in some if each.shape[1:] == some[0].shape[1:]]
+        if len(alike) < len(some) and config.normalize == "channel":
             raise ConfigError("data.normalize: channel needs inputs of one size; give numbers: {mean: ..., std: ...}")
-        mean, std = _input_mean_std(torch.cat(some), config)
+        mean, std = _input_mean_std(examples := torch.cat(alike), config)
+        if pretrained is not None and examples.dim() > 1:
+            mean, std, scaling_notes = pretrained.input_scaling(config, (mean, std), mean_std(examples), [])
+            notes += scaling_notes
         example = map_tensors(lambda each: (each - mean) / std if each is inputs else each, example)
     if source.task == "regression" and config.standardize_targets:
         notes += ("data: the targets of dicts, streams and collated batches are not standardized; scale large ones",)
@@ -189,9 +196,9 @@ def read_dataset(
 
             return tabular_dataset.read_tabular(config, files, prior)
         case CustomData():
-            from structlearn.hpc.data.custom import user_function
+            from structlearn.hpc.data import custom_data
 
-            return user_function.read_custom_data(config, seed, prior, limits)
+            return custom_data.read_custom_data(config, seed, prior, limits)
         case ImageFiles():
             return _read_published_images(config.name, files)
 

@@ -12,7 +12,7 @@ To stream another kind of record from disk, implement ``LazySamples``.
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future, wait
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, Self, runtime_checkable
+from typing import Any, NamedTuple, Protocol, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -98,7 +98,6 @@ class SampleSet(Protocol):
         ...
 
 
-@runtime_checkable
 class LazySamples(SampleSet, Protocol):
     """Pairs of inputs and targets that are read when a batch needs them, by several threads."""
 

@@ -83,7 +83,8 @@ def test_two_ranks_with_accumulation_equal_one_on_padded_dicts(train, tmp_path):
     "options",
     [
         ("--data.name", "tags:Shuffled", "--epochs", "4", "--ranks", "1"),
-        ("--data.name", "tags:Endless", "--steps", "40", "--evaluation.every_steps", "9", "--evaluation.samples", "9", "--ranks", "2"),
+        ("--data.name", "tags:Endless", "--steps", "40", "--evaluation.every_steps", "9",
+         "--evaluation.samples", "9", "--ranks", "2"),
     ],
 )  # fmt: skip
 def test_an_interrupted_stream_ends_bit_identical(train, tmp_path, options):

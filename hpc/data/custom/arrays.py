@@ -169,6 +169,7 @@ def check_parts_match(found: Mapping[PartName, Tensor], name: str) -> None:
     for part, values in found.items():
         if values.shape[1:] != first.shape[1:] or values.dtype != first.dtype:
             ours, theirs = (f"{str(each.dtype)[6:]} {tuple(each.shape[1:])}" for each in (values, first))
+            pad = ", or set data.collate: pad" if values.dtype == first.dtype and values.dim() == first.dim() else ""
             raise ConfigError(
-                f"{name} returned samples of {ours} for {part!r}, but {theirs} for 'train'; make them alike"
+                f"{name} returned samples of {ours} for {part!r}, but {theirs} for 'train'; make them alike{pad}"
             )

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from typing import Literal
+from typing import Literal, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -48,7 +48,7 @@ class StreamingLoader(BatchLoader):
         ahead: int = 2,
     ) -> None:
         super().__init__(len(dataset.train), batch_size, seed=seed, rank=rank, world_size=world_size)
-        self._parts = {name: part for name, part in dataset.parts().items() if isinstance(part, LazySamples)}
+        self._parts = cast("dict[PartName, LazySamples]", dataset.parts())
         scaler = dataset.scaler and dataset.scaler.to(device)
         self._format = BatchFormat(device, dataset.mean.to(device), dataset.std.to(device), channels_last, scaler)
         self._ahead = ahead

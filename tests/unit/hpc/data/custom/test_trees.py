@@ -14,8 +14,9 @@ from torch.utils.data import Subset, TensorDataset, default_collate
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import config_to_dict, resolve_config
 from structlearn.hpc.config.sections.data import CustomData
-from structlearn.hpc.data import DataSet, build_loader, limit_evaluation_samples
+from structlearn.hpc.data import DataSet, PriorTraining, build_loader, limit_evaluation_samples, load_dataset
 from structlearn.hpc.data.batch_tree import describe_tree
+from structlearn.hpc.data.pretrained_data import PretrainedData
 from structlearn.hpc.data.sample_history import SampleHistory
 from structlearn.hpc.errors import ConfigError, RunError
 
@@ -243,3 +244,10 @@ def test_a_parameter_named_collate_may_keep_its_default(load_custom: Loaded) -> 
     assert load_custom(lambda collate=False: (X, Y)).outputs == 3  # noqa: ARG005
     with pytest.raises(ConfigError, match=r"data\.collate: got 'padd'; .*write pad, or"):
         resolve_config({"data": {"name": "math:sqrt", "collate": "padd"}})
+
+
+def test_collated_pairs_are_scaled_like_those_of_pretrained_weights(load_custom: Loaded) -> None:
+    earlier = load_custom((X, Y), normalize="channel")
+    prior = PriorTraining(PretrainedData("run", earlier.metadata(), SampleHistory.from_dataset(earlier)))
+    later = load_dataset(CustomData(name="mine:load", collate="pad"), 0, prior)
+    same((later.mean, later.std), (earlier.mean, earlier.std))
