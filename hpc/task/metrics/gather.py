@@ -14,7 +14,7 @@ from structlearn.hpc.task.metrics.predictions import UnsuitedMetricError
 
 def pack_state(state: State) -> bytes:
     """Serialize a state. Raises UnsuitedMetricError if it holds anything but tensors."""
-    tensors = {}
+    tensors: dict[str, Tensor] = {}
     for name, items in state.items():
         if not all(isinstance(each, Tensor) for each in items):
             raise UnsuitedMetricError(f"has more than tensors in its state {name.strip('.')}, which ranks cannot merge")
