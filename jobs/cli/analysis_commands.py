@@ -46,7 +46,7 @@ _FIGURES = (
     "differences, effects, pareto_size, pareto_time, pareto_batch, "
     "sparsity, learning_curves, layer_widths, smoothness, time_profile"
 )
-_PANELS = "train_loss, valid_loss, test_loss, valid_accuracy, test_accuracy, parameters, valid_METRIC, test_METRIC"
+_PANELS = "train_loss, valid_loss, test_loss, valid_accuracy, test_accuracy, parameters"
 
 
 def report(
@@ -69,7 +69,9 @@ def report(
     ] = None,
     baseline: Annotated[_Strings, _repeatable_option("KEY=VALUE", "Compare with the best matching setting.")] = None,
     figure: Annotated[_Strings, _repeatable_option("NAME", f"Draw only these: {_FIGURES}.")] = None,
-    panel: Annotated[_Strings, _repeatable_option("NAME", f"Panels of the learning curves: {_PANELS}.")] = None,
+    panel: Annotated[
+        _Strings, _repeatable_option("NAME", f"Panels of the learning curves: {_PANELS}; or such as valid_f1.")
+    ] = None,
     export: Annotated[
         _Strings, _repeatable_option("FORMAT", "Also write the runs for tensorboard or wandb, or as csv.")
     ] = None,

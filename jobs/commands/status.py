@@ -38,7 +38,9 @@ _FAILED_TO_LEARN_HINT: Final = (
     "runs that diverged or are at chance are not restarted: try another learning rate (usually lower) or a warm-up"
 )
 _COLUMNS: Final = ("run", "label", "state", "epoch", "samples/s", "left", "test", "stops")
-_MAX_METRIC_COLUMNS: Final = 3
+_MAX_METRIC_COLUMNS: Final = 4
+_MIN_LABEL_WIDTH: Final = 14
+"""Columns of metrics, except the first, give way to this much of a label."""
 _REQUIRED_COLUMNS: Final = frozenset({"run", "label", "state"})
 _NUMERIC_COLUMNS: Final = frozenset({"epoch", "samples/s", "left", "test", "stops"})
 _URGENCY_ORDER: Final[tuple[StateKind, ...]] = (
@@ -133,6 +135,9 @@ def runs_table(states: Sequence[RunStatus], max_rows: int | None, width: int) ->
     shown = [name for name in columns if name in _REQUIRED_COLUMNS or any(row[name] for row in cells)]
     widest = {name: max([len(name), *(len(row[name]) for row in cells)]) for name in shown}
     others = sum(size for name, size in widest.items() if name != "label") + 2 * len(shown) + 2  # between columns
+    while len(metrics) > 1 and width - others < min(widest["label"], _MIN_LABEL_WIDTH):
+        others -= widest[metrics[-1]] + 2
+        shown.remove(metrics.pop())
     widest["label"] = max(8, min(widest["label"], width - others))
     table = Table(box=box.SIMPLE, pad_edge=False, padding=(0, 1, 0, 0))
     for name in shown:

@@ -18,7 +18,10 @@ def test_three_ranks_have_the_metrics_of_one_also_if_one_has_no_samples(train, t
     }  # fmt: skip
     (tmp_path / "run.yaml").write_text(yaml.safe_dump(values))
     found = []
-    for more in (["--run_dir", "one"], ["--run_dir", "three", "--ranks", "3", "--exchange.name", "downpour"]):
+    for more in (
+        ["--run_dir", "one"],
+        ["--run_dir", "three", "--ranks", "3", "--exchange", "{name: downpour, tau: 1}"],
+    ):
         done = train("run.yaml", "--json", *more)
         assert done.returncode == 0, done.stderr
         found.append(

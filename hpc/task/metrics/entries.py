@@ -46,6 +46,7 @@ class MetricEntry:
         prefix: of the names of a result that is a dict.
         is_mean: whether it is recorded as the mean of its results, one for each target.
         is_fallback: whether it is the plain accuracy, which counts only where the task has none.
+        is_from_loss: whether it is a perplexity that is the exponential of the task's loss, and needs no batches.
     """
 
     title: str
@@ -55,6 +56,7 @@ class MetricEntry:
     prefix: str = ""
     is_mean: bool = False
     is_fallback: bool = False
+    is_from_loss: bool = False
 
 
 def configured_entry(key: str, section: MetricConfig, device: torch.device) -> MetricEntry:

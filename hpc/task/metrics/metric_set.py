@@ -4,6 +4,7 @@ import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from numbers import Real
 from typing import Any, Final
 
@@ -12,7 +13,7 @@ import torch
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.metrics import RESERVED_NAMES, Mode, mode_by_name, recorded_name
+from structlearn.hpc.config.sections.metrics import RESERVED_NAMES, Mode, mode_by_name
 from structlearn.hpc.data.batch_tree import describe_tree
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.errors import RunError
@@ -45,25 +46,22 @@ class MetricSet:
     """The metrics of a run, and its monitor. It holds nothing from one evaluation to the next.
 
     Args:
-        entries: the metrics of outputs and targets.
+        entries: the metrics, in the order in which they are shown.
         kind: the task's kind.
         scaler: by which regression targets were standardized.
-        loss_perplexities: the names of perplexities that are the exponential of the task's loss.
 
     Attributes:
+        entries: those of the metrics that take outputs and targets.
         modes: the direction of each metric that has had a value, by name; None if it is unknown.
         monitor: the name of the monitored score, without ``valid_``; empty if there is none.
         kept_bytes: what the metrics of all ranks kept of the samples in the last evaluation.
     """
 
     def __init__(
-        self,
-        entries: Sequence[MetricEntry] = (),
-        kind: str = "custom",
-        scaler: TargetScaler | None = None,
-        loss_perplexities: Sequence[str] = (),
+        self, entries: Sequence[MetricEntry] = (), kind: str = "custom", scaler: TargetScaler | None = None
     ) -> None:
-        self.entries, self._kind, self._scaler, self._loss_perplexities = entries, kind, scaler, loss_perplexities
+        self._all, self._kind, self._scaler = entries, kind, scaler
+        self.entries = [each for each in entries if not each.is_from_loss]
         self.modes: dict[str, Mode | None] = {}
         self.monitor, self.kept_bytes = "", 0
         self._metrics: list[Accumulator] = []
@@ -105,7 +103,7 @@ class MetricSet:
         """
         results: list[_Result] = [("task", name, value, None, False) for name, value in score.metrics.items()]
         perplexity = float(torch.tensor(score.loss, dtype=torch.float64).exp())
-        results += [("metrics: perplexity", name, perplexity, "min", False) for name in self._loss_perplexities]
+        results += [(each.title, each.name, perplexity, "min", False) for each in self._all if each.is_from_loss]
         try:
             results += self._reduce(comm, f"gather the metrics of {what}") if self.entries else []
         except MetricError:
@@ -113,6 +111,8 @@ class MetricSet:
                 raise
         finally:
             self.reset()
+        order = {each.title: index for index, each in enumerate(self._all)}
+        results.sort(key=lambda result: order.get(result[0], -1))
         return self.monitored(self._with_results(score, results))
 
     def monitored(self, score: Score) -> Score:
@@ -207,10 +207,12 @@ def build_metrics(config: Config, task: Task, scaler: TargetScaler | None = None
     else:  # without `predict`, only the user's loss knows how logits and tokens line up
         by_loss = not hasattr(user, "predict") and task.kind in {"custom", "sequence"}
     entries = [configured_entry(f"metrics.{index}", each, task.device) for index, each in enumerate(config.metrics)]
-    perplexities = [recorded_name(each) for each in config.metrics if by_loss and each.name == "perplexity"]
-    entries = [each for each in entries if each.name not in perplexities]
+    entries = [
+        replace(entry, is_from_loss=by_loss and section.name == "perplexity")
+        for entry, section in zip(entries, config.metrics, strict=True)
+    ]
     entries += task_entries(getattr(user, "metrics", None), task.device)
-    return MetricSet(entries, task.kind, scaler, perplexities)
+    return MetricSet(entries, task.kind, scaler)
 
 
 def too_large_message(size: float) -> str:
