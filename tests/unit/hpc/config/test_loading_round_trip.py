@@ -60,7 +60,7 @@ def flat_limits(limits: tuple[Any, ...]) -> Iterator[Any]:
 
 
 def scalar(kind: Any, limits: list[Any]) -> st.SearchStrategy[Any]:
-    low = next((limit.ge for limit in limits if isinstance(limit, annotated_types.Ge)), None)
+    low = max((limit.ge for limit in limits if isinstance(limit, annotated_types.Ge)), default=None)
     above = next((limit.gt for limit in limits if isinstance(limit, annotated_types.Gt)), None)
     top = next((limit.le for limit in limits if isinstance(limit, annotated_types.Le)), None)
     below = next((limit.lt for limit in limits if isinstance(limit, annotated_types.Lt)), None)
