@@ -227,7 +227,7 @@ class InMemoryLoader(BatchLoader):
             inputs = (inputs.to(self._mean.dtype).sub_(self._mean) if small else inputs - self._mean).div_(self._std)
         return inputs.contiguous(memory_format=torch.channels_last) if self._channels_last else inputs
 
-    def _normalize_train(self) -> Batch | None:
+    def _normalize_train(self) -> tuple[Tensor, Tensor] | None:
         """Normalize the training part for ``_select_normalized``; None if that cannot be done in advance."""
         if not self._resident or self._augment is not None:
             return None
