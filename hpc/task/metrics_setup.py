@@ -13,7 +13,7 @@ from structlearn.hpc.config.checks.metric_checks import unknown_monitor_message
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.metrics import STANDARD_SCORES, Monitor
 from structlearn.hpc.data import BatchLoader, DataSet
-from structlearn.hpc.data.batch_tree import Batch, count_samples
+from structlearn.hpc.data.batch_tree import Batch, count_samples, describe_tree, iter_tensors
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.task.evaluation import evaluate_model
 from structlearn.hpc.task.loss_reduction import preserve_loss_state
@@ -43,6 +43,8 @@ def prepare_metrics(
         raise ConfigError(f"monitor: {config.monitor.name} needs validation samples; set data.validation above 0")
     if config.metrics and not sizes[part]:
         raise ConfigError("metrics: the run has no validation or test samples; set data.validation above 0")
+    if config.task is not None and any(each.is_from_loss for each in metrics.all_entries):
+        _check_has_tokens(loader.first_batch())
     seen: list[int] = []
 
     def evaluate(max_batches: int | None) -> Score:
@@ -64,6 +66,15 @@ def prepare_metrics(
     if config.monitor is not None:
         _set_monitor(metrics, config.monitor, score)
     return metrics
+
+
+def _check_has_tokens(batch: Batch) -> None:
+    """Raise ConfigError if the loss of a custom task, whose exponential is the perplexity, is no cross-entropy."""
+    if all(tensor.is_floating_point() for tensor in iter_tensors(batch)):
+        raise ConfigError(
+            f"metrics: perplexity needs tokens or classes, but the batch {describe_tree(batch)} has no integers; leave "
+            f"it out"
+        )
 
 
 def _user_object(task: Task) -> object:

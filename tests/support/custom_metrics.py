@@ -71,6 +71,15 @@ def hard_cases():
     return HardCases()
 
 
+def unlabelled():
+    return torch.utils.data.TensorDataset(torch.linspace(0, 1, 400).reshape(100, 4))
+
+
+class Reconstruction:
+    def loss(self, model, batch):
+        return (model(batch[0]) - batch[0]).square().mean()
+
+
 class TaskWithMethod:
     def loss(self, model, batch):
         return cross_entropy(model(batch[0]), batch[1])

@@ -75,5 +75,5 @@ def unknown_monitor_message(monitor: Monitor, names: Collection[str]) -> str:
     if monitor.score not in STANDARD_SCORES and monitor.score in f"{_CLASS_METRICS}, {_REGRESSION_METRICS}".split(", "):
         advice = f"add {monitor.score} to metrics"
     else:
-        advice = f"did you mean valid_{near[0]}?" if near else "give one of them, or add it to metrics"
+        advice = f"did you mean valid_{near[0]}?" if near else "give one of them"
     return f"monitor: got {monitor.name}, but the run has {', '.join(f'valid_{name}' for name in names)}; {advice}"

@@ -35,7 +35,9 @@ def mode_by_name(name: str) -> Mode | None:
 
 def snake_case(name: str) -> str:
     """Return the name of a class or function as that of a metric: `BinaryF1Score` becomes `binary_f1_score`."""
-    return re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", name).lower().strip("_")
+    return (
+        re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", name.replace("IoU", "Iou")).lower().strip("_")
+    )
 
 
 def metric_scores(values: Mapping[str, Any]) -> dict[str, Any]:

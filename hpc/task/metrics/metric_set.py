@@ -51,6 +51,7 @@ class MetricSet:
         scaler: by which regression targets were standardized.
 
     Attributes:
+        all_entries: the argument `entries`.
         entries: those of the metrics that take outputs and targets.
         modes: the direction of each metric that has had a value, by name; None if it is unknown.
         monitor: the name of the monitored score, without ``valid_``; empty if there is none.
@@ -60,7 +61,7 @@ class MetricSet:
     def __init__(
         self, entries: Sequence[MetricEntry] = (), kind: str = "custom", scaler: TargetScaler | None = None
     ) -> None:
-        self._all, self._kind, self._scaler = entries, kind, scaler
+        self.all_entries, self._kind, self._scaler = entries, kind, scaler
         self.entries = [each for each in entries if not each.is_from_loss]
         self.modes: dict[str, Mode | None] = {}
         self.monitor, self.kept_bytes = "", 0
@@ -103,7 +104,7 @@ class MetricSet:
         """
         results: list[_Result] = [("task", name, value, None, False) for name, value in score.metrics.items()]
         perplexity = float(torch.tensor(score.loss, dtype=torch.float64).exp())
-        results += [(each.title, each.name, perplexity, "min", False) for each in self._all if each.is_from_loss]
+        results += [(each.title, each.name, perplexity, "min", False) for each in self.all_entries if each.is_from_loss]
         try:
             results += self._reduce(comm, f"gather the metrics of {what}") if self.entries else []
         except MetricError:
@@ -111,7 +112,7 @@ class MetricSet:
                 raise
         finally:
             self.reset()
-        order = {each.title: index for index, each in enumerate(self._all)}
+        order = {each.title: index for index, each in enumerate(self.all_entries)}
         results.sort(key=lambda result: order.get(result[0], -1))
         return self.monitored(self._with_results(score, results))
 

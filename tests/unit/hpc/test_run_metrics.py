@@ -22,6 +22,11 @@ from structlearn.jobs.commands.submit import submit_sweep
 
 BRIER, MARGIN = "custom_metrics:brier", "custom_metrics:median_margin"
 DIGITS = {"epochs": 3, "model": {"name": "mlp", "widths": [16]}, "data": {"name": "digits", "train_size": 256}}
+UNLABELLED = {
+    "data": {"name": "custom_metrics:unlabelled"},
+    "model": {"name": "torch.nn:Linear", "in_features": 4, "out_features": 4},
+    "task": {"name": "custom_metrics:Reconstruction"},
+}
 WORST = {"metrics": [BRIER], "monitor": {"name": "valid_brier", "mode": "max"}}
 """A monitor that gets worse as the model learns, so that nothing else could give the same decisions."""
 
@@ -130,6 +135,8 @@ def test_a_metric_that_fails_on_one_small_batch_is_tried_on_all(train):
         ({"metrics": ["nowhere:f"]}, "no module 'nowhere'"),
         ({"metrics": ["custom_metrics:by_class"]}, "a metric is one number"),
         ({"metrics": ["custom_metrics:broken"]}, "ValueError: no good"),
+        ({"metrics": ["f1"], **UNLABELLED}, "the batches have no targets"),
+        ({"metrics": ["perplexity"], **UNLABELLED}, "perplexity needs tokens or classes"),
         ({"monitor": "valid_f1"}, "add f1 to metrics"),
         ({"metrics": ["f1"], "monitor": "test_f1"}, "would bias their score; give valid_f1"),
         ({"metrics": [BRIER], "monitor": "valid_briar"}, "did you mean valid_brier"),
