@@ -39,6 +39,7 @@ from structlearn.training.model_copies import ModelCopies
 from structlearn.training.optimizer_factory import create_optimizer
 from structlearn.training.optimizer_hooks import OptimizerHooks
 from structlearn.training.plain import export_or_warn
+from structlearn.training.state_check import check_state_fits
 from structlearn.training.training_loss import TrainingLoss
 
 if TYPE_CHECKING:
@@ -379,17 +380,13 @@ class Training:
             ValueError: the methods are others, or there is no optimizer yet; or this training has removed units that
                 the state has.
         """
-        if state["methods"] != (names := [each.name for each in self.methods]):
-            raise ValueError(
-                f"this state is of a training with the methods {', '.join(state['methods']) or 'none'}, this one has "
-                f"{', '.join(names) or 'none'}; prepare the model with the same ones, in the same order"
-            )
-        if not partial and (state["optimizer"] is None) != (self._optimizer is None):
-            raise ValueError("this state needs an optimizer: call run.optimizer(...) as before, then load it")
+        has_optimizer = None if partial else self._optimizer is not None
+        check_state_fits(state, [each.name for each in self.methods], self.head, has_optimizer)
         if self.structure is not None and (plan := plan_between(self.structure.plan, Plan.from_dict(state["plan"]))):
             self.follow(Decision(plan))
         self._manual_updates.stop()
-        self._restore_heads(state.get("head"))
+        if state.get("head") != self.head:
+            self.follow(Decision(head=state["head"]))
         self.model.load_state_dict(state["model"], strict=not partial)
         if self._optimizer is not None and not partial:
             self._optimizer.load_state_dict(state["optimizer"])
@@ -400,14 +397,3 @@ class Training:
         for each, hook_state in zip(self.acting, state["acting"], strict=True):
             each.load_state_dict(hook_state)
         self._tracker = EpochTracker(int(state["epochs"]), float(state.get("best", -inf)))
-
-    def _restore_heads(self, head: int | None) -> None:
-        """Remove the heads that a saved state lacks. Raise ValueError if it has heads that are already gone."""
-        if head == self.head:
-            return
-        if self.head is not None:
-            raise ValueError(
-                "this training has removed output layers that the state has; prepare the model again, as it was at "
-                "first, then load the state"
-            )
-        self.follow(Decision(head=head))
