@@ -24,6 +24,8 @@ LENGTH_PARAMETERS: Final = ("total_steps", "num_training_steps", "T_max", "total
 """Parameters that get the length of the run, if they have no value and no default other than None."""
 OTHER_LENGTH_PARAMETERS: Final = frozenset({"steps_per_epoch", "num_stable_steps"})
 """Parameters with which the user has given the length in another way."""
+RATE_PARAMETERS: Final = ("max_lr", "base_lr")
+"""Parameters of torch's schedulers that may have a value for each group."""
 TRIAL_STEPS: Final = 1000
 """How far a scheduler is tried before the run begins."""
 
@@ -128,6 +130,11 @@ def _scheduler_options(config: CustomSchedule, build: Callable[..., Any], length
         if getattr(config, key) or defaults[key] is inspect.Parameter.empty:
             options[key] = getattr(config, key)
     options |= config.options
+    if key := next((key for key in RATE_PARAMETERS if isinstance(options.get(key), list) and options[key][1:]), ""):
+        raise ConfigError(
+            f"schedule.{key}: got {options[key]}, but a scheduler sees one parameter group; give one number, and the "
+            f"other groups keep the ratios of their lr in optimizer.groups"
+        )
     factors: list[Any] = [options.get(key) for key in ("epochs", "steps_per_epoch")]
     given = math.prod(factors) if all(isinstance(each, int) for each in factors) else options.get("total_steps")
     if isinstance(given, int) and given < length:

@@ -8,7 +8,7 @@ from structlearn.hpc.config.checks.model_checks import has_scaled_layers
 from structlearn.hpc.config.derived_defaults import SCALED_LAYER_LRS
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Downpour, count_workers
-from structlearn.hpc.config.sections.lr_schedule import goes_by_step
+from structlearn.hpc.config.sections.lr_schedule import CustomSchedule, goes_by_step
 from structlearn.hpc.config.sections.model import AlexNet, Cnn, Mlp, effective_norm, uses_small_stem
 from structlearn.hpc.config.sections.optimizer import AlraoAdam, CustomOptimizer, Sgd
 from structlearn.methods.scala import Scaled
@@ -24,6 +24,8 @@ fewer, tanh gains less than half a point of accuracy, and sigmoid loses (``exper
 """
 HE_GRADIENT_BEHAVIOR: Final = {"tanh": "grow", "sigmoid": "vanish"}
 """What happens to gradients under He initialization, by activation."""
+PERIOD_OPTIONS: Final = ("step_size", "milestones", "T_max", "T_0", "total_iters")
+"""Options of torch's schedulers that most programs give in epochs."""
 
 
 def weak_choice_warnings(config: Config, ranks: int, steps: int) -> Iterator[str]:
@@ -96,10 +98,20 @@ def _init_warnings(config: Config) -> Iterator[str]:
 
 
 def _schedule_warnings(config: Config) -> Iterator[str]:
-    """Yield a warning if a schedule by epoch has no effect."""
+    """Yield a warning if a schedule by epoch has no effect, or if one by step seems to be meant by epoch."""
     by_step = goes_by_step(config.schedule, budget_in_steps=config.steps is not None)
     if config.epochs == 1 and hasattr(config.schedule, "interval") and not by_step:
         yield (
             f"schedule.name: {config.schedule.name} changes the learning rate between epochs, and this run has only "
             f"one, so the rate never falls; give schedule.interval: step"
         )
+    if not (by_step and config.steps is None and isinstance(config.schedule, CustomSchedule)):
+        return
+    for key in PERIOD_OPTIONS:
+        given = config.schedule.options.get(key)
+        periods = given if isinstance(given, list) else [given]
+        if periods and all(isinstance(each, int) and each <= config.epochs for each in periods):
+            yield (
+                f"schedule.{key}: {given} counts steps, because {config.schedule.name} is stepped after each one; if "
+                f"epochs are meant, give schedule.interval: epoch"
+            )

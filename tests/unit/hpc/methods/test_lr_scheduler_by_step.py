@@ -4,6 +4,7 @@ import pytest
 import torch
 from torch.optim import lr_scheduler
 
+from structlearn.hpc.config.checks.weak_choices import weak_choice_warnings
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.lr_scheduler import LRSchedule, initial_groups
@@ -93,6 +94,7 @@ def test_a_function_with_a_parameter_for_the_warm_up_gets_it_and_others_are_warm
     [
         ({"name": f"{TORCH}:OneCycleLR"}, "OneCycleLR failed with the options .*max_lr"),
         ({"name": f"{TORCH}:OneCycleLR", "max_lr": 1, "total_steps": 30}, "30 steps in all, but the run takes 40"),
+        ({"name": f"{TORCH}:OneCycleLR", "max_lr": [1, 2]}, "give one number, and the other groups keep the ratios"),
         ({"name": f"{TORCH}:StepLR", "step_size": 0}, "ZeroDivisionError"),
         ({"name": f"{TORCH}:ExponentialLR", "gamma": -1}, "gives the learning rate -0.3"),
         ({"name": f"{TORCH}:ReduceLROnPlateau"}, "take schedule.name: plateau"),
@@ -104,3 +106,11 @@ def test_a_function_with_a_parameter_for_the_warm_up_gets_it_and_others_are_warm
 def test_a_bad_schedule_is_refused_when_it_is_built(values, message):
     with pytest.raises(ConfigError, match=message):
         list(ours([], **values))
+
+
+@pytest.mark.parametrize(
+    ("values", "warned"), [({"step_size": 30}, 1), ({"step_size": 30, "interval": "epoch"}, 0), ({"step_size": 300}, 0)]
+)
+def test_a_period_that_looks_like_epochs_is_pointed_out(values, warned):
+    config = validate_config({"epochs": 90, "schedule": {"name": f"{TORCH}:StepLR", **values}})
+    assert sum("give schedule.interval: epoch" in each for each in weak_choice_warnings(config, 1, 900)) == warned
