@@ -131,15 +131,15 @@ class Engine:
         """Train until the ranks pause, and return the reason."""
         components, state, timer = self.components, self.state, self._timer
         progress = state.progress
-        optimizer, scaler, exchange = components.optimizer, state.scaler, components.exchange
+        scaler, exchange = state.scaler, components.exchange
         if not exchange.is_worker:
             return self._serve_until_pause()
-        state.set_learning_rates(optimizer)
+        state.set_learning_rates(components)
         timer.enter("data")
         level_start, batches = state.level * state.budget.steps, components.loader.training_batches(state.loader_step)
         while True:
             if state.schedule.changes_within_epoch(progress.step - level_start):
-                state.set_learning_rates(optimizer)
+                state.set_learning_rates(components)
             loss = self._forward_backward(batches)
             timer.enter("exchange")
             exchange.after_backward()

@@ -115,11 +115,12 @@ class RunState:
         """Return how many of the run's first ``step`` steps belong to the current level."""
         return step - self.level * self.budget.steps
 
-    def set_learning_rates(self, optimizer: torch.optim.Optimizer) -> None:
+    def set_learning_rates(self, components: Components) -> None:
         """Apply the schedule for the next step. Pruning has a factor of its own."""
         budget, progress = self.budget, self.progress
         epoch = progress.epoch - budget.extra_epochs - self.level * budget.epochs
-        self.schedule.apply(optimizer, epoch, progress.step - self.level * budget.steps)
+        factor = self.schedule.apply(components.optimizer, epoch, progress.step - self.level * budget.steps)
+        components.callbacks.edits.follow_schedule(factor)
 
     def schedule_swa(self, components: Components) -> None:
         """Tell the SWA average at which step it starts. Call it before training continues."""
@@ -137,6 +138,7 @@ class RunState:
         """Start a sparsity level like a new run: reset the schedule, the random numbers and the model selection."""
         components.pruning.record(self.record)
         self.schedule = build_schedule(components, self.initial_groups)
+        components.callbacks.edits.load_state_dict({})
         self.record.selected_epoch, self.selected_weights = 0, None
         self.recurrent_state.reset()
         torch.manual_seed(seed_for(components.config.seed, "forward", components.comm.rank))

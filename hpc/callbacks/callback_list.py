@@ -3,12 +3,14 @@
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any, Final
 
 import torch
 
 from structlearn.hpc.callbacks.callback import HOOKS, CallbackContext, implements
 from structlearn.hpc.callbacks.custom_callback import CustomCallback
+from structlearn.hpc.callbacks.optimizer_edits import OptimizerEdits
 from structlearn.hpc.callbacks.recording_callback import RecordingCallback
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.files.record import Record
@@ -16,6 +18,7 @@ from structlearn.hpc.task.score import Score
 from structlearn.pruning.cut_decision import Decision
 
 ENDED_BY_CALLBACK: Final = "callback"
+_OUTSIDE_STEPS: Final = frozenset({"on_train_start", "on_epoch_start", "on_epoch_end"})
 
 
 def epoch_scores(train_loss: float, valid: Score, test: Score) -> dict[str, float]:
@@ -40,9 +43,10 @@ class CallbackList:
         self, context: CallbackContext, builtin: Sequence[RecordingCallback] = (), custom: Sequence[CustomCallback] = ()
     ) -> None:
         self.context, self.builtin, self.custom = context, list(builtin), list(custom)
+        self.edits = OptimizerEdits(context)
         self._hooks: dict[str, list[Callable[[CallbackContext], None]]] = {
             hook: [getattr(each, hook) for each in builtin if implements(each, hook)]
-            + [each.hooks[hook] for each in custom if hook in each.hooks]
+            + [partial(self.edits.call, each.name, each.hooks[hook]) for each in custom if hook in each.hooks]
             for hook in HOOKS
         }
         self._training = False
@@ -51,6 +55,8 @@ class CallbackList:
     def _call(self, hook: str) -> None:
         for each in self._hooks[hook]:
             each(self.context)
+        if self.custom and hook in _OUTSIDE_STEPS:
+            self.edits.check_still_frozen()
 
     def before_training(
         self, epoch: int, step: int, total_steps: int, comm: Communicator, device: torch.device
@@ -129,11 +135,13 @@ class CallbackList:
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of their states; empty if the run has no such callback."""
         states = {key: each.state_dict() for key, each in self._by_name()}
-        return {"states": states, "started_epoch": self._started_epoch} if states else {}
+        context = {"started_epoch": self._started_epoch, "scores": dict(self.context.scores)}
+        return {"states": states, "edits": self.edits.state_dict(), **context} if states else {}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore what :meth:`state_dict` returned. A callback that has been added since keeps its initial state."""
-        self._started_epoch = state.get("started_epoch", 0)
+        self._started_epoch, self.context.scores = state.get("started_epoch", 0), state.get("scores", {})
+        self.edits.load_state_dict(state.get("edits", {}))
         for key, each in self._by_name():
             each.load_state_dict(state.get("states", {}).get(key))
 

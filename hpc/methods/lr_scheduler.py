@@ -113,13 +113,14 @@ class LRSchedule:
         warmup = min(1.0, (step + 1) / self._warmup_steps) if self._warmup_steps else 1.0
         return warmup * self._decay(min(step, self._steps - 1) if self._by_step else epoch)
 
-    def apply(self, optimizer: Optimizer, epoch: int, step: int) -> None:
-        """Set the learning rate of each parameter group to its initial one times the :meth:`factor`."""
+    def apply(self, optimizer: Optimizer, epoch: int, step: int) -> float:
+        """Set the learning rate of each parameter group to its initial one times the :meth:`factor`; return that."""
         factor = self.factor(epoch, step)
         for group, initial in zip(optimizer.param_groups, self._groups, strict=True):
             group["lr"] = initial["lr"] * factor
         if self._custom is not None:
             self._custom.set_momentum(optimizer)
+        return factor
 
     def changes_within_epoch(self, step: int) -> bool:
         """Return whether step ``step`` has a factor of its own: in a schedule by step, or in the warm-up."""

@@ -79,6 +79,48 @@ def test_a_callback_ends_the_run_with_an_evaluation(when, steps, tmp_path):
     assert train(tmp_path, evaluation={"every_epochs": 3})["step"][-1] == 30
 
 
+@pytest.mark.parametrize("hook", ["on_epoch_start", "on_step_end", "on_epoch_end"])
+def test_a_learning_rate_that_a_hook_sets_lasts_and_follows_the_schedule(hook, tmp_path, named):
+    stop, rates = StopRequest(), []
+
+    def halve(_, context):
+        if context.step == 10:
+            context.optimizer.param_groups[0]["lr"] /= 2
+
+    def watch(_, context):
+        rates.append(context.optimizer.param_groups[0]["lr"])
+        stop.requested = context.step == 14
+
+    name = named(**{hook: halve, "on_step_start": watch})
+    for _ in range(2):  # the second call resumes
+        train(tmp_path, name, stop=stop, optimizer={"lr": 0.3}, schedule={"name": "linear"})
+    assert rates == pytest.approx([0.01 * (30 - step) / (1 if step < 10 else 2) for step in range(30)])
+
+
+def test_a_resumed_run_has_the_scores_of_the_last_epoch(tmp_path, named):
+    stop, losses = StopRequest(), []
+
+    def watch(_, context):
+        losses.append(context.scores.get("valid_loss"))
+        stop.requested = context.step == 14
+
+    train(tmp_path, name := named(on_step_start=watch), stop=stop)
+    first, second, _ = train(tmp_path, name, stop=stop)["valid_loss"]
+    assert losses == [None] * 10 + [first] * 10 + [second] * 10
+
+
+@pytest.mark.parametrize(
+    ("act", "message"),
+    [
+        (lambda _, context: context.model.requires_grad_(), "bias was frozen when the run began"),
+        (lambda _, context: context.optimizer.add_param_group({"params": []}), "Made has changed the number of"),
+    ],
+)
+def test_parameters_that_a_hook_adds_to_the_training_are_refused(act, message, tmp_path, named):
+    with pytest.raises(RunError, match=f"{message}.* with lr: 0"):
+        train(tmp_path, named(on_epoch_start=act), model={"widths": [8], "freeze": ["*.bias"]})
+
+
 def nothing(_self, _argument):
     pass
 
