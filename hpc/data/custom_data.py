@@ -9,11 +9,9 @@ from torch import Tensor
 from torch.utils.data import TensorDataset
 
 from structlearn.hpc.config.sections.data import CustomData
-from structlearn.hpc.data.custom.arrays import (
-    is_array,
-)
-from structlearn.hpc.data.custom.map_style import NotAPairError
+from structlearn.hpc.data.custom.arrays import is_array
 from structlearn.hpc.data.custom.rng import seeded_global_rngs
+from structlearn.hpc.data.custom.user_dataset import NotAPairError
 from structlearn.hpc.data.custom.user_function import RETURN_ADVICE, is_array_pair, pair_or_dataset, read_pairs
 from structlearn.hpc.data.dataset import PartName, RawDataset
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining

@@ -1,10 +1,10 @@
 """The (input, target) pairs that a user's function returns: as two arrays, or by index."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from torch import Tensor
-from torch.utils.data import TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.custom.arrays import (
@@ -17,9 +17,10 @@ from structlearn.hpc.data.custom.arrays import (
     to_input_tensor,
 )
 from structlearn.hpc.data.custom.class_names import encode_classes
-from structlearn.hpc.data.custom.map_style import MapStyleDataset, read_map_style
+from structlearn.hpc.data.custom.map_style_scan import read_map_style
 from structlearn.hpc.data.custom.masks import MaskCounts, MaskEncoding, fit_mask_encoding, to_masks
 from structlearn.hpc.data.custom.target_encoding import encode_targets, infer_task
+from structlearn.hpc.data.custom.user_dataset import MapStyleDataset
 from structlearn.hpc.data.dataset import PartName, RawDataset, TensorSamples
 from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.prior_training import PriorTraining
@@ -123,6 +124,12 @@ def pair_or_dataset(result: Any, returned: str, part: PartName) -> tuple[Any, An
     if not by_index or isinstance(result, tuple | str | bytes | Mapping) or is_array(result):
         length = f" of {len(result)}" if isinstance(result, tuple) else ""
         hint = "; for samples without targets set data.task: custom" if is_array(result) else ""
+        if isinstance(result, DataLoader):
+            hint = (
+                "; the run makes the batches, so return the loader's dataset, and name its collate_fn in data.collate"
+            )
+        elif isinstance(result, Iterator):
+            hint = "; an iterator cannot start again, so yield the samples from an IterableDataset's __iter__"
         raise ConfigError(f"{returned} {type(result).__name__}{length} for {part!r}; {RETURN_ADVICE}{hint}")
     if not len(result):
         raise ConfigError(f"{returned} no samples for {part!r}; give some, or leave it out")
