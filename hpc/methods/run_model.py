@@ -23,6 +23,7 @@ from structlearn.hpc.methods.restructuring import Restructuring
 from structlearn.hpc.methods.sparsity_levels import SparsityLevels
 from structlearn.hpc.methods.structured_pruning import build_pruning
 from structlearn.hpc.methods.weight_init import init_weights
+from structlearn.hpc.task.batch_notes import batch_notes
 from structlearn.hpc.task.metrics.metric_set import MetricSet
 from structlearn.hpc.task.metrics_setup import prepare_metrics
 from structlearn.hpc.task.model_call import ModelCall
@@ -106,11 +107,13 @@ def build_run_model(
     (probe, call, output), about = plain[0], dataset.metadata()
     data = TaskData(dataset.task, dataset.outputs, deviation, loader.first_batch if tried else None)
     task = build_task(config, data, model, call, training.regularizers, notify)
+    if tried:  # a count may be drawn at random, as that of masked tokens
+        task.typical_count = comm.all_gather(task.typical_count, "try the task")[0]
     if isinstance(task, SupervisedTask):
         needs_outputs = tried and config.loss is not None
         trial = trial_prediction(task, model, loader.first_batch()) if needs_outputs else (output, None)
         task = adapt_to_data(task, config, dataset, loader, trial, comm)
-        for note in loss_notes(task, config, dataset, comm.size):
+        for note in (*batch_notes(task, dataset, loader), *loss_notes(task, config, dataset, comm.size)):
             notify(note)
         about["constant"] = constant_scores(task, config, dataset, about["constant"])
     elif config.task is not None:

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.data.batch_tree import Batch, count_samples, describe_tree, split_batch
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.task.model_call import ForwardFn, ModelCall, require_logits
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
 from structlearn.hpc.task.task import BatchLoss, BatchReduction, Observer, Task
@@ -44,6 +44,11 @@ class CustomTask(Task):
     metric_keys: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
+        if hasattr(self.user, "state_dict") != hasattr(self.user, "load_state_dict"):
+            raise ConfigError(
+                f"task.name: {self.name} has only one of state_dict and load_state_dict, so a resumed run would lose "
+                f"its state; give it both"
+            )
         self.metric_names = tuple(key for key in self.metric_keys if key != "accuracy")
 
     @property
@@ -86,6 +91,10 @@ class CustomTask(Task):
             )
         return {key: self._value_and_count(value, f"metrics[{key!r}]") for key, value in found.items()}
 
+    def run_model(self, model: ForwardFn, batch: Batch) -> None:
+        """Run the model as the user's loss does."""
+        self.user_loss(model, batch)
+
     def predict(self, model: ForwardFn, batch: Batch) -> tuple[Any, Any]:
         """Return what the user's ``predict`` returns or, without one, the model's logits; and the batch's targets."""
         if hasattr(self.user, "predict"):
@@ -93,7 +102,8 @@ class CustomTask(Task):
             outputs, targets = found if isinstance(found, tuple) and len(found) == 2 else (found, split_batch(batch)[1])
         else:
             with self.autocast():
-                outputs, targets = require_logits(self.call(model, batch)), split_batch(batch)[1]
+                outputs = self.call.shift_logits(require_logits(self.call(model, batch)))
+            targets = self.call.shift_targets(split_batch(batch)[1])
         is_half = isinstance(outputs, Tensor) and outputs.dtype in {torch.float16, torch.bfloat16}
         return outputs.float() if is_half else outputs, targets
 
@@ -154,7 +164,12 @@ class CustomTask(Task):
                 f"the batch, or (sum, count)"
             )
         value, *count = map(self._to_scalar, numbers)
-        return value if value.dtype == torch.float64 else value.float(), count[0].detach().double() if count else None
+        if count and count[0].requires_grad:
+            raise RunError(
+                f"task.name: {self.name}: {what} returned two values with gradients, but a pair is (sum, count); add "
+                f"up the terms of the loss, and report them from a method metrics(model, batch)"
+            )
+        return value if value.dtype == torch.float64 else value.float(), count[0].double() if count else None
 
     def _to_scalar(self, number: Any) -> Tensor:
         if isinstance(number, Tensor):

@@ -94,8 +94,8 @@ class MultiLabelKind(TargetKind):
     has_classes = False
 
     def align(self, outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-        """Give a single target for each sample its axis, and all targets the type of the outputs."""
-        return outputs, (targets[:, None] if targets.dim() == 1 else targets).to(outputs.dtype)
+        """Give a single target or output for each sample its axis, and all targets the type of the outputs."""
+        return _with_last_axis(outputs), _with_last_axis(targets).to(outputs.dtype)
 
     def fits(self, outputs: Tensor, targets: Tensor) -> bool:
         """Return whether there is an output for each target."""
@@ -122,8 +122,7 @@ class RegressionKind(TargetKind):
 
     def align(self, outputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
         """Give a single target for each sample its axis."""
-        if outputs.dim() == 1 or targets.dim() == 1:
-            outputs, targets = (each[:, None] if each.dim() == 1 else each for each in (outputs, targets))
+        outputs, targets = _with_last_axis(outputs), _with_last_axis(targets)
         return outputs, targets if targets.is_floating_point() else targets.to(outputs.dtype)
 
     def fits(self, outputs: Tensor, targets: Tensor) -> bool:
@@ -158,6 +157,10 @@ TARGET_KINDS: Final[Mapping[str, TargetKind]] = {
     kind.name: kind() for kind in (TargetKind, SequenceKind, SegmentationKind, MultiLabelKind, RegressionKind)
 }
 """The kinds by their name in ``data.task``."""
+
+
+def _with_last_axis(values: Tensor) -> Tensor:
+    return values[:, None] if values.dim() == 1 else values
 
 
 def count_top_k(outputs: Tensor, targets: Tensor) -> Tensor:

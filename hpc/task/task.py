@@ -52,6 +52,8 @@ class Task(ABC):
     """How the model takes a batch."""
     outputs: int = 0
     """Number of classes or targets; 0 if it is not known."""
+    typical_count: float | None = None
+    """The count of a batch that has the weight 1, if batches differ in it. It must be the same on all ranks."""
     metric_names: Sequence[str] = ()
     """Keys of `Score.metrics` that the task computes itself."""
 
@@ -78,6 +80,10 @@ class Task(ABC):
         """Return (the loss to minimize, with the regularizers' terms; the detached loss to record) for a batch."""
         found = self.batch_loss(model, batch)
         return self.regularizers.added(found.loss, found.targets), found.reported
+
+    def run_model(self, model: ForwardFn, batch: Batch) -> None:
+        """Run the forward pass on a batch, only for its effect on the model, such as BatchNorm's statistics."""
+        self.call(model, batch)
 
     @abstractmethod
     def predict(self, model: ForwardFn, batch: Batch) -> tuple[Any, Any]:

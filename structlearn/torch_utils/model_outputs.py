@@ -15,14 +15,19 @@ def output_field(output: Any, name: str) -> Tensor | None:
 
 def find_logits(output: Any) -> Tensor | None:
     """Return a model's output if it is a tensor, else its ``logits``, if it has any."""
-    return output if isinstance(output, Tensor) else output_field(output, "logits")
+    return output if isinstance(output, Tensor) else output_field(output, _logits_name(output))
+
+
+def _logits_name(output: Any) -> str:
+    """Return the name of an output's logits. torchvision's segmentation models call them ``out``."""
+    return "out" if isinstance(output, Mapping) and "out" in output and "logits" not in output else "logits"
 
 
 def with_logits(output: Any, logits: Tensor, loss: Tensor | None = None) -> Any:
     """Return an output of the same form with other logits. If it has a loss, that of the old logits, it gets `loss`."""
     if isinstance(output, Tensor):
         return logits
-    fields = {"logits": logits} if output_field(output, "loss") is None else {"logits": logits, "loss": loss}
+    fields = {_logits_name(output): logits, **({} if output_field(output, "loss") is None else {"loss": loss})}
     if isinstance(output, Mapping):
         return type(output)(**{**output, **fields})
     if isinstance(output, tuple):

@@ -95,6 +95,8 @@ class Faulty:
 
     def __init__(self, mistake):
         self.mistake = mistake
+        if mistake == "state":
+            self.state_dict = dict
 
     def loss(self, model, batch):
         losses = functional.cross_entropy(model(batch[0]), batch[1], reduction="none")
@@ -103,6 +105,8 @@ class Faulty:
                 return losses
             case "detached":
                 return losses.mean().detach()
+            case "terms":
+                return losses.mean(), losses.std()
             case "raises":
                 return batch["image"]
         return losses.mean()

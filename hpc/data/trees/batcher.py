@@ -74,9 +74,12 @@ class Batcher:
             with self.reader.seeded(draw):
                 return collate(copies)
         except Exception as error:
+            entries = samples[0].items() if isinstance(samples[0], Mapping) else ()
+            texts = ", ".join(str(key) for key, value in entries if isinstance(value, str))
             raise RunError(
                 f"data.collate fails on {what}: {type(error).__name__}: {error}{user_error_location(error)}; it gets "
                 f"a list of {len(samples)} samples such as {describe_tree(samples[0])}, and returns their batch"
+                + (f". If it takes no text, remove these columns from the dataset: {texts}" if texts else "")
             ) from error
 
     def convert(self, batch: Batch, what: str) -> Batch:

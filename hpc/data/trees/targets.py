@@ -22,7 +22,7 @@ from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 TARGET_AXES: Final[Mapping[Task, tuple[range, str]]] = {
     "classification": (range(1, 2), "a class for each sample, (samples,)"),
     "sequence": (range(2, 3), "a class at each position, (samples, positions)"),
-    "multilabel": (range(2, 3), "0 or 1 for each label, (samples, labels)"),
+    "multilabel": (range(1, 3), "0 or 1 for each label, (samples, labels)"),
     "segmentation": (range(2, 6), "a class for each pixel, (samples, height, width)"),
 }
 """The number of axes that the targets of a task may have, and their description."""
@@ -46,8 +46,10 @@ def infer_tree_task(batches: Sequence[Batch], name: str) -> Task:
     binary = bool(((values == 0) | (values == 1) | (values == IGNORE_INDEX)).all())
     widths = {split_batch(each)[1].shape[1:] for each in batches}
     if targets.is_floating_point():
-        if not (binary and is_tensor_pair(batches[0])):
+        if not binary:
             return "regression"
+        if not is_tensor_pair(batches[0]):  # as transformers decides; the model may bring its own loss
+            return "multilabel" if targets.dim() == 2 and targets.shape[1] > 1 else "regression"
     elif widths <= {(), (1,)}:
         return "classification"
     elif targets.dim() > 2:

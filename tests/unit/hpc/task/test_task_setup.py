@@ -177,6 +177,8 @@ def faulty(mistake):
         (faulty("vector"), r"loss returned float32 \(32,\); return one number"),
         (faulty("detached"), "loss returned a value without gradients"),
         (faulty("raises"), r"failed with the batch \(float32 \(32, 1, 8, 8\), int64 \(32,\)\).*tasks.py, line"),
+        (faulty("terms"), "loss returned two values with gradients"),
+        (faulty("state"), "only one of state_dict and load_state_dict"),
         (faulty("metrics"), "metrics returned .*return a dict"),
         (faulty("") | {"loss": {"name": "torch.nn:MSELoss"}}, "leave one of loss and task out"),
         (faulty("") | {"optimizer": {"name": "alrao"}}, "so it has its own loss"),
