@@ -349,10 +349,8 @@ def of_images(folder: Path, device: torch.device) -> Iterator[Row]:
 
     def beside() -> str:
         size = 224 if large else 32
-        model = models.build("resnet50" if large else "resnet18", (3, size, size), 2, width=1 if large else 0.125).to(
-            device
-        )
-        model = model.to(memory_format=torch.channels_last)
+        model = models.build("resnet50" if large else "resnet18", (3, size, size), 2, width=1 if large else 0.125)
+        model = model.to(device, memory_format=torch.channels_last)
         stepper = torch.optim.SGD(model.parameters(), lr=1e-3, fused=True)
         batches = fed(root, device, size).training_batches(0)
         one = next(batches)

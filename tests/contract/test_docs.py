@@ -21,6 +21,7 @@ import structlearn
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.user_input import normalize_input
 from structlearn.jobs.sweep.expansion import Sweep
 from structlearn.jobs.sweep.expansion import load_sweep as read_sweep
 from structlearn.jobs.sweep.resources import Resources
@@ -93,13 +94,14 @@ def configurations() -> list[Any]:
             values = yaml_io.parse_yaml(text, str(page))
             if isinstance(values, dict) and KEYS & values.keys():
                 found.append(pytest.param(values, id=f"{page.name}-{number}"))
-    return found
+    examples = sorted((ROOT / "examples").rglob("*.yaml"))
+    return found + [pytest.param(yaml_io.load_yaml(path), id=name(path)) for path in examples]
 
 
 @pytest.mark.parametrize("values", configurations())
 def test_configurations_are_valid(values: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if "sweep" not in values:
-        validate_config(values)
+        validate_config(normalize_input(values))
         return
     monkeypatch.setattr("structlearn.jobs.sweep.expansion.check_config", lambda *_: None)  # its data need not be here
     (tmp_path / "sweep.yaml").write_text(yaml_io.dump_yaml(values))
