@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from structlearn.hpc.callbacks.callback_list import ENDED_BY_CALLBACK, epoch_scores
+from structlearn.hpc.callbacks.callback_list import ENDED_BY_CALLBACK
 from structlearn.hpc.checkpoint_schedule import CheckpointSchedule
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.components import Components
@@ -250,7 +250,8 @@ class Engine:
         valid, test = (self._evaluate(part) if due else UNKNOWN_SCORE for part in ("valid", "test"))
         progress.epoch += 1
         step = state.local_steps if components.exchange.is_worker else progress.step
-        components.callbacks.after_epoch(progress.epoch, step, epoch_scores(train_loss, valid, test))
+        scores = {"train_loss": train_loss, **valid.by_name("valid_"), **test.by_name("test_")}
+        components.callbacks.after_epoch(progress.epoch, step, scores)
         components.model.eval()  # a callback may have changed the mode
         if (stopped := components.callbacks.agree_on_stop(components.comm)) and not due:
             valid, test = self._evaluate("valid"), self._evaluate("test")

@@ -14,20 +14,10 @@ from structlearn.hpc.callbacks.optimizer_edits import OptimizerEdits
 from structlearn.hpc.callbacks.recording_callback import RecordingCallback
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.files.record import Record
-from structlearn.hpc.task.score import Score
 from structlearn.pruning.cut_decision import Decision
 
 ENDED_BY_CALLBACK: Final = "callback"
 _OUTSIDE_STEPS: Final = frozenset({"on_train_start", "on_epoch_start", "on_epoch_end"})
-
-
-def epoch_scores(train_loss: float, valid: Score, test: Score) -> dict[str, float]:
-    """Return an epoch's scores by their names in the record."""
-    return {"train_loss": train_loss} | {
-        f"{part}_{name}": value
-        for part, score in (("valid", valid), ("test", test))
-        for name, value in ({"loss": score.loss, "accuracy": score.accuracy} | dict(score.metrics)).items()
-    }
 
 
 class CallbackList:
