@@ -75,9 +75,9 @@ class ReferenceOutputs:
         self._expected = [each * scale + shift for each in self._expected]
         self._scales = [each * scale.abs() for each in self._scales]
 
-    def outputs_of(self, model: nn.Module) -> list[Tensor]:
-        """Return a model's outputs for the test inputs."""
-        return self._compute_outputs(model, self.inputs)
+    def outputs_of(self, model: nn.Module, call: Callable[[nn.Module, Any], Any] | None = None) -> list[Tensor]:
+        """Return a model's outputs for the test inputs; `call` is for a model that takes them in another way."""
+        return self._compute_outputs(model, self.inputs, call=call)
 
     def error(self, outputs: Sequence[Tensor]) -> float:
         """Return the largest difference from the expected outputs, relative to the largest of these."""
@@ -101,10 +101,13 @@ class ReferenceOutputs:
         return self.error(outputs) <= (self.tolerance if tolerance is None else tolerance)
 
     @torch.no_grad()
-    def _compute_outputs(self, model: nn.Module, inputs: Any, seed: int = 0) -> list[Tensor]:
+    def _compute_outputs(
+        self, model: nn.Module, inputs: Any, seed: int = 0, call: Callable[[nn.Module, Any], Any] | None = None
+    ) -> list[Tensor]:
+        given = inputs.clone() if isinstance(inputs, Tensor) else inputs
         with use_buffer_copies(model):
             seed_generators(model, seed)
-            return list(_iter_tensors(self._call(model, inputs.clone() if isinstance(inputs, Tensor) else inputs)))
+            return list(_iter_tensors((call or self._call)(model, given)))
 
 
 def _error_scales(outputs: Tensor) -> Tensor:

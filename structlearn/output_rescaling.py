@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 from structlearn.fx_graph import modules_used_once, trace_graph
 from structlearn.output_equivalence import FULL_PRECISION, is_unmodified
+from structlearn.torch_utils.model_outputs import find_logits, with_logits
 from structlearn.torch_utils.restore_state import use_buffer_copies
 
 if TYPE_CHECKING:
@@ -42,9 +43,8 @@ def rescale_by_hook(model: nn.Module, scale: Tensor, shift: Tensor) -> None:
     model.register_forward_hook(_scaled)
 
 
-def _scaled(model: Any, _: Any, output: Tensor) -> Tensor:
-    scaled: Tensor = output * model.answer_scale + model.answer_shift
-    return scaled
+def _scaled(model: Any, _: Any, output: Any) -> Any:
+    return with_logits(output, find_logits(output) * model.answer_scale + model.answer_shift)
 
 
 @torch.no_grad()

@@ -6,22 +6,27 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from structlearn.alrao import Alrao
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.data.batch_tree import Batch
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.methods.build_training import build_training, configured_methods
 from structlearn.hpc.methods.code_change_probe import probe_model, probes_differ
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, read_status
+from structlearn.hpc.task.model_call import ModelCall
+from structlearn.hpc.task.task_setup import needs_trial_batch
 from structlearn.output_rescaling import rescale_outputs
+from structlearn.regularizers import Regularizers
 from structlearn.structure import Plan, Structure
 from structlearn.torch_utils.train_eval_modes import eval_modules, evaluating
+from structlearn.training import Training
 from structlearn.training.plain import export_verified
 
 
@@ -31,8 +36,8 @@ class FinishedRun(NamedTuple):
     config: Config
     model: nn.Module
     """The model, on the CPU, in evaluation mode."""
-    example: Tensor
-    """A batch of zeros, (2, *input_shape)."""
+    example: Any
+    """The model's inputs for two samples: zeros, (2, *input_shape), or those of `batch`."""
     data: dict[str, Any]
     """Dataset metadata needed to use the model."""
     skipped_checkpoints: tuple[str, ...]
@@ -43,6 +48,21 @@ class FinishedRun(NamedTuple):
     """The scaler that standardized regression targets in training; None if they were not standardized."""
     keep_eval: list[str]
     """Names of the modules that were in evaluation mode throughout training."""
+    batch: Batch | None
+    """A batch of two training samples, if batches are trees."""
+    call: ModelCall
+    """How the model takes a batch."""
+    regularizers: Regularizers
+    """Those of the training, without their hooks. They have a say in which loss the run computed."""
+    task_state: dict[str, Any]
+    """The state of a custom task at the end of the run."""
+    is_pruned: bool
+    """Whether units were removed from the model."""
+
+    @property
+    def has_trial_batch(self) -> bool:
+        """Whether the run's task was set up on a real batch: for trees, custom tasks, multi-label and segmentation."""
+        return needs_trial_batch(self.config, self.data["task"], is_tree=self.batch is not None)
 
 
 def _raise_code_changed(text: str) -> None:
@@ -88,23 +108,30 @@ def load_finished_run(
         )
     data = {**shared["data"], "split": _split_settings(config, shared)}
 
-    def check_code(model: nn.Module) -> None:
-        if probes_differ(shared.get("probe"), probe_model(config.model, model, _example_input(data))):
+    batch, calls = _example_batch(shared), list[ModelCall]()
+
+    def inspect_model(model: nn.Module) -> None:
+        if probes_differ(shared.get("probe"), probe_model(config.model, model, batch)):
             on_code_change(
                 f"{run_dir}: {config.model.name} gives different outputs than when the run was trained, with the same "
                 f"weights: its code has changed"
             )
+        calls.append(ModelCall.for_model(model, batch))
 
-    model = build_final_model(config, shared, check_code)
+    training = _restore_training(config, shared, inspect_model)
+    model, example = training.model, calls[0].inputs(batch)
     keep_eval = eval_modules(model.model if isinstance(model, Alrao) else model)
     model.eval()
-    model = _fold_to_plain(model, _example_input(data), run_dir) if plain else model
+    model = _fold_to_plain(model, example, run_dir) if plain else model
     scaler = None
     if standard := data.pop("targets", None):
         scaler = TargetScaler(*(torch.tensor(standard[key], dtype=torch.float64) for key in ("mean", "std")))
-        if plain:
+        if plain and config.task is None:  # a custom task's outputs need not be predictions of the targets
             rescale_outputs(model, scaler.std, scaler.mean)
-    return FinishedRun(config, model, _example_input(data), data, passed_over, shared["samples"], scaler, keep_eval)
+    return FinishedRun(
+        config, model, example, data, passed_over, shared["samples"], scaler, keep_eval, shared.get("example_batch"),
+        calls[0], training.regularizers, shared.get("task", {}), bool(selected_plan_of(shared)),
+    )  # fmt: skip
 
 
 def _split_settings(config: Config, shared: Mapping[str, Any]) -> dict[str, Any]:
@@ -114,7 +141,7 @@ def _split_settings(config: Config, shared: Mapping[str, Any]) -> dict[str, Any]
     return {**seeds, **shared["data"].get("split", {}), "settings": settings, "checksum": shared["samples"]}
 
 
-def _fold_to_plain(model: nn.Module, example: Tensor, run_dir: Path) -> nn.Module:
+def _fold_to_plain(model: nn.Module, example: Any, run_dir: Path) -> nn.Module:
     """Return an equivalent network of plain torch layers. Raises RunError if there is none."""
     try:
         return export_verified(model, example)
@@ -122,30 +149,35 @@ def _fold_to_plain(model: nn.Module, example: Tensor, run_dir: Path) -> nn.Modul
         raise RunError(f"{run_dir}: its network has no plain weights: {error}") from error
 
 
-def build_final_model(
-    config: Config, shared: Mapping[str, Any], on_build: Callable[[nn.Module], None] = lambda _: None
-) -> nn.Module:
+def build_final_model(config: Config, shared: Mapping[str, Any]) -> nn.Module:
     """Build a run's final model, with the layers that were trained, and load its weights.
 
     Args:
         config: the run's configuration.
         shared: the state shared by all ranks, from the run's last checkpoint.
-        on_build: called with the new model, before methods change it.
     """
-    data = shared["data"]
+    return _restore_training(config, shared, lambda _: None).model
+
+
+def _restore_training(config: Config, shared: Mapping[str, Any], on_build: Callable[[nn.Module], None]) -> Training:
+    """Return the final model with its methods. `on_build` is called with the new model, before methods change it."""
+    data, batch, inputs = shared["data"], _example_batch(shared), list[Any]()
+
+    def load(model: nn.Module) -> None:
+        on_build(model)
+        inputs.append(ModelCall.from_signature(model, batch).inputs(batch))
+
     sizes = SimpleNamespace(input_shape=tuple(data["input_shape"]), outputs=data["outputs"])
-    training = build_training(
-        config, configured_methods(config), sizes, _example_input(data), data["task"], num_targets=1, load=on_build
-    )
+    training = build_training(config, configured_methods(config), sizes, batch, data["task"], num_targets=1, load=load)
     model = training.model
     if plan := selected_plan_of(shared):
-        Structure(model, _example_input(data)).apply(plan)
+        Structure(model, inputs[0]).apply(plan)
     if isinstance(model, Alrao) and len(shared["answer"]["switch.alive"]) < model.switch.count:
         model.keep(0)  # any head: the selected weights overwrite it
     with evaluating(model):  # the mode in which the state was saved: `eval()` may merge adapters into weights
         model.load_state_dict(shared["answer"])
     training.regularizers.remove()
-    return model
+    return training
 
 
 def selected_plan_of(shared: Mapping[str, Any]) -> Plan:
@@ -153,6 +185,10 @@ def selected_plan_of(shared: Mapping[str, Any]) -> Plan:
     return Plan.from_dict(shared.get("answer_plan", shared["pruning"].get("plan", {})))
 
 
-def _example_input(data: Mapping[str, Any]) -> Tensor:
+def _example_batch(shared: Mapping[str, Any]) -> Batch:
+    """Return ``DataSet.example`` of a run."""
+    if "example_batch" in shared:
+        return shared["example_batch"]
+    data = shared["data"]
     earlier = "int64" if data["task"] == "sequence" else "float32"  # earlier versions did not store it
     return torch.zeros(2, *data["input_shape"], dtype=getattr(torch, data.get("input_type", earlier)))

@@ -37,6 +37,11 @@ def measure_propagation(config: Config, notify: Callable[[str], None]) -> Report
     pretrained, alone = load_weights.read_configured_weights(config, notify), SingleProcess()
     prior = data.PriorTraining(inherit_data_settings(pretrained, config.data))
     dataset = data.load_dataset(config.data, config.seed, prior, check_files=False)
+    if dataset.example_batch is not None:
+        raise ConfigError(
+            f"data: signal needs samples by index that are (inputs, targets) of one size, but {config.data.name} "
+            f"gives a stream, dicts or collated batches; name other data with such inputs"
+        )
     loader = data.build_loader(dataset, config.data, torch.device("cpu"), seed=config.seed, rank=0, world_size=1)
     example = dataset.example
     load = load_weights.make_weight_loader(config, alone, pretrained, dataset, notify)

@@ -76,6 +76,10 @@ class ModelCall:
                     f"its last entry, the targets; rename or remove entries (data.collate), or write a task"
                 ) from None
 
+    def without_labels(self) -> Self:
+        """Return the call that keeps the targets from the model."""
+        return replace(self, labels_as=None)
+
     def inputs(self, batch: Batch) -> Any:
         """Return a batch without its targets: a tensor, a tuple of positional arguments, or a dict of keywords."""
         inputs = split_batch(batch)[0]

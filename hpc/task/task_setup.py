@@ -38,7 +38,7 @@ class TaskData(NamedTuple):
     deviation: Tensor | None = None
     """Standard deviation by which regression targets were divided."""
     batch: Callable[[], Batch] | None = None
-    """Returns a batch on the device, the same on all ranks; None if :func:`needs_trial_batch` is false."""
+    """Returns a batch on the device, the same on all ranks; None if none is needed, or the task only predicts."""
 
 
 def needs_trial_batch(config: Config, kind: TaskKind, *, is_tree: bool) -> bool:
@@ -79,14 +79,14 @@ def build_task(
         regularizers,
         None if data.deviation is None else data.deviation.to(device),
         build_custom_loss(config.loss, device, data.kind),
-        call=replace(call, labels_as=None) if isinstance(model, Alrao) else call,  # its own loss knows no heads
+        call=call.without_labels() if isinstance(model, Alrao) else call,  # its own loss knows no heads
     )
     if data.batch is None:
-        return built_in
+        return built_in if config.task is None else _create_custom_task(config.task, built_in)
     batch = data.batch()
     with _as_config_errors(), trial_pass(model):
         if config.task is not None:
-            return _build_custom_task(config.task, built_in, model, batch)
+            return _try_custom_task(_create_custom_task(config.task, built_in), model, batch)
         with evaluating(model):
             return _fit_to_output(config.model.name, built_in, model, batch, notify)
 
@@ -99,8 +99,8 @@ def _as_config_errors() -> Iterator[None]:
         raise ConfigError(str(error)) from error
 
 
-def _build_custom_task(section: TaskSection, like: SupervisedTask, model: nn.Module, batch: Batch) -> CustomTask:
-    """Create the user's object, and call its methods once to learn the form of their results."""
+def _create_custom_task(section: TaskSection, like: SupervisedTask) -> CustomTask:
+    """Create the user's object. The task can predict, but must be tried before it computes losses."""
     user = call_user_function("task", section, {})
     if not callable(getattr(user, "loss", None)):
         raise ConfigError(
@@ -119,10 +119,14 @@ def _build_custom_task(section: TaskSection, like: SupervisedTask, model: nn.Mod
             f"regularizers: one of them changes the targets, but {section.name} takes its own from the batch; change "
             f"them in its loss, or leave the regularizer out"
         )
-    task = CustomTask(
+    return CustomTask(
         section.name, user, like.kind, like.device, like.precision, like.outputs, like.regularizers, like.call
     )
-    with preserve_loss_state(user, like.device):
+
+
+def _try_custom_task(task: CustomTask, model: nn.Module, batch: Batch) -> CustomTask:
+    """Call the user's methods once, to learn the form of their results."""
+    with preserve_loss_state(task.user, task.device):
         with evaluating(model), torch.no_grad():
             count = task.user_loss(model, map_tensors(torch.clone, batch))[1]
             keys = tuple(task.user_metrics(model, map_tensors(torch.clone, batch)))

@@ -20,7 +20,6 @@ from structlearn.hpc.data.custom.rng import seeded_global_rngs
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
-from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.seeding import make_generator, seed_for
 from structlearn.spectrum import denoising, sample_covariance
@@ -53,6 +52,7 @@ class RunSpectra:
 
     def __init__(self, run_dir: Path, part: PartName = "train", samples: int | None = None, seed: int = 0) -> None:
         self._network = network = TrainedModel(run_dir)
+        self._task = network.tensor_task("spectrum")
         config, self._seed = network.config.data, seed
         dataset = network.data(config)
         if dataset is None:
@@ -99,9 +99,8 @@ class RunSpectra:
         network, name = self._network, "" if layer == WHOLE_MODEL else self._prefix + layer
         if not gradients:
             return spectrum.activations(network.model, self.batches, name, flat=flat)
-        loss = network.objective(build_custom_loss(network.config.loss, network.device, network.about["task"])).loss
         return spectrum.gradients(
-            network.model, self.batches, name, loss=loss, sparse=network.config.sparsity is not None
+            network.model, self.batches, name, loss=self._task.loss, sparse=network.config.sparsity is not None
         )
 
     def measure(

@@ -15,10 +15,12 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.batch_norm_merging import MergedBatchNorm
+from structlearn.hpc.data.batch_tree import iter_tensors, map_tensors
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.files.safetensors_state import from_flat_state, to_flat_state
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.methods.pretrained.load_weights import BATCH_NORMS_KEY, METADATA_KEY, encode_merged_norms
+from structlearn.hpc.trained.export_inputs import DynamicAxes, Inputs, ModelSignature, TensorInterface
 from structlearn.output_equivalence import ReferenceOutputs
 from structlearn.torch_utils.backend_precision import consistent_cudnn_switches
 from structlearn.torch_utils.restore_state import use_buffer_copies
@@ -31,8 +33,8 @@ class ExportableModel(NamedTuple):
     """A run's trained model, ready for export: plain layers, on the CPU, in evaluation mode."""
 
     model: nn.Module
-    example: Tensor
-    """A batch of zeros, (2, *input_shape)."""
+    example: Inputs
+    """The inputs of two samples."""
     metadata: dict[str, Any]
     """Metadata about the model and the data."""
     notes: tuple[str, ...]
@@ -43,6 +45,32 @@ class ExportableModel(NamedTuple):
     """Outputs of the run's own model, which a file must reproduce."""
     is_plain: bool
     """False if the layers that methods have added could not be folded, and are still in the model."""
+    signature: ModelSignature | None = None
+    """How the model takes its inputs; None: it takes one tensor of a fixed shape, and returns one."""
+    axes: DynamicAxes = DynamicAxes()
+    """With a signature, the axes whose size may differ from the example's."""
+    uncallable: str = ""
+    """Why the model has no forward pass to export. The reference then holds its weights."""
+    transformers_config: str = ""
+    """The JSON with which transformers builds the model, if it can."""
+
+    def tensor_module(self) -> nn.Module:
+        """Return the model as a module from tensors to tensors. Raises RunError if it has no forward pass."""
+        if self.uncallable:
+            raise RunError(self.uncallable)
+        return self.model if self.signature is None else TensorInterface(self.model, self.signature)
+
+    @property
+    def input_names(self) -> tuple[str, ...]:
+        """The names of the inputs."""
+        return ("input",) if self.signature is None else self.signature.names
+
+    def arguments(self, inputs: Inputs) -> tuple[tuple[Tensor, ...], dict[str, Tensor]]:
+        """Return the positional and keyword arguments of an exported program: keywords if the model takes any."""
+        tensors = tuple(iter_tensors(inputs))
+        if self.signature is not None and self.signature.keywords:
+            return (), dict(zip(self.input_names, tensors, strict=True))
+        return tensors, {}
 
 
 class ExportFormat(NamedTuple):
@@ -66,20 +94,26 @@ def write_pt2(network: ExportableModel, path: Path) -> None:
 def run_pt2(network: ExportableModel, path: Path) -> list[Tensor]:
     """Return the outputs of a program that :func:`write_pt2` has just written."""
     with path.open("rb") as file:
-        return network.reference.outputs_of(torch.export.load(file).module())
+        program = torch.export.load(file).module()
+    return network.reference.outputs_of(program, lambda model, inputs: _call(model, *network.arguments(inputs)))
+
+
+def _call(model: nn.Module, positional: tuple[Tensor, ...], keywords: Mapping[str, Tensor]) -> Any:
+    return model(*positional, **keywords)
 
 
 def write_onnx(network: ExportableModel, path: Path) -> None:
-    """Write an ONNX model with `input` (batch, ...) and `output` (batch, ...); large weights go to FILE.data."""
+    """Write an ONNX model with named inputs and `output` (batch, ...); large weights go to FILE.data."""
     import onnx
 
+    exported = _export_program(network)
     program = torch.onnx.export(
-        _export_program(network),
+        exported,
         (),
         dynamo=True,
-        input_names=["input"],
-        output_names=["output"],
-        dynamic_shapes=({0: "batch"},),
+        input_names=list(network.input_names),
+        output_names=_output_names(exported),
+        dynamic_shapes=({0: "batch"},) if network.signature is None else None,
         verbose=False,
     )
     assert program is not None
@@ -93,12 +127,22 @@ def write_onnx(network: ExportableModel, path: Path) -> None:
         model = onnx.load(path, format="protobuf", load_external_data=False)
     else:
         model = program.model_proto
-    batch = model.graph.input[0].type.tensor_type.shape.dim[0].dim_param  # torch 2.6 keeps a name of its own
+    names: dict[str, str] = {}  # torch has names of its own
+    for value in model.graph.input:
+        for index, axis in enumerate(value.type.tensor_type.shape.dim):
+            if axis.dim_param and axis.dim_param not in names:
+                name = "length" if "length" not in names.values() else f"{value.name}_{index}"
+                names[axis.dim_param] = name if index else "batch"
     for value in (*model.graph.input, *model.graph.output, *model.graph.value_info):
         for axis in value.type.tensor_type.shape.dim:
-            if batch and axis.dim_param == batch:
-                axis.dim_param = "batch"
+            if axis.dim_param in names:
+                axis.dim_param = names[axis.dim_param]
     write_atomically(path, model.SerializeToString())
+
+
+def _output_names(program: torch.export.ExportedProgram) -> list[str]:
+    count = len(program.graph_signature.user_outputs)
+    return ["output"] if count == 1 else [f"output_{number}" for number in range(count)]
 
 
 def run_onnx(network: ExportableModel, path: Path) -> list[Tensor]:
@@ -106,7 +150,8 @@ def run_onnx(network: ExportableModel, path: Path) -> list[Tensor]:
 
     Where that is not installed or lacks a kernel (float64, bfloat16), the slower evaluator of `onnx` runs the model.
     """
-    inputs, outputs = {"input": network.reference.inputs.numpy()}, None
+    tensors, outputs = iter_tensors(network.reference.inputs), None
+    inputs = {name: each.numpy() for name, each in zip(network.input_names, tensors, strict=True)}
     with suppress(Exception):  # its errors have no common class
         import onnxruntime
 
@@ -135,6 +180,8 @@ def write_safetensors(network: ExportableModel, path: Path) -> None:
         )
     tensors, metadata = to_flat_state(network.model.state_dict())
     metadata[METADATA_KEY] = json.dumps(network.metadata)
+    if network.transformers_config:
+        metadata["format"] = "pt"
     if network.merged:
         metadata[BATCH_NORMS_KEY] = encode_merged_norms(network.merged)
     write_atomically(path, save(tensors, metadata))
@@ -162,10 +209,18 @@ def _export_program(network: ExportableModel) -> torch.export.ExportedProgram:
 
     Both formats thus trace the model in the same way. TorchScript and tracing-based ONNX export are deprecated.
     """
+    module, (positional, keywords) = (
+        network.tensor_module(),
+        network.arguments(map_tensors(torch.clone, network.example)),
+    )
     try:
-        shapes = ({0: torch.export.Dim("batch")},)
+        shapes: Any = ({0: torch.export.Dim("batch")},)
+        if network.signature is not None:
+            shapes, free = torch.export.ShapesCollection(), network.axes.batch | network.axes.lengths
+            for each in (*positional, *keywords.values()):
+                shapes[each] = {axis[0]: torch.export.Dim.DYNAMIC for axis in enumerate(each.shape) if axis in free}
         with use_buffer_copies(network.model):
-            return torch.export.export(network.model, (network.example,), dynamic_shapes=shapes, strict=False)
+            return torch.export.export(module, positional, keywords, dynamic_shapes=shapes, strict=False)
     except Exception as error:
         reason = str(error).strip().partition("\n")[0]
         raise RunError(

@@ -7,22 +7,27 @@ torch layers at their pruned size. It is moved into place only if it reproduces 
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from torch import nn
+import torch
+from torch import Tensor, nn
 
 from structlearn import __version__
 from structlearn.alrao import Alrao
 from structlearn.batch_norm_merging import MergedBatchNorm, merge_batch_norms
 from structlearn.hpc.config.identity import compute_run_id
+from structlearn.hpc.config.sections.model import CustomModel
+from structlearn.hpc.data.batch_tree import describe_tree, iter_tensors, map_tensors
 from structlearn.hpc.errors import RunError
-from structlearn.hpc.locks.atomic_write import sync_folder
+from structlearn.hpc.locks.atomic_write import sync_folder, write_atomically
 from structlearn.hpc.methods.build_model import describe_model
 from structlearn.hpc.methods.final_model import FinishedRun, load_finished_run
 from structlearn.hpc.trained.export_formats import EXPORT_FORMATS, ExportableModel, export_context
+from structlearn.hpc.trained.export_inputs import DynamicAxes, ModelSignature, find_signature, resize_inputs
 from structlearn.output_equivalence import ReferenceOutputs
 from structlearn.output_rescaling import rescale_by_hook, rescale_outputs
 from structlearn.torch_utils.backend_precision import full_precision
+from structlearn.torch_utils.restore_state import use_buffer_copies
 from structlearn.training import plain
 
 _DOMINANT_HEAD_POSTERIOR: Final = 0.999
@@ -60,17 +65,48 @@ def write_export(network: ExportableModel, kind: str, out: Path) -> ExportResult
         out.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(".tmp", f".{out.name}.", out.parent) as folder:
             staged = Path(folder, out.name)
-            notes = [*network.notes, *_write_checked(network, kind, staged)]
+            notes = [*network.notes, *_write_most_dynamic(network, kind, staged)]
             size = sum(each.stat().st_size for each in staged.parent.iterdir())
             for weights in set(staged.parent.iterdir()) - {staged}:
                 out.unlink(missing_ok=True)  # an earlier graph must never meet these weights
                 weights.replace(out.with_name(weights.name))
                 notes.append(f"the weights are in {out.with_name(weights.name)}; keep that file beside {out.name}")
             staged.replace(out)
+        if kind == "safetensors" and network.transformers_config:
+            notes.append(_write_transformers_config(network.transformers_config, out))
         sync_folder(out.parent)
     except OSError as error:
         raise RunError(f"{out} cannot be written ({error.strerror or error}); choose another --out") from None
     return ExportResult(size, sum(parameter.numel() for parameter in network.model.parameters()), tuple(notes))
+
+
+def _write_transformers_config(text: str, weights: Path) -> str:
+    """Write config.json beside a file with the name that ``from_pretrained`` looks for. Return a note."""
+    path = weights.with_name("config.json")
+    if weights.name != "model.safetensors":
+        return "for a folder that from_pretrained loads, give --out FOLDER/model.safetensors"
+    if path.exists() and b'"transformers_version"' not in path.read_bytes():
+        return f"{path} is no configuration of transformers, and is kept; from_pretrained needs another folder"
+    write_atomically(path, text)
+    return f"with {path}, from_pretrained loads the folder {weights.parent}"
+
+
+def _write_most_dynamic(network: ExportableModel, kind: str, path: Path) -> list[str]:
+    """Write a file for inputs of any length or, if that fails, of the example's. Return any notes."""
+    if kind == "safetensors" or network.signature is None:
+        return _write_checked(network, kind, path)
+    notes, axes = [], network.axes
+    if axes.lengths:
+        with suppress(RunError), full_precision():
+            resized = resize_inputs(network.example, axes.batch | axes.lengths)
+            reference = ReferenceOutputs(network.model, resized, network.signature)
+            return _write_checked(network._replace(reference=reference), kind, path)
+    if axes.lengths or not axes.batch:
+        notes.append(
+            f"the file takes only inputs of the sizes {describe_tree(network.example)}"
+            f"{', with any number of samples' * bool(axes.batch)}"
+        )
+    return notes + _write_checked(network._replace(axes=DynamicAxes(axes.batch)), kind, path)
 
 
 def _write_checked(network: ExportableModel, kind: str, path: Path) -> list[str]:
@@ -111,17 +147,21 @@ def load_exportable(run_dir: Path) -> ExportableModel:
 
 def make_exportable(finished: FinishedRun, run_dir: Path) -> ExportableModel:
     """Convert a run that was loaded with ``plain=False``. Its model is moved to the CPU, and may be modified."""
-    trained, scaler, notes = finished.model.cpu(), finished.scaler, finished.skipped_checkpoints
-    if isinstance(trained, Alrao):
-        if (posterior := float(trained.switch.posterior().max())) < _DOMINANT_HEAD_POSTERIOR:
-            notes += (
-                f"the file has Alrao's best head (posterior {posterior:.3f}); evaluate and predict mix all heads",
-            )
-        trained = trained.best()
+    (trained, notes), scaler = _single_model(finished), finished.scaler
+    if scaler is not None and finished.config.task is not None:
+        scaler, notes = (
+            None,
+            (*notes, "the file has the model's outputs as they are; its task got standardized targets"),
+        )
     merged: dict[str, MergedBatchNorm] = {}
     with full_precision():
+        found = find_signature(finished, trained)
+        example = () if found is None else found.example
+        signature = found if found is not None and _needs_signature(finished, trained, found) else None
+        axes = DynamicAxes() if signature is None else DynamicAxes.find(trained, signature)
+        axes = axes if finished.batch is not None else DynamicAxes(axes.batch)
         try:
-            reference = ReferenceOutputs(trained, finished.example)
+            reference = ReferenceOutputs(trained, resize_inputs(example, axes.batch), found or _weights)
         except Exception as error:
             raise RunError(
                 f"{run_dir}: the network fails on the CPU ({_root_cause(error)}), where an export is compared with it; "
@@ -135,7 +175,9 @@ def make_exportable(finished: FinishedRun, run_dir: Path) -> ExportableModel:
             if model is not trained:
                 rescale_outputs(model, scaler.std, scaler.mean)
         if is_plain := model is not trained and reference.matches(model):
-            merge_batch_norms(model, finished.example, merged)
+            keeps_names = finished.has_trial_batch and isinstance(finished.config.model, CustomModel)
+            if isinstance(example, Tensor) and not keeps_names:
+                merge_batch_norms(model, example, merged)
         else:
             model = trained
             if scaler is not None:
@@ -147,7 +189,51 @@ def make_exportable(finished: FinishedRun, run_dir: Path) -> ExportableModel:
         "widths": layer_widths(model),
         "data": finished.data,
     }
-    return ExportableModel(model, finished.example, metadata, notes, merged, reference, is_plain)
+    if signature is not None:
+        metadata["inputs"] = dict(zip(signature.names, map(describe_tree, iter_tensors(example)), strict=True))
+    uncallable = (
+        ""
+        if found
+        else (
+            "the run's task calls only parts of the model, so there is no forward pass to export or time; "
+            "--format safetensors holds the weights"
+        )
+    )
+    return ExportableModel(
+        model, example, metadata, notes, merged, reference, is_plain, signature, axes, uncallable,
+        "" if finished.is_pruned or merged else _transformers_config(model),
+    )  # fmt: skip
+
+
+def _single_model(finished: FinishedRun) -> tuple[nn.Module, tuple[str, ...]]:
+    """Return a run's model on the CPU, for Alrao with its best head, and the notes for the user so far."""
+    trained, notes = finished.model.cpu(), finished.skipped_checkpoints
+    if not isinstance(trained, Alrao):
+        return trained, notes
+    if (posterior := float(trained.switch.posterior().max())) < _DOMINANT_HEAD_POSTERIOR:
+        notes += (f"the file has Alrao's best head (posterior {posterior:.3f}); evaluate and predict mix all heads",)
+    return trained.best(), notes
+
+
+def _needs_signature(finished: FinishedRun, model: nn.Module, signature: ModelSignature) -> bool:
+    """Return whether a model is more than a function from one tensor of a fixed shape to one tensor."""
+    if finished.batch is not None or finished.config.task is not None:
+        return True
+    with suppress(Exception), torch.no_grad(), use_buffer_copies(model):  # its error is reported by the comparison
+        return not isinstance(model(*map_tensors(torch.clone, signature.positional)), Tensor)
+    return False
+
+
+def _weights(model: nn.Module, _: object) -> list[Tensor]:
+    return [each.detach() for each in model.parameters()]
+
+
+def _transformers_config(model: nn.Module) -> str:
+    """Return the configuration of a model of transformers as JSON; empty for other models."""
+    config: Any = getattr(model, "config", None)
+    return (
+        str(config.to_json_string()) if hasattr(model, "save_pretrained") and hasattr(config, "to_json_string") else ""
+    )
 
 
 def layer_widths(model: nn.Module) -> dict[str, int]:

@@ -16,9 +16,11 @@ from torch import Tensor, nn
 
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.console import print_line
+from structlearn.hpc.data.batch_tree import iter_tensors, map_tensors
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.trained.export_formats import ExportableModel
+from structlearn.hpc.trained.export_inputs import Inputs
 
 LATENCY_FILE: Final = "inference.json"
 LATENCY_BATCH_SIZE: Final = 256
@@ -48,7 +50,7 @@ def record_latency(run_dir: Path, get_model: Callable[[], ExportableModel], *, a
     try:
         exportable, config = get_model(), load_frozen_config(run_dir)
         gpu = config is not None and config.compute.device != "cpu" and torch.cuda.is_available()
-        found = measure_latency(exportable.model, exportable.example, gpu=gpu)
+        found = measure_latency(exportable.tensor_module(), exportable.example, gpu=gpu)
     except Exception as error:  # noqa: BLE001 - a user's network may raise anything, and its scores still count
         print_line(f"structlearn: {run_dir}: no inference time ({type(error).__name__}: {error})", sys.stderr)
         return {}
@@ -59,7 +61,7 @@ def record_latency(run_dir: Path, get_model: Callable[[], ExportableModel], *, a
     return found
 
 
-def measure_latency(model: nn.Module, example: Tensor, *, gpu: bool = False) -> dict[str, Any]:
+def measure_latency(model: nn.Module, example: Inputs, *, gpu: bool = False) -> dict[str, Any]:
     """Time a model on a GPU, or on one CPU thread.
 
     Returns:
@@ -67,11 +69,12 @@ def measure_latency(model: nn.Module, example: Tensor, *, gpu: bool = False) -> 
     """
     threads, batch_ms = torch.get_num_threads(), None
     if gpu:
-        model, example = model.cuda(), example.cuda()
+        model, example = model.cuda(), map_tensors(Tensor.cuda, example)
     torch.set_num_threads(1)
     try:
         single_ms = _fastest_call_ms(model, example, 1)
-        if gpu or (single_ms <= MAX_CPU_SAMPLE_MS and example[0].numel() <= MAX_CPU_SAMPLE_VALUES):
+        values = sum(math.prod(each.shape[1:]) for each in iter_tensors(example))
+        if gpu or (single_ms <= MAX_CPU_SAMPLE_MS and values <= MAX_CPU_SAMPLE_VALUES):
             with suppress(torch.OutOfMemoryError):
                 batch_ms = _fastest_call_ms(model, example, LATENCY_BATCH_SIZE)
     finally:
@@ -81,19 +84,29 @@ def measure_latency(model: nn.Module, example: Tensor, *, gpu: bool = False) -> 
 
 
 @torch.no_grad()
-def _fastest_call_ms(model: nn.Module, example: Tensor, samples: int) -> float:
+def _fastest_call_ms(model: nn.Module, example: Inputs, samples: int) -> float:
     """Return the milliseconds of the fastest call, with inputs that are already on the device."""
-    inputs = example.new_zeros(samples, *example.shape[1:])
-    if inputs.is_floating_point():
-        inputs.normal_(generator=torch.Generator(inputs.device).manual_seed(0))
-    model(inputs)  # loads kernels
+    inputs = [_timing_input(each, samples, is_alone=each is example) for each in iter_tensors(example)]
+    model(*inputs)  # loads kernels
     least, calls, until = math.inf, 0, time.perf_counter() + MIN_SECONDS
     while (began := time.perf_counter()) < until or calls < MIN_CALLS:
-        model(inputs)
-        if inputs.is_cuda:
+        model(*inputs)
+        if inputs[0].is_cuda:
             torch.cuda.synchronize()
         least, calls = min(least, time.perf_counter() - began), calls + 1
     return float(f"{1e3 * least:.4g}")
+
+
+def _timing_input(example: Tensor, samples: int, *, is_alone: bool) -> Tensor:
+    """Return random inputs of the example's shape. One of several inputs may be a mask, so its samples are repeated."""
+    if not is_alone:
+        return example[torch.arange(samples) % len(example)] if example.dim() else example
+    inputs = example.new_zeros(samples, *example.shape[1:])
+    return (
+        inputs.normal_(generator=torch.Generator(inputs.device).manual_seed(0))
+        if inputs.is_floating_point()
+        else inputs
+    )
 
 
 def processor_name() -> str:

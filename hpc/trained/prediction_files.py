@@ -1,13 +1,15 @@
-"""Predictions as csv and npz files, written batch by batch so that the probabilities are never all in memory."""
+"""Predictions as csv and npz files, written batch by batch so that they are never all in memory."""
 
 import csv
 import io
 import re
+import shutil
 import zipfile
-from collections.abc import Generator, Iterable, Iterator
-from contextlib import closing
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack
 from itertools import chain
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Any, BinaryIO, Final, NamedTuple
 
 import numpy as np
@@ -16,6 +18,7 @@ from numpy.lib import format as npy
 
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.locks.atomic_write import open_atomically
+from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 
 Arrays = dict[str, npt.NDArray[Any]]
 FORMULA_PATTERN: Final = re.compile(r"(?![-+](?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?\Z)(?:\s*[=+\-@]|[\t\r])", re.ASCII)
@@ -47,6 +50,36 @@ class PredictionBatches(NamedTuple):
         return predictions | {"outputs": self.outputs}
 
 
+def pad_batches(batches: Iterable[Arrays]) -> Iterator[Arrays]:
+    """Yield batches whose arrays are padded at the end of each axis to the largest size of all batches.
+
+    They wait in a temporary file until that size is known. The padding is empty text, nan, -100 or, without a sign, 0.
+
+    Raises:
+        RunError: the batches differ in their arrays, or in their numbers of axes.
+    """
+    forms: dict[str, tuple[npt.NDArray[np.int64], np.dtype[Any]]] = {}
+    count = 0
+    with TemporaryFile() as file:
+        for batch in batches:
+            forms = forms or {key: (np.array(each.shape), each.dtype) for key, each in batch.items()}
+            if {key: each.ndim for key, each in batch.items()} != {key: len(each[0]) for key, each in forms.items()}:
+                raise RunError("the predictions of two batches differ in their names or axes; return one form for all")
+            for key, (shape, dtype) in forms.items():
+                forms[key] = np.maximum(shape, batch[key].shape), np.promote_types(dtype, batch[key].dtype)
+                npy.write_array(file, batch[key], allow_pickle=False)
+            count += 1
+        file.seek(0)
+        for _ in range(count):
+            yield {key: _pad(npy.read_array(file, allow_pickle=False), *form) for key, form in forms.items()}
+
+
+def _pad(values: npt.NDArray[Any], shape: npt.NDArray[np.int64], dtype: np.dtype[Any]) -> npt.NDArray[Any]:
+    padded = np.full((len(values), *shape[1:]), {"U": "", "f": np.nan, "i": IGNORE_INDEX}.get(dtype.kind, 0), dtype)
+    padded[tuple(map(slice, values.shape))] = values
+    return padded
+
+
 def write_batches(predictions: PredictionBatches, out: Path) -> None:
     """Write predictions as .npz, or else as csv. On an error, an existing file is left unchanged.
 
@@ -63,28 +96,29 @@ def write_batches(predictions: PredictionBatches, out: Path) -> None:
 
 
 def _write_npz(predictions: PredictionBatches, file: BinaryIO) -> None:
-    """Write the probabilities while they are computed, and then the other arrays."""
-
-    def others(archive: zipfile.ZipFile) -> Generator[Arrays, None, None]:
-        batches = iter(predictions.batches)
-        first = next(batches)
-        if "probabilities" not in first:
-            yield from chain([first], batches)
-            return
-        form = npy.header_data_from_array_1_0(first["probabilities"])
-        with archive.open("probabilities.npy", "w", force_zip64=True) as member:
-            npy.write_array_header_1_0(
-                member,
-                {**form, "fortran_order": False, "shape": (predictions.samples, *first["probabilities"].shape[1:])},
-            )
+    """Write the probabilities while they are computed. The other arrays wait in temporary files."""
+    batches = iter(predictions.batches)
+    first = next(batches)
+    with zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED) as archive, ExitStack() as stack:
+        waiting = {key: stack.enter_context(TemporaryFile()) for key in first if key != "probabilities"}
+        with ExitStack() as member:
+            files = {
+                key: waiting.get(key) or member.enter_context(archive.open(f"{key}.npy", "w", force_zip64=True))
+                for key in first
+            }
+            for key, values in first.items():
+                shape = (predictions.samples, *values.shape[1:])
+                form = {**npy.header_data_from_array_1_0(values), "fortran_order": False, "shape": shape}
+                npy.write_array_header_1_0(files[key], form)
             for batch in chain([first], batches):
-                member.write(batch["probabilities"].tobytes())
-                yield {key: values for key, values in batch.items() if key != "probabilities"}
-
-    with zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED) as archive, closing(others(archive)) as rest:
-        for key, values in predictions._replace(batches=rest).concatenate().items():
-            with archive.open(f"{key}.npy", "w", force_zip64=True) as member:
-                npy.write_array(member, values, allow_pickle=False)
+                for key, values in batch.items():
+                    files[key].write(values.astype(first[key].dtype, copy=False).tobytes())
+        for key, source in waiting.items():
+            source.seek(0)
+            with archive.open(f"{key}.npy", "w", force_zip64=True) as target:
+                shutil.copyfileobj(source, target)
+        with archive.open("outputs.npy", "w", force_zip64=True) as target:
+            npy.write_array(target, predictions.outputs, allow_pickle=False)
 
 
 def _write_csv(predictions: PredictionBatches, file: BinaryIO) -> None:

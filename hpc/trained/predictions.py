@@ -1,22 +1,27 @@
 """Predictions of a run's trained model, for samples with or without known targets."""
 
 from collections.abc import Iterator
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 import torch
 
-from structlearn.hpc.config.sections.data import TextFiles
+from structlearn.hpc.config.sections.data import CustomData, TextFiles
 from structlearn.hpc.config.user_paths import expand_user_path
+from structlearn.hpc.data.batch_tree import Batch, map_tensors
 from structlearn.hpc.data.dataset import TensorSamples
 from structlearn.hpc.data.prediction_inputs import read_prediction_inputs
+from structlearn.hpc.data.trees.batcher import Batcher, is_tensor_pair, sole_input
+from structlearn.hpc.data.trees.prediction_samples import JSON_LINES, SampleCollator, open_samples
+from structlearn.hpc.data.trees.reader_threads import ReaderThreads
+from structlearn.hpc.data.trees.tree_dataset import load_collate
 from structlearn.hpc.errors import ConfigError, RunError
-from structlearn.hpc.trained.prediction_files import Arrays, PredictionBatches, write_batches
+from structlearn.hpc.trained.prediction_columns import Predictor
+from structlearn.hpc.trained.prediction_files import Arrays, PredictionBatches, pad_batches, write_batches
 from structlearn.hpc.trained.trained_model import TrainedModel
-from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 
 
 def predict(run_dir: Path | str, inputs: Any = None, *, probabilities: bool = False) -> Arrays:
@@ -26,14 +31,16 @@ def predict(run_dir: Path | str, inputs: Any = None, *, probabilities: bool = Fa
         run_dir: the run's folder; it is not modified.
         inputs: an array with a row for each sample, in the form of the run's data, or a pandas data frame; or a path:
             a table (.csv, .jsonl, .xlsx, or .npz with an array x), an image, a folder of images, or a packed file of
-            images. None: the run's own test samples.
+            images. For a run on dicts, streams or collated batches: a list of samples, a dict of arrays, or a .jsonl or
+            .npz file. None: the run's own test samples.
         probabilities: also return the probabilities of all classes.
 
     Returns:
         Arrays with a row for each sample. `sample`: its index from 0, or the path of an image. For classification:
         `class`, by name, and its `probability`; `probabilities` (samples, classes). For regression: `prediction`, in
         the units of the targets. `target`: the true value, for the run's own samples; empty where it is ignored (-100).
-        And `outputs`: names of the classes or targets.
+        And `outputs`: names of the classes or targets. Multi-label: `prediction` (0 or 1) and `probability` of each
+        label. Segmentation: `mask`. A custom task: `prediction`, or the keys of a dict of outputs.
 
     Raises:
         RunError: the run has not ended, its data have changed, or a file is damaged.
@@ -52,7 +59,9 @@ def predict_to_file(run_dir: Path, inputs: Any, out: Path, *, probabilities: boo
 def predict_batches(run_dir: Path | str, inputs: Any = None, *, probabilities: bool = False) -> PredictionBatches:
     """Return the result of :func:`predict` as lazily computed batches."""
     network = TrainedModel(expand_user_path(run_dir))
-    config = network.config.data
+    config, finished = network.config.data, network.finished
+    inputs = expand_user_path(inputs) if isinstance(inputs, str | Path) else inputs
+    samples = None
     if inputs is None:
         dataset = network.data(config)
         if dataset is None:
@@ -60,45 +69,60 @@ def predict_batches(run_dir: Path | str, inputs: Any = None, *, probabilities: b
         samples, names = dataset.test, np.arange(len(dataset.test))
         if not len(samples):
             raise ConfigError("the run has no test samples; name inputs")
+    elif _are_tree_samples(inputs, network):
+        inputs = open_samples(inputs)
+        names = np.arange(len(inputs))
     else:
-        samples, names = read_prediction_inputs(
-            expand_user_path(inputs) if isinstance(inputs, str | Path) else inputs, config, network.about
-        )
-    labels = np.array(network.about["labels"])
+        samples, names = read_prediction_inputs(inputs, config, network.about)
+    predictor = Predictor(
+        network.model, network.prediction_task(), network.about["labels"], network.scaler, probabilities
+    )
 
     def batches() -> Iterator[Arrays]:
-        independent = (
-            replace(config, carry=False) if isinstance(config, TextFiles) else config
-        )  # in order, each by itself
-        objective, start = network.objective(), 0
-        for batch, targets in network.batches(samples, independent):
-            rows = slice(start, start := start + len(batch))
-            with torch.no_grad():
-                outputs = objective.predict(network.model, batch)[0].cpu()
-            found: Arrays = {"sample": names[rows]}
-            if network.about["task"] == "regression":
-                if network.scaler is not None:
-                    outputs = outputs * network.scaler.std + network.scaler.mean
-                found["prediction"] = _squeeze_single_target(outputs.numpy())
-                known = _squeeze_single_target(
-                    (samples.targets[rows] if isinstance(samples, TensorSamples) else targets.cpu()).numpy()
-                )
-            else:
-                class_probabilities = outputs.softmax(-1)
-                probability, best = class_probabilities.max(-1)
-                found |= {"class": labels[best.numpy()], "probability": probability.numpy()}
-                if probabilities:
-                    found["probabilities"] = class_probabilities.numpy()
-                classes = targets.cpu().numpy()
-                known = np.where(classes == IGNORE_INDEX, "", labels[classes.clip(min=0)])
-            yield found | {"target": known} if inputs is None else found
+        independent = replace(config, carry=False) if isinstance(config, TextFiles) else config
+        start = 0
+        for batch in _collate(inputs, network) if samples is None else network.batches(samples, independent):
+            exact = None
+            if isinstance(samples, TensorSamples):
+                exact = samples.targets[start : start + len(batch[0])]
+            with network.reporting_errors("the inputs") if finished.has_trial_batch else nullcontext():
+                found = predictor.columns(batch, with_targets=inputs is None, exact_targets=exact)
+            rows = slice(start, start := start + len(next(iter(found.values()))))
+            yield {"sample": names[rows], **found}
+        if start != len(names):
+            raise RunError(
+                f"data.collate makes {start:,} rows of {len(names):,} samples, so predictions cannot be matched with "
+                f"them; let it return a row for each sample"
+            )
 
-    return PredictionBatches(len(samples), labels, batches())
+    may_differ = finished.batch is not None or network.config.task is not None
+    return PredictionBatches(
+        len(names), np.array(network.about["labels"]), pad_batches(batches()) if may_differ else batches()
+    )
 
 
-def _squeeze_single_target(values: npt.NDArray[Any]) -> npt.NDArray[Any]:
-    """Return the values of a single target as one column."""
-    return values[:, 0] if values.ndim == 2 and values.shape[1] == 1 else values
+def _are_tree_samples(inputs: Any, network: TrainedModel) -> bool:
+    """Return whether inputs go through the run's collate function. Plain pairs may also be the rows of a table."""
+    example = network.finished.batch
+    is_table = isinstance(inputs, Path) and inputs.suffix.lower() not in {*JSON_LINES, ".npz"}
+    is_plain = is_tensor_pair(example) and getattr(network.config.data, "collate", None) is None
+    return example is not None and not (is_table and is_plain)
+
+
+def _collate(samples: Any, network: TrainedModel) -> Iterator[Batch]:
+    """Yield batches of new samples on the device, collated and normalized as in training."""
+    config, about = network.config.data, network.about
+    assert isinstance(config, CustomData)
+    reader = ReaderThreads("data.collate", 1, network.config.compute.deadline_s)
+    collator = SampleCollator(
+        Batcher("the inputs", network.config.seed, reader, load_collate(config)), network.finished.batch
+    )
+    mean, std = torch.tensor(about["mean"]), torch.tensor(about["std"])
+    for batch in collator.batches(samples, network.evaluation_batch_size or config.batch_size):
+        scaled = sole_input(batch) if mean.any() or (std != 1).any() else None
+        with network.reporting_errors("the inputs"):
+            normalized = map_tensors(lambda each: (each - mean) / std if each is scaled else each, batch)  # noqa: B023
+        yield network.to_device(normalized)
 
 
 def write_predictions(found: Arrays, out: Path) -> None:

@@ -3,6 +3,8 @@
 import math
 import sys
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -19,18 +21,23 @@ from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.console import print_line
+from structlearn.hpc.data.batch_tree import Batch, label_key, split_batch
 from structlearn.hpc.data.custom.map_style import FINGERPRINT_SAMPLES, MapStyleSamples
+from structlearn.hpc.data.custom.rng import seeded_global_rngs
 from structlearn.hpc.data.dataset import DataSet, PartName, RawDataset, Samples, TensorSamples
 from structlearn.hpc.data.input_conversion import input_converter
-from structlearn.hpc.data.loading.batch_loader import Batch
 from structlearn.hpc.data.tables.column_encoding import canonical_label, match_labels
 from structlearn.hpc.data.tables.target_classes import spell_as_trained
+from structlearn.hpc.data.trees.stream import StreamSamples
+from structlearn.hpc.data.trees.stream_split import read_evaluation_stream
+from structlearn.hpc.data.trees.tree_samples import TreeSamples
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.images.image_folder import format_some
-from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.hpc.task.evaluation import evaluate_model
+from structlearn.hpc.task.metrics.metric_set import build_metrics
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+from structlearn.seeding import seed_for
 
 
 def evaluate(run_dir: Path | str, data: Mapping[str, Any] | None = None) -> dict[str, Any]:
@@ -46,7 +53,7 @@ def evaluate(run_dir: Path | str, data: Mapping[str, Any] | None = None) -> dict
     Returns:
         `test_loss`, `test_accuracy`, `test_top5_accuracy` and `test_samples`, and the same for `valid`. Metrics that do
         not apply, such as the accuracy of a regression, are None. With a custom loss, `test_task_loss` is the
-        cross-entropy or the mean squared error.
+        cross-entropy or the mean squared error. The run's metrics are `test_NAME` and `valid_NAME`.
 
     Raises:
         RunError: the run has not ended, or its data have changed.
@@ -61,12 +68,20 @@ def score_model(network: TrainedModel, data: Mapping[str, Any] | None = None) ->
     for key, value in (data or {}).items():
         set_dotted_key(values, f"data.{key}", value)
     config = validate_config(normalize_input(values)).data
-    objective = network.objective(build_custom_loss(network.config.loss, network.device, network.about["task"]))
     found: dict[str, Any] = {}
+    task = None
     for part, (count, batches) in _splits_to_score(network, config, given=bool(data)).items():
-        score = evaluate_model(network.model, batches, objective, SingleProcess(), part)
+        with ExitStack() as stack:
+            if isinstance(config, CustomData) or network.finished.has_trial_batch:
+                stack.enter_context(network.reporting_errors(f"the {part} samples"))
+            if network.finished.has_trial_batch:  # a VAE draws in evaluation, too
+                stack.enter_context(seeded_global_rngs(seed_for(network.config.seed, "forward")))
+            first = next(batches)
+            task = task or network.task(first if network.finished.batch is None else None)
+            metrics = build_metrics(network.config, task, network.scaler)
+            score = evaluate_model(network.model, chain([first], batches), task, SingleProcess(), part, metrics)
         numbers = {"samples": count, **score.by_name()}
-        if objective.criterion is None:  # it is the loss itself
+        if network.config.loss is None:  # it is the loss itself
             del numbers["task_loss"]
         found |= {f"{part}_{key}": value if math.isfinite(value) else None for key, value in numbers.items()}
     return found
@@ -93,11 +108,11 @@ def _splits_to_score(
             f"not known; put the data back, or name others to score, for example with --data.root"
         )
     prior = datasets.PriorTraining.for_evaluation(network.about)
-    source = datasets.read_dataset(config, network.about["split"]["data_seed"], prior)
+    source = datasets.read_dataset(config, network.about["split"]["data_seed"], prior, limits=network.read_limits)
     for note in source.notes if isinstance(config, CustomData | ImageFolders) else ():
         print_line(f"structlearn: {note}", sys.stderr)
     published: dict[PartName, Samples | None] = {"valid": source.valid, "test": source.test}
-    parts = {name: part for name, part in published.items() if part} or {"test": source.train}
+    parts = {name: part for name, part in published.items() if part} or {"test": _all_samples(source, network)}
     numbers = _output_indices(source, parts.values(), config, network.about)
     parts = {name: _convert_samples(part, name, network, source, numbers) for name, part in parts.items()}
     for name, part in parts.items():
@@ -113,11 +128,25 @@ def _splits_to_score(
                 f"edited or resized copies of those, the score includes training samples and is too good",
                 sys.stderr,
             )
-    classes = None if source.task == "regression" else numbers.to(network.device)
+    in_order = source.task == "regression" or numbers.tolist() == list(range(len(numbers)))
+    classes = None if in_order else numbers.to(network.device)
     return {
-        name: (len(part), _renumber_batches(network.batches(part, config, network.scaler), classes, config))
+        name: (
+            len(part),
+            _renumber_batches(network.batches(part, config, network.scaler), classes, config, source.task),
+        )
         for name, part in parts.items()
     }
+
+
+def _all_samples(source: RawDataset, network: TrainedModel) -> Samples:
+    """Return the samples of data without held-out parts; of a stream, the first ones."""
+    if not isinstance(source.train, StreamSamples):
+        return source.train
+    samples, notes = read_evaluation_stream(source.train.stream, network.config.evaluation.samples)
+    for note in notes:
+        print_line(f"structlearn: {note}", sys.stderr)
+    return samples
 
 
 def _has_same_encoding(run_data: DataSet, about: Mapping[str, Any]) -> bool:
@@ -135,7 +164,7 @@ def _has_same_encoding(run_data: DataSet, about: Mapping[str, Any]) -> bool:
 def _output_indices(
     source: RawDataset, scored: Iterable[Samples], config: DataConfig, about: Mapping[str, Any]
 ) -> Tensor:
-    """Return the model's index for each class of other data; in a regression, the target column for each output.
+    """Return the model's index for each class of other data; without classes, the target column for each output.
 
     Raises:
         ConfigError: the task differs, or the model does not know a class of the `scored` samples.
@@ -143,6 +172,16 @@ def _output_indices(
     known: list[str] = about["labels"]
     if source.task != about["task"]:
         raise ConfigError(f"data: this is a {source.task}, but the network was trained for a {about['task']}")
+    if source.task == "multilabel":
+        if sorted(source.labels) != sorted(known):
+            raise ConfigError(
+                f"data: the labels are {format_some(source.labels)}, but the model predicts {format_some(known)}; give "
+                f"these, in any order"
+            )
+        return torch.tensor([source.labels.index(name) for name in known])
+    is_numbered = list(source.labels) == [str(number) for number in range(len(source.labels))]
+    if isinstance(source.train, TreeSamples | StreamSamples) and (is_numbered or source.task == "custom"):
+        return torch.arange(len(source.labels))  # the model may have outputs beyond those that training has seen
     if source.task == "regression":
         if len(source.labels) != len(known) or (source.labels != tuple(known) and not getattr(config, "target", None)):
             raise ConfigError(
@@ -202,11 +241,20 @@ def _convert_samples(part: Samples, name: str, network: TrainedModel, source: Ra
     return TensorSamples(inputs, part.targets[..., numbers] if source.task == "regression" else part.targets)
 
 
-def _renumber_batches(batches: Iterator[Batch], numbers: Tensor | None, config: DataConfig) -> Iterator[Batch]:
-    """Yield batches with classes, and the tokens of a text, mapped to the model's indices."""
-    for inputs, targets in batches:
+def _renumber_batches(
+    batches: Iterator[Batch], numbers: Tensor | None, config: DataConfig, kind: str
+) -> Iterator[Batch]:
+    """Yield batches with classes, labels, and the tokens of a text, mapped to the model's indices."""
+    for batch in batches:
         if numbers is None:
-            yield inputs, targets
+            yield batch
+            continue
+        inputs, targets = split_batch(batch)
+        if kind == "multilabel":
+            targets = targets[:, numbers]
         else:
-            renumbered = torch.where(targets == IGNORE_INDEX, IGNORE_INDEX, numbers[targets.clamp(min=0)])
-            yield numbers[inputs] if isinstance(config, TextFiles) else inputs, renumbered
+            targets = torch.where(targets == IGNORE_INDEX, IGNORE_INDEX, numbers[targets.clamp(min=0)])
+        if isinstance(batch, Mapping):
+            yield {**batch, label_key(batch): targets}
+        else:
+            yield (numbers[inputs], targets) if isinstance(config, TextFiles) else (*batch[:-1], targets)

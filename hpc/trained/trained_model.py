@@ -1,7 +1,8 @@
 """A run's trained model, loaded for inference: on a GPU if there is one."""
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -10,16 +11,22 @@ import torch
 
 from structlearn.hpc import data
 from structlearn.hpc.accelerator.gpu_check import default_device
+from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.console import print_line
+from structlearn.hpc.data.batch_tree import Batch, map_tensors
 from structlearn.hpc.data.dataset import DataSet, Samples, fingerprints_match
-from structlearn.hpc.data.loading.batch_loader import Batch
 from structlearn.hpc.data.sample_history import SampleRole, sample_keys
 from structlearn.hpc.data.standardization import TargetScaler
+from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.methods.pretrained import data_inheritance
 from structlearn.hpc.task.supervised import SupervisedTask
+from structlearn.hpc.task.task import Task
+from structlearn.hpc.task.task_setup import TaskData, build_task
+from structlearn.hpc.user_code import user_error_location
+from structlearn.torch_utils.restore_state import preserve_rng_state, use_buffer_copies
 
 
 class TrainedModel:
@@ -52,26 +59,83 @@ class TrainedModel:
         self.fingerprint, self.keep_eval = finished.fingerprint, finished.keep_eval
         self._run_dir = run_dir
 
-    def objective(self, criterion: Callable[..., torch.Tensor] | None = None) -> SupervisedTask:
-        """Return the objective that calls and scores the model as the run did.
+    def task(self, batch: Batch | None = None) -> Task:
+        """Return the task that calls and scores the model as the run did.
 
         Args:
-            criterion: the run's custom loss, if it has one.
+            batch: a batch on the device, to try the task on; None: the one that the run has stored, if any.
         """
-        return SupervisedTask(
-            self.about["task"],
-            self.device,
-            getattr(torch, self.config.compute.precision),
-            self.about["outputs"],
-            deviation=None if self.scaler is None else self.scaler.std.to(self.device),
-            criterion=criterion,
-        )
+        if not self.finished.has_trial_batch:
+            return self._build_task(self.config, None)
+        batch = self.to_device(self.finished.batch) if batch is None else batch
+        return self._build_task(self.config, batch)
+
+    def prediction_task(self) -> Task:
+        """Return the task without its loss, which needs no targets."""
+        return self._build_task(replace(self.config, loss=None), None)
+
+    def tensor_task(self, command: str) -> SupervisedTask:
+        """Return the task for a command that needs pairs of tensors. Raises ConfigError if the run has others."""
+        finished, is_tensor = self.finished, False
+        if finished.batch is None and self.config.task is None:
+            is_tensor = isinstance(self._example_output(), torch.Tensor | None)
+        if not is_tensor:
+            raise ConfigError(
+                f"{self._run_dir}: {command} needs a model from one tensor to one tensor, with (inputs, targets) "
+                f"samples by index and no custom task; evaluate, predict and export work for this run"
+            )
+        task = self.task()
+        assert isinstance(task, SupervisedTask)
+        return task
+
+    def _example_output(self) -> Any:
+        """Return the model's output for zeros; None if it does not take them."""
+        with suppress(Exception), torch.no_grad(), use_buffer_copies(self.model), preserve_rng_state(self.device):
+            return self.model(self.finished.example.to(self.device, copy=True))
+        return None
+
+    def _build_task(self, config: Config, batch: Batch | None) -> Task:
+        deviation, finished = None if self.scaler is None else self.scaler.std, self.finished
+        about = TaskData(self.about["task"], self.about["outputs"], deviation, None if batch is None else lambda: batch)
+        task = build_task(config, about, self.model, finished.call, finished.regularizers)
+        task.load_state_dict(finished.task_state)
+        return task
+
+    def to_device(self, batch: Batch) -> Batch:
+        """Return a batch on the model's device."""
+        return map_tensors(lambda each: each.to(self.device), batch)
+
+    @contextmanager
+    def reporting_errors(self, what: str) -> Iterator[None]:
+        """Turn the errors of a user's model on samples that were not checked before into a RunError."""
+        try:
+            yield
+        except (RunError, OSError, MemoryError):
+            raise
+        except Exception as error:
+            advice = "give samples like those that it was trained on"
+            if self.config.task is not None:
+                advice += ", or give the task a method predict(model, batch) that calls it"
+            raise RunError(
+                f"model.name: {self.config.model.name} fails on {what}: {type(error).__name__}: {error}"
+                f"{user_error_location(error)}; {advice}"
+            ) from error
+
+    @property
+    def read_limits(self) -> data.ReadLimits:
+        """The run's limits on reading trees and streams."""
+        return data.ReadLimits(self.config.compute.deadline_s, self.config.evaluation.samples)
+
+    @property
+    def evaluation_batch_size(self) -> int | None:
+        """The run's ``evaluation.batch_size``, where batches matter: to padding, random masks or a task's means."""
+        return self.config.evaluation.batch_size if self.finished.has_trial_batch else None
 
     def data(self, config: DataConfig) -> DataSet | None:
         """Return the run's samples with their original split; None if ``config`` yields different samples."""
         inherited, labels = data_inheritance.load_inheritance(self._run_dir), self.about["labels"]
         prior = data.PriorTraining(inherited, resumed=True, classes=labels)
-        found = data.load_dataset(config, self.config.seed, prior, check_files=False)
+        found = data.load_dataset(config, self.config.seed, prior, check_files=False, limits=self.read_limits)
         return found if fingerprints_match(found.fingerprint(), self.fingerprint) else None
 
     def count_trained_on(self, samples: Samples) -> int:
@@ -97,4 +161,4 @@ class TrainedModel:
         )  # fmt: skip
         config = replace(config, batch_size=min(config.batch_size, len(samples)), placement="host")
         loader = data.build_loader(dataset, config, self.device, seed=0, rank=0, world_size=1, cores=count_cpu_cores())
-        return loader.evaluation_batches("test", whole=True)
+        return loader.evaluation_batches("test", whole=True, batch_size=self.evaluation_batch_size)

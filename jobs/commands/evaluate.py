@@ -11,6 +11,7 @@ from rich.console import Console
 from rich.table import Table
 
 from structlearn.hpc.config.overrides import parse_overrides
+from structlearn.hpc.config.sections.metrics import metric_scores
 from structlearn.hpc.console import SafeOutput, message_stream, print_line
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.run_folder import read_status
@@ -105,12 +106,13 @@ def _format_scores(found: dict[str, Any]) -> str:
 def scores_table(found: dict[str, Any]) -> Table:
     """Return the scores as a table with one row per split, omitting empty columns."""
     forms = {"samples": "{:,}", "loss": "{:.4g}", "accuracy": "{:.2%}", "top5_accuracy": "{:.2%}"}
+    forms |= {key.partition("_")[2]: "{:.4g}" for key in metric_scores(found) if not key.endswith("_samples")}
     shown = {
         key: form for key, form in forms.items() if any(found.get(f"{part}_{key}") is not None for part in _SPLITS)
     }
     table = Table("", *(key.replace("top5_accuracy", "top 5") for key in shown), box=box.SIMPLE, pad_edge=False)
     for part, name in _SPLITS.items():
         if f"{part}_samples" in found:
-            cells = [(form, found[f"{part}_{key}"]) for key, form in shown.items()]
+            cells = [(form, found.get(f"{part}_{key}")) for key, form in shown.items()]
             table.add_row(name, *("" if value is None else form.format(value) for form, value in cells))
     return table

@@ -14,7 +14,8 @@ def predict_command(run_dir: Path, inputs: Path | None, out: Path, *, probabilit
 
     Args:
         run_dir: the run's folder.
-        inputs: a table, an image, a folder of images or a packed file; None: the run's own test samples.
+        inputs: a table, an image, a folder of images, a packed file, or samples as JSON lines;
+            None: the run's own test samples.
         out: the file to write, .csv or .npz.
         probabilities: also write the probability of every class.
 

@@ -13,7 +13,7 @@ from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.loading import load_raw_values, resolve_config
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.errors import ConfigError, RunError
 
 
 class SignalReport(NamedTuple):
@@ -33,6 +33,8 @@ def run_signal(path: Path | None, overrides: Sequence[str]) -> SignalReport:
     """
     values = load_raw_values(path, overrides)
     whole = resolve_config({key: value for key, value in values.items() if key not in SWEEP_SECTIONS})
+    if whole.task is not None:
+        raise ConfigError("task: signal needs a model from one tensor to logits, without a custom task; leave it out")
     if "sweep" in values:
         _print_notice("the values under sweep are ignored; give one of them as --KEY VALUE")
     with TemporaryDirectory() as empty:

@@ -54,7 +54,7 @@ def read_trees(
     """
     if config.threads > 1 and is_stream(datasets["train"]):
         raise ConfigError(f"data.threads: got {config.threads}, but one thread reads a stream; leave it out")
-    batcher = Batcher(name, seed, ReaderThreads(name, config.threads, limits.deadline_s), _load_collate(config))
+    batcher = Batcher(name, seed, ReaderThreads(name, config.threads, limits.deadline_s), load_collate(config))
     parts, notes = _open_parts(datasets, batcher, limits)
     trials = {part: _call_for_batches(each, TRIAL_SAMPLES, config.batch_size) for part, each in parts.items()}
     task = config.task if config.task != "auto" else infer_tree_task(trials["train"], name)
@@ -92,7 +92,8 @@ def example_batch(train: TreeSamples | StreamSamples, batch_size: int) -> Batch:
     return train.batcher.reader.call(lambda: samples.read_batch(index))
 
 
-def _load_collate(config: CustomData) -> Any:
+def load_collate(config: CustomData) -> Any:
+    """Return the function that ``data.collate`` names, or the name of a built-in one."""
     if config.collate is None or config.collate == "pad":
         return config.collate or "stack"
     found = load_user_object("data.collate", config.collate)

@@ -91,7 +91,11 @@ def make_weight_loader(
     given = pretrained.source
 
     def load(model: nn.Module) -> None:
-        matcher = None if pretrained.about is None else OutputMatcher(model, pretrained.about, dataset)
+        is_numbered = dataset.example_batch is not None and dataset.task in {
+            "sequence",
+            "custom",
+        }  # by a tokenizer, say
+        matcher = None if pretrained.about is None or is_numbered else OutputMatcher(model, pretrained.about, dataset)
         note, fresh = load_matching_layers(
             model, given, pretrained.tensors, config.model.name, dataset.outputs, matcher
         )
@@ -269,8 +273,12 @@ def _read_run_weights(given: str, on_code_change: Callable[[str], None]) -> Pret
     except RunError as error:
         raise ConfigError(f"model.weights: {error}") from error
     trained = finished.model.state_dict()
-    merged = merge_batch_norms(finished.model, finished.example).state_dict()
-    scaler = finished.scaler if _take_scaler(trained) and _take_scaler(merged) else None  # more exact than the buffers
+    is_custom_task = finished.config.task is not None
+    if isinstance(finished.example, Tensor) and (not is_custom_task or finished.config.model.name in MODELS):
+        merge_batch_norms(finished.model, finished.example)
+    merged = finished.model.state_dict()
+    is_standardized = is_custom_task or (_take_scaler(trained) and _take_scaler(merged))
+    scaler = finished.scaler if is_standardized else None  # more exact than the buffers
     return PretrainedWeights(given, (trained, merged), finished.data, finished.config, scaler)
 
 

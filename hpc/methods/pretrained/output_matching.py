@@ -1,6 +1,7 @@
 """Match a trained model's outputs (classes, targets, characters) with those of new data, by name."""
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from typing import Any, NamedTuple
 
@@ -8,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.hpc.data.dataset import DataSet
+from structlearn.hpc.task.model_call import ModelCall
 
 
 class MatchedWeights(NamedTuple):
@@ -97,14 +99,14 @@ def _are_indices(labels: Sequence[str]) -> bool:
 
 def _layers_by_output(model: nn.Module, data: DataSet) -> set[str]:
     """Return the names of the layers with a row for each output: the last ones called, and embeddings of tokens."""
-    outputs, example = data.outputs, torch.zeros(2, *data.input_shape, dtype=getattr(torch, data.input_type))
+    outputs, example = data.outputs, data.example
     trial, called = deepcopy(model), list[tuple[str, nn.Module]]()
     trial.eval()
     for name, module in trial.named_modules():
         if _direct_tensors(module):
             module.register_forward_hook(lambda layer, *_, name=name: called.append((name, layer)))
-    with torch.no_grad(), torch.random.fork_rng(devices=[]):
-        trial(example)
+    with torch.no_grad(), torch.random.fork_rng(devices=[]), suppress(TypeError):  # a custom task may call it otherwise
+        ModelCall.from_signature(trial, example)(trial, example)
     found = set()
     for name, layer in reversed(called):  # a normalization may follow the output layer
         tensors = _direct_tensors(layer)

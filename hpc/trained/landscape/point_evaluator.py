@@ -24,7 +24,6 @@ from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.files.checkpoints.snapshot import take_snapshot
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
 from structlearn.hpc.stop_signals import StopRequest
-from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.hpc.task.evaluation import evaluate_model
 from structlearn.hpc.trained.landscape.request import LandscapeRequest
 from structlearn.hpc.trained.landscape.result_file import LandscapeResult, Point
@@ -68,13 +67,11 @@ class PointEvaluator:
         options, self._comm = request.options(), comm
         self._names = request.runs
         self._first, *others = runs = [TrainedModel(Path(run), device) for run in request.runs]
+        self._objective, *_ = [run.tensor_task("landscape") for run in runs]
         for name, other in zip(request.runs[1:], others, strict=True):
             self._check_data(name, other)
         digests = [_state_digest(run.model) for run in runs]
         networks = [self._plain_model(run) for run in runs]
-        self._objective = self._first.objective(
-            build_custom_loss(self._first.config.loss, device, self._first.about["task"])
-        )
         self.bend: landscape.Bend | None = None
         try:
             if request.bend:
