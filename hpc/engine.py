@@ -209,7 +209,7 @@ class Engine:
         if components.pruning.cut(progress.epoch + 1, components.exchange, components.optimizer):
             self._forward = self._compile_model()
             state.recurrent_state.reset()  # it has pruned cells; an asynchronous rank may be in mid-text
-        inputs = batch_norm_inputs(config, components.loader, components.exchange, components.task.call)
+        inputs = batch_norm_inputs(config, components.loader, components.exchange, components.task)
         with (
             use_evaluation_weights(components.training, components.exchange, inputs),
             components.callbacks.consensus(components.comm),
@@ -287,7 +287,7 @@ class Engine:
     def _evaluate_each_rank(self) -> None:
         """Evaluate each rank's own final model, in addition to the consensus model."""
         components = self.components
-        inputs = batch_norm_inputs(components.config, components.loader, components.exchange, components.task.call)
+        inputs = batch_norm_inputs(components.config, components.loader, components.exchange, components.task)
         with use_evaluation_weights(components.training, components.exchange, inputs, local=True):
             scores = [self._evaluate(part, alone=True) for part in ("valid", "test") if components.exchange.is_worker]
         numbers = [number for score in scores for number in score[:2]] or [math.nan] * 4  # a server has no model

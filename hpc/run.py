@@ -322,7 +322,8 @@ def _check_data_equal(fingerprint: str, comm: Communicator) -> None:
         if theirs != everyone[0]:
             raise ConfigError(
                 f"data: rank {rank} reads other samples than rank 0, under the same configuration; make the copies of "
-                f"the data set on their machines alike (a custom function must return the same on every rank)"
+                f"the data set on their machines alike (a custom function must return the same on every rank: "
+                f"the run shards the samples itself, also those of a stream)"
             )
 
 

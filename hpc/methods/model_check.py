@@ -27,11 +27,11 @@ _LEADING_AXES: Final[Mapping[Task, tuple[str, ...]]] = {
 """Axes of the outputs before the last one; a regression may have more, if its targets do."""
 
 
-def check_model(config: Config, model: nn.Module, example: Batch, task: Task, outputs: int) -> None:
+def check_model(config: Config, model: nn.Module, example: Batch, task: Task, outputs: int) -> bool:
     """Check a model's outputs on an example batch. The model is not modified; a meta-device copy is tried first.
 
-    What cannot be tried on this host (a model that needs a GPU, say) is left to the first step. So is any error that is
-    not about the batch size, because the example is all zeros.
+    An error of the model is not reported here, unless it is about the batch size: the model may need a GPU, or other
+    values than the example's zeros.
 
     Args:
         config: the run.
@@ -41,6 +41,9 @@ def check_model(config: Config, model: nn.Module, example: Batch, task: Task, ou
         task: what the model is trained for.
         outputs: number of outputs that the task needs.
 
+    Returns:
+        Whether the model has failed on the example, so that it should be tried on a real batch, on its device.
+
     Raises:
         ConfigError: the model cannot be trained as configured.
     """
@@ -48,17 +51,20 @@ def check_model(config: Config, model: nn.Module, example: Batch, task: Task, ou
     if needs_trial_batch(config, task, is_tree=not isinstance(example, Tensor)):
         if config.task is None:
             ModelCall.from_signature(model, example).check_signature(config.model.name, model, example)
-        return
+        return False
     is_custom, size = isinstance(config.model, CustomModel), min(config.data.batch_size, len(example))
     if not is_custom and size > 1:
-        return
+        return False
+    failed = True
     for output in _trial_outputs(model, example[:size]):
+        failed = False
         if is_custom and (wrong := _describe_bad_output(output, size, task, outputs, free=config.loss is not None)):
             shape = ", ".join([*_LEADING_AXES[task], str(outputs)])
             raise ConfigError(
                 f"model.name: {config.model.name} returns {wrong}, but one tensor of the shape ({shape}) is "
                 f"needed; return that from its forward, alone or under `logits`"
             )
+    return failed
 
 
 def example_output(model: nn.Module, example: Tensor) -> Tensor | None:

@@ -36,7 +36,13 @@ from structlearn.hpc.task.supervised_setup import (
     trial_prediction,
 )
 from structlearn.hpc.task.task import Task
-from structlearn.hpc.task.task_setup import TaskData, build_task, needs_trial_batch, saliency_criterion
+from structlearn.hpc.task.task_setup import (
+    TaskData,
+    build_task,
+    check_model_takes,
+    needs_trial_batch,
+    saliency_criterion,
+)
 from structlearn.seeding import seed_for
 from structlearn.training import Training
 
@@ -61,6 +67,8 @@ class _PlainModel(NamedTuple):
     call: ModelCall
     output: Tensor | None
     """The shape of one sample's output, where a custom loss needs it."""
+    failed: bool
+    """Whether it has raised an error for the example."""
 
 
 def build_run_model(
@@ -79,12 +87,12 @@ def build_run_model(
     named: list[UserParameters] = []
 
     def init_model(network: nn.Module) -> None:
-        check_model(config, network, example, dataset.task, dataset.outputs)
+        failed = check_model(config, network, example, dataset.task, dataset.outputs)
         for line in describe_modes(network):
             notify(line)
         probe = probe_model(config.model, network, example) if comm.rank == 0 else None
         output = None if config.loss is None or tried else example_output(network, example)
-        plain.append(_PlainModel(probe, ModelCall.for_model(network, example), output))
+        plain.append(_PlainModel(probe, ModelCall.for_model(network, example), output, failed))
         load(network)
         init_weights(config, network, dataset, loader, comm)
         named.append(UserParameters(network))
@@ -104,12 +112,14 @@ def build_run_model(
         torch.manual_seed(seed_for(config.seed, "forward", comm.rank))  # dropout differs from rank to rank
         optimizer = build_checked_optimizer(config, training, named.pop(), comm.rank, notify)
         training.begin(optimizer, typical_inputs)
-    (probe, call, output), about = plain[0], dataset.metadata()
+    (probe, call, output, failed), about = plain[0], dataset.metadata()
     data = TaskData(dataset.task, dataset.outputs, deviation, loader.first_batch if tried else None)
     task = build_task(config, data, model, call, training.regularizers, notify)
-    if tried:  # a count may be drawn at random, as that of masked tokens
-        task.typical_count = comm.all_gather(task.typical_count, "try the task")[0]
+    # A count may be drawn at random, as that of masked tokens.
+    task.typical_count = comm.all_gather(task.typical_count, "try the task")[0] if tried else None
     if isinstance(task, SupervisedTask):
+        if failed:
+            check_model_takes(config.model.name, task, model, loader.first_batch())
         needs_outputs = tried and config.loss is not None
         trial = trial_prediction(task, model, loader.first_batch()) if needs_outputs else (output, None)
         task = adapt_to_data(task, config, dataset, loader, trial, comm)

@@ -5,22 +5,22 @@ way as their models would be without averaging. With a center variable (easgd, d
 averages is used instead, because the center takes no steps.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
-from torch import Tensor, nn
+from torch import nn
 
 from structlearn.hpc.comm.processes_adapter import RankProcesses
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.sections.weight_averaging import Swa
-from structlearn.hpc.data.loading.batch_loader import BatchLoader
+from structlearn.hpc.data.loading.batch_loader import Batch, BatchLoader
 from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.methods.torch_state import split_state_dict
-from structlearn.hpc.task.model_call import ModelCall
+from structlearn.hpc.task.task import Task
 from structlearn.methods.ema import MovingAverage
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.swa import UniformAverage
@@ -54,9 +54,14 @@ class RunSwa(Method):
         return RunSwaAverage(model, 0)
 
 
-def batch_norm_inputs(
-    config: Config, loader: BatchLoader, exchange: Exchange, call: ModelCall | None = None
-) -> Iterator[Any] | None:
+class BatchNormInputs(NamedTuple):
+    """The batches for BatchNorm's statistics, and the task, which knows how to run the model on them."""
+
+    batches: Iterator[Batch]
+    task: Task
+
+
+def batch_norm_inputs(config: Config, loader: BatchLoader, exchange: Exchange, task: Task) -> BatchNormInputs | None:
     """Return this rank's inputs for recomputing the average's BatchNorm statistics; None if these are averaged.
 
     They are recomputed for ``swa``, and for ``ema`` under ``data.grow``, whose average remembers smaller images. The
@@ -67,16 +72,15 @@ def batch_norm_inputs(
         return None
     count = -(-(config.swa or Swa()).samples // (data.batch_size * exchange.num_workers))
 
-    def inputs() -> Iterator[Any]:
+    def batches() -> Iterator[Batch]:
         if exchange.is_worker:
-            batches = (
+            yield from (
                 loader.unaugmented_batches(count)
                 if isinstance(data, ImageFolders)
                 else islice(loader.epoch_batches(0), count)
             )
-            yield from map((call or ModelCall()).inputs, batches)
 
-    return inputs()
+    return BatchNormInputs(batches(), task)
 
 
 def find_weight_average(training: Training) -> MovingAverage | None:
@@ -86,7 +90,7 @@ def find_weight_average(training: Training) -> MovingAverage | None:
 
 @contextmanager
 def use_evaluation_weights(
-    training: Training, exchange: Exchange, inputs: Iterable[Tensor] | None = None, *, local: bool = False
+    training: Training, exchange: Exchange, inputs: BatchNormInputs | None = None, *, local: bool = False
 ) -> Iterator[None]:
     """Temporarily load the evaluation weights into the model. Collective.
 
@@ -115,7 +119,9 @@ def use_evaluation_weights(
             ranks = RankProcesses(
                 SingleProcess() if local else exchange.comm, "measure the statistics of the mean weights"
             )
-            recompute_batch_norm_statistics(model, inputs, frozen=average.frozen, total=ranks.total)
+            recompute_batch_norm_statistics(
+                model, inputs.batches, frozen=average.frozen, total=ranks.total, forward=inputs.task.run_model
+            )
         yield
 
 

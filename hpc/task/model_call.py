@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from structlearn.hpc.data.batch_tree import Batch, describe_tree, label_key, map_tensors, split_batch
 from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.torch_utils.model_outputs import find_logits, output_field
 from structlearn.torch_utils.restore_state import trial_pass
 from structlearn.torch_utils.train_eval_modes import evaluating
@@ -28,11 +29,13 @@ class ModelCall:
         labels_as: the parameter of ``forward`` that gets a dict's targets; None: the model does not take them.
         single_input: whether a dict's only input is passed by position, because ``forward`` calls it otherwise.
         shifts_labels: whether the logits at a position predict the next label, as in a causal language model.
+        ignored_label: what the model's own loss takes in place of -100; 255 in the segmentation models of transformers.
     """
 
     labels_as: str | None = None
     single_input: bool = False
     shifts_labels: bool = False
+    ignored_label: int = IGNORE_INDEX
 
     @classmethod
     def for_model(cls, model: nn.Module, batch: Batch) -> Self:
@@ -60,6 +63,7 @@ class ModelCall:
         return cls(
             next((name for name in (key, "labels") if name in parameters), key if takes_any else None) if key else None,
             single_input=len(inputs) == 1 and not inputs.keys() & parameters.keys() and needs_first,
+            ignored_label=_ignored_label(model),
         )
 
     def check_signature(self, name: str, model: nn.Module, batch: Batch) -> None:
@@ -73,7 +77,8 @@ class ModelCall:
                 raise ConfigError(
                     f"model.name: {name} does not take the batch {describe_tree(batch)}: its forward("
                     f"{', '.join(parameters)}) {error}. A dict is passed by keyword and a tuple by position, without "
-                    f"its last entry, the targets; rename or remove entries (data.collate), or write a task"
+                    f"the targets, which are `labels` or the last entry; rename or remove entries (data.collate), "
+                    f"or write a task"
                 ) from None
 
     def without_labels(self) -> Self:
@@ -88,6 +93,8 @@ class ModelCall:
     def arguments(self, batch: Batch) -> tuple[tuple[Any, ...], Mapping[str, Any]]:
         """Return the positional and the keyword arguments of the model for a batch."""
         inputs, targets = split_batch(batch)
+        if self.labels_as is not None and self.ignored_label != IGNORE_INDEX and isinstance(targets, Tensor):
+            targets = targets.masked_fill(targets == IGNORE_INDEX, self.ignored_label)
         labels = {} if self.labels_as is None or targets is None else {self.labels_as: targets}
         if self.single_input:
             return tuple(inputs.values()), labels
@@ -125,6 +132,12 @@ def _loss_shifts_labels(call: ModelCall, model: nn.Module, batch: Batch) -> bool
         return bool(gradient.gather(-1, labels[..., None]).sum() > 0)
     shifted, plain = TASK_LOSSES["sequence"](logits[:, :-1], labels[:, 1:]), TASK_LOSSES["sequence"](logits, labels)
     return bool((shifted - loss).abs() < (plain - loss).abs())  # the logits are a copy of those in the loss
+
+
+def _ignored_label(model: nn.Module) -> int:
+    config = getattr(model, "config", None)
+    found = getattr(config, "semantic_loss_ignore_index", getattr(config, "loss_ignore_index", None))
+    return found if isinstance(found, int) else IGNORE_INDEX
 
 
 def _forward_parameters(model: nn.Module) -> Mapping[str, inspect.Parameter]:

@@ -176,6 +176,12 @@ def _fit_to_output(
     return task
 
 
+def check_model_takes(name: str, task: SupervisedTask, model: nn.Module, batch: Batch) -> None:
+    """Raise ConfigError if a model fails on a batch. The model is left as it is."""
+    with trial_pass(model), evaluating(model):
+        _call_model(name, task, model, batch)
+
+
 def _call_model(name: str, task: SupervisedTask, model: nn.Module, batch: Batch) -> Any:
     try:
         with task.autocast():

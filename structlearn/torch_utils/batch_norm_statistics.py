@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -30,6 +31,7 @@ def recompute_batch_norm_statistics(
     *,
     frozen: Collection[str] = (),
     total: Callable[[Tensor], Tensor] = lambda sums: sums,
+    forward: Callable[[nn.Module, Any], object] | None = None,
 ) -> None:
     """Set each BatchNorm's running statistics to their mean over `inputs`. All else, including RNG state, is unchanged.
 
@@ -41,6 +43,7 @@ def recompute_batch_norm_statistics(
         inputs: The batches; they are not read if there is no BatchNorm.
         frozen: Names of BatchNorm layers that keep their statistics.
         total: An all-reduce that sums a tensor over processes, if each process has different batches.
+        forward: Runs the model on a batch. By default the batch is moved to the device and passed as an example.
     """
     norms = tracking_batch_norms(model)
     if not norms:
@@ -63,13 +66,17 @@ def recompute_batch_norm_statistics(
             if norm.running_mean.element_size() < 4:
                 stack.enter_context(norm.register_forward_hook(collect))
         for batch in inputs:
-            call_with_arguments(model, arguments_to_device(example_arguments(model, batch), device))
+            (forward or partial(_call_with_example, device=device))(model, batch)
         for norm in sums:
             collect(norm)
     totals = total(torch.cat(list(sums.values()))).split(list(map(len, sums.values())))
     for norm, found in zip(sums, totals, strict=True):
         if found[0]:
             torch._foreach_copy_([norm.running_mean, norm.running_var], (found[1:] / found[0]).chunk(2))
+
+
+def _call_with_example(model: nn.Module, example: Example, device: torch.device) -> None:
+    call_with_arguments(model, arguments_to_device(example_arguments(model, example), device))
 
 
 def _running_buffers(norm: Any) -> list[Tensor]:

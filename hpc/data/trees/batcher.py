@@ -39,7 +39,7 @@ class Batcher:
         collate: the user's function, or the name of a built-in one.
         task: the kind of task. For a built-in one, targets get the dtype that its loss takes.
         is_pair: whether batches are (inputs, targets) of a built-in task. They are converted as arrays would be.
-        mask_encoding: for such pairs in a segmentation, the meaning of 255.
+        mask_encoding: in a segmentation, the meaning of 255.
     """
 
     name: str
@@ -93,6 +93,8 @@ class Batcher:
                 f"give numbers under the key `labels`, or as the last entry of a tuple"
             )
         targets = self._convert_targets(targets, f"{self.name}: the targets in {what}")
+        if self.mask_encoding is not None and not self.is_pair:
+            targets = self.mask_encoding.encode(targets.numpy())
         if isinstance(batch, Mapping):
             return {**batch, label_key(batch): targets}
         if not self.is_pair:

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.batch_tree import Batch, describe_tree, iter_tensors, split_batch
-from structlearn.hpc.data.custom.masks import MaskCounts, fit_mask_encoding
+from structlearn.hpc.data.custom.masks import WHITE, MaskCounts, fit_mask_encoding
 from structlearn.hpc.data.dataset import PartName, RawDataset, Task
 from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.data.stratified_sampling import Indices
@@ -65,7 +65,7 @@ def read_trees(
     targets = split_batch(trials["train"][0])[1]
     labels, details = tuple[str, ...](), dict[str, Any]()
     if isinstance(targets, Tensor) and targets.dim():
-        labels = declared_classes(datasets["train"], targets)
+        labels = _shared_classes(datasets, targets, name, task)
         if targets.is_floating_point():
             width = targets.shape[-1] if targets.dim() > 1 else 1
             labels = labels if task == "multilabel" and len(labels) == width else tuple(map(str, range(width)))
@@ -181,6 +181,19 @@ def _check_batches(trials: Mapping[PartName, list[Batch]], batcher: Batcher, con
         )
 
 
+def _shared_classes(datasets: Mapping[PartName, Any], targets: Tensor, name: str, task: Task) -> tuple[str, ...]:
+    """Return the names of the training classes. Raises ConfigError if another part gives a number another name."""
+    names = declared_classes(datasets["train"], targets)
+    for part, dataset in datasets.items() if task != "custom" else ():
+        for number, (ours, theirs) in enumerate(zip(names, declared_classes(dataset, targets), strict=False)):
+            if ours != theirs:
+                raise ConfigError(
+                    f"{name}: class {number} is {ours!r} in 'train', but {theirs!r} in {part!r}; number the classes "
+                    f"of all parts alike (Hugging Face: cast_column with one ClassLabel)"
+                )
+    return names
+
+
 def _form(batch: Batch) -> Any:
     """Return what batches of all parts have in common: the keys of their tensors, or their number of entries."""
     if isinstance(batch, dict):
@@ -217,7 +230,7 @@ def _find_classes(
             scan.check_not_negative(f"{batcher.name}: the targets of {part!r}")
     details = {}
     count = 1 + max(max(int(each.values.max(initial=-1)), each.largest_token) for each in scans.values())
-    if task == "segmentation" and batcher.is_pair:
+    if task == "segmentation" and len(names) <= WHITE:
         tables = {part: MaskCounts(each.values * 0, each.values, each.values * 0 + 1) for part, each in scans.items()}
         encoding = fit_mask_encoding(tables, batcher.name, prior.evaluated)
         found = {part: replace(each, batcher=replace(batcher, mask_encoding=encoding)) for part, each in found.items()}

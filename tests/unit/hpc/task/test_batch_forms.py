@@ -1,7 +1,7 @@
 """Forms of batches and outputs that could be mistaken for others, in whole runs."""
 
 import sys
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import pytest
 import torch
@@ -105,6 +105,50 @@ def test_logits_may_be_named_as_in_torchvision(run):
     images, model = torch.stack([X, -X], 1).view(24, 2, 2, 2), Out(2, 2, 1)
     row = run.train((images, images.argmax(1)), model, data={"task": "segmentation"})
     assert row["test_loss"] == pytest.approx(functional.cross_entropy(model(images)["out"], images.argmax(1)).item())
+
+
+class Segmenter(nn.Conv2d):
+    config = SimpleNamespace(semantic_loss_ignore_index=255)
+
+    def forward(self, pixel_values, labels):
+        logits = super().forward(pixel_values)
+        return {"logits": logits, "loss": functional.cross_entropy(logits, labels, ignore_index=255)}
+
+
+@pytest.mark.parametrize("void", [255, -100])
+def test_void_pixels_of_a_dict_are_ignored_whatever_the_model_calls_them(run, void):
+    images, model, known = torch.stack([X, -X], 1).view(24, 2, 2, 2), Segmenter(2, 2, 1), X.view(24, 2, 2).abs() < 1
+    masks = images.argmax(1)
+    row = run.train({"pixel_values": images, "labels": masks.where(known, void)}, model)
+    output = model(images, masks.where(known, 255))
+    assert row["test_loss"] == pytest.approx(output["loss"].item())
+    assert row["test_accuracy"] == (output["logits"].argmax(1) == masks)[known].double().mean()
+
+
+class Normed:
+    def loss(self, model, batch):
+        return model["layer"](model["norm"](batch[0] + 5)).square().mean()
+
+
+def test_swa_measures_batch_norm_statistics_on_what_a_custom_task_feeds(run):
+    model, seen = nn.ModuleDict({"norm": nn.BatchNorm1d(4), "layer": nn.Linear(4, 1)}), []
+    model["norm"].register_forward_hook(
+        lambda norm, *_: None if norm.training else seen.append(norm.running_mean.clone())
+    )
+    run.train((X, Y), model, task=Normed(), swa={"start": 0.5})
+    torch.testing.assert_close(seen[-1], X.mean(0) + 5)
+
+
+def test_a_model_that_fails_on_pairs_is_refused_before_the_first_step(run):
+    with pytest.raises(ConfigError, match=r"fails on the batch \(float32 \(8, 4\), int64 \(8,\)\): RuntimeError: mat1"):
+        run.build((X, Y), nn.Linear(5, 4))
+
+
+def test_parts_that_number_their_classes_differently_are_refused(run):
+    train, test = (torch.utils.data.StackDataset(x=X, labels=Y) for _ in range(2))
+    train.classes, test.classes = list("abcd"), list("acd")
+    with pytest.raises(ConfigError, match="class 1 is 'b' in 'train', but 'c' in 'test'"):
+        run.build(train, nn.Linear(4, 4), test=test)
 
 
 class Causal(nn.Embedding):
