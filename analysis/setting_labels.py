@@ -90,7 +90,8 @@ class SettingLabels:
         return [f"{name} ({index})" if times[name] > 1 else name for index, name in enumerate(names, 1)]
 
     def _setting_label(self, row: Mapping[str, Any], digits: int) -> str:
-        present = [name for name, value in row.items() if not is_missing(value)] or list(row)[:1]
+        unnamed = {name for name, value in row.items() if value is None and name.endswith(".name") and len(row) > 1}
+        present = [name for name, value in row.items() if not (is_missing(value) or name in unnamed)] or list(row)[:1]
         parts = []
         for before, name in zip(["", *present], present, strict=False):
             rate = (before, name) == ("config.optimizer.name", "config.optimizer.lr") and name not in self.headings

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
@@ -67,8 +68,10 @@ def _fill_added_keys(flat: Sequence[dict[str, Any]], added_keys: Iterable[str]) 
         name_key, _, name = condition.partition("=")
         if key in NEWER or key.rpartition(".")[2] in NEWER_IN_LISTS.get(name, {}):
             continue
+        entry = re.match(r".*\.\d+\.", key)  # a section in a list, which other runs may not have
         for config in flat:
             applies = not condition or config.get(name_key) == name
+            applies = applies and (not entry or any(each.startswith(entry[0]) for each in config))
             if applies and key not in config and not any(each.startswith(f"{key}.") for each in config):
                 config.update(flatten_config(value, key))
 

@@ -11,6 +11,7 @@ from structlearn.analysis import load
 from structlearn.analysis.grouping import differing_columns
 from structlearn.analysis.records import record_schema
 from structlearn.analysis.records.config_columns import _as_before, config_columns
+from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.identity import added_key_defaults, run_identity
 from structlearn.hpc.config.loading import (
@@ -61,6 +62,14 @@ def test_reports_pool_records_across_an_added_key_and_a_new_set_of_defaults():
 
     assert differing({"amsgrad": False}) == []
     assert differing({"amsgrad": False}, {"amsgrad": True}) == ["config.optimizer.amsgrad"]
+
+
+def test_a_run_without_parameter_groups_does_not_get_those_of_another_run():
+    configs = [validate_config({"optimizer": {"groups": each}}) for each in ([], [{"match": "head", "lr": 0.1}])]
+    runs = config_columns([*map(config_to_dict, configs)], [json.dumps(added_key_defaults(each)) for each in configs])
+    assert runs["config.optimizer.groups.0.match"].isna().tolist() == [True, False]
+    rows = runs[["config.optimizer.groups.0.name", "config.optimizer.groups.0.lr"]].to_dict("records")
+    assert SettingLabels().settings(rows) == ["no groups", "lr 0.1"]
 
 
 def test_reports_compare_sections_in_lists_as_identities_do():
