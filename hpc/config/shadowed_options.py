@@ -27,14 +27,14 @@ def keep_shadowed_options(section: Any, values: dict[Any, Any]) -> dict[Any, Any
             continue
         if values[key] is None and "options" in values:  # a frozen configuration, which lists every key
             continue
-        takes = _takes_option(name, key)
+        takes = takes_option(name, key)
         if takes or (takes is None and not is_valid(values[key])):
             options = {**options, key: values[key]}
             values = {each: value for each, value in values.items() if each != key} | {"options": options}
     return values
 
 
-def _takes_option(name: str, key: str) -> bool | None:
+def takes_option(name: str, key: str) -> bool | None:
     """Return whether a function has a parameter; None if it may take it through ``**kwargs``, or cannot be found."""
     module, _, function = name.partition(":")
     if (path := find_source_file(module, installed=True)) is not None:

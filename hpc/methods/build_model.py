@@ -10,6 +10,7 @@ from torch import nn
 from structlearn import models
 from structlearn.hpc.config.checks.pretrained_checks import SAFETENSORS
 from structlearn.hpc.config.sections.model import NON_BUILDER_KEYS, CustomModel, ModelConfig
+from structlearn.hpc.config.shadowed_options import takes_option
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.optim.name_patterns import matches_any, names_by_parameter
 from structlearn.hpc.user_code import call_user_function, load_user_function
@@ -76,7 +77,8 @@ def freeze_patterns(config: ModelConfig, model: nn.Module) -> tuple[str, ...]:
     """Return the patterns of ``model.freeze`` that the run applies to the model that was built.
 
     A user's function with a parameter ``freeze`` does the freezing itself. One with ``**kwargs`` gets the value too,
-    but mostly ignores it: the run applies a list of patterns unless the function has frozen all that they match.
+    but mostly ignores it: the run applies a list of patterns unless the function has frozen all that they match, or
+    they match nothing and its module reads such an option.
 
     Raises:
         ConfigError: the value is neither for the function nor a list of patterns.
@@ -94,6 +96,8 @@ def freeze_patterns(config: ModelConfig, model: nn.Module) -> tuple[str, ...]:
     if "freeze" in signature(load_user_function("model", config)).parameters or len(patterns) < len(listed):
         return ()
     names = names_by_parameter(model)
+    if not any(matches_any(each, patterns) for each in names.values()) and takes_option(config.name, "freeze"):
+        return ()
     is_left = any(each.requires_grad and matches_any(names[each], patterns) for each in names)
     return patterns if is_left or all(each.requires_grad for each in names) else ()
 

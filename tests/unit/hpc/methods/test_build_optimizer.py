@@ -177,6 +177,9 @@ class Feed:
     def evaluation_batches(self, part: str, **_: Any) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         yield from ()
 
+    def state_dict(self, step: int) -> dict[str, Any]:
+        return {}
+
 
 def change_of_one_step(tmp_path, clip_norm: float | None) -> float:
     """The length of the change that one step of the engine makes, at rate 1."""
