@@ -88,11 +88,12 @@ def build_run_model(
 
     def init_model(network: nn.Module) -> None:
         failed = check_model(config, network, example, dataset.task, dataset.outputs)
-        for line in describe_modes(network):
+        call = ModelCall.for_model(network, example)
+        for line in (*describe_modes(network), *(() if config.task else call.keyword_notes(network, example))):
             notify(line)
         probe = probe_model(config.model, network, example) if comm.rank == 0 else None
         output = None if config.loss is None or tried else example_output(network, example)
-        plain.append(_PlainModel(probe, ModelCall.for_model(network, example), output, failed))
+        plain.append(_PlainModel(probe, call, output, failed))
         load(network)
         init_weights(config, network, dataset, loader, comm)
         named.append(UserParameters(network))

@@ -12,8 +12,8 @@ from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 
 
 def batch_notes(task: SupervisedTask, dataset: DataSet, loader: BatchLoader) -> Iterator[str]:
-    """Yield messages for the user about the first training batch, if batches are trees."""
-    if dataset.example_batch is None:
+    """Yield messages for the user about the first training batch, if the task was tried on it."""
+    if task.typical_count is None:
         return
     batch, is_stream = loader.first_batch(), isinstance(dataset.train, StreamSamples)
     inputs, targets = split_batch(batch)
@@ -24,6 +24,8 @@ def batch_notes(task: SupervisedTask, dataset: DataSet, loader: BatchLoader) -> 
                 "data: the targets of a batch are zeros and ones, and are scored as numbers, by the mean squared "
                 "error; for binary cross-entropy set data.task: multilabel, and for masks segmentation"
             )
+    elif task.kind == "multilabel" and task.criterion is not None and (targets == IGNORE_INDEX).any():
+        yield f"loss: it gets the unknown labels as {IGNORE_INDEX}, and must mask them out; those of torch.nn do not"
     elif task.kind == "sequence":
         if not task.call.shifts_labels and any(_is_copy(targets, each) for each in tensors):
             yield (

@@ -1,7 +1,7 @@
 """Call a model with a batch, and line its logits up with the targets."""
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Self
 
@@ -80,6 +80,13 @@ class ModelCall:
                     f"the targets, which are `labels` or the last entry; rename or remove entries (data.collate), "
                     f"or write a task"
                 ) from None
+
+    def keyword_notes(self, model: nn.Module, batch: Batch) -> Iterator[str]:
+        """Yield a message if tensors of a batch reach only ``**kwargs``, where a misspelled key is lost in silence."""
+        parameters, keywords = _forward_parameters(model), self.without_labels().arguments(batch)[1]
+        unnamed = [key for key, value in keywords.items() if isinstance(value, Tensor) and key not in parameters]
+        if unnamed and not keywords.keys().isdisjoint(parameters):
+            yield f"model: its forward has no parameter for {', '.join(unnamed)} of the batch, and may ignore that"
 
     def without_labels(self) -> Self:
         """Return the call that keeps the targets from the model."""

@@ -75,17 +75,29 @@ def test_a_single_label_takes_a_single_logit(run):
     assert row["test_loss"] == pytest.approx(functional.binary_cross_entropy_with_logits(model(X), labels).item())
 
 
+class Lenient(nn.Linear):
+    def forward(self, x, mask=None, **others):
+        return super().forward(x)
+
+
 @pytest.mark.parametrize(
     ("samples", "model", "note"),
     [
         ({"x": X, "labels": (X[:, 0] > 0).float()}, nn.Linear(4, 1), "are scored as numbers"),
         ({"x": TOKENS, "labels": TOKENS}, nn.Embedding(7, 7), "it learns to copy"),
+        ({"x": X, "masks": X, "labels": Y}, Lenient(4, 4), "no parameter for masks of the batch"),
         (Stream(X.view(12, 2, 4), Y.view(12, 2)), nn.Linear(4, 4), "if the items are batches already"),
     ],
 )
 def test_a_likely_mistake_gets_a_note(run, samples, model, note):
     run.build(samples, model)
     assert sum(note in each for each in run.notes) == 1
+
+
+def test_a_custom_loss_is_told_of_unknown_labels(run):
+    samples = X, (X > 0).float().where(X < 1, -100)
+    run.build(samples, nn.Linear(4, 4), data={"task": "multilabel"}, loss={"name": "torch.nn:BCEWithLogitsLoss"})
+    assert any("must mask them out" in each for each in run.notes)
 
 
 def test_a_collate_function_joins_the_ready_batches_of_a_stream(run):
