@@ -6,7 +6,7 @@ import logging
 import os
 import warnings
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, redirect_stderr, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -219,7 +219,7 @@ def _export_program(network: ExportableModel) -> torch.export.ExportedProgram:
             shapes, free = torch.export.ShapesCollection(), network.axes.batch | network.axes.lengths
             for each in (*positional, *keywords.values()):
                 shapes[each] = {axis[0]: torch.export.Dim.DYNAMIC for axis in enumerate(each.shape) if axis in free}
-        with use_buffer_copies(network.model):
+        with use_buffer_copies(network.model), redirect_stderr(io.StringIO()):  # a failure prints the graph so far
             return torch.export.export(module, positional, keywords, dynamic_shapes=shapes, strict=False)
     except Exception as error:
         reason = str(error).strip().partition("\n")[0]
@@ -232,12 +232,13 @@ def _export_program(network: ExportableModel) -> torch.export.ExportedProgram:
 @contextmanager
 def export_context() -> Iterator[None]:
     """Silence torch's log messages and warnings during an export, and let it read its own backend switches."""
-    log = logging.getLogger("torch.onnx")
-    level = log.level
-    log.setLevel(logging.ERROR)
+    levels = {log: log.level for log in map(logging.getLogger, ("torch.onnx", "torch.fx.experimental.symbolic_shapes"))}
+    for log in levels:
+        log.setLevel(logging.ERROR)
     try:
         with warnings.catch_warnings(), consistent_cudnn_switches():
             warnings.simplefilter("ignore")
             yield
     finally:
-        log.setLevel(level)
+        for log, level in levels.items():
+            log.setLevel(level)

@@ -210,7 +210,7 @@ def _single_model(finished: FinishedRun) -> tuple[nn.Module, tuple[str, ...]]:
     trained, notes = finished.model.cpu(), finished.skipped_checkpoints
     if not isinstance(trained, Alrao):
         return trained, notes
-    if (posterior := float(trained.switch.posterior().max())) < _DOMINANT_HEAD_POSTERIOR:
+    if (posterior := float(trained.switch.posterior().max().exp())) < _DOMINANT_HEAD_POSTERIOR:
         notes += (f"the file has Alrao's best head (posterior {posterior:.3f}); evaluate and predict mix all heads",)
     return trained.best(), notes
 
