@@ -98,7 +98,7 @@ class TarShards:
             raise RunError(f"{self.describe(index)}: cannot be read ({error.strerror or error})") from error
         if not unchanged or len(data) < size:
             raise RunError(f"{self.describe(index)}: cannot be read: the shard has changed since it was indexed")
-        return data
+        return bytes(data)
 
     def describe(self, index: int) -> str:
         """Return the name of an image and of its shard, for messages."""
