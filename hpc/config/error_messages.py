@@ -114,7 +114,7 @@ def _bad_choice_message(key: str, owner: Any, given: Any) -> str:
     names = sorted(section_names(owner))
     extra = ", or package.module:function of your own" if CUSTOM_TAG in dict(tagged_members(owner)) else ""
     if extra and (dotted := re.fullmatch(r"([A-Za-z_][\w.]*)\.([A-Za-z_]\w*)", str(given.get("name")))):
-        return f"{key}.name: got {dotted[0]!r}; an import path has a colon, as in {dotted[1]}:{dotted[2]}"
+        return f"{key}.name: got {dotted[0]!r}; write package.module:function, as in {dotted[1]}:{dotted[2]}"
     return f"{key}.name: got {_format_given(given.get('name'))}{_suggest_names(str(given.get('name')), names)}{extra}"
 
 

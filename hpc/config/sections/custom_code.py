@@ -18,7 +18,7 @@ class CustomSection:
     """A function or class of your own; all keys but ``name`` are passed to it."""
 
     name: Annotated[Text, Field(pattern=IMPORT_PATH)]
-    """`package.module:function`, or `package.module:Class.method`."""
+    """`package.module:function`."""
     options: dict[str, JsonValue] = Field(default_factory=dict)
     """Keyword arguments of the function."""
 
