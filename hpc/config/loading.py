@@ -154,7 +154,8 @@ def config_json_schema(*, aliases: bool = True) -> dict[str, Any]:
         generated["$defs"].get(custom.__name__, {})["additionalProperties"] = True
     if aliases:  # a name stands for its section
         keys, name = generated["properties"], {"type": "string"}
-        keys["metrics"]["items"] = {"anyOf": [name, keys["metrics"]["items"]]}
+        for key in ("metrics", "callbacks"):
+            keys[key]["items"] = {"anyOf": [name, keys[key]["items"]]}
         keys["monitor"]["anyOf"].append(name)
     for alias in sorted(ALIASES, key=lambda each: isinstance(each, KeyAlias)) if aliases else ():  # values first
         _add_alias_to_schema(generated, alias)

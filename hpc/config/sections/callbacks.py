@@ -17,6 +17,4 @@ def _name_as_section(given: Any) -> Any:
     return {"name": str(given)} if isinstance(given, str) else given
 
 
-CallbackConfig = Annotated[
-    CallbackSection, BeforeValidator(_name_as_section, json_schema_input_type=CallbackSection | str)
-]
+CallbackConfig = Annotated[CallbackSection, BeforeValidator(_name_as_section)]
