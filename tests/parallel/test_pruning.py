@@ -21,6 +21,8 @@ EXCHANGES = {
     "downpour": {"name": "downpour", "tau": 3},
     "downpour, a master by itself": {"name": "downpour", "tau": 3, "master": "own"},
 }
+IN_STEP = {"sync", "persyn", "easgd in step"}
+"""What these learn does not depend on the speeds of ranks, so that fewer steps are enough."""
 SGD = {"name": "sgd", "lr": 0.1, "momentum": 0.5}
 METHODS = {
     "scalp": {"pruning": {"name": "scalp", "threshold": 0.1, "strength": 0.01}, "optimizer": SGD},
@@ -58,7 +60,7 @@ def live(name, method, run_dir):
     comm = connect_ranks(60.0)
     config = validate_config(
         {
-            "run_dir": run_dir, "epochs": 4, "data": {"name": "digits", "batch_size": 8},
+            "run_dir": run_dir, "epochs": 4, "data": {"name": "digits", "batch_size": 24 if name in IN_STEP else 8},
             "model": {"name": "mlp", "widths": [32, 16]}, "exchange": EXCHANGES[name], **METHODS[method],
         }
     )  # fmt: skip

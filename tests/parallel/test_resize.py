@@ -30,6 +30,8 @@ EXCHANGES = {
     "downpour by itself, pruned": {"name": "downpour", "tau": 3, "master": "own"},
 }
 IN_STEP = {"none", "sync", "persyn", "easgd in step", "persyn, pruned"}
+FEW = 333
+"""A quarter of the samples, for ranks in step. The others need long epochs, or a slow rank would never be stopped."""
 SGD = {"name": "sgd", "lr": 0.01, "momentum": 0.5}
 PRUNING = {"name": "norm", "threshold": 0.6, "strength": 0.0, "patience": 2}
 ALRAO = {"name": "alrao", "lr_max": 0.1, "momentum": 0.5, "rates": "per_rank"}
@@ -90,7 +92,8 @@ def live(name, run_dir, steps):
     comm = connect_ranks(60.0)
     config = validate_config(
         {
-            "run_dir": str(run_dir), "epochs": EPOCHS, "answer": "last", "data": {"name": "digits", "batch_size": 4},
+            "run_dir": str(run_dir), "epochs": EPOCHS, "answer": "last",
+            "data": {"name": "digits", "batch_size": 4, "train_size": FEW if name in IN_STEP else None},
             "model": {"name": "troubled:build"},
             "optimizer": ALRAO if "Alrao" in name else SGD, "exchange": EXCHANGES[name],
             **({"pruning": PRUNING} if "pruned" in name else {}),
@@ -125,7 +128,8 @@ def live(name, run_dir, steps):
 @pytest.mark.parametrize("name", EXCHANGES)
 def test_a_run_goes_on_with_fewer_ranks_and_then_with_more(name, ranks, tmp_path):
     run_dir, before = tmp_path / "run", None
-    for size, stop, resized in ((4, 100, 0), (2, 60, 1), (3, 0, 2)):
+    first, second = (25, 15) if name in IN_STEP else (100, 60)  # both in the second epoch
+    for size, stop, resized in ((4, first, 0), (2, second, 1), (3, 0, 2)):
         done = ranks(size, str(FILE), name, str(run_dir), str(stop), path=FILE.parents[1] / "support")
         assert done.returncode == 0, done.stderr
         (line,) = [line for line in done.stdout.splitlines() if line.startswith("{")]

@@ -21,6 +21,11 @@ IMAGES = CHANCE.integers(0, 256, (60, 3, 12, 12)).astype(np.uint8)
 TOKENS = CHANCE.integers(0, 7, (60, 6))
 CLASSES = np.arange(60) % 3
 LINES = CHANCE.normal(size=(60, 4, 5))
+SMALL = {
+    "mlp": {"widths": [12, 8]},
+    "cnn": {"channels": [6, 8, 8], "hidden": [12]},
+    "lstm": {"hidden": 12, "embedding": 6},
+}
 
 
 class Embedded(nn.Module):
@@ -44,7 +49,8 @@ def trained(tmp_path: Path, user_module: Any) -> Any:
     def started(x: Any, y: Any, model: str, **more: Any) -> Path:
         user_module.load = lambda: (x, y)
         values = {"run_dir": str(tmp_path / "run"), "epochs": 1, "compute": {"device": "cpu"}, **more}
-        config = validate_config({"data": {"name": "mine:load", "batch_size": 8}, "model": {"name": model}, **values})
+        network = {"name": model, **SMALL.get(model, {})}
+        config = validate_config({"data": {"name": "mine:load", "batch_size": 8}, "model": network, **values})
         with StopRequest() as stop:
             assert train_run(config, SingleProcess(), stop, progress="none") == 0
         return tmp_path / "run"
