@@ -156,6 +156,33 @@ def onnx_registry_once() -> Iterator[None]:
         yield
 
 
+@pytest.fixture
+def scalar_kernels() -> Iterator[None]:
+    """Have torch.compile write plain C++ loops: probing the CPU's vector instructions takes longer than the kernels."""
+    from torch._inductor import config
+
+    with config.patch({"cpp.vec_isa_ok": False}):
+        yield
+
+
+@pytest.fixture
+def one_layout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Render a figure's pdf in the layout found for its png, for tests that do not compare the pdf's bytes."""
+    from structlearn.analysis import style
+
+    render = style.render_figure
+
+    def render_as_laid_out(figure: Any, kind: str) -> bytes:
+        engine = figure.get_layout_engine()
+        if kind == "pdf":
+            figure.set_layout_engine(None)
+        content = render(figure, kind)
+        figure.set_layout_engine(engine)
+        return content
+
+    monkeypatch.setattr(style, "render_figure", render_as_laid_out)
+
+
 @pytest.fixture(autouse=True)
 def _signals_as_before() -> Iterator[None]:
     """A command that ends ignores signals from there on, in a fixture of a whole module too; the tests go on."""

@@ -124,23 +124,26 @@ def build_coupled_sets(axes: list[Axis], sets: dict[str, range], device: torch.d
     found = {name: Coupled(name, len(numbers)) for name, numbers in sets.items()}
     names = list(sets)
     starts = np.array([numbers.start for numbers in sets.values()])
+    sizes = np.array([len(numbers) for numbers in sets.values()])
     held: dict[int, list[tuple[Coupled, Tensor]]] = {}
     for each in axes:
         if id(each.units) not in held:
+            present = _sets_on_axis(each.units, starts)
+            rows = _units_within_sets(each.units, starts[present], sizes[present])
             held[id(each.units)] = [
-                (found[names[at]], _units_within_set(each.units, sets[names[at]]).to(device))
-                for at in _sets_on_axis(each.units, starts)
+                (found[names[at]], torch.from_numpy(row).to(device))
+                for at, row in zip(present.tolist(), rows, strict=True)
             ]
         for owner, units in held[id(each.units)]:
             owner.places.append(Place(each.tensor, each.axis, each.role, units))
     return found
 
 
-def _units_within_set(units: Labels, numbers: range) -> Tensor:
-    """Renumber units from the start of a set; units of other sets become -1."""
-    local = units - numbers.start
-    local[(local < 0) | (local >= len(numbers))] = -1
-    return torch.from_numpy(local)
+def _units_within_sets(units: Labels, starts: Labels, sizes: Labels) -> Labels:
+    """Renumber units from the start of each set, [sets, entries]; units of other sets become -1."""
+    local = units - starts[:, None]
+    local[(local < 0) | (local >= sizes[:, None])] = -1
+    return local
 
 
 def _sets_on_axis(units: Labels, starts: Labels) -> Labels:

@@ -76,12 +76,18 @@ class Cut:
         `value` may also broadcast to that shape; its axes of length one are left alone. The result is a new tensor in
         the same memory format, or `value` itself if nothing changes.
         """
-        last = {4: torch.channels_last, 5: torch.channels_last_3d}.get(value.dim(), torch.contiguous_format)
+        indices, shape = self._index.get(name, {}), value.shape
+        axes = [axis for axis in indices if shape[axis] > 1]
+        if not axes:
+            return value
+        if len(axes) > 1:
+            axes.sort(key=lambda axis: indices[axis].numel() / shape[axis])
+        last = {4: torch.channels_last, 5: torch.channels_last_3d}.get(len(shape), torch.contiguous_format)
         keeps = not value.is_contiguous() and value.is_contiguous(memory_format=last)
-        indices = {axis: index for axis, index in self._index.get(name, {}).items() if value.shape[axis] > 1}
-        for axis, index in sorted(indices.items(), key=lambda pair: len(pair[1]) / value.shape[pair[0]]):
-            value = value.index_select(axis, self._index_on_device(index, value.device))
-        return value.contiguous(memory_format=last) if keeps and indices else value
+        for axis in axes:
+            index = indices[axis]
+            value = value.index_select(axis, index if value.is_cpu else self._index_on_device(index, value.device))
+        return value.contiguous(memory_format=last) if keeps else value
 
     def carry(self, name: str, value: Tensor) -> Tensor:
         """Prune and rescale `value`, an older version of the tensor `name`: a message, an average, a center variable.
@@ -94,8 +100,6 @@ class Cut:
         return selected if factor is None else selected * factor.to(selected)
 
     def _index_on_device(self, index: Tensor, device: torch.device) -> Tensor:
-        if device.type == "cpu":
-            return index
         there = self._device_indices.setdefault(device, {})
         if id(index) not in there:
             there[id(index)] = index.to(device)

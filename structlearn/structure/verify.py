@@ -22,6 +22,8 @@ from structlearn.torch_utils.model_copy import copy_model
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from structlearn.structure.label_union_find import Labels
+
 _SCALING_OPS: Final = frozenset({"aten.mul", "aten.mul_", "aten.div", "aten.div_"})
 
 
@@ -147,16 +149,19 @@ def random_plan(structure: Structure, chance: np.random.Generator, *, every: flo
 def outgoing_entries(structure: Structure, plan: Plan) -> list[tuple[Tensor, int, Tensor]]:
     """Return (tensor, axis, entries) for all weights that use the output of units which a plan removes."""
     named = structure.tensors()
-    found = []
+    gone: dict[tuple[str, int], Labels] = {}  # an axis after a concatenation holds many sets
     for name, keep in plan.keep.items():
         each = structure.sets[name]
-        gone = np.ones(each.size + 1, bool)
-        gone[[*keep, -1]] = False  # the last stands for entries of no unit in this set
+        removed = np.ones(each.size + 1, np.int64)
+        removed[[*keep, -1]] = 0  # the last stands for entries of no unit in this set
         for place in each.places:
             if place.role == "in":
-                entries = torch.from_numpy(gone[place.units.cpu().numpy()].nonzero()[0])
-                found.append((named[place.tensor], place.axis, entries.to(place.units.device)))
-    return found
+                key = place.tensor, place.axis
+                gone[key] = removed[place.units.cpu().numpy()] + gone.get(key, 0)
+    return [
+        (named[name], axis, torch.from_numpy(entries.nonzero()[0]).to(named[name].device))
+        for (name, axis), entries in gone.items()
+    ]
 
 
 @torch.no_grad()

@@ -14,7 +14,13 @@ PACKAGE = {"structlearn", "structlearn._old_names"}
 
 def loaded_by(*modules: str) -> set[str]:
     """The names of all modules that are loaded after importing some, in an interpreter of its own."""
-    program = f"import sys, {', '.join(modules)}; print('\\n'.join(sys.modules))"
+    program = f"""
+import gc, os, sys
+gc.disable()  # collecting garbage, during imports and at the exit, takes a third of the time
+import {", ".join(modules)}
+print(*sys.modules, flush=True)
+os._exit(0)
+"""
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=600, check=False)
     assert done.returncode == 0, done.stderr
     return set(done.stdout.split())

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections import OrderedDict
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -13,6 +12,9 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from structlearn.structure import Structure
 from structlearn.structure.verify import outgoing_entries, random_plan, zero_entries
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 
 def stir(model: nn.Module, seed: int = 0) -> nn.Module:
@@ -35,17 +37,19 @@ def assert_equal(one: Tensor, other: Tensor) -> None:
     assert float((one - other).detach().abs().max()) <= 1e-10 * max(1.0, float(one.detach().abs().max()))
 
 
-def again(structure: Structure) -> Structure:
-    """The structure of a copy of its network, which has no cuts yet; what a cut replaces as a whole is shared."""
-    memo = {
-        id(value): type(value)()  # a module has a dozen of them, which is where half of the time would go
-        for module in structure.model.modules()
-        for value in vars(module).values()
-        if type(value) in (dict, OrderedDict) and not value
-    }
-    other = copy.copy(structure)
-    other.model = copy.deepcopy(structure.model, memo)
-    return other
+def restorer(model: nn.Module) -> Callable[[], None]:
+    """Return a function that gives a network its present tensors and sizes back: far quicker than a deep copy."""
+    modules = [(module, dict(vars(module)), dict(module._buffers)) for module in model.modules()]
+    values = {tensor: tensor.detach().clone() for tensor in (*model.parameters(), *model.buffers())}
+
+    def restore() -> None:
+        for tensor, value in values.items():
+            tensor.data = value.clone()
+        for module, attributes, buffers in modules:
+            vars(module).update(attributes)
+            module._buffers.update(buffers)
+
+    return restore
 
 
 @torch.no_grad()
@@ -54,10 +58,12 @@ def cut_and_compare(model: nn.Module, example: Tensor | tuple[Any, ...], plans: 
     arguments = example if isinstance(example, tuple) else (example,)
     chance, whole = np.random.default_rng(0), Structure(model, example)
     assert whole.sets  # or nothing would be tried; now all copies have them
+    cut = copy.deepcopy(model)
+    restore = restorer(cut)
     for number in range(plans):
         if number % 5 == 0:  # five cuts, one after the other
-            structure = again(whole)
-            cut = structure.model
+            restore()
+            structure = whole.of(cut)
         plan = random_plan(structure, chance)
         zero_entries(outgoing_entries(structure, plan))
         before = cut(*arguments)

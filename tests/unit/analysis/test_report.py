@@ -142,6 +142,7 @@ def test_the_same_records_give_the_same_bytes(shared_sweep: Path, sweep_page: Pa
         assert (sweep_page.parent / name).read_bytes() == (tmp_path / "two" / name).read_bytes(), name
 
 
+@pytest.mark.usefixtures("one_layout")
 def test_what_others_wrote_is_text_and_never_markup(tmp_path: Path, write_run: Make, config_of: Make) -> None:
     evil = "<script>alert(1)</script>"
     config = config_of(model__name=evil, note='"><img src=x>')
@@ -156,6 +157,7 @@ def test_what_others_wrote_is_text_and_never_markup(tmp_path: Path, write_run: M
 
 
 @pytest.mark.parametrize("epochs", [0, 1, 10])
+@pytest.mark.usefixtures("one_layout")
 def test_a_single_run_of_any_length_has_a_page(tmp_path: Path, write_run: Make, epochs: int) -> None:
     write_run(tmp_path / "a", epochs=epochs, state="done" if epochs else "running")
     page = Page(report(tmp_path / "a", tmp_path / "out"))
@@ -175,6 +177,7 @@ def test_runs_without_exchange_are_told_so(
     assert "No run has sent anything to another rank." in Page(report(tmp_path / "a", tmp_path / "out")).text
 
 
+@pytest.mark.usefixtures("one_layout")
 def test_values_that_are_no_numbers_do_not_stop_a_page(
     tmp_path: Path,
     write_run: Make,

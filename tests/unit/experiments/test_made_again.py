@@ -32,6 +32,7 @@ PINNED = (ROOT / "constraints.txt").read_text().split()
         "search_or_shrink",
     ],
 )
+@pytest.mark.usefixtures("one_layout")
 def test_they_are_made_again_byte_for_byte(name, tmp_path, monkeypatch):
     """Pictures only with the pinned libraries; no pdf, whose many decimals may show how a CPU rounds logarithms."""
     folder = ROOT / "experiments" / name

@@ -71,6 +71,7 @@ def test_an_option_trains(sections, tmp_path, capsys):
 @pytest.mark.skipif(shutil.which("g++") is None, reason="torch.compile needs a C++ compiler, and there is no g++")
 @pytest.mark.filterwarnings("default")  # torch's compiler warns of its own doings
 @pytest.mark.timeout(600)
+@pytest.mark.usefixtures("scalar_kernels")
 def test_a_compiled_model_trains_as_the_plain_one(tmp_path, capsys):
     _, plain = train(tmp_path / "plain", capsys)
     _, compiled = train(tmp_path / "compiled", capsys, compute={"compile": True})

@@ -435,6 +435,7 @@ def test_analysis_reads_the_file_as_it_reads_the_folder(folder, tmp_path, load) 
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("one_layout")
 def test_a_report_of_the_file_is_that_of_the_folder(folder, tmp_path, load) -> None:
     pytest.importorskip("matplotlib")
     from structlearn.analysis.report import report

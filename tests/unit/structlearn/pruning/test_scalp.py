@@ -3,6 +3,7 @@
 import copy
 import math
 import runpy
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -22,9 +23,17 @@ CHAINS = ("mlp", "lenet", "maxmin")
 PENALTIES = ("l2", "l1", "group_lasso")
 
 
+@cache
+def traced(name, scaling):
+    """The structure does not depend on the weights."""
+    model, batch = network(name, scaling)
+    return Structure(model, batch[:2])
+
+
 def scalp(name, scaling="sqrt_log", seed=0, **options):
+    structure = traced(name, scaling)
     model, batch = network(name, scaling, seed)
-    structure = Structure(model, batch[:2])
+    structure = structure.of(model)
     return ScaLP(structure, **{"strength": 0.01, "threshold": 0.01} | options), model, batch
 
 

@@ -32,7 +32,7 @@ NETS = {
     "googlenet": ((3, 16, 16), {"width": 0.06}),
     "resnet18": ((3, 8, 8), {"width": 0.06}),
     "resnet50": ((3, 8, 8), {"width": 0.06}),
-    "mobilenet_v2": ((3, 16, 16), {"width": 0.15}),
+    "mobilenet_v2": ((3, 16, 16), {"width": 0.1}),
     "densenet121": ((3, 8, 8), {"width": 0.15}),
     "lstm": ((5,), {"hidden": 6, "embedding": 5}),
 }

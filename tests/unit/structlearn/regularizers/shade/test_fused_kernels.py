@@ -175,6 +175,7 @@ def test_without_a_compiler_torch_does_the_same(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # torch's own, when its compiler is imported
+@pytest.mark.usefixtures("scalar_kernels")
 def test_compiled_as_on_a_gpu_it_is_the_same(caplog):
     """What a GPU runs is made by torch.compile, which can be seen here by its code for a CPU."""
     for shape in ((6, 3, 40), (2, 5, 7), (4, 3, 8)):

@@ -190,6 +190,7 @@ def test_two_forward_passes_before_a_backward_do_not_share_the_room():
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("g++") is None, reason="torch.compile needs a C++ compiler, and there is no g++")
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # torch's own, when its compiler is imported
+@pytest.mark.usefixtures("scalar_kernels")
 def test_a_compiled_network_has_the_same_gradients():
     """Its backward pass must take the averages as they were, though they have gone on since."""
     torch.manual_seed(0)
