@@ -53,11 +53,17 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ["PYTEST_WARM"] = config.stash[OWN] = tempfile.mkdtemp(prefix=f"warm-{os.getpid()}-")
 
 
+def pytest_collection() -> None:
+    """Collecting imports modules, which are no garbage."""
+    gc.disable()
+
+
 def pytest_collection_finish() -> None:
     """What is loaded by now stays: not to look for garbage in it, and seldom elsewhere, makes tests a tenth quicker."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000)
+    gc.enable()
     # For a device that is not initialized, torch.manual_seed formats the stack: thrice in each call, 5 ms under pytest.
     for device in ("cuda", "mtia", "xpu"):
         if hasattr(module := sys.modules.get(f"torch.{device}"), "traceback"):
@@ -181,6 +187,13 @@ def one_layout(monkeypatch: pytest.MonkeyPatch) -> None:
         return content
 
     monkeypatch.setattr(style, "render_figure", render_as_laid_out)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_survivors() -> None:
+    """Keep what earlier modules have imported out of later collections, which Trainer and the exporters ask for."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True)

@@ -38,7 +38,8 @@ def collect_optimizer_state(optimizer: Optimizer | None, parameters: Mapping[str
 @torch.no_grad()
 def cut_tensors(model: nn.Module, cut: Cut, state: OptimizerStates) -> None:
     """Cut parameters, gradients, buffers and an optimizer's state in place; parameters stay the same objects."""
-    parameters, buffers, owners = _find_tensors(model)
+    parameters = dict(model.named_parameters())
+    buffers, owners = dict(model.named_buffers()), _buffer_owners(model)
     for name in cut.names:
         if (parameter := parameters.get(name)) is not None:
             gradient, parameter.grad = parameter.grad, None
@@ -54,25 +55,13 @@ def cut_tensors(model: nn.Module, cut: Cut, state: OptimizerStates) -> None:
                 setattr(module, key, smaller)
 
 
-def _find_tensors(
-    model: nn.Module,
-) -> tuple[dict[str, nn.Parameter | None], dict[str, Tensor], dict[int, list[tuple[nn.Module, str]]]]:
-    """Return parameters and buffers by name, and for each buffer's id the modules that hold it with its name in each.
-
-    One pass over the modules: `named_parameters` and `named_buffers` are slow, and would each make their own.
-    """
-    parameters: dict[str, nn.Parameter | None] = {}
-    buffers: dict[str, Tensor] = {}
-    owners: dict[int, list[tuple[nn.Module, str]]] = {}
-    for path, module in model.named_modules():
-        prefix = f"{path}." if path else ""
-        for key, parameter in module._parameters.items():  # noqa: SLF001
-            parameters[prefix + key] = parameter
-        for key, buffer in module._buffers.items():  # noqa: SLF001
-            if buffer is not None:
-                buffers[prefix + key] = buffer
-                owners.setdefault(id(buffer), []).append((module, key))
-    return parameters, buffers, owners
+def _buffer_owners(model: nn.Module) -> dict[int, list[tuple[nn.Module, str]]]:
+    """Return, for each buffer's id, the modules that hold the buffer and its name in each."""
+    found: dict[int, list[tuple[nn.Module, str]]] = {}
+    for module in model.modules():
+        for key, buffer in module._buffers.items():  # noqa: SLF001  named_buffers(recurse=False) is slow
+            found.setdefault(id(buffer), []).append((module, key))
+    return found
 
 
 def _replace_data(parameter: nn.Parameter, value: Tensor) -> None:

@@ -1,7 +1,6 @@
 """Models of transformers in `prepare` and in Trainer: each method trains as in a plain loop, or is refused."""
 
 import copy
-import gc
 from functools import cache
 
 import pytest
@@ -55,12 +54,6 @@ METHODS = {
 }
 NEVER = {"bn_lasso", "bn_lasso_penalty", "input_noise", "maxmin", "norm_noise", "scala", "scalp"}
 REFUSED = {"bert": NEVER, "gpt2": NEVER | {"alrao", "alrao_adam", "shade", "shrinknets"}}
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _quick_garbage_collection():
-    """Trainer collects garbage whenever it trains, which would visit all that earlier tests have loaded."""
-    gc.freeze()
 
 
 @cache
