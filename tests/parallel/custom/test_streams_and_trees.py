@@ -7,7 +7,7 @@ import h5py
 import numpy as np
 import pytest
 
-SUPPORT = Path(__file__).parent.parent / "support"
+SUPPORT = Path(__file__).parents[2] / "support"
 _spec = importlib.util.spec_from_file_location("identical", SUPPORT / "identical.py")
 assert _spec is not None
 assert _spec.loader is not None

@@ -10,7 +10,7 @@ import pytest
 from structlearn.analysis import load
 
 pytestmark = pytest.mark.parallel
-SUPPORT = Path(__file__).parents[1] / "support"
+SUPPORT = Path(__file__).parents[2] / "support"
 differences = runpy.run_path(str(SUPPORT / "identical.py"))["differences"]
 RUN = (
     *("--model.name", "troubled:build", "--steps", "47", "--evaluation.every_steps", "20", "--progress", "none"),

@@ -10,7 +10,7 @@ import yaml
 @pytest.mark.parallel
 def test_three_ranks_have_the_metrics_of_one_also_if_one_has_no_samples(train, tmp_path):
     """With a learning rate that changes nothing, the runs evaluate the same model. Rank 0 is a parameter server."""
-    (tmp_path / "mine.py").write_text((Path(__file__).parents[1] / "support" / "custom_metrics.py").read_text())
+    (tmp_path / "mine.py").write_text((Path(__file__).parents[2] / "support" / "custom_metrics.py").read_text())
     values = {
         "epochs": 1, "model": {"name": "mlp", "widths": [16]}, "data": {"name": "digits", "train_size": 128},
         "optimizer": {"name": "sgd", "lr": 1e-30}, "metrics": ["mine:median_margin", "mine:RowCount", "mine:brier"],
