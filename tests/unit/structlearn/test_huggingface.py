@@ -54,6 +54,9 @@ METHODS = {
 }
 NEVER = {"bn_lasso", "bn_lasso_penalty", "input_noise", "maxmin", "norm_noise", "scala", "scalp"}
 REFUSED = {"bert": NEVER, "gpt2": NEVER | {"alrao", "alrao_adam", "shade", "shrinknets"}}
+CHECKPOINTING = "activation_checkpointing"
+if not hasattr(transformers.TrainingArguments, CHECKPOINTING):  # its earlier name
+    CHECKPOINTING = "gradient_checkpointing"
 
 
 @cache
@@ -224,7 +227,7 @@ def test_the_best_average_is_evaluated_and_saved_with_its_zeros(kind, names, tmp
         ("norm", {"eval_strategy": "no"}, "set eval_strategy"),
         ("norm", {"load_best_model_at_end": True, "save_strategy": "epoch"}, "cannot bring back the units"),
         ("ema", {"label_smoothing_factor": 0.1}, "give methods.label_smoothing"),
-        ("dropconnect", {"activation_checkpointing": True}, "again without DropConnect"),
+        ("dropconnect", {CHECKPOINTING: True}, "again without DropConnect"),
     ],
 )
 def test_arguments_that_would_bypass_a_method_are_refused(name, options, problem, tmp_path):
