@@ -53,7 +53,7 @@ class FinishedRun(NamedTuple):
     call: ModelCall
     """How the model takes a batch."""
     regularizers: Regularizers
-    """Those of the training, without their hooks. They have a say in which loss the run computed."""
+    """The regularizers of the training, without their hooks. Which loss the run computed depends on them."""
     task_state: dict[str, Any]
     """The state of a custom task at the end of the run."""
     is_pruned: bool

@@ -77,7 +77,7 @@ def test_hpc_itself_loads_nothing() -> None:
 
 
 def test_importing_all_of_hpc_starts_no_mpi() -> None:
-    on_demand = "structlearn.hpc.task.metrics.library"  # imports torchmetrics, which imports matplotlib
+    on_demand = "structlearn.hpc.task.metrics.from_torchmetrics"  # torchmetrics imports matplotlib
     loaded = loaded_by(*(name for name in modules_of("structlearn.hpc") if name != on_demand))
     assert not loaded & {on_demand, "torchmetrics", "transformers", "datasets"}
     assert {"torch", "structlearn.hpc.run", "structlearn.hpc.comm.connect"} <= loaded

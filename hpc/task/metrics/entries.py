@@ -78,11 +78,11 @@ def configured_entry(key: str, section: MetricConfig, device: torch.device) -> M
         raise ConfigError(f"{title} has no option {next(iter(options))}; leave it out")
     if find_spec("torchmetrics") is None:
         raise ConfigError(f"{title} needs torchmetrics, which is not installed; pip install torchmetrics")
-    from structlearn.hpc.task.metrics import library
+    from structlearn.hpc.task.metrics import from_torchmetrics
 
     if isinstance(section, ClassMetric):
-        return MetricEntry(title, name, partial(library.build_class_metric, section, device=device), mode)
-    build_regression = partial(library.build_regression_metric, section.name, device=device)
+        return MetricEntry(title, name, partial(from_torchmetrics.build_class_metric, section, device=device), mode)
+    build_regression = partial(from_torchmetrics.build_regression_metric, section.name, device=device)
     return MetricEntry(title, name, build_regression, mode, is_mean=True)
 
 
@@ -112,7 +112,7 @@ def _build_custom(key: str, section: CustomMetric, found: Any, device: torch.dev
         return _wrap_object(made, device, batch, flatten=section.flatten)
     given: dict[str, Any] = {}
     if "torchmetrics.metric" in base_modules(found):
-        from structlearn.hpc.task.metrics.library import task_arguments
+        from structlearn.hpc.task.metrics.from_torchmetrics import task_arguments
 
         given = task_arguments(found, batch, section.options)
     if not found.__module__.startswith("torchmetrics."):
@@ -131,7 +131,7 @@ def _wrap_object(metric: Any, device: torch.device, batch: Predictions, *, flatt
         return each.rows if flatten else (each.outputs, each.targets)
 
     if is_torchmetric(metric):
-        from structlearn.hpc.task.metrics.library import family_feed
+        from structlearn.hpc.task.metrics.from_torchmetrics import family_feed
 
         fed = family_feed(metric, batch) if flatten else feed
         declares_state = any(each.metric_state for each in metric.modules() if is_torchmetric(each))
