@@ -82,7 +82,7 @@ class Components:
     @property
     def lr(self) -> float:
         """The current learning rate, including the factors of the schedule and of pruning."""
-        return float(self.optimizer.param_groups[0]["lr"] * self.pruning.factor)
+        return self.training.learning_rate * self.pruning.factor
 
     @property
     def samples_per_step(self) -> int:

@@ -19,6 +19,7 @@ from structlearn.hpc.errors import RankTimeoutError, RunError
 from structlearn.hpc.exchange import Pause
 from structlearn.hpc.methods.torch_state import state_checksum
 from structlearn.hpc.methods.weight_averaging import batch_norm_inputs, use_evaluation_weights
+from structlearn.hpc.recovery.divergence import DivergenceRecovery
 from structlearn.hpc.reporting.phase_timer import PhaseTimer
 from structlearn.hpc.reporting.progress_display import ProgressDisplay
 from structlearn.hpc.reporting.reporter import Reporter
@@ -42,6 +43,7 @@ class Engine:
         self._keep_eval = eval_modules(components.model)
         set_train_mode(components.model, self._keep_eval)
         self._forward: ForwardFn = self._compile_model()
+        self._divergence = DivergenceRecovery(components, self.state, self.reporter.show_message)
 
     def _compile_model(self) -> ForwardFn:
         if not self.components.config.compute.compile:
@@ -53,6 +55,7 @@ class Engine:
         """Continue with new components that hold the same model, built for fewer ranks."""
         self.components = self.reporter.components = components
         self._forward = self._compile_model()  # the model may have been pruned, now or when the loss was noticed
+        self._divergence = DivergenceRecovery(components, self.state, self.reporter.show_message)
         self._timer.enter("")
         self.state.progress.seconds = self.reporter.seconds()
 
@@ -109,6 +112,8 @@ class Engine:
             self.reporter.write_heartbeat("bringing messages to rest")
             exchange.quiesce()
             progress.step = exchange.global_step(self.state.local_steps)
+            if self._divergence.at_pause(pause):
+                continue
             if pause is not Pause.EPOCH and callbacks.agree_on_stop(self.components.comm):
                 return Pause.EPOCH  # a short one, with which the run ends
             if pause is not Pause.SAVE:
@@ -146,13 +151,16 @@ class Engine:
             timer.enter("optimizer")
             scaler.unscale()
             components.callbacks.after_backward(loss)
+            self._divergence.before_step(loss)
             loss = scaler.step(loss)
             state.losses.add(loss)
+            self._divergence.after_step()
             timer.enter("exchange")
             state.local_steps += 1
             components.callbacks.after_step(state.local_steps)
             exchange.after_step(state.local_steps)
-            pause = exchange.check_pause(state.local_steps, requested=components.wants_to_stop)
+            requested = components.wants_to_stop or self._divergence.wants_pause
+            pause = exchange.check_pause(state.local_steps, requested=requested)
             timer.enter("")
             progress.step = exchange.global_step(state.local_steps)
             if scaler.overflowed:  # the average has not counted this step
@@ -221,6 +229,8 @@ class Engine:
             state.select_model(components, valid, best=best)
         if progress.ended_by and not components.exchange.replicated and components.comm.size > 1:
             self._evaluate_each_rank()
+        if progress.ended_by:
+            self._divergence.at_end()
         set_train_mode(components.model, self._keep_eval)
         self._timer.enter("")
         self._record_epoch(train_loss, valid, test, lr)

@@ -26,12 +26,16 @@ def looks_pretrained(model: "nn.Module") -> bool:
         if int(getattr(module, "num_batches_tracked", None) or 0) > 0:
             return True
         weight = getattr(module, "weight", None)
-        if isinstance(weight, Parameter) and weight.dim() > 1 and weight.numel() > 1:
-            matrix = weight.detach().flatten(1).float()
-            limit = sum(math.sqrt(side) for side in matrix.shape) + NORM_MARGIN
-            if _spectral_norm(matrix) > limit * float(matrix.std()):
-                return True
+        if isinstance(weight, Parameter) and weight.dim() > 1 and has_learned_structure(weight):
+            return True
     return False
+
+
+def has_learned_structure(weight: "Tensor") -> bool:
+    """Return whether a weight matrix or kernel has a stronger direction than independent draws can have."""
+    matrix = weight.detach().flatten(1).float()
+    limit = sum(math.sqrt(side) for side in matrix.shape) + NORM_MARGIN
+    return matrix.numel() > 1 and _spectral_norm(matrix) > limit * float(matrix.std())
 
 
 def _spectral_norm(matrix: "Tensor") -> float:

@@ -21,6 +21,9 @@ SCALED_SGD_MOMENTUM: Final = 0.0
 ADAM_BETAS: Final = (0.9, 0.999)
 ADAM_EPS: Final = 1e-8
 
+SCHEDULE_FREE_LR: Final = 0.0025
+"""The default of the `schedulefree` package."""
+
 # Alrao.
 ALRAO_LR_MIN: Final = 1e-5
 ALRAO_LR_MAX: Final = 10.0

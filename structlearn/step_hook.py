@@ -22,6 +22,12 @@ class StepHook:
     share: Tensor | float = 1.0
     """The factor by which gradient clipping shortened the current step. Proximal steps are shortened by it, too."""
 
+    def bind(self, optimizer: Optimizer) -> None:
+        """Receive the optimizer, before its first step."""
+
+    def observe_loss(self, loss: Tensor) -> None:
+        """Receive the loss of a training batch. A loop that computes its own loss never calls this."""
+
     def regularise(self) -> Tensor | None:
         """Modify the gradients, after the backward pass and before the optimizer step.
 

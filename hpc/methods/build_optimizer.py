@@ -29,6 +29,7 @@ from structlearn.hpc.methods.optim.parameter_groups import (
     divide_parameters,
 )
 from structlearn.hpc.user_code import load_user_function, user_error_location
+from structlearn.methods.schedule_free import ScheduleFreeMethod
 from structlearn.seeding import seed_for
 from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
 from structlearn.training import Training
@@ -96,6 +97,8 @@ def _build_part(part: OptimizerPart) -> Optimizer:
     if isinstance(part.section, CustomOptimizer):
         optimizer = _build_custom(part.key, part.section, groups)
         _check_custom(part, optimizer)
+    elif isinstance(part.section, ScheduleFreeMethod):
+        optimizer = part.section.optimizer(groups)
     else:
         optimizer = _build_builtin(part.section, groups)
     factors = {parameter: each.lr_factor for each in part.groups for parameter in each.parameters.values()}
@@ -163,7 +166,7 @@ def _check_custom(part: OptimizerPart, optimizer: Optimizer) -> None:
     if all(callable(getattr(optimizer, name, None)) for name in ("train", "eval")):
         raise ConfigError(
             f"{subject} has other weights for evaluation than for training, and a run does not call its eval(); take "
-            f"another optimizer, with ema for an average of the weights"
+            f"optimizer.name: schedule_free or auto, or another optimizer with ema for an average of the weights"
         )
     if not all(isinstance(group.get("lr"), int | float | torch.Tensor) for group in optimizer.param_groups):
         raise ConfigError(f"{subject} has no number lr in its param_groups, which a schedule scales; give it an lr")

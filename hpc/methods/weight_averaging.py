@@ -1,4 +1,4 @@
-"""Weight averaging in a run (``ema``, ``swa``), and the weights that are evaluated.
+"""Weight averaging in a run (``ema``, ``swa``, Schedule-Free optimizers), and the weights that are evaluated.
 
 Each rank averages its own model after each of its steps. For evaluation, the ranks' averages are combined in the same
 way as their models would be without averaging. With a center variable (easgd, downpour), the mean of the workers'
@@ -23,7 +23,9 @@ from structlearn.hpc.methods.torch_state import split_state_dict
 from structlearn.hpc.task.task import Task
 from structlearn.methods.ema import MovingAverage
 from structlearn.methods.method import Method, Setting
+from structlearn.methods.schedule_free import ScheduleFreeMethod
 from structlearn.methods.swa import UniformAverage
+from structlearn.schedule_free.average import BATCH_NORM_SAMPLES, ScheduleFreeAverage
 from structlearn.torch_utils.averaging_rules import averaged_tensors, real_view
 from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics
 from structlearn.torch_utils.restore_state import preserve_values
@@ -64,13 +66,20 @@ class BatchNormInputs(NamedTuple):
 def batch_norm_inputs(config: Config, loader: BatchLoader, exchange: Exchange, task: Task) -> BatchNormInputs | None:
     """Return this rank's inputs for recomputing the average's BatchNorm statistics; None if these are averaged.
 
-    They are recomputed for ``swa``, and for ``ema`` under ``data.grow``, whose average remembers smaller images. The
-    inputs are the run's first batches. Image files are read as in evaluation: at full size, without zoom or mixing.
+    They are recomputed for ``swa`` and Schedule-Free optimizers, and for ``ema`` under ``data.grow``, whose average
+    remembers smaller images. The inputs are the run's first batches. Image files are read as in evaluation: at full
+    size, without zoom or mixing.
     """
     data = config.data
-    if config.swa is None and (config.ema is None or not isinstance(data, ImageFolders) or data.grow is None):
+    if isinstance(config.optimizer, ScheduleFreeMethod):
+        samples = BATCH_NORM_SAMPLES
+    elif config.swa is not None or (
+        config.ema is not None and isinstance(data, ImageFolders) and data.grow is not None
+    ):
+        samples = (config.swa or Swa()).samples
+    else:
         return None
-    count = -(-(config.swa or Swa()).samples // (data.batch_size * exchange.num_workers))
+    count = -(-samples // (data.batch_size * exchange.num_workers))
 
     def batches() -> Iterator[Batch]:
         if exchange.is_worker:
@@ -83,9 +92,9 @@ def batch_norm_inputs(config: Config, loader: BatchLoader, exchange: Exchange, t
     return BatchNormInputs(batches(), task)
 
 
-def find_weight_average(training: Training) -> MovingAverage | None:
+def find_weight_average(training: Training) -> MovingAverage | ScheduleFreeAverage | None:
     """Return the running average of a run's weights, if it has one."""
-    return next((each for each in training.acting if isinstance(each, MovingAverage)), None)
+    return next((each for each in training.acting if isinstance(each, MovingAverage | ScheduleFreeAverage)), None)
 
 
 @contextmanager
@@ -94,7 +103,7 @@ def use_evaluation_weights(
 ) -> Iterator[None]:
     """Temporarily load the evaluation weights into the model. Collective.
 
-    They are the consensus of the ranks or, with ``ema`` or ``swa``, the average. On exit each rank gets its own weights
+    They are the consensus of the ranks or, if the run has one, the average. On exit each rank gets its own weights
     back, bit for bit.
 
     Args:

@@ -13,6 +13,7 @@ from structlearn.hpc.files.checkpoints.manager import LoadedCheckpoint
 from structlearn.hpc.methods.torch_state import load_optimizer_state
 from structlearn.hpc.methods.weight_averaging import join_average_state
 from structlearn.methods.ema import MovingAverage
+from structlearn.schedule_free import ScheduleFreeAverage
 from structlearn.torch_utils.averaging_rules import real_view
 from structlearn.torch_utils.spectral_norm import spectral_norms
 
@@ -51,7 +52,9 @@ class WeightedMean:
                 value.copy_(exact)
 
 
-def load_merged_average(loaded: LoadedCheckpoint, average: MovingAverage, model: nn.Module, exchange: Exchange) -> None:
+def load_merged_average(
+    loaded: LoadedCheckpoint, average: MovingAverage | ScheduleFreeAverage, model: nn.Module, exchange: Exchange
+) -> None:
     """Load the mean of a checkpoint's weight averages (``ema``, ``swa``), weighted as in :func:`load_consensus`.
 
     Ranks that take no steps, such as a dedicated parameter server, do not count.

@@ -216,7 +216,7 @@ def _load_merged_state(
     if state.scaler.enabled:  # the last rank is never a dedicated server
         state.scaler.load_state_dict(loaded.read_rank_state(loaded.world_size - 1).get("scaler", {}))
     if average is not None and not average.steps:  # the run was stopped before its first step
-        average.restart(0)
+        average.start_again()
     redistribute_steps(state, components, steps, epoch_steps)
     if loaded.world_size != components.comm.size:
         _record_resize(state, components, loaded.world_size)

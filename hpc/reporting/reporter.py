@@ -92,6 +92,11 @@ class Reporter:
         """Return the metrics that a line has room for, with the monitor first."""
         return sorted(score.metrics, key=lambda name: name != self.components.metrics.monitor)[:_MAX_SHOWN_METRICS]
 
+    def show_message(self, text: str) -> None:
+        """Show a line between those of the epochs."""
+        if self.display is not None:
+            self.display.message(text)
+
     def show_level(self) -> None:
         """Show what a level of a sparse run has kept, when it begins."""
         if self.display is not None:

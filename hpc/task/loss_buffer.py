@@ -35,6 +35,17 @@ class LossBuffer:
         loss = float(self._values[self._count - 1]) if self._count else NO_LOSS
         return math.nan if loss == NO_LOSS else loss
 
+    def all_finite(self) -> bool:
+        """Return whether all losses are finite. Synchronizes with the device."""
+        return bool(self._values[: self._count].isfinite().all())
+
+    def undo(self, steps: int, fallback: float) -> None:
+        """Replace the last ``steps`` losses, and any that is not finite, by the loss before them or ``fallback``."""
+        values, first = self._values[: self._count], max(0, self._count - steps)
+        finite = values[:first][values[:first].isfinite()]
+        values[first:] = math.nan
+        values[~values.isfinite()] = finite[-1] if len(finite) else fallback
+
     def reduce_and_reset(self, comm: Communicator, every: int | None) -> tuple[float, list[float]]:
         """Return (mean over all steps of all ranks, means over windows of ``every`` steps), and reset. Collective.
 

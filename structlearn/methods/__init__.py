@@ -31,6 +31,8 @@ from structlearn.methods.penalties import sparse_group_lasso_penalty as sparse_g
 from structlearn.methods.reve import reve as reve
 from structlearn.methods.scala import scala as scala
 from structlearn.methods.scalp import scalp as scalp
+from structlearn.methods.schedule_free import auto as auto
+from structlearn.methods.schedule_free import schedule_free as schedule_free
 from structlearn.methods.shade import shade as shade
 from structlearn.methods.shrinknets import shrinknets as shrinknets
 from structlearn.methods.sparsity import magnitude as magnitude

@@ -195,6 +195,7 @@ _GRADIENT_POWERS: Final = {
     "acc_delta": 0,  # Adadelta: squares of steps
     "prev": 1,  # Rprop: the last gradient
     "step_size": 0,
+    "lead": -1,  # Schedule-Free: w~ minus its average
     "ax": -1,  # ASGD: an average of w~
 }
 """For each key of optimizer state, the power of the gradient that it scales with; -1 if it scales like the weights."""

@@ -13,6 +13,7 @@ from torch import Tensor, optim
 from structlearn.alrao import PerUnit
 from structlearn.is_pretrained import looks_pretrained
 from structlearn.pruning.cut_decision import Decision
+from structlearn.schedule_free import ScheduleFreeAdamW
 from structlearn.sparse.connectivity import Connectivity
 from structlearn.sparse.dead_unit_removal import decide_unit_removal
 from structlearn.sparse.mask_selection import MaskChoice, count_kept
@@ -37,7 +38,7 @@ _ELEMENTWISE_OPTIMIZERS: Final = (optim.SGD, optim.Adam, optim.AdamW, optim.Adag
 
 def keeps_zeros(optimizer: optim.Optimizer) -> bool:
     """Return whether a zero weight stays zero as long as its gradients are, with any momentum and weight decay."""
-    return type(optimizer) in _ELEMENTWISE_OPTIMIZERS or isinstance(optimizer, PerUnit)
+    return type(optimizer) in _ELEMENTWISE_OPTIMIZERS or isinstance(optimizer, PerUnit | ScheduleFreeAdamW)
 
 
 def reset_optimizer_state(optimizer: optim.Optimizer) -> None:

@@ -16,10 +16,12 @@ from structlearn.methods.bn_lasso import bn_lasso
 from structlearn.methods.ema import ema
 from structlearn.methods.method import Method, MissingArgumentError, Setting
 from structlearn.methods.penalties import KinkedPenalty, bn_lasso_penalty
+from structlearn.methods.schedule_free import ScheduleFreeMethod
 from structlearn.methods.sparsity import Sparsity
 from structlearn.methods.swa import swa
 from structlearn.methods.unit_pruning import UnitPruning
 from structlearn.regularizers import Regularizer, Regularizers
+from structlearn.schedule_free import ScheduleFreeAdamW
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -74,8 +76,10 @@ def check_methods(methods: Sequence[Method], *, criterion: bool) -> None:
         "puts layers behind a scaling": [each for each in methods if is_scaled(each)],
         "decides which units go, and when pruning ends": [each for each in methods if isinstance(each, UnitPruning)],
         "decides which weights and units go": [each for each in methods if isinstance(each, UnitPruning | Sparsity)],
-        "has an optimizer of its own": [each for each in methods if isinstance(each, AllRates)],
-        "exports an average of the weights": [each for each in methods if isinstance(each, ema | swa)],
+        "has an optimizer of its own": [each for each in methods if isinstance(each, AllRates | ScheduleFreeMethod)],
+        "exports an average of the weights": [
+            each for each in methods if isinstance(each, ema | swa | ScheduleFreeMethod)
+        ],
     }
     for what, same in exclusive.items():
         if len(same) > 1:
@@ -129,6 +133,8 @@ def check_optimizer(optimizer: Optimizer, model: nn.Module, methods: Sequence[Me
         )
     decays = any(group.get("weight_decay") for group in optimizer.param_groups)
     for each in methods:
+        if isinstance(each, ScheduleFreeMethod) and not isinstance(optimizer, ScheduleFreeAdamW):
+            raise ValueError(f"{each.name} has an optimizer of its own; call run.optimizer() without arguments")  # noqa: TRY004
         if each.undecayed and decays:
             raise ValueError(f"{each.name}: weight decay would act on {each.undecayed}, too; set weight_decay=0")
         if getattr(each, "proximal", None) and not isinstance(optimizer, SGD):

@@ -1,4 +1,4 @@
-"""Construction of a prepared model's optimizer: Alrao's, the user's choice, or SGD by default."""
+"""Construction of a prepared model's optimizer: a method's own, the user's choice, or SGD by default."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from torch.optim import SGD, Optimizer
 
 from structlearn import method_defaults as defaults
 from structlearn.methods.alrao import AllRates
+from structlearn.methods.schedule_free import ScheduleFreeMethod
 from structlearn.seeding import seed_for
 from structlearn.training.compatibility import is_scaled
 from structlearn.weight_decay import make_param_groups, no_decay_parameters
@@ -37,11 +38,13 @@ def create_optimizer(
             f"run.optimizer makes the optimizer itself; give the class and its options: "
             f"run.optimizer(torch.optim.{type(factory).__name__}, lr=...)"
         )
-    alrao = next((each for each in methods if isinstance(each, AllRates)), None)
-    if alrao is not None:
+    own = next((each for each in methods if isinstance(each, AllRates | ScheduleFreeMethod)), None)
+    if own is not None:
         if factory is not None or options or decay != "all":
-            raise ValueError(f"{alrao.name} has an optimizer of its own; call optimizer() without arguments")
-        return alrao.optimizer(model, int(torch.randint(2**62, ())) if seed is None else seed_for(seed, "rates"))
+            raise ValueError(f"{own.name} has an optimizer of its own; call optimizer() without arguments")
+        if isinstance(own, AllRates):
+            return own.optimizer(model, int(torch.randint(2**62, ())) if seed is None else seed_for(seed, "rates"))
+        factory, decay = own.optimizer, own.decay
     if factory is None:
         scaled = any(map(is_scaled, methods))
         lr = defaults.SCALED_SGD_LR if scaled else defaults.SGD_LR

@@ -8,6 +8,7 @@ from __future__ import annotations
 import copy
 import logging
 import warnings
+from contextlib import AbstractContextManager, nullcontext
 from math import inf
 from typing import TYPE_CHECKING, Any
 
@@ -20,11 +21,13 @@ from structlearn.methods.sparsity import Sparsity
 from structlearn.methods.unit_pruning import UnitPruning
 from structlearn.process_group import Collectives, broadcast_value
 from structlearn.pruning.cut_decision import Decision
+from structlearn.schedule_free import ScheduleFreeAdamW, ScheduleFreeAverage
 from structlearn.sparse.sparsifier import reset_optimizer_state
 from structlearn.structure import Plan, Structure, verify
 from structlearn.structure.cut_copies import deep_copy
 from structlearn.structure.plan import plan_between
 from structlearn.torch_utils.example_inputs import Example, arguments_to_device, example_arguments
+from structlearn.training.averaged_evaluation import AveragedEvaluation
 from structlearn.training.bypass_guard import ManualUpdateDetector, reserve_for_optimizer, reserve_until_optimizer
 from structlearn.training.compatibility import (
     attribute_errors_to,
@@ -105,6 +108,7 @@ class Training:
         self._optimizer: Optimizer | None = None
         self._manual_updates = ManualUpdateDetector(model, "")
         self._tracker = EpochTracker()
+        self._evaluation: AveragedEvaluation | None = None
         self._initial_lrs: list[dict[str, Any]] = []
         for each in (each for each in self.methods if isinstance(each, Sparsity)):
             with attribute_errors_to(each, model):
@@ -125,8 +129,8 @@ class Training:
         """Create the model's optimizer, with the hooks of all methods on its steps.
 
         Args:
-            make: An optimizer class or factory, called with the parameters and `options`. The default is Alrao's if
-                that is among the methods; otherwise SGD, with the learning rate 1 for scaled layers
+            make: An optimizer class or factory, called with the parameters and `options`. The default is that of a
+                method (`auto`, Alrao); otherwise SGD, with the learning rate 1 for scaled layers
                 (:mod:`structlearn.scala`), or else 0.02 with the momentum 0.9.
             decay: Parameters that the option `weight_decay` applies to: "all", or "weights", which excludes biases and
                 normalization layers.
@@ -135,7 +139,12 @@ class Training:
         Raises:
             ValueError: the optimizer is incompatible with the methods, or lacks parameters of the model.
         """
-        return self.begin(create_optimizer(self.model, self.methods, make, options, decay=decay, seed=self._seed))
+        optimizer = self.begin(create_optimizer(self.model, self.methods, make, options, decay=decay, seed=self._seed))
+        for average in [each for each in self.acting if isinstance(each, ScheduleFreeAverage)]:
+            self._evaluation = AveragedEvaluation(average)
+            self.acting.append(self._evaluation)
+            optimizer.register_step_post_hook(self._evaluation.forget_average)
+        return optimizer
 
     def begin(self, optimizer: Optimizer, samples: Callable[[], Example] | None = None) -> Optimizer:
         """Register the methods' hooks on an optimizer that was created for :attr:`model`, and return it.
@@ -157,6 +166,8 @@ class Training:
                     verify(self.model, typical[:2] if isinstance(typical, Tensor) else typical)
         collectives = Collectives(self._model_device())
         of_methods, hooks = create_step_hooks(self.model, self.methods, self.setting, self.sparsifier, collectives)
+        for hook in of_methods:
+            hook.bind(optimizer)
         self.acting += of_methods
         self._optimizer = optimizer
         self._initial_lrs = [{"lr": copy.copy(each["lr"])} if "lr" in each else {} for each in optimizer.param_groups]
@@ -169,6 +180,18 @@ class Training:
     def active_optimizer(self) -> Optimizer | None:
         """The optimizer of :meth:`optimizer` or :meth:`begin`; None before."""
         return self._optimizer
+
+    @property
+    def learning_rate(self) -> float:
+        """The learning rate of the first parameter group; with `auto`, the one that it has chosen."""
+        if self._optimizer is None:
+            raise RuntimeError("there is no optimizer yet; call run.optimizer() first")
+        scale = self._optimizer.scale if isinstance(self._optimizer, ScheduleFreeAdamW) else 1.0
+        return float(self._optimizer.param_groups[0]["lr"] * scale)
+
+    def _training_weights(self) -> AbstractContextManager[None]:
+        """Return a context in which the model never computes with averaged weights, and can be copied."""
+        return nullcontext() if self._evaluation is None else self._evaluation.detached()
 
     def _model_device(self) -> torch.device:
         return next(self.model.parameters()).device
@@ -195,7 +218,10 @@ class Training:
         if not self.model.training:
             return self._loss.in_evaluation(outputs, targets)
         self._check_ready()
-        return self._loss.in_training(self.model, self.regularizers, outputs, targets)
+        loss = self._loss.in_training(self.model, self.regularizers, outputs, targets)
+        for each in self.acting:
+            each.observe_loss(loss)
+        return loss
 
     def count_targets(self, targets: Tensor) -> Tensor:
         """Return the number of targets that :meth:`loss` averages: a batch's weight in accumulated gradients."""
@@ -226,9 +252,10 @@ class Training:
         if self.pruner is None:
             return self._tracker.end_epoch(score, self._model_device())
         method = next(each for each in self.methods if isinstance(each, UnitPruning))
-        return self._tracker.end_pruning_epoch(
-            score, self._model_device(), method=method, pruner=self.pruner, samples=self._samples, apply=self.follow
-        )
+        with self._training_weights():
+            return self._tracker.end_pruning_epoch(
+                score, self._model_device(), method=method, pruner=self.pruner, samples=self._samples, apply=self.follow
+            )
 
     def next_level(self, batches: Batches = ()) -> bool:
         """Prune a lottery ticket further and restart its training. After the last level, do nothing and return False.
@@ -248,8 +275,9 @@ class Training:
             return False
         self._manual_updates.check()
         collectives = Collectives(self._model_device())
-        choice = self.sparsifier.choose(batches, self._loss.of_task, collectives)
-        self.follow(self.sparsifier.apply(choice, self._example_on_device(), collectives))
+        with self._training_weights():
+            choice = self.sparsifier.choose(batches, self._loss.of_task, collectives)
+            self.follow(self.sparsifier.apply(choice, self._example_on_device(), collectives))
         self.start_again()
         if self.sparsifier.levels[-1].emptied:
             remedy = ', or give scope="layer"' * any(getattr(each, "scope", "") == "global" for each in self.methods)
@@ -331,8 +359,8 @@ class Training:
     def export_model(self) -> nn.Module:
         """Return the trained model as a copy made of standard torch layers, in evaluation mode.
 
-        It has the averaged weights of `ema` or `swa`, scalings and switches folded into the weights, Alrao's best head,
-        and no regularizers. Training can continue afterwards.
+        It has the averaged weights of `auto`, `ema` or `swa`, scalings and switches folded into the weights, Alrao's
+        best head, and no regularizers. Training can continue afterwards.
         """
         self._manual_updates.check()
         has_stepped = self._optimizer is not None and bool(self._optimizer.state)
@@ -342,7 +370,7 @@ class Training:
                 "structlearn.huggingface.Trainer",
                 stacklevel=2,
             )
-        with self._manual_updates.detached():
+        with self._manual_updates.detached(), self._training_weights():
             model, regularizers = deep_copy((self.model, self.regularizers), self.model)
         for each in self._cut_followers():
             each.answer(model)

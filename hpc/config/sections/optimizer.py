@@ -155,6 +155,16 @@ class AlraoAdam(PerUnit, methods.alrao_adam):
 
 
 @section
+class Auto(methods.auto, OptimizerSection):
+    """Needs no learning rate, schedule or warm-up, and recovers from divergence ([more](auto.md))."""
+
+
+@section
+class ScheduleFree(methods.schedule_free, OptimizerSection):
+    """Schedule-Free AdamW (Defazio et al. 2024), with the defaults of its authors: a learning rate, but no schedule."""
+
+
+@section
 class CustomOptimizer(CustomSection, OptimizerSection):
     """Any optimizer class or factory, such as `torch.optim:NAdam`. It is called with the parameters and all other keys.
 
@@ -176,6 +186,8 @@ OptimizerConfig = Annotated[
     | Annotated[Adam, Tag("adam")]
     | Annotated[Adagrad, Tag("adagrad")]
     | Annotated[RmsProp, Tag("rmsprop")]
+    | Annotated[Auto, Tag("auto")]
+    | Annotated[ScheduleFree, Tag("schedule_free")]
     | Annotated[Alrao, Tag("alrao")]
     | Annotated[AlraoAdam, Tag("alrao-adam")]
     | Annotated[CustomOptimizer, Tag(CUSTOM_TAG)],

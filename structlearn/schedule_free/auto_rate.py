@@ -1,0 +1,255 @@
+"""The step hook of `auto`: it sets the learning rate, watches for divergence, and recovers from it."""
+
+from __future__ import annotations
+
+import logging
+import math
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.process_group import Collectives
+from structlearn.schedule_free.average import ScheduleFreeAverage
+from structlearn.schedule_free.rate_probe import MAX_RATE, NEW_LAYER_FACTOR, PROBE_STEPS, RateProbe
+from structlearn.torch_utils.averaging_rules import averaged_buffers, averaged_tensors, real_view
+from structlearn.torch_utils.delayed_read import DelayedRead
+from structlearn.torch_utils.reductions import accumulation_dtype
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from torch.optim import Optimizer
+
+    from structlearn.structure import Cut
+
+PROBE_EVERY: Final = 4
+"""Steps between two measurements of the gradient while the rate is chosen. The first ones also give the loss."""
+CHECK_EVERY: Final = 16
+"""Steps between two measurements after that."""
+SNAPSHOT_EVERY: Final = 64
+"""Steps between two copies of the last good state."""
+SUSPICIOUS: Final = 10.0
+EXPLODED: Final = 1000.0
+"""A gradient that is this many times larger than usual has exploded; a suspicious one only prevents a snapshot."""
+BACKOFF: Final = 3.0
+"""Each recovery divides the learning rate by this."""
+MAX_RECOVERIES: Final = 5
+
+
+@dataclass
+class Health:
+    """What is known about divergence, as plain data."""
+
+    usual_norm: float = 0.0
+    """The 1-norm of an ordinary large gradient; 0 while it is unknown."""
+    measured_step: int = 0
+    """The step of the measurement that has not been read yet."""
+    good_step: int = 0
+    """The step of the last good state."""
+    diverged: bool = False
+    recoveries: int = 0
+
+
+class AutoRate(ScheduleFreeAverage):
+    """Chooses the learning rate of a Schedule-Free optimizer, and returns to the last good state if training diverges.
+
+    Each measurement is read at the next one, when the device has long finished it. Decisions depend only on the
+    gradients and on one all-reduced loss, so synchronous ranks make the same ones.
+
+    Args:
+        model: The model, on its device.
+        pretrained: Whether it is pretrained; None: detect it from the weights.
+
+    Attributes:
+        values: The last good state: averaged weights and buffers at a step with an ordinary gradient.
+        replicas: The processes that hold the same model after each step.
+        recovers_alone: Whether to call :meth:`recover` in the step. If not, the caller watches :attr:`has_diverged`.
+        report: Called with a level of `logging` and a message for the user.
+    """
+
+    def __init__(self, model: nn.Module, *, pretrained: bool | None = None) -> None:
+        super().__init__(model)
+        self.probe, self.health = RateProbe.from_model(model, pretrained=pretrained), Health()
+        self._device = next(model.parameters()).device
+        self.replicas, self.recovers_alone = Collectives(self._device), True
+        self.report: Callable[[int, str], object] = logging.getLogger("structlearn").log
+        self._losses = torch.zeros(2, device=self._device)
+        """Sum and number of the first losses."""
+        self._pending: DelayedRead | None = None
+        self._copy_model()
+
+    def bind(self, optimizer: Optimizer) -> None:
+        """Remember the optimizer, and give it the first learning rate."""
+        super().bind(optimizer)
+        self._set_rate()
+
+    # --- the learning rate -----------------------------------------------------------------------------
+
+    @property
+    def rate(self) -> float:
+        """The current learning rate, without the warm-up."""
+        return self.probe.rate(self.steps) / BACKOFF**self.health.recoveries
+
+    def describe_rate(self) -> str:
+        """Return a sentence that states the learning rate."""
+        kind = " for a pretrained model" if self.probe.pretrained else ""
+        new = f", and {self.rate * self._new_layer_factor():.2g} for its new layers" if self.optimizer.factors else ""
+        return f"auto: chose the learning rate {self.rate:.2g}{kind}{new}"
+
+    def _new_layer_factor(self) -> float:
+        return min(NEW_LAYER_FACTOR, MAX_RATE / self.probe.rate(self.steps))
+
+    def _set_rate(self) -> None:
+        self.optimizer.scale = self.rate
+        names = set(self.probe.new_parameters)
+        new = [each for name, each in self.model.named_parameters() if name in names] if names else []
+        self.optimizer.factors = dict.fromkeys(new, self._new_layer_factor())
+
+    def observe_loss(self, loss: Tensor) -> None:
+        """Add a loss of the first steps to the initial loss."""
+        if self.steps < PROBE_EVERY:
+            value = loss.detach().float().mean().to(self._device)
+            counted = torch.stack([value, torch.ones_like(value)])
+            self._losses += counted.where(value.abs() < torch.finfo(torch.float32).max, 0)
+
+    # --- measuring -------------------------------------------------------------------------------------
+
+    @torch.no_grad()
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Every few steps, act on the previous measurement and start a new one."""
+        super().after_step(optimizer)
+        if self.steps % (PROBE_EVERY if self.steps <= PROBE_STEPS else CHECK_EVERY):
+            return
+        self.read_measurement()
+        if self.has_diverged and self.recovers_alone:
+            self.recover()
+            return
+        self._set_rate()
+        if self.steps == PROBE_STEPS:
+            self.report(logging.INFO, self.describe_rate())
+        norm = self._gradient_norm()
+        if self.steps % SNAPSHOT_EVERY == 0 and not self.health.diverged:
+            self._take_snapshot(norm < self._limit(SUSPICIOUS))
+        losses = self.replicas.total(self._losses) if self.steps == PROBE_EVERY else torch.zeros_like(self._losses)
+        self._pending, self.health.measured_step = DelayedRead(torch.cat([norm[None], losses])), self.steps
+
+    def _gradient_norm(self) -> Tensor:
+        """Return the 1-norm of the gradient before clipping, weighted by each parameter's factor on the rate."""
+        norms = [torch.zeros((), device=self._device)]
+        for group in self.optimizer.param_groups:
+            for each in (each for each in group["params"] if each.grad is not None and group["lr"]):
+                gradient = real_view(each.grad.to_dense())
+                norm = gradient.abs().sum(dtype=torch.float32).to(self._device)  # on a CPU, norm(1) is far slower
+                norms.append(norm * NEW_LAYER_FACTOR if each in self.optimizer.factors else norm)
+        return torch.stack(norms).sum() / self.share
+
+    def _limit(self, factor: float) -> float:
+        """Return `factor` times the usual norm. A norm at which the current rate is right is always usual."""
+        if not self.health.usual_norm:
+            return math.inf
+        return factor * max(self.health.usual_norm, self.probe.loss / self.probe.rate(0))
+
+    def read_measurement(self) -> None:
+        """Take the last measurement into account, if there is one that has not been."""
+        if self._pending is None:
+            return
+        (norm, loss_sum, count), health, self._pending = self._pending.read(), self.health, None
+        if loss_sum > 0:
+            self.probe.loss = loss_sum / count
+        if health.diverged or not norm < self._limit(EXPLODED):
+            health.diverged = True
+            return
+        if health.measured_step % SNAPSHOT_EVERY == 0 and norm < self._limit(SUSPICIOUS):
+            health.good_step = health.measured_step
+        if health.measured_step < PROBE_STEPS:
+            self.probe.batch_norms = len(self._norms) - len(self.frozen)
+            self.probe.add_norm(norm)
+        # It may rise by a fifth in one measurement, so that slow growth is usual and an explosion is not.
+        rising = min(norm, 1.2 * health.usual_norm) if health.usual_norm else norm
+        health.usual_norm = max(health.usual_norm, rising)
+
+    # --- the last good state ---------------------------------------------------------------------------
+
+    def _changing_tensors(self) -> dict[str, Tensor]:
+        buffers = averaged_buffers(self.model)
+        tensors = averaged_tensors(self.model).items()
+        return {name: each for name, each in tensors if each.requires_grad or name in buffers}
+
+    def _copy_model(self) -> None:
+        tensors = self._changing_tensors().items()
+        self.values = {name: each.detach().to(accumulation_dtype(each), copy=True) for name, each in tensors}
+
+    def _take_snapshot(self, healthy: Tensor) -> None:
+        """Overwrite the last good state with the averaged weights if `healthy`, which stays on the device."""
+        leads = self.leads()
+        for name, tensor in self._changing_tensors().items():
+            average = (tensor - leads[name] if name in leads else tensor).to(accumulation_dtype(tensor))
+            if (good := self.values.get(name)) is not None and good.shape == average.shape:
+                torch.where(healthy.to(good.device), average, good, out=good)
+            else:  # a cache that has grown, say
+                self.values[name] = average.clone()
+
+    @property
+    def has_diverged(self) -> bool:
+        """Whether training has diverged, and a recovery is left to try."""
+        return self.health.diverged and self.health.recoveries < MAX_RECOVERIES
+
+    @torch.no_grad()
+    def recover(self) -> None:
+        """Load the last good state, and restart the optimizer from it with a lower learning rate."""
+        self.read_measurement()
+        for name, tensor in self._changing_tensors().items():
+            if name in self.values and self.values[name].shape == tensor.shape:
+                tensor.copy_(self.values[name])
+        self.optimizer.restart()
+        self.health.diverged = False
+        self.health.recoveries += 1
+        self._set_rate()
+        last = "; this is the last attempt, so check the data and the loss for NaN or infinite values"
+        self.report(
+            logging.WARNING,
+            f"auto: training had diverged by step {self.steps}; it continues from the weights of step "
+            f"{self.health.good_step}, with the lower learning rate {self.rate:.2g}"
+            f"{last if self.health.recoveries == MAX_RECOVERIES else ''}",
+        )
+
+    def absorb(self, shifts: Mapping[str, Tensor]) -> None:
+        """Add to the last good state the shifts that were added to the model's biases."""
+        for name in shifts.keys() & self.values.keys():
+            self.values[name] += shifts[name]
+
+    def follow(self, cut: Cut) -> None:
+        """Prune the last good state like the model."""
+        self.values = {name: cut.carry(name, value) for name, value in self.values.items()}
+
+    def start_again(self) -> None:
+        """Take the model's current weights as the last good state, and choose the learning rate again."""
+        super().start_again()
+        self.probe.norm = self.probe.peak_norm = 0.0
+        self.health, self._pending = Health(), None
+        self._losses.zero_()
+        self._copy_model()
+        self._set_rate()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return all state, including the last good weights."""
+        return {
+            **super().state_dict(),
+            "probe": asdict(self.probe),
+            "health": asdict(self.health),
+            "losses": self._losses.clone(),
+            "pending": None if self._pending is None else torch.tensor(self._pending.read()),
+            "rates": [self.optimizer.scale, next(iter(self.optimizer.factors.values()), 1.0)],
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load the result of :meth:`state_dict`."""
+        super().load_state_dict(state)
+        self.probe, self.health = RateProbe(**state["probe"]), Health(**state["health"])
+        self._losses.copy_(state["losses"])
+        self._pending = None if state["pending"] is None else DelayedRead(state["pending"])
+        self._set_rate()
+        self.optimizer.scale, factor = state["rates"]  # as of the last measurement
+        self.optimizer.factors = dict.fromkeys(self.optimizer.factors, factor)

@@ -1,0 +1,145 @@
+"""Schedule-Free AdamW without a train and an eval mode, on torch's fused AdamW kernel."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING, Any, Final
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.optim.adamw import adamw
+
+from structlearn import method_defaults as defaults
+from structlearn.torch_utils.averaging_rules import real_view
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+LEAD: Final = "lead"
+"""Key of a parameter's state: the parameter minus its average."""
+
+
+class ScheduleFreeAdamW(Optimizer):
+    """Schedule-Free AdamW (Defazio et al. 2024): an average of the iterates replaces the learning-rate schedule.
+
+    The method has three sequences. z takes Adam's steps, without momentum; x is a weighted mean of all z, and is the
+    result; gradients are computed at y = beta x + (1 - beta) z. The parameters hold y, and the state holds the *lead*
+    y - x, which determines x and z.
+
+    The `schedulefree` package takes the same steps, but stores z. A lead behaves like momentum instead: whatever moves
+    the parameters (mixing with another rank, a bias that absorbs a pruned unit) moves all three sequences alike, zero
+    state is a new start, and evaluation does not round the parameters.
+
+    Args:
+        params: Parameters or parameter groups.
+        lr: Learning rate of z.
+        betas: The weight of x in y, and the decay rate of the running average of squared gradients.
+        eps: Small number added to the denominator of the step.
+        weight_decay: Decoupled weight decay, computed at y.
+        warmup_steps: Steps over which the learning rate rises linearly.
+        r: Step t has the weight t^r in the average, times the square of the highest learning rate so far.
+
+    Attributes:
+        scale: A factor on all learning rates that leaves the weights of the average alone.
+        factors: Further such factors, for single parameters.
+    """
+
+    def __init__(
+        self,
+        params: Iterable[Any],
+        lr: float = defaults.SCHEDULE_FREE_LR,
+        *,
+        betas: tuple[float, float] = defaults.ADAM_BETAS,
+        eps: float = defaults.ADAM_EPS,
+        weight_decay: float = 0.0,
+        warmup_steps: int = 0,
+        r: float = 0.0,
+    ) -> None:
+        options = {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay, "warmup_steps": warmup_steps}
+        # With "fused", load_state_dict puts the step counts on the parameters' device, where the kernel needs them.
+        super().__init__(params, {**options, "r": r, "fused": True, **_NEW_AVERAGE})
+        self.scale = 1.0
+        self.factors: dict[Tensor, float] = {}
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**super().__getstate__(), "scale": self.scale, "factors": self.factors}
+
+    def restart(self) -> None:
+        """Forget the average and the squared gradients, and warm up again. State tensors stay the same objects."""
+        for group in self.param_groups:
+            group.update(_NEW_AVERAGE)
+        for state in self.state.values():
+            for value in state.values():
+                value.zero_()
+
+    def lead(self, parameter: Tensor) -> Tensor | None:
+        """Return a parameter minus its average; None if it has taken no step."""
+        return self.state[parameter].get(LEAD) if parameter in self.state else None
+
+    def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
+        """Take one step, after evaluating the closure if there is one."""
+        loss = None
+        if closure is not None:
+            with torch.enable_grad():
+                loss = closure()
+        with torch.no_grad():
+            for group in self.param_groups:
+                self._step_group(group)
+        return loss
+
+    def _step_group(self, group: dict[str, Any]) -> None:
+        by_factor = defaultdict(list)
+        for each in group["params"]:
+            if each.grad is not None:
+                by_factor[self.factors.get(each, 1.0)].append(each)
+                if not self.state[each]:
+                    step = torch.zeros((), dtype=torch.float32, device=each.device)
+                    self.state[each] = {
+                        "step": step,
+                        LEAD: torch.zeros_like(each),
+                        "exp_avg_sq": torch.zeros_like(each),
+                    }
+        if not group["lr"]:
+            return
+        group["steps"] += 1
+        lr = float(group["lr"]) * min(1.0, group["steps"] / max(1, group["warmup_steps"]))
+        group["lr_max"] = max(lr, group["lr_max"])
+        weight = group["steps"] ** group["r"] * group["lr_max"] ** 2
+        group["weight_sum"] += weight
+        for factor, parameters in by_factor.items():
+            self._update(parameters, group, lr * self.scale * factor, weight / group["weight_sum"])
+
+    def _update(self, parameters: list[Any], group: dict[str, Any], lr: float, newest: float) -> None:
+        """Take a step of z that gets the share `newest` (c in the paper) of the average.
+
+        With Adam's direction u, the lead becomes (1 - c) (lead - (1 - beta) lr u). That is one call of AdamW on the
+        lead, with 1 - c as its weight decay. The parameters lose the old lead, and gain a multiple of the new one.
+        """
+        states = [self.state[each] for each in parameters]
+        leads, squares = [each[LEAD] for each in states], [each["exp_avg_sq"] for each in states]
+        gradients = [each.grad.to_dense() if each.grad.is_sparse else each.grad for each in parameters]
+        if any(each.is_complex() for each in parameters):
+            parameters, leads, squares, gradients = (
+                [*map(real_view, each)] for each in (parameters, leads, squares, gradients)
+            )
+        beta, decay = group["betas"][0], group["weight_decay"]
+        if first := newest >= 1:  # x, y and z coincide
+            moved, rate = parameters, lr
+        else:
+            moved, rate = leads, (1 - newest) * (1 - beta) * lr
+            if decay:
+                torch._foreach_mul_(parameters, 1 - (1 - beta) * lr * decay)
+                torch._foreach_add_(leads, parameters, alpha=1 - 1 / (1 - (1 - beta) * lr * decay))
+            torch._foreach_sub_(parameters, leads)
+        # Without momentum the first moment is the gradient itself, and needs no memory.
+        adamw(
+            moved, gradients, gradients, squares, [], [each["step"] for each in states], fused=True, amsgrad=False,
+            beta1=0.0, beta2=group["betas"][1], lr=rate, weight_decay=decay if first else newest / rate,
+            eps=group["eps"], maximize=False,
+        )  # fmt: skip
+        if not first:
+            torch._foreach_add_(parameters, leads, alpha=1 + newest / ((1 - newest) * (1 - beta)))
+
+
+_NEW_AVERAGE: Final = {"steps": 0, "lr_max": 0.0, "weight_sum": 0.0}

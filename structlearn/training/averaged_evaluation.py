@@ -1,0 +1,194 @@
+"""Evaluation with the averaged weights of a Schedule-Free optimizer in any loop, without a call that switches them."""
+
+from __future__ import annotations
+
+import warnings
+from collections import deque
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.schedule_free.average import BATCH_NORM_SAMPLES
+from structlearn.step_hook import StepHook
+from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics, tracking_batch_norms
+from structlearn.torch_utils.spectral_norm import spectral_norms
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from structlearn.schedule_free import ScheduleFreeAverage
+    from structlearn.structure import Cut
+
+MAX_KEPT_BYTES: Final = 2**27
+"""Limit on the memory of the training inputs that are kept for BatchNorm; the latest batch is always kept."""
+
+
+class AveragedEvaluation(StepHook):
+    """Makes a model compute with the averaged weights whenever it is called in evaluation mode and without gradients.
+
+    The weights are swapped for the duration of each call, so all other code sees the training weights. BatchNorm
+    statistics are recomputed for the average once after each step, on copies of the latest training inputs.
+
+    Args:
+        average: The average of the model's weights.
+    """
+
+    def __init__(self, average: ScheduleFreeAverage) -> None:
+        self._average, self._model = average, average.model
+        self._norms = tracking_batch_norms(self._model)
+        self._inputs: deque[tuple[Any, int, int]] = deque()
+        """The positional and keyword arguments of each call, with their number of samples and bytes."""
+        self._other: list[tuple[Tensor, Tensor]] = []
+        """Each tensor that has an average, with the values that it does not hold at the moment."""
+        self._swapped = self._stepped = False
+        self._handles: list[Any] = []
+        self._attach()
+
+    def _attach(self) -> None:
+        self._handles = [
+            self._model.register_forward_pre_hook(_Hook(self, "_before_call"), with_kwargs=True, prepend=True),
+            self._model.register_forward_hook(_Hook(self, "_after_call"), always_call=True),
+            self._model.register_load_state_dict_post_hook(_Hook(self, "_after_load")),
+        ]
+
+    @contextmanager
+    def detached(self) -> Iterator[None]:
+        """Remove the hooks within the block: the model computes with the training weights, and can be copied."""
+        handles, self._handles = self._handles, []
+        for handle in handles:
+            handle.remove()
+        try:
+            yield
+        finally:
+            if handles:
+                self._attach()
+
+    # --- the model's hooks -----------------------------------------------------------------------------
+
+    def _before_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        if torch.is_grad_enabled():
+            if self._norms and self._model.training:
+                self._keep_inputs(args, kwargs)
+        elif not self._model.training and not self._swapped and self._average.steps:
+            if self._other:
+                self._swap()
+            else:
+                self._load_average()
+
+    def _after_call(self, *_: Any) -> None:
+        if self._swapped:
+            self._swap()
+
+    def _after_load(self, *_: Any) -> None:
+        """Begin a new average at weights that are loaded in mid-training, since the old one does not belong to them."""
+        self._other = []
+        if self._stepped:
+            self._average.optimizer.restart()
+
+    def _swap(self) -> None:
+        held = [(tensor, tensor.data) for tensor, _ in self._other]
+        for tensor, values in self._other:
+            tensor.data = values
+        self._other, self._swapped = held, not self._swapped
+
+    def _load_average(self) -> None:
+        """Swap in copies of the tensors that the average changes, and turn them into the average."""
+        parameters = dict(self._model.named_parameters())
+        with torch.inference_mode(mode=False), torch.no_grad(), self.detached():
+            changing = [*(parameters[name] for name in self._average.leads()), *_statistics(self._model)]
+            self._other = [(each, each.detach().clone()) for each in changing]
+            self._swap()
+            try:
+                self._average.answer(self._model)
+                self.answer(self._model)
+            except BaseException:
+                self._swap()
+                self._other = []
+                raise
+
+    def _keep_inputs(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        tensors: list[Tensor] = []
+        copies = _copy_tensors([list(args), kwargs], tensors)
+        samples = next((len(each) for each in tensors if each.dim()), 1)
+        self._inputs.append((copies, samples, sum(each.numel() * each.element_size() for each in tensors)))
+        while len(self._inputs) > 1 and (
+            sum(each[1] for each in self._inputs) - self._inputs[0][1] >= BATCH_NORM_SAMPLES
+            or sum(each[2] for each in self._inputs) > MAX_KEPT_BYTES
+        ):
+            self._inputs.popleft()
+
+    # --- as a step hook --------------------------------------------------------------------------------
+
+    def forget_average(self, *_: Any) -> None:
+        """Discard the average of the previous step. It is a post-hook of the optimizer's step."""
+        self._other, self._stepped = [], True
+
+    def follow(self, cut: Cut) -> None:
+        """Discard the average in the old shapes."""
+        self._other = []
+
+    def start_again(self) -> None:
+        """Discard the average of the old weights."""
+        self._other = []
+
+    def answer(self, model: nn.Module) -> None:
+        """Recompute the BatchNorm statistics of the model, or of a copy, which holds the averaged weights."""
+        if not self._average.steps or self._norms.keys() <= set(self._average.frozen):
+            return
+        if not self._inputs:
+            warnings.warn(
+                "the BatchNorm statistics are those of the training weights, not of their average, because run.model "
+                "was never called as a whole in training; train with run.model(inputs)",
+                stacklevel=2,
+            )
+        device = next(model.parameters()).device
+
+        def forward(module: nn.Module, inputs: Any) -> None:
+            args, kwargs = _copy_tensors(inputs, [], device)
+            module(*args, **kwargs)
+
+        inputs = (each[0] for each in self._inputs)
+        recompute_batch_norm_statistics(model, inputs, frozen=self._average.frozen, forward=forward)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the latest training inputs."""
+        return {"inputs": [list(each) for each in self._inputs]}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load the result of :meth:`state_dict`."""
+        self._inputs, self._other, self._stepped = deque(map(tuple, state["inputs"])), [], False
+
+
+class _Hook:
+    """A module hook that calls a method of an :class:`AveragedEvaluation`. A copy of it, or a pickle, does nothing."""
+
+    def __init__(self, owner: AveragedEvaluation | None = None, method: str = "") -> None:
+        self._call = None if owner is None else torch.compiler.disable(getattr(owner, method))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _Hook, ()
+
+    def __call__(self, _module: nn.Module, *arguments: Any) -> None:
+        if self._call is not None:
+            self._call(*arguments)
+
+
+def _statistics(model: nn.Module) -> list[Tensor]:
+    """Return the buffers that are fitted to the weights: those of BatchNorm and spectral norm."""
+    vectors = [vector for norm in spectral_norms(model) for vector in norm.vectors]
+    norms = tracking_batch_norms(model).values()
+    return list(dict.fromkeys([*vectors, *(each for norm in norms for each in (norm.running_mean, norm.running_var))]))
+
+
+def _copy_tensors(value: Any, found: list[Tensor], device: torch.device | None = None) -> Any:
+    """Return nested lists, tuples and dicts with copies of their tensors, which are also appended to `found`."""
+    if isinstance(value, Tensor):
+        found.append(value.detach().to(device or value.device, copy=True))
+        return found[-1]
+    if type(value) in (list, tuple):
+        return type(value)(_copy_tensors(each, found, device) for each in value)
+    if type(value) is dict:
+        return {key: _copy_tensors(each, found, device) for key, each in value.items()}
+    return value
