@@ -17,6 +17,7 @@ from structlearn.hpc.config.sections.named_unions import (
     tagged_members,
     union_members,
 )
+from structlearn.hpc.config.sections.optimizer import Auto
 from structlearn.hpc.config.user_input import RejectedValue
 from structlearn.hpc.config.yaml_limits import decimal_comma_advice
 
@@ -53,11 +54,7 @@ def _format_problem(problem: Any, key: str, owner: Any, leaf: str) -> str:
         case "int_type" | "float_type" if _TIME_OR_COMMA_NUMBER.fullmatch(str(problem["input"])):
             message = f"got {problem['input']}{_number_advice(str(problem['input']))}"
         case "unexpected_keyword_argument" | "extra_forbidden":
-            of_sweep = owner is Config and leaf in SWEEP_SECTIONS
-            hint = (
-                "; it belongs to a sweep, which structlearn submit takes" if of_sweep else _suggest_names(leaf, known)
-            )
-            message = f"unknown key{hint}"
+            message = f"unknown key{_unknown_key_advice(owner, leaf, known)}"
         case "union_tag_invalid":
             return _bad_choice_message(key, owner, problem["input"])
         case "literal_error":
@@ -85,6 +82,14 @@ def _format_problem(problem: Any, key: str, owner: Any, leaf: str) -> str:
             message = message.replace("valid tuple", "list").replace("tuple", "list").replace(" after validation", "")
             message = message.replace("valid dictionary", "mapping of keys to values")
     return f"{key}: {message}"
+
+
+def _unknown_key_advice(owner: Any, leaf: str, known: list[str]) -> str:
+    if owner is Config and leaf in SWEEP_SECTIONS:
+        return "; it belongs to a sweep, which structlearn submit takes"
+    if owner is Auto and leaf == "lr":
+        return "; auto chooses the learning rate itself, so leave lr out, or take optimizer.name: schedule_free"
+    return _suggest_names(leaf, known)
 
 
 def _number_advice(given: str) -> str:

@@ -16,6 +16,7 @@ from structlearn.hpc.config.sections.optimizer import (
     AlraoAdam,
     CustomOptimizer,
     OptimizerConfig,
+    Prodigy,
     RmsProp,
     Sgd,
 )
@@ -28,7 +29,7 @@ from structlearn.hpc.methods.optim.parameter_groups import (
     describe_groups,
     divide_parameters,
 )
-from structlearn.hpc.user_code import load_user_function, user_error_location
+from structlearn.hpc.user_code import load_user_function, load_user_object, user_error_location
 from structlearn.methods.schedule_free import ScheduleFreeMethod
 from structlearn.seeding import seed_for
 from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
@@ -52,7 +53,7 @@ def build_checked_optimizer(
     optimizer = build_optimizer(config.optimizer, model, config.seed, rank, user)
     parts = divide_parameters(config.optimizer, model, user)
     for part in parts:
-        if isinstance(part.section, CustomOptimizer):
+        if isinstance(part.section, CustomOptimizer | Prodigy):
             try_optimizer(config, model, part, _build_part)
     try:
         check_optimizer(optimizer, model, training.methods)
@@ -84,9 +85,8 @@ def build_optimizer(
         return config.optimizer(model, seed_for(seed, "rates", *([rank] if config.rates == "per_rank" else [])))
     parts = divide_parameters(config, model, user or UserParameters(model))
     built = [_build_part(part) for part in parts]
-    return (
-        built[0] if len(parts) == 1 and not isinstance(parts[0].section, CustomOptimizer) else CombinedOptimizer(built)
-    )
+    alone = len(parts) == 1 and not isinstance(parts[0].section, CustomOptimizer | Prodigy)
+    return built[0] if alone else CombinedOptimizer(built)
 
 
 def _build_part(part: OptimizerPart) -> Optimizer:
@@ -99,6 +99,8 @@ def _build_part(part: OptimizerPart) -> Optimizer:
         _check_custom(part, optimizer)
     elif isinstance(part.section, ScheduleFreeMethod):
         optimizer = part.section.optimizer(groups)
+    elif isinstance(part.section, Prodigy):
+        optimizer = _build_prodigy(part.section, groups)
     else:
         optimizer = _build_builtin(part.section, groups)
     factors = {parameter: each.lr_factor for each in part.groups for parameter in each.parameters.values()}
@@ -134,6 +136,17 @@ def _build_builtin(config: OptimizerConfig, groups: list[dict[str, Any]]) -> Opt
                 groups, lr=config.lr, alpha=config.alpha, momentum=config.momentum, eps=config.eps,
                 weight_decay=decay, foreach=True,
             )  # fmt: skip
+
+
+def _build_prodigy(config: Prodigy, groups: list[dict[str, Any]]) -> Optimizer:
+    """Build the optimizer of the package prodigyopt. Weight decay is given by group: as an argument, it is printed."""
+    factory = load_user_object("optimizer.name", "prodigyopt:Prodigy")
+    optimizer: Optimizer = factory(
+        [{"weight_decay": config.weight_decay, **each} for each in groups], lr=config.lr, betas=config.betas,
+        eps=config.eps, d0=config.d0, d_coef=config.d_coef, use_bias_correction=config.use_bias_correction,
+        safeguard_warmup=config.safeguard_warmup,
+    )  # fmt: skip
+    return optimizer
 
 
 def _build_custom(key: str, config: CustomOptimizer, groups: list[dict[str, Any]]) -> Optimizer:

@@ -66,7 +66,7 @@ def test_every_image_set_has_a_published_form() -> None:
 def test_every_optimizer_can_be_built(name: str) -> None:
     from structlearn.hpc.methods import build_optimizer
 
-    own = {} if name.startswith("alrao") else {"lr": 0.25}  # there it is a factor on all rates
+    own = {} if name.startswith(("alrao", "auto")) else {"lr": 0.25}  # there it is a factor on all rates
     chosen = validate_config({"optimizer": {"name": name, **own, "weight_decay": 0.125}}).optimizer
     made = build_optimizer.build_optimizer(chosen, torch.nn.Linear(3, 1))
     (group,) = made.param_groups

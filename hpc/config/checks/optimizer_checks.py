@@ -4,9 +4,11 @@ from collections.abc import Iterator
 
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Gossip
-from structlearn.hpc.config.sections.optimizer import PerUnit, Sgd, custom_optimizers, group_optimizer
+from structlearn.hpc.config.sections.optimizer import PerUnit, Prodigy, Sgd, custom_optimizers, group_optimizer
 from structlearn.hpc.config.sections.pruning import uses_proximal_steps
 from structlearn.methods.penalties import KinkedPenalty
+from structlearn.methods.schedule_free import ScheduleFreeMethod
+from structlearn.methods.sparsity import ticket
 from structlearn.methods.unit_pruning import UnitPruning
 
 
@@ -20,7 +22,17 @@ def optimizer_problems(config: Config) -> Iterator[str]:
                 f"another optimizer, or leave {key} out"
             )
         return
+    if isinstance(optimizer, ScheduleFreeMethod):
+        yield from _schedule_free_problems(config)
+    if isinstance(optimizer, Prodigy):
+        yield from _prodigy_problems(config)
     for number, group in enumerate(optimizer.groups):
+        if group.name is not None and isinstance(optimizer, ScheduleFreeMethod):
+            yield (
+                f"optimizer.groups.{number}.name: got {group.name}, but {optimizer.name} averages all weights, which "
+                f"needs one optimizer for them; leave the group's name out, or take optimizer.name: adamw"
+            )
+            continue
         try:
             section = group_optimizer(optimizer, group)
         except ValueError as error:
@@ -34,6 +46,46 @@ def optimizer_problems(config: Config) -> Iterator[str]:
         yield (
             "exchange.momentum: mix sends the optimizer's state, which sparsity discards for a custom optimizer; take "
             "a built-in one, or set exchange.momentum: keep"
+        )
+
+
+def _schedule_free_problems(config: Config) -> Iterator[str]:
+    """Check that nothing replaces or discards the average of a Schedule-Free optimizer."""
+    name = config.optimizer.name
+    for key in (key for key in ("ema", "swa") if getattr(config, key) is not None):
+        yield (
+            f"{key}: optimizer.name: {name} already evaluates and exports an average of the weights; leave {key} out, "
+            f"or take another optimizer"
+        )
+    if getattr(config.exchange, "momentum", None) == "reset":
+        yield (
+            f"exchange.momentum: reset would discard the average of the weights, which optimizer.name: {name} keeps "
+            f"in its state; take keep or mix"
+        )
+
+
+def _prodigy_problems(config: Config) -> Iterator[str]:
+    """Check that nothing needs to cut, mix or reset Prodigy's state, or to give it several learning rates."""
+    if isinstance(config.sparsity, ticket):
+        yield (
+            "sparsity.name: ticket restarts the optimizer at each level, and prodigy cannot restart its estimate of "
+            "the learning rate; take optimizer.name: auto, or another sparsity"
+        )
+    elif isinstance(config.pruning, UnitPruning) or (config.sparsity and config.sparsity.remove_units):
+        key, remedy = ("sparsity.remove_units", "set it false") if config.sparsity else ("pruning", "leave it out")
+        yield (
+            f"{key}: optimizer.name: prodigy keeps flat copies of the weights, from which units cannot be removed; "
+            f"{remedy}, or take optimizer.name: auto"
+        )
+    if (momentum := getattr(config.exchange, "momentum", "keep")) != "keep":
+        yield (
+            f"exchange.momentum: got {momentum}, but the state of optimizer.name: prodigy holds the initial weights, "
+            f"and is scaled by each rank's own learning rate; take keep"
+        )
+    if config.optimizer.layer_decay:
+        yield (
+            "optimizer.layer_decay: prodigy has one learning rate for all parameters; leave layer_decay out, or take "
+            "optimizer.name: auto"
         )
 
 

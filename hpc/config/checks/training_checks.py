@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Sync, count_workers
 from structlearn.hpc.config.sections.lr_schedule import WARMUP_KEYS, PlateauSchedule, StepSchedule, WsdSchedule
-from structlearn.hpc.config.sections.optimizer import Alrao, AlraoAdam, PerUnit, Sgd
+from structlearn.hpc.config.sections.optimizer import Alrao, AlraoAdam, Auto, PerUnit, Prodigy, Sgd
 from structlearn.methods.unit_pruning import UnitPruning
 
 
@@ -123,6 +123,11 @@ def record_problems(config: Config, ranks: int) -> Iterator[str]:
         yield (
             f"record.smoothness_every: it tries multiples of the learning rate, and {config.optimizer.name} has one "
             f"for each unit; take another optimizer, or leave it out"
+        )
+    if isinstance(config.optimizer, Auto | Prodigy):
+        yield (
+            f"record.smoothness_every: it tries multiples of optimizer.lr, and {config.optimizer.name} chooses its "
+            f"learning rate itself; take another optimizer, or leave it out"
         )
     if count_workers(exchange, ranks) < ranks:
         yield (

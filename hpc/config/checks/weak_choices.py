@@ -8,9 +8,9 @@ from structlearn.hpc.config.checks.model_checks import has_scaled_layers
 from structlearn.hpc.config.derived_defaults import SCALED_LAYER_LRS
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Downpour, count_workers
-from structlearn.hpc.config.sections.lr_schedule import CustomSchedule, goes_by_step
+from structlearn.hpc.config.sections.lr_schedule import WARMUP_KEYS, CustomSchedule, goes_by_step
 from structlearn.hpc.config.sections.model import AlexNet, Cnn, Mlp, effective_norm, uses_small_stem
-from structlearn.hpc.config.sections.optimizer import AlraoAdam, CustomOptimizer, Sgd
+from structlearn.hpc.config.sections.optimizer import AlraoAdam, Auto, CustomOptimizer, Sgd
 from structlearn.methods.scala import Scaled
 from structlearn.methods.unit_pruning import UnitPruning
 
@@ -98,7 +98,15 @@ def _init_warnings(config: Config) -> Iterator[str]:
 
 
 def _schedule_warnings(config: Config) -> Iterator[str]:
-    """Yield a warning if a schedule by epoch has no effect, or if one by step seems to be meant by epoch."""
+    """Yield a warning if a schedule is not needed or has no effect, or if one by step seems to be meant by epoch."""
+    given_keys = ["name"] * (config.schedule.name != "constant")
+    given_keys += [key for key in WARMUP_KEYS if getattr(config.schedule, key)]
+    if isinstance(config.optimizer, Auto) and given_keys:
+        yield (
+            f"schedule.{given_keys[0]}: optimizer.name: auto needs neither a schedule nor a warm-up; this one is "
+            f"applied as a factor on the rate that it chooses, so leave schedule out unless you want that"
+        )
+        return
     by_step = goes_by_step(config.schedule, budget_in_steps=config.steps is not None)
     if config.epochs == 1 and hasattr(config.schedule, "interval") and not by_step:
         yield (

@@ -165,6 +165,29 @@ class ScheduleFree(methods.schedule_free, OptimizerSection):
 
 
 @section
+class Prodigy(OptimizerSection):
+    """Prodigy (Mishchenko and Defazio 2024): Adam that estimates its learning rate ([more](optimizers.md#prodigy))."""
+
+    name: Literal["prodigy"] = "prodigy"
+    weight_decay: NonNegative = 0.0
+    """Decoupled weight decay, as in AdamW."""
+    lr: Positive = 1.0
+    """Factor on the estimated learning rate."""
+    betas: tuple[Fraction, Fraction] = defaults.ADAM_BETAS
+    """Decay rates of the two running averages."""
+    eps: Positive = defaults.ADAM_EPS
+    """Small number added to the denominator of the step."""
+    d0: Positive = 1e-6
+    """The first estimate of the learning rate."""
+    d_coef: Positive = 1.0
+    """Factor inside the estimate; its authors advise changing this, not `lr`."""
+    use_bias_correction: Flag = False
+    """Use Adam's bias correction."""
+    safeguard_warmup: Flag = False
+    """Keep a warm-up from inflating the estimate."""
+
+
+@section
 class CustomOptimizer(CustomSection, OptimizerSection):
     """Any optimizer class or factory, such as `torch.optim:NAdam`. It is called with the parameters and all other keys.
 
@@ -188,6 +211,7 @@ OptimizerConfig = Annotated[
     | Annotated[RmsProp, Tag("rmsprop")]
     | Annotated[Auto, Tag("auto")]
     | Annotated[ScheduleFree, Tag("schedule_free")]
+    | Annotated[Prodigy, Tag("prodigy")]
     | Annotated[Alrao, Tag("alrao")]
     | Annotated[AlraoAdam, Tag("alrao-adam")]
     | Annotated[CustomOptimizer, Tag(CUSTOM_TAG)],
@@ -219,6 +243,11 @@ def group_optimizer(config: OptimizerConfig, group: ParamGroup) -> OptimizerConf
             raise ValueError(f"name: got {name!r}; allowed: {names}, or package.module:Class")
         config = kind(**alias.implies) if alias else kind()
     allowed = [each.name for each in fields(config) if each.name not in {*_SECTION_KEYS, "decoupled"}]
+    if isinstance(config, Auto | Prodigy) and (shared := sorted(options.keys() - {"weight_decay"})):
+        raise ValueError(
+            f"{shared[0]}: {config.name} chooses its steps for all parameters together, so a group takes only "
+            f"weight_decay and decay; leave {shared[0]} out, or take optimizer.name: schedule_free or adamw"
+        )
     if unknown := sorted(options.keys() - set(allowed)):
         raise ValueError(f"unknown key {unknown[0]}; allowed: match, ndim, name, decay, {', '.join(allowed)}")
     return replace(config, groups=(), **options)

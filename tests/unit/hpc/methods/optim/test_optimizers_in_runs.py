@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from prodigyopt import Prodigy
 from torch import nn, optim
 from torch.nn import functional
 
@@ -146,6 +147,8 @@ def by_layer(model):
 
 
 HEAD_APART = {"groups": [{"match": "head.*", "lr": 0.1, "momentum": 0.5}, {"match": "head.bias", "lr": 9}]}
+PRODIGY = {"lr": 0.5, "betas": (0.8, 0.9), "eps": 1e-6, "weight_decay": 0.1, "d0": 1e-4, "d_coef": 2.0}
+PRODIGY |= {"use_bias_correction": True, "safeguard_warmup": True}
 REFERENCES = [
     (NADAM, lambda model: [optim.NAdam(model.parameters(), lr=0.002)]),
     ({"name": "torch.optim:AdamW"}, lambda model: [optim.AdamW(model.parameters())]),
@@ -153,6 +156,8 @@ REFERENCES = [
     ({"name": "torch.optim:RAdam", "betas": [0.5, 0.9], "weight_decay": 1, "decay": "weights"}, vectors_undecayed),
     ({"name": "torch.optim:NAdam", "layer_decay": 0.5}, by_layer),
     (HEAD_APART, head_apart),
+    ({"name": "prodigy"}, lambda model: [Prodigy(model.parameters())]),
+    ({"name": "prodigy", **PRODIGY}, lambda model: [Prodigy(model.parameters(), **PRODIGY)]),
     pytest.param(MUON, muon_and_adamw, marks=needs_muon),
 ]
 
@@ -219,6 +224,8 @@ REFUSALS = [
     (named("torch.optim:Rprop", exchange={"name": "gossip", "rho": 0.5, "momentum": "mix"}), "momentum: keep"),
     (named("torch.optim:AdamW", pruning={"name": "shrinknets"}), "set weight_decay=0"),
     (named("torch.optim:SGD", penalties=[{"name": "l1", "proximal": True}]), "use sgd"),
+    (named("prodigy", sparsity={"name": "ticket", "remove_units": False}), "sparsity.name: ticket restarts"),
+    (named("schedulefree:AdamWScheduleFree"), "take optimizer.name: schedule_free or auto"),
     (named("alrao", compute=FLOAT16), "take bfloat16"),
     (named("alrao", model={**MLP, "freeze": ["head"]}), "includes the output layer"),
     ({"optimizer": {**NADAM, "momentun": 0.9}}, "refused .*momentun"),
@@ -246,6 +253,21 @@ def test_what_cannot_work_is_one_error_before_the_first_step(tmp_path, sections,
     with pytest.raises(ConfigError, match=message) as caught:
         start(tmp_path, **sections)
     assert len(caught.value.problems) == 1
+
+
+@pytest.mark.parametrize(("name", "lr"), [("auto", 1.0), ("schedule_free", 0.0025)])
+def test_schedule_free_optimizers_take_groups_and_layer_decay(tmp_path, name, lr):
+    sections = groups({"match": "head", "weight_decay": 0.5}, name=name, weight_decay=0.1, decay="weights")
+    sections["optimizer"]["layer_decay"] = 0.5
+    components = finish(start(tmp_path, epochs=1, **sections)).components
+    found = {each: (g["lr"], g["weight_decay"]) for g in components.optimizer.param_groups for each in g["params"]}
+    head, first = components.model.head, components.model.features[1]
+    assert [found[each] for each in (head.weight, head.bias, first.weight)] == [(lr, 0.5), (lr, 0), (lr / 4, 0.1)]
+
+
+def test_prodigy_leaves_standard_output_to_the_summary(tmp_path, capsys):
+    start(tmp_path, notify=lambda _: None, optimizer={"name": "prodigy", "weight_decay": 0.1})
+    assert not capsys.readouterr().out
 
 
 def test_patterns_name_the_parameters_as_they_were_before_methods_wrapped_the_layers(tmp_path):
