@@ -15,11 +15,11 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.components import Components
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG
 from structlearn.hpc.data.loading.batch_loader import Batch
+from structlearn.hpc.divergence import DivergenceRecovery
 from structlearn.hpc.errors import RankTimeoutError, RunError
 from structlearn.hpc.exchange import Pause
 from structlearn.hpc.methods.torch_state import state_checksum
 from structlearn.hpc.methods.weight_averaging import batch_norm_inputs, use_evaluation_weights
-from structlearn.hpc.recovery.divergence import DivergenceRecovery
 from structlearn.hpc.reporting.phase_timer import PhaseTimer
 from structlearn.hpc.reporting.progress_display import ProgressDisplay
 from structlearn.hpc.reporting.reporter import Reporter
@@ -112,8 +112,7 @@ class Engine:
             self.reporter.write_heartbeat("bringing messages to rest")
             exchange.quiesce()
             progress.step = exchange.global_step(self.state.local_steps)
-            if self._divergence.at_pause(pause):
-                continue
+            pause = self._divergence.at_pause(pause)
             if pause is not Pause.EPOCH and callbacks.agree_on_stop(self.components.comm):
                 return Pause.EPOCH  # a short one, with which the run ends
             if pause is not Pause.SAVE:

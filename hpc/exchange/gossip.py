@@ -19,6 +19,7 @@ from structlearn.hpc.exchange.gossip_peers import GossipDraws, build_peer_select
 from structlearn.hpc.exchange.messages.exchanged_tensors import (
     UntrainedTensors,
     averages_by_parameter,
+    init_leads,
     init_optimizer_state,
     message_dtype,
     running_averages,
@@ -53,7 +54,8 @@ class GossipStrategy(AsynchronousExchange):
     Args:
         comm: the communicator of all ranks.
         model: this rank's model.
-        optimizer: its optimizer, whose running averages are sent with the parameters under ``momentum: mix``.
+        optimizer: its optimizer, whose running averages are sent with the parameters under ``momentum: mix``. A
+            Schedule-Free optimizer's leads are always sent.
         config: the section ``exchange``.
         pause_schedule: when the ranks pause.
         seed: the run's seed.
@@ -82,7 +84,7 @@ class GossipStrategy(AsynchronousExchange):
         self._inboxes: list[Message] = []
         self._deferred: list[Message] = []
         """Messages from a newer structure version than this rank's."""
-        self._optimizer, self._config = optimizer, config
+        self._optimizer, self._config, self._leads_only = optimizer, config, config.momentum != "mix"
         double = config.payload == "float32" and message_dtype(model, []) == torch.float64
         self._payload: Payload = "float64" if double else config.payload
         self.push_sum_weights = [push_sum.INITIAL_WEIGHT] * config.slices
@@ -178,7 +180,7 @@ class GossipStrategy(AsynchronousExchange):
         received = flat_layouts[header.slice].unflatten(message.received_flat(layouts[header.slice]))
         for structure in range(header.structure, self.structure_version):
             received = self._old_structures[structure][1](received)
-        tensors = tensors_by_key(self.model, self._mixed_optimizer)
+        tensors = tensors_by_key(self.model, self._optimizer, leads_only=self._leads_only)
         with self._untrained_tensors().keeping_constants([tensors[key] for key in received], list(received.values())):
             for key, value in received.items():
                 tensors[key].lerp_(value.to(tensors[key].dtype), fraction)
@@ -194,21 +196,17 @@ class GossipStrategy(AsynchronousExchange):
 
     # --- messages ---------------------------------------------------------------------------------------
 
-    @property
-    def _mixed_optimizer(self) -> Optimizer | None:
-        """The optimizer if its running averages are sent, else None."""
-        return self._optimizer if self._config.momentum == "mix" else None
-
     def _slice_views(self) -> list[list[torch.Tensor]]:
         """Return views of the values that are sent, in slices."""
-        averages = averages_by_parameter(self._optimizer) if self._mixed_optimizer is not None else {}
+        averages = averages_by_parameter(self._optimizer, leads_only=self._leads_only)
         return slice_views(weights_and_buffers(self.model), self._slice_ends, averages)
 
     def _untrained_tensors(self) -> UntrainedTensors:
         return UntrainedTensors(self.model, running_averages(self._optimizer))
 
     def _open_transport(self, options: TransportOptions) -> GossipTransport:
-        if self._mixed_optimizer is not None:
+        init_leads(self._optimizer)
+        if not self._leads_only:
             init_optimizer_state(self._optimizer)
         self._bindings.restore()
         self._flat_layouts = self._slice_layouts()
@@ -220,7 +218,7 @@ class GossipStrategy(AsynchronousExchange):
         """Return the layout of each slice of the current model; empty if the model is never pruned."""
         if isinstance(self._slice_ends, int):
             return []
-        tensors = tensors_by_key(self.model, self._mixed_optimizer)
+        tensors = tensors_by_key(self.model, self._optimizer, leads_only=self._leads_only)
         return [
             FlatLayout({key: tensors[key] for key in keys}) for keys in keys_by_slice(list(tensors), self._slice_ends)
         ]

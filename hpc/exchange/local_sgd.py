@@ -12,6 +12,7 @@ from structlearn.hpc.config.sections.exchange import PerSyn as PerSynConfig
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.exchange.messages.exchanged_tensors import (
     UntrainedTensors,
+    init_leads,
     running_averages,
     same_on_all_ranks,
     weights_and_buffers,
@@ -34,7 +35,8 @@ class LocalSgdStrategy(SynchronousExchange):
     agree, also after a resume.
 
     ``momentum: keep`` leaves the optimizer's running averages local, as in Blot 2018; ``mix`` averages them with the
-    weights; ``reset`` zeroes them.
+    weights; ``reset`` zeroes them. A Schedule-Free optimizer's leads are always averaged, so that both of its weight
+    sequences are.
 
     Args:
         comm: the communicator of all ranks.
@@ -72,9 +74,10 @@ class LocalSgdStrategy(SynchronousExchange):
         values = weights_and_buffers(self.model)
         same = self._find_constants(values)
         constants = [each.clone() for each in same]
-        if self._momentum == "mix":
-            values += running_averages(self._optimizer)
-        elif self._momentum == "reset":
+        if self._buffer is None:
+            init_leads(self._optimizer)
+        values += running_averages(self._optimizer, leads_only=self._momentum != "mix")
+        if self._momentum == "reset":
             zero_optimizer_state(self._optimizer)
         if self._buffer is None:  # lazily: the optimizer has no state before its first step
             self._buffer = self._coalesce(values)

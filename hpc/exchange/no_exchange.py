@@ -16,6 +16,9 @@ class NoExchangeStrategy(SynchronousExchange):
     def synchronize(self, step: int) -> None:
         """Exchange nothing."""
 
+    def restart_from_workers(self) -> None:
+        """Leave each rank its own weights."""
+
     def _to_consensus(self, values: list[torch.Tensor]) -> None:
         with self._through_host(values) as flat:
             self.comm.broadcast_(flat, "broadcast rank 0's model")

@@ -165,11 +165,7 @@ class ParameterServerExchange(AsynchronousExchange):
 
     def restructure(self, carry: CutTransform) -> None:
         """Prune the center like the weights. Nothing is in flight; the next :meth:`resume` allocates new messages."""
-        if self._transport is not None:
-            self._transport.close()
-            self._transport = None
-        if self._monitor is not None:
-            self._monitor.discard()
+        self._close_transport()
         super().restructure(carry)
         before = self._layout
         self._read_layout()
@@ -178,7 +174,15 @@ class ParameterServerExchange(AsynchronousExchange):
 
     def reset_to_model(self) -> None:
         """Reinitialize the center from the new weights when the transport is reopened."""
+        self._close_transport()
         self._center = None
+
+    def _close_transport(self) -> None:
+        if self._transport is not None:
+            self._transport.close()
+            self._transport = None
+        if self._monitor is not None:
+            self._monitor.discard()
 
     def _open_transport(self, options: TransportOptions) -> ServerTransport:
         self._bindings.restore()

@@ -219,7 +219,12 @@ class Exchange(ABC):
         self._bindings = BufferBindings(self.model)
 
     def reset_to_model(self) -> None:
-        """Restart from the weights that all ranks have just been given. Called right after :meth:`restructure`."""
+        """Restart from the weights that all ranks have just been given. Called on all ranks at a pause."""
+
+    def restart_from_workers(self) -> None:
+        """Give all ranks the mean of the workers' weights, and forget any other copy. Collective, at a pause."""
+        self.merge_weight_averages(self.rank_local_tensors())
+        self.reset_to_model()
 
     def slices(self, values: list[torch.Tensor]) -> list[list[torch.Tensor]]:
         """Split a model's :func:`weights_and_buffers` into views, one list for each of :meth:`consensus_weights`."""

@@ -1,5 +1,6 @@
 """Merge the per-rank models of a checkpoint into one, to resume with a different number of ranks."""
 
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -52,9 +53,15 @@ class WeightedMean:
                 value.copy_(exact)
 
 
-def load_merged_average(
-    loaded: LoadedCheckpoint, average: MovingAverage | ScheduleFreeAverage, model: nn.Module, exchange: Exchange
-) -> None:
+def _like_model(values: Mapping[str, torch.Tensor], model: nn.Module) -> list[torch.Tensor]:
+    """Return named tensors in the layout of :func:`weights_and_buffers`, with a placeholder for each missing one."""
+    return [  # a tied buffer has one average, and an entry under each of its names
+        real_view(values[name]) if name in values else value.clone()
+        for (name, _), value in tensors_by_key(model).items()
+    ]
+
+
+def load_merged_average(loaded: LoadedCheckpoint, average: MovingAverage, model: nn.Module, exchange: Exchange) -> None:
     """Load the mean of a checkpoint's weight averages (``ema``, ``swa``), weighted as in :func:`load_consensus`.
 
     Ranks that take no steps, such as a dedicated parameter server, do not count.
@@ -66,11 +73,8 @@ def load_merged_average(
         if (kept := join_average_state(loaded.shared, per_rank)) and kept["steps"] and any(shares):
             ranks.append((kept, shares))
     whole = [sum(of_slice) for of_slice in zip(*(shares for _, shares in ranks), strict=True)]
-    values = [  # a tied buffer has one average, and an entry under each of its names
-        real_view(average.values[name]) if name in average.values else value.clone()
-        for (name, _), value in tensors_by_key(model).items()
-    ]
-    mean, steps = WeightedMean(values, exchange), max((kept["steps"] for kept, _ in ranks), default=0)
+    mean = WeightedMean(_like_model(average.values, model), exchange)
+    steps = max((kept["steps"] for kept, _ in ranks), default=0)
     for kept, shares in ranks:
         average.load_state_dict({**kept, "steps": steps})
         mean.add([share / total for share, total in zip(shares, whole, strict=True)])
@@ -121,3 +125,60 @@ def load_consensus(loaded: LoadedCheckpoint, model: nn.Module, optimizer: Optimi
     if isinstance(optimizer, PerUnit) and drawn is not None:  # each rank keeps the rates that it drew
         optimizer.redraw(drawn)
     return steps
+
+
+def load_schedule_free_mean(loaded: LoadedCheckpoint, average: ScheduleFreeAverage, exchange: Exchange) -> int:
+    """Load the mean of the workers of a checkpoint with a Schedule-Free optimizer, in place of :func:`load_consensus`.
+
+    Weights, optimizer state and last good state are all weighted as in evaluation, so the new average is the model that
+    was evaluated. A center variable is not used: it has no lead, and its distance from the workers would move the
+    average. Step counts and the learning rate are those of the last worker.
+
+    Returns:
+        The total number of steps taken by the checkpoint's ranks.
+    """
+    model, optimizer = average.model, average.optimizer
+    taken, shares = [], {}
+    for rank in range(loaded.world_size):
+        per_rank = loaded.read_rank_state(rank)
+        taken.append(per_rank["taken"])
+        shares[rank] = exchange.consensus_weights(per_rank["exchange"], rank, loaded.world_size)
+    shares = {rank: each for rank, each in shares.items() if any(each)}
+    shares = {rank: each for rank, each in shares.items() if taken[rank]} or shares  # without a dedicated server
+    whole = [sum(of_slice) for of_slice in zip(*shares.values(), strict=True)]
+    means = [WeightedMean(each, exchange) for each in (weights_and_buffers(model), _like_model(average.values, model))]
+    held: dict[tuple[str, str], torch.Tensor] = {}  # loading replaces the optimizer's tensors
+    for rank, of_rank in shares.items():
+        per_rank = loaded.read_rank_state(rank)
+        network = (loaded.shared if exchange.replicated else per_rank)["network"]
+        model.load_state_dict({**network["parameters"], **per_rank["buffers"]})
+        load_optimizer_state(optimizer, network["optimizer"])
+        optimizer.init_state()
+        average.load_state_dict(join_average_state(loaded.shared, per_rank))
+        if held:
+            for key, value in _state_by_name(average).items():
+                held[key].copy_(value)
+        else:
+            held = {key: value.clone() for key, value in _state_by_name(average).items()}
+            for kind in {kind for _, kind in held}:
+                named = {name: value for (name, other), value in held.items() if other == kind}
+                means.append(WeightedMean(_like_model(named, model), exchange))
+        for mean in means:
+            mean.add([share / total for share, total in zip(of_rank, whole, strict=True)])
+    for mean in means:
+        mean.write_back()
+    for key, value in _state_by_name(average).items():
+        value.copy_(held[key])
+    for norm in spectral_norms(model) if len(shares) > 1 and not exchange.replicated else ():
+        norm.refit()
+    return sum(taken)
+
+
+def _state_by_name(average: ScheduleFreeAverage) -> dict[tuple[str, str], torch.Tensor]:
+    """Return the optimizer's leads and squared gradients, by (name of the parameter, key in its state)."""
+    return {
+        (name, key): value
+        for name, parameter in average.model.named_parameters()
+        for key, value in average.optimizer.state.get(parameter, {}).items()
+        if key != "step"
+    }

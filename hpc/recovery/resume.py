@@ -18,10 +18,11 @@ from structlearn.hpc.files.checkpoints.manager import LoadedCheckpoint
 from structlearn.hpc.methods.code_change_probe import probes_differ
 from structlearn.hpc.methods.torch_state import load_optimizer_state, set_rng_states
 from structlearn.hpc.methods.weight_averaging import find_weight_average, join_average_state
-from structlearn.hpc.recovery.merge_ranks import load_consensus, load_merged_average
+from structlearn.hpc.recovery.merge_ranks import load_consensus, load_merged_average, load_schedule_free_mean
 from structlearn.hpc.recovery.survivor_agreement import SurvivorAgreement
 from structlearn.hpc.run_folder import INHERITED_FILE
 from structlearn.hpc.run_state import RunProgress, RunState, build_schedule
+from structlearn.schedule_free import ScheduleFreeAverage
 
 
 def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigChange]:
@@ -210,9 +211,12 @@ def _load_merged_state(
         epoch_steps: total steps of the checkpoint's ranks in one epoch.
     """
     average = find_weight_average(components.training)
-    if average is not None:
-        load_merged_average(loaded, average, components.model, saved_exchange)
-    steps = load_consensus(loaded, components.model, components.optimizer, saved_exchange)
+    if isinstance(average, ScheduleFreeAverage):
+        steps = load_schedule_free_mean(loaded, average, saved_exchange)
+    else:
+        if average is not None:
+            load_merged_average(loaded, average, components.model, saved_exchange)
+        steps = load_consensus(loaded, components.model, components.optimizer, saved_exchange)
     if state.scaler.enabled:  # the last rank is never a dedicated server
         state.scaler.load_state_dict(loaded.read_rank_state(loaded.world_size - 1).get("scaler", {}))
     if average is not None and not average.steps:  # the run was stopped before its first step

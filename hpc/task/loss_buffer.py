@@ -39,12 +39,23 @@ class LossBuffer:
         """Return whether all losses are finite. Synchronizes with the device."""
         return bool(self._values[: self._count].isfinite().all())
 
-    def undo(self, steps: int, fallback: float) -> None:
-        """Replace the last ``steps`` losses, and any that is not finite, by the loss before them or ``fallback``."""
+    def is_empty(self) -> bool:
+        """Return whether no step has a loss. Synchronizes with the device."""
+        return not len(_drop_empty_steps(self._values[: self._count]))
+
+    def undo(self, steps: int, earlier: float | None) -> None:
+        """Replace the last ``steps`` losses, and any that is not finite, by the loss from before those steps.
+
+        Args:
+            steps: how many steps were undone.
+            earlier: the loss from before all steps of this buffer. None: the run began here, with its first finite
+                loss; if there is none, the steps are left without a loss.
+        """
         values, first = self._values[: self._count], max(0, self._count - steps)
-        finite = values[:first][values[:first].isfinite()]
-        values[first:] = math.nan
-        values[~values.isfinite()] = finite[-1] if len(finite) else fallback
+        usable = values.abs() < NO_LOSS
+        before = values[:first][usable[:first]][-1:].tolist()
+        candidates = [*before, *([] if earlier is None else [earlier]), *values[usable][:1].tolist(), NO_LOSS]
+        values[~values.isfinite()] = values[first:] = candidates[0]
 
     def reduce_and_reset(self, comm: Communicator, every: int | None) -> tuple[float, list[float]]:
         """Return (mean over all steps of all ranks, means over windows of ``every`` steps), and reset. Collective.

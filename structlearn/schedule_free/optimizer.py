@@ -73,6 +73,20 @@ class ScheduleFreeAdamW(Optimizer):
             for value in state.values():
                 value.zero_()
 
+    def init_state(self) -> None:
+        """Allocate the state of all parameters now, instead of at their first gradients."""
+        for group in self.param_groups:
+            for each in group["params"]:
+                self._init_state_of(each)
+
+    def _init_state_of(self, parameter: Tensor) -> None:
+        if not self.state[parameter]:
+            self.state[parameter] = {
+                "step": torch.zeros((), dtype=torch.float32, device=parameter.device),
+                LEAD: torch.zeros_like(parameter),
+                "exp_avg_sq": torch.zeros_like(parameter),
+            }
+
     def lead(self, parameter: Tensor) -> Tensor | None:
         """Return a parameter minus its average; None if it has taken no step."""
         return self.state[parameter].get(LEAD) if parameter in self.state else None
@@ -93,13 +107,7 @@ class ScheduleFreeAdamW(Optimizer):
         for each in group["params"]:
             if each.grad is not None:
                 by_factor[self.factors.get(each, 1.0)].append(each)
-                if not self.state[each]:
-                    step = torch.zeros((), dtype=torch.float32, device=each.device)
-                    self.state[each] = {
-                        "step": step,
-                        LEAD: torch.zeros_like(each),
-                        "exp_avg_sq": torch.zeros_like(each),
-                    }
+                self._init_state_of(each)
         if not group["lr"]:
             return
         group["steps"] += 1

@@ -34,10 +34,8 @@ class GradientScaler:
     """
 
     def __init__(self, optimizer: Optimizer, device: torch.device, *, enabled: bool) -> None:
-        self._optimizer, self.enabled = optimizer, enabled
-        self._scaler = GradScaler(device.type, enabled=enabled)
-        self._scale = self._scaler.get_scale()
-        self._last_loss_finite = True
+        self._optimizer, self._device, self.enabled = optimizer, device, enabled
+        self.reset()
         self.overflowed = False
         """Whether the gradients of the latest step were not finite."""
         trained = (each for group in optimizer.param_groups for each in group["params"])
@@ -46,6 +44,17 @@ class GradientScaler:
                 f"compute.precision: float16 needs trained weights in float32, but the model has some in "
                 f"{dtypes.pop()}; convert them with model.float(), or take another precision"
             )
+
+    def reset(self) -> None:
+        """Return to the initial scale."""
+        self._scaler = GradScaler(self._device.type, enabled=self.enabled)
+        self._scale = self._scaler.get_scale()
+        self._last_loss_finite = True
+
+    @property
+    def exhausted(self) -> bool:
+        """Whether the gradients have overflowed at every scale."""
+        return self._scale < MIN_SCALE
 
     def scale(self, loss: Tensor) -> Tensor:
         """Return the loss to call ``backward`` on."""
@@ -67,7 +76,7 @@ class GradientScaler:
         """
         if self.overflowed:
             forgiven, self._last_loss_finite = self._last_loss_finite, bool(loss.isfinite())
-            if self._scale < MIN_SCALE:
+            if self.exhausted:
                 loss = torch.full_like(loss, math.nan)
             elif forgiven and not self._last_loss_finite:
                 loss = torch.tensor(NO_LOSS)
