@@ -19,7 +19,7 @@ accelerator = Accelerator()
 training, test = load()
 run = structlearn.prepare(
     network().to(accelerator.device),
-    m.alrao(lr_min=1e-3, lr_max=1.0, momentum=0.9),
+    m.auto(),
     m.norm(strength=3e-4, threshold=0.05),
     example=training.tensors[0][:2],
 )

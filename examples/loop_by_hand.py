@@ -3,14 +3,13 @@
     python examples/loop_by_hand.py [--compile]
 
 The loss comes from `run.loss`, and `run.end_epoch` removes units; all else is as without structlearn. The penalty acts
-once a step, whatever was accumulated, clipped or scaled before.
+once a step, whatever was accumulated or scaled before.
 """
 
 import sys
 
 import torch
 from digits import load, network, tell
-from torch import nn
 from torch.utils.data import DataLoader
 
 import structlearn
@@ -23,11 +22,13 @@ device = "cuda" if torch.cuda.is_available() else "cpu"
 training, test = load()
 run = structlearn.prepare(
     network().to(device),
-    m.norm(strength=5e-4, threshold=1e-3, every_epochs=3),
+    m.auto(),
+    m.norm(strength=5e-4, threshold=0.05, every_epochs=3),
     m.shade(strength=1e-4),
+    m.clip(norm=1.0),
     example=training.tensors[0][:2],
 )
-optimizer = run.optimizer(torch.optim.SGD, lr=0.2, momentum=0.9)
+optimizer = run.optimizer()
 scaler = torch.amp.GradScaler(device)
 model = torch.compile(run.model) if "--compile" in sys.argv else run.model  # compiled again after each cut
 
@@ -38,8 +39,6 @@ for epoch in range(1, 11):
             loss = run.loss(model(images.to(device)), labels.to(device))
         scaler.scale(loss / ACCUMULATE).backward()
         if number % ACCUMULATE == 0:
-            scaler.unscale_(optimizer)
-            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             scaler.step(optimizer)
             scaler.update()
             optimizer.zero_grad()

@@ -19,9 +19,14 @@ distributed.init_process_group("gloo")
 torch.manual_seed(0)
 training, test = load()
 run = structlearn.prepare(
-    network(), m.norm(strength=5e-4), m.maxmin(), m.clip(norm=1.0), example=training.tensors[0][:2]
+    network(),
+    m.auto(),
+    m.norm(strength=5e-4, threshold=0.05),
+    m.maxmin(),
+    m.clip(norm=1.0),
+    example=training.tensors[0][:2],
 )
-optimizer = run.optimizer(torch.optim.SGD, lr=0.2, momentum=0.9)
+optimizer = run.optimizer()
 model = DistributedDataParallel(run.model)
 sampler = DistributedSampler(training)  # each process has its share of the samples
 

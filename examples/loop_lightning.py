@@ -20,14 +20,14 @@ class Digits(lightning.LightningModule):
 
     def __init__(self, net: nn.Module, example: Tensor) -> None:
         super().__init__()
-        self.run = structlearn.prepare(net, m.norm(strength=5e-4), m.ema(decay=0.99), example=example)
+        self.run = structlearn.prepare(net, m.auto(), m.norm(strength=5e-4, threshold=0.05), example=example)
         self.model = self.run.model
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
         """Return the optimiser; by now the network is on its device."""
         if self.trainer.world_size > 1:
             raise ValueError("Lightning cannot wrap a network again after units were removed; use devices=1")
-        return self.run.optimizer(torch.optim.SGD, lr=0.1, momentum=0.9)
+        return self.run.optimizer()
 
     def training_step(self, batch: list[Tensor]) -> Tensor:
         """Return the loss of a batch."""

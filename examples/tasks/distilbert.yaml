@@ -10,7 +10,6 @@ data:
 model:
   name: "transformers:AutoModelForSequenceClassification.from_pretrained"
   pretrained_model_name_or_path: distilbert/distilbert-base-uncased
-optimizer: {name: adamw, lr: 5.0e-5, clip_norm: 1.0}
-schedule: {name: linear, warmup_steps: 10}
+optimizer: {name: auto, clip_norm: 1.0}
 metrics: [f1]
 monitor: valid_f1

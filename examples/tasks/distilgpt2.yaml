@@ -1,4 +1,4 @@
-# Fine-tune distilgpt2 for a number of steps, with a cosine schedule by step.
+# Fine-tune distilgpt2 for a number of steps.
 run_dir: runs/distilgpt2
 steps: 60
 evaluation: {every_steps: 20, samples: 32}
@@ -10,7 +10,6 @@ data:
 model:
   name: "transformers:AutoModelForCausalLM.from_pretrained"
   pretrained_model_name_or_path: distilbert/distilgpt2
-optimizer: {name: adamw, lr: 1.0e-4, clip_norm: 1.0}
-schedule: {name: cosine, warmup_steps: 5}
+optimizer: {name: auto, clip_norm: 1.0}
 metrics: [perplexity]
 monitor: valid_perplexity

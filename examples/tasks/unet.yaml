@@ -3,6 +3,6 @@ run_dir: runs/unet
 epochs: 8
 data: {name: "unet:load", task: segmentation, batch_size: 8}
 model: {name: "unet:UNet"}
-optimizer: {name: adamw, lr: 0.003}
+optimizer: {name: auto}
 metrics: [iou]
 monitor: valid_iou

@@ -4,4 +4,4 @@ epochs: 100
 data: {name: digits}
 model: {name: "vae:Vae", latent: 8}
 task: {name: "vae:Elbo"}
-optimizer: {name: adamw, lr: 0.002}
+optimizer: {name: auto}
