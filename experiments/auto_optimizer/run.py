@@ -23,8 +23,11 @@ if TYPE_CHECKING:
     from data import Data
     from torch import nn
 
+    from structlearn.methods.method import Method
+
 SEEDS: Final = (0, 1, 2)
-METHODS: Final = ("auto", "alrao", "alrao_adam")
+METHODS: Final = {"auto": methods.auto(), "alrao": methods.alrao_adam()}
+"""The side `alrao` is the best form of Alrao that `alrao.py` found."""
 SIDES: Final = ("adamw", "adam", "schedule_free", "prodigy", *METHODS)
 RATES: Final = [float(f"{digit}e{power}") for power in range(-6, 1) for digit in (1, 3)]
 """The rates of which AdamW's grid is a stretch."""
@@ -80,28 +83,37 @@ def warmup_cosine(optimizer: torch.optim.Optimizer, warmup: int, steps: int) -> 
     return torch.optim.lr_scheduler.LambdaLR(optimizer, factor)
 
 
-def train_with_method(run: Run, task: Task, model: nn.Module, samples: Data) -> tuple[nn.Module, float | None]:
-    """Train with a method of structlearn at its defaults. Return the model, and the rate that `auto` has chosen."""
-    method = {"auto": methods.auto, "alrao": methods.alrao, "alrao_adam": methods.alrao_adam}[run.side]()
-    training = structlearn.prepare(model, method, example=samples.inputs[:2], task=task.kind, seed=run.seed)
+def train_with_method(
+    method: Method, task: Task, model: nn.Module, samples: Data, seed: int
+) -> tuple[nn.Module, float | None]:
+    """Train with `auto`, or with Alrao and AdamW's schedule. Return the model, and the rate that `auto` has chosen."""
+    training = structlearn.prepare(model, method, example=samples.inputs[:2], task=task.kind, seed=seed)
     optimizer = training.optimizer()
-    for inputs, targets in batches(task, samples, run.seed):
+    scheduler = None if isinstance(method, methods.auto) else warmup_cosine(optimizer, task.steps // 20, task.steps)
+    for inputs, targets in batches(task, samples, seed):
         training.loss(training.model(inputs), targets).backward()
         optimizer.step()
         optimizer.zero_grad()
-    return training.export_model(), training.learning_rate if run.side == "auto" else None
+        if scheduler:
+            scheduler.step()
+    return training.export_model(), None if scheduler else training.learning_rate
+
+
+def set_up(task: Task, folder: Path, seed: int) -> tuple[nn.Module, Data]:
+    """Set up this process for a run, and return the new model and its data."""
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
+    samples = task.data(folder)
+    torch.manual_seed(seed)
+    return task.model().train(), samples
 
 
 def train(run: Run, folder: Path) -> dict[str, Any]:
     """Train and test one model, and return its row."""
-    torch.set_num_threads(1)
-    torch.set_flush_denormal(True)
-    task = TASKS[run.task]
-    samples = task.data(folder)
-    torch.manual_seed(run.seed)
-    model, chosen_lr = task.model().train(), None
+    task, chosen_lr = TASKS[run.task], None
+    model, samples = set_up(task, folder, run.seed)
     if run.side in METHODS:
-        model, chosen_lr = train_with_method(run, task, model, samples)
+        model, chosen_lr = train_with_method(METHODS[run.side], task, model, samples, run.seed)
     else:
         model = train_with_peer(run, task, model, samples)
     loss, accuracy = evaluate(task, model, samples)
