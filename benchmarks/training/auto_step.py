@@ -1,0 +1,168 @@
+"""A whole training step with `methods.auto()` beside a plain loop with fused AdamW.
+
+    python -m benchmarks.training.auto_step [--rounds 9] [--only MLP]
+
+One core, one thread. `auto`'s step counter is set past the steps in which it chooses its rate. From then on it measures
+the gradient every 16 steps, and copies the weights every 64, so the sides take turns after 64 steps. BERT's take turns
+after each step; its measurements and copies are timed alone, and their share is added.
+
+The probe is the more frequent measurement in the first 200 steps. It takes no training steps of its own. Its cost is
+that of all its measurements and copies, in plain steps. With ``--only`` no file is written.
+"""
+
+import copy
+import statistics
+import time
+from collections.abc import Callable
+from functools import partial
+from itertools import cycle, islice
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
+from transformers import BertConfig, BertForSequenceClassification, GPT2Config, GPT2LMHeadModel
+
+import structlearn
+from benchmarks.measure import format_median, format_ratio, interleave, make_parser, pin_to_one_core, publish_table
+from structlearn import methods, models
+from structlearn.schedule_free.auto_rate import CHECK_EVERY, PROBE_EVERY, SNAPSHOT_EVERY, AutoRate
+from structlearn.schedule_free.rate_probe import PROBE_STEPS
+
+STEADY = (PROBE_STEPS // SNAPSHOT_EVERY + 1) * SNAPSHOT_EVERY
+"""The first step with a copy after the probe."""
+Batch = tuple[Tensor, Tensor] | dict[str, Tensor]
+
+
+class Case(NamedTuple):
+    """A model, a source of random batches, and the steps of one turn."""
+
+    title: str
+    model: Callable[[], nn.Module]
+    batch: Callable[[], Batch]
+    steps: int = SNAPSHOT_EVERY
+
+
+def cnn() -> nn.Module:
+    layers: list[nn.Module] = []
+    for before, after, stride in ((3, 16, 1), (16, 32, 2), (32, 64, 2), (64, 64, 2)):
+        layers += [nn.Conv2d(before, after, 3, stride, padding=1, bias=False), nn.BatchNorm2d(after), nn.ReLU()]
+    return nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, 10))
+
+
+def gpt() -> nn.Module:
+    sizes = {"vocab_size": 65, "n_positions": 64, "n_embd": 64, "n_layer": 2, "n_head": 4}
+    dropout = dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), 0.0)
+    return GPT2LMHeadModel(GPT2Config(**sizes, **dropout, bos_token_id=0, eos_token_id=0, use_cache=False))
+
+
+def bert() -> nn.Module:
+    config = BertConfig(hidden_size=384, num_hidden_layers=6, num_attention_heads=12, intermediate_size=1536)
+    return BertForSequenceClassification(config)
+
+
+def images(size: int, *shape: int) -> Batch:
+    return torch.randn(size, *shape), torch.randint(10, (size,))
+
+
+def characters() -> Batch:
+    return dict.fromkeys(("input_ids", "labels"), torch.randint(65, (8, 64)))
+
+
+def sentences() -> Batch:
+    return {"input_ids": torch.randint(1, 30_000, (16, 64)), "labels": torch.randint(2, (16,))}
+
+
+CASES = {
+    "MLP": Case(
+        "MLP 784-256-256, batch 128", partial(models.build, "mlp", (784,), 10, widths=(256, 256)),
+        partial(images, 128, 784),
+    ),
+    "CNN": Case("CNN of four layers with BatchNorm, batch 32", cnn, partial(images, 32, 3, 32, 32)),
+    "GPT": Case("GPT of two layers of width 64, batch 8 x 64 tokens", gpt, characters),
+    "BERT": Case("BERT of MiniLM's size, batch 16 x 64 tokens", bert, sentences, steps=1),
+}  # fmt: skip
+
+
+class Loop:
+    """A training loop over repeating batches."""
+
+    def __init__(
+        self, model: nn.Module, loss: Callable[..., Tensor], optimizer: torch.optim.Optimizer, batches: list[Batch]
+    ) -> None:
+        self.model, self.loss, self.optimizer, self.batches = model, loss, optimizer, cycle(batches)
+
+    def train(self, steps: int) -> float:
+        """Take some steps, and return the seconds of one. The last gradients remain."""
+        start = time.perf_counter()
+        for batch in islice(self.batches, steps):
+            self.optimizer.zero_grad()
+            loss = (
+                self.loss(self.model(**batch)) if isinstance(batch, dict) else self.loss(self.model(batch[0]), batch[1])
+            )
+            loss.backward()
+            self.optimizer.step()
+        return (time.perf_counter() - start) / steps
+
+
+def plain_loss(outputs: Any, targets: Tensor | None = None) -> Tensor:
+    return outputs.loss if targets is None else cross_entropy(outputs, targets)
+
+
+def hook_seconds(hook: AutoRate, step: int) -> float:
+    """Return the median time that `auto` spends after the optimizer's update in the step with this number."""
+    seconds = []
+    for _ in range(5):
+        hook.steps, start = step - 1, time.perf_counter()
+        hook.after_step(hook.optimizer)
+        seconds.append(time.perf_counter() - start)
+    return statistics.median(seconds)
+
+
+def row(case: Case, rounds: int) -> str:
+    torch.manual_seed(0)
+    model, batches = case.model().train(), [case.batch() for _ in range(SNAPSHOT_EVERY)]
+    run = structlearn.prepare(copy.deepcopy(model), methods.auto(), inplace=True)
+    ours = Loop(run.model, run.loss, run.optimizer(), batches)
+    plain = Loop(model, plain_loss, torch.optim.AdamW(model.parameters(), fused=True), batches)
+    (hook,) = (each for each in run.acting if isinstance(each, AutoRate))
+    for loop in (ours, plain):
+        loop.train(2)
+
+    def auto_turn() -> float:
+        hook.steps = STEADY
+        return ours.train(case.steps)
+
+    found = interleave({"plain": partial(plain.train, case.steps), "auto": auto_turn}, rounds)
+    measuring = hook_seconds(hook, STEADY + CHECK_EVERY)
+    copying = hook_seconds(hook, STEADY) - measuring
+    assert not hook.health.diverged
+    assert not hook.health.recoveries
+    if case.steps < CHECK_EVERY:
+        found["auto"] = [each + measuring / CHECK_EVERY + copying / SNAPSHOT_EVERY for each in found["auto"]]
+    probe = PROBE_STEPS // PROBE_EVERY * measuring + PROBE_STEPS // SNAPSHOT_EVERY * copying
+    steps = probe / statistics.median(found["plain"])
+    milliseconds = [format_median([1e3 * each for each in seconds]) for seconds in found.values()]
+    ratio = format_ratio(found["auto"], found["plain"])
+    return f"| {case.title} | {' | '.join(milliseconds)} | {ratio} | {steps:.1f} | {100 * steps / PROBE_STEPS:.1f} % |"
+
+
+def main() -> None:
+    parser = make_parser(__doc__, 9)
+    parser.add_argument("--only", nargs="+", choices=CASES)
+    given = parser.parse_args()
+    pin_to_one_core()
+    torch.set_flush_denormal(True)
+    lines = [
+        f"| model | fused AdamW, ms | auto, ms | ratio | the probe, in plain steps | over {PROBE_STEPS} plain steps |",
+        "|---|---|---|---|---|---|",
+        *(row(CASES[name], given.rounds) for name in given.only or CASES),
+    ]
+    if given.only:
+        print(*lines, sep="\n")
+    else:
+        publish_table("auto-step", "A training step with auto beside one with fused AdamW: median [quartiles]", lines)
+
+
+if __name__ == "__main__":
+    main()
