@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import warnings
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
+from dataclasses import fields
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -20,21 +21,28 @@ from structlearn.alrao import Alrao
 from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
 from structlearn.methods.ema import MovingAverage
 from structlearn.methods.method import unwrap_alrao
+from structlearn.methods.schedule_free import ScheduleFreeMethod
 from structlearn.methods.unit_pruning import UnitPruning
 from structlearn.process_group import Collectives
 from structlearn.regularizers import Shade, Variational
 from structlearn.regularizers.shadow import Shadowed
+from structlearn.schedule_free import AutoRate, ScheduleFreeAverage
 from structlearn.torch_utils.restore_state import override_attribute, preserve_values
 from structlearn.training import Training
 from structlearn.training.model_conventions import model_inputs
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
 
     from torch.optim import Optimizer
 
 STATE_FILE: Final = "structlearn.safetensors"
 """The file in each of Trainer's checkpoints that holds the methods' state."""
+OPTIMIZER_ARGUMENTS: Final = (
+    "learning_rate", "lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps", "warmup_ratio", "weight_decay",
+    "optim", "optim_args", "adam_beta1", "adam_beta2", "adam_epsilon",
+)  # fmt: skip
+"""Trainer's arguments that have no effect with `auto` and `schedule_free`."""
 
 
 class Trainer(transformers.Trainer):  # type: ignore[misc]
@@ -48,7 +56,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         trainer.save_model("final")               # run.export_model()
 
     The optimizer is the one that `args` describe, unless ``run.optimizer(...)`` was called before, or a method has its
-    own. A pruning method takes each evaluation as the end of an epoch, with `metric_for_best_model` or else the loss.
+    own. `auto` and `schedule_free` get no schedule, and their averaged weights are evaluated and saved.
+    A pruning method takes each evaluation as the end of an epoch, with `metric_for_best_model` or else the loss.
     Only methods that Trainer documents for subclasses are overridden: its callbacks can neither give a loss the model's
     own, nor restore the shape of a pruned model before its weights are loaded.
 
@@ -71,6 +80,10 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         if isinstance(run.model, Alrao) or self.args.fp16_full_eval or self.args.bf16_full_eval:
             run.model.to(self.args.device)  # Trainer would do so later, or not for all of it
         self.optimizer: Optimizer = self._hooked_optimizer()
+        self._average = next((each for each in run.acting if isinstance(each, ScheduleFreeAverage)), None)
+        self.lr_scheduler: Any
+        if self._average is not None and self.lr_scheduler is None:
+            self.lr_scheduler = transformers.get_constant_schedule(self.optimizer)
         if run.pruner is not None:
             self.add_callback(_EndEpoch(run))
 
@@ -78,7 +91,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         """Return the optimizer whose steps call the methods."""
         run, given = self.run, self.optimizer
         if run.active_optimizer is None:
-            has_its_own = isinstance(run.model, Alrao) and given is None
+            is_schedule_free = any(isinstance(each, ScheduleFreeMethod) for each in run.methods)
+            has_its_own = is_schedule_free or (isinstance(run.model, Alrao) and given is None)
             return run.optimizer() if has_its_own else run.begin(self.create_optimizer())
         if given not in {None, run.active_optimizer} or self.optimizer_cls_and_kwargs is not None:
             raise ValueError("this training has an optimizer already, from run.optimizer(...); give Trainer no other")
@@ -128,15 +142,36 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         if checkpoint and checkpoint is not True:
             self._load_methods(Path(checkpoint))
         while True:
-            result = super().train(checkpoint, *arguments, **options)
+            with self._clipping_after_measurement():
+                result = super().train(checkpoint, *arguments, **options)
             if self.args.load_best_model_at_end and self.state.best_model_checkpoint is not None:
                 self._load_methods(Path(self.state.best_model_checkpoint))
             if self.run.sparsifier is None or not self.run.next_level():
                 return result
             checkpoint = None
 
+    @contextmanager
+    def _clipping_after_measurement(self) -> Iterator[None]:
+        """Apply `max_grad_norm` inside the optimizer's step, because `auto` needs the gradient before clipping."""
+        limit = self.args.max_grad_norm
+        if not isinstance(self._average, AutoRate) or not limit or limit < 0:
+            yield
+            return
+
+        def clip(*_: Any) -> None:
+            nn.utils.clip_grad_norm_(self.run.model.parameters(), limit)
+
+        with self._average.optimizer.register_step_pre_hook(clip), override_attribute(self.args, "max_grad_norm", 0.0):
+            yield
+
+    def log(self, logs: dict[str, float], *arguments: Any, **options: Any) -> None:
+        """Log as Trainer does; the learning rate of `auto` is the one that it has chosen."""
+        if isinstance(self._average, AutoRate) and "learning_rate" in logs:
+            logs["learning_rate"] = self.run.learning_rate
+        super().log(logs, *arguments, **options)
+
     def evaluation_loop(self, *arguments: Any, **options: Any) -> Any:
-        """Evaluate or predict, with the averaged weights of `ema` or `swa`."""
+        """Evaluate or predict, with the averaged weights of `ema` or `swa`; the model itself loads those of `auto`."""
         model = self.run.model
         with ExitStack() as stack:
             for average in (each for each in self.run.acting if isinstance(each, MovingAverage)):
@@ -173,6 +208,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         state = self.run.state_dict()
         state["model"] = self._unsaved_tensors(checkpoint)
         del state["optimizer"]
+        if self._average is not None:  # Trainer loads the best model without its optimizer, which holds the average
+            state["leads"] = self._average.leads()
         skeleton, tensors = flatten_state(state)
         copies = {name: each.to("cpu", copy=True).contiguous() for name, each in tensors.items()}
         save_file(copies, checkpoint / STATE_FILE, metadata={"skeleton": json.dumps(skeleton)})
@@ -202,6 +239,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         with safe_open(path, "pt") as file:
             state = unflatten_state(json.loads(file.metadata()["skeleton"]), load_file(path))
         self.run.load_state_dict(state, partial=True)
+        for name, lead in ({} if self._average is None else self._average.leads()).items():
+            lead.copy_(state["leads"].get(name, torch.zeros(())))
 
 
 def _check_arguments(trainer: Trainer) -> None:
@@ -216,6 +255,7 @@ def _check_arguments(trainer: Trainer) -> None:
             "DeepSpeed, FSDP and DataParallel work on copies of the weights, which bypasses the methods; start one "
             "process for each GPU with torchrun"
         )
+    _check_optimizer_arguments(trainer)
     pruning = next((each.name for each in run.methods if isinstance(each, UnitPruning)), None)
     has_levels = run.sparsifier is not None and run.sparsifier.planned > 1
     if args.world_size > 1 and (pruning is not None or has_levels or isinstance(run.model, Alrao)):
@@ -235,6 +275,22 @@ def _check_arguments(trainer: Trainer) -> None:
         raise ValueError(f"{pruning} needs one score, and there are several evaluation sets; set metric_for_best_model")
     if args.load_best_model_at_end:
         raise ValueError(f"load_best_model_at_end cannot bring back the units that {pruning} has removed; leave it out")
+
+
+def _check_optimizer_arguments(trainer: Trainer) -> None:
+    """Raise ValueError for an optimizer, or an option of one, that `auto` or `schedule_free` would ignore."""
+    name = next((each.name for each in trainer.run.methods if isinstance(each, ScheduleFreeMethod)), None)
+    if name is None:
+        return
+    if trainer.optimizer not in {None, trainer.run.active_optimizer} or trainer.optimizer_cls_and_kwargs is not None:
+        raise ValueError(f"{name} has an optimizer of its own; give Trainer no other")
+    defaults = {each.name: each.default for each in fields(trainer.args) if each.name in OPTIMIZER_ARGUMENTS}
+    values = {key: getattr(trainer.args, key) for key in defaults}
+    if given := [key for key, value in values.items() if value and value not in (defaults[key], "constant")]:
+        raise ValueError(
+            f"{name} has an optimizer of its own and needs no schedule, so {', '.join(given)} would have no effect; "
+            f"leave that out of TrainingArguments, and give options such as weight_decay to methods.{name}(...)"
+        )
 
 
 class _EndEpoch(transformers.TrainerCallback):  # type: ignore[misc]

@@ -28,7 +28,7 @@ class ScheduleFreeMethod(Method):
     normalizations."""
 
     key = "optimizer"
-    last = True  # it sees the gradients after all changes
+    last = True  # it sees the gradients after penalties and masks
 
     def optimizer(self, parameters: "Iterable[Any]") -> "ScheduleFreeAdamW":
         """Return the optimizer for parameters or parameter groups."""

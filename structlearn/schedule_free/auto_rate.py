@@ -52,6 +52,10 @@ class Health:
     recoveries: int = 0
 
 
+def _is_measured(step: int) -> bool:
+    return step % (PROBE_EVERY if step <= PROBE_STEPS else CHECK_EVERY) == 0
+
+
 class AutoRate(ScheduleFreeAverage):
     """Chooses the learning rate of a Schedule-Free optimizer, and returns to the last good state if training diverges.
 
@@ -59,7 +63,7 @@ class AutoRate(ScheduleFreeAverage):
     gradients and on one all-reduced loss, so synchronous ranks make the same ones.
 
     Args:
-        model: The model, on its device.
+        model: The model, on its device. In a torch.distributed group, all ranks create the hook.
         pretrained: Whether it is pretrained; None: detect it from the weights.
 
     Attributes:
@@ -71,18 +75,28 @@ class AutoRate(ScheduleFreeAverage):
 
     def __init__(self, model: nn.Module, *, pretrained: bool | None = None) -> None:
         super().__init__(model)
-        self.probe, self.health = RateProbe.from_model(model, pretrained=pretrained), Health()
-        self._device = next(model.parameters()).device
+        self._pretrained, self._device = pretrained, next(model.parameters()).device
         self.replicas, self.recovers_alone = Collectives(self._device), True
+        # DistributedDataParallel will give all ranks the weights of rank 0.
+        self.probe = RateProbe(**self.replicas.agree(asdict(RateProbe.from_model(model, pretrained=pretrained))))
+        self.health = Health()
         self.report: Callable[[int, str], object] = logging.getLogger("structlearn").log
         self._losses = torch.zeros(2, device=self._device)
         """Sum and number of the first losses."""
+        self._norm = torch.zeros((), device=self._device)
+        """The norm of the current step's gradient, if it is measured."""
         self._pending: DelayedRead | None = None
         self._copy_model()
 
     def bind(self, optimizer: Optimizer) -> None:
         """Remember the optimizer, and give it the first learning rate."""
         super().bind(optimizer)
+        self._set_rate()
+
+    def inspect_weights(self) -> None:
+        """Choose the first learning rate for the weights that were loaded, and take them as the last good state."""
+        self.probe = RateProbe.from_model(self.model, pretrained=self._pretrained)
+        self._copy_model()
         self._set_rate()
 
     # --- the learning rate -----------------------------------------------------------------------------
@@ -117,33 +131,44 @@ class AutoRate(ScheduleFreeAverage):
     # --- measuring -------------------------------------------------------------------------------------
 
     @torch.no_grad()
+    def regularise(self) -> None:
+        """Measure the gradient, if that is due. This hook runs after penalties and masks, and before clipping."""
+        if not self.steps:  # a wrapper may have broadcast the weights; the buffers have seen a batch, which may be bad
+            for name, each in self.model.named_parameters():
+                if name in self.values:
+                    self.values[name].copy_(each)
+        if _is_measured(self.steps + 1):
+            self._norm = self._gradient_norm()
+
+    @torch.no_grad()
     def after_step(self, optimizer: Optimizer) -> None:
         """Every few steps, act on the previous measurement and start a new one."""
         super().after_step(optimizer)
-        if self.steps % (PROBE_EVERY if self.steps <= PROBE_STEPS else CHECK_EVERY):
+        if not _is_measured(self.steps):
             return
         self.read_measurement()
-        if self.has_diverged and self.recovers_alone:
+        if recovers := self.has_diverged and self.recovers_alone:
             self.recover()
-            return
         self._set_rate()
         if self.steps == PROBE_STEPS:
             self.report(logging.INFO, self.describe_rate())
-        norm = self._gradient_norm()
+        if recovers:  # this step's gradient belongs to the weights that were discarded
+            return
+        norm = self._norm
         if self.steps % SNAPSHOT_EVERY == 0 and not self.health.diverged:
             self._take_snapshot(norm < self._limit(SUSPICIOUS))
         losses = self.replicas.total(self._losses) if self.steps == PROBE_EVERY else torch.zeros_like(self._losses)
         self._pending, self.health.measured_step = DelayedRead(torch.cat([norm[None], losses])), self.steps
 
     def _gradient_norm(self) -> Tensor:
-        """Return the 1-norm of the gradient before clipping, weighted by each parameter's factor on the rate."""
+        """Return the 1-norm of the gradient, weighted by each parameter's factor on the rate."""
         norms = [torch.zeros((), device=self._device)]
         for group in self.optimizer.param_groups:
             for each in (each for each in group["params"] if each.grad is not None and group["lr"]):
                 gradient = real_view(each.grad.to_dense())
                 norm = gradient.abs().sum(dtype=torch.float32).to(self._device)  # on a CPU, norm(1) is far slower
                 norms.append(norm * NEW_LAYER_FACTOR if each in self.optimizer.factors else norm)
-        return torch.stack(norms).sum() / self.share
+        return torch.stack(norms).sum()
 
     def _limit(self, factor: float) -> float:
         """Return `factor` times the usual norm. A norm at which the current rate is right is always usual."""
@@ -159,6 +184,12 @@ class AutoRate(ScheduleFreeAverage):
         if loss_sum > 0:
             self.probe.loss = loss_sum / count
         if health.diverged or not norm < self._limit(EXPLODED):
+            if not health.diverged and health.recoveries == MAX_RECOVERIES:
+                self.report(
+                    logging.ERROR,
+                    f"auto: training has diverged again by step {health.measured_step}, and auto gives up after "
+                    f"{MAX_RECOVERIES} recoveries; check the data and the loss for NaN or infinite values",
+                )
             health.diverged = True
             return
         if health.measured_step % SNAPSHOT_EVERY == 0 and norm < self._limit(SUSPICIOUS):
@@ -214,6 +245,17 @@ class AutoRate(ScheduleFreeAverage):
             f"{self.health.good_step}, with the lower learning rate {self.rate:.2g}"
             f"{last if self.health.recoveries == MAX_RECOVERIES else ''}",
         )
+
+    @torch.no_grad()
+    def replace_if_diverged(self, model: nn.Module) -> None:
+        """Load the last good state into a model in which :meth:`answer` has left NaN; training notices it later."""
+        tensors, leads = averaged_tensors(model), self.leads()
+        if not any(tensors[name].isnan().any() for name in leads):
+            return
+        for name in self.values.keys() & tensors.keys():
+            if self.values[name].shape == tensors[name].shape and (name in leads or not tensors[name].requires_grad):
+                tensors[name].data.copy_(self.values[name])
+        self.report(logging.WARNING, "auto: training has diverged; evaluation and export use the last good weights")
 
     def absorb(self, shifts: Mapping[str, Tensor]) -> None:
         """Add to the last good state the shifts that were added to the model's biases."""

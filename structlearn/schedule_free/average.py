@@ -58,9 +58,16 @@ class ScheduleFreeAverage(StepHook):
         """Turn the weights of the model, or of a copy of it, into their average."""
         parameters, leads = dict(model.named_parameters()), self.leads()
         for name, lead in leads.items():
-            parameters[name].sub_(lead)
+            # Through `.data` the version counter does not change, so a graph that has saved the weight stays valid.
+            parameters[name].data.sub_(lead.to(parameters[name].device))
         for norm in spectral_norms(model) if leads else ():
             norm.refit()
+
+    def replace_if_diverged(self, model: nn.Module) -> None:
+        """Load the last good state, if there is one, into a model in which :meth:`answer` has left NaN."""
+
+    def inspect_weights(self) -> None:
+        """Take note of new initial weights, which were loaded before the first step."""
 
     def start_again(self) -> None:
         """Begin a new average at the model's current weights."""

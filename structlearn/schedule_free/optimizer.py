@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 from torch.optim.adamw import adamw
 
 from structlearn import method_defaults as defaults
+from structlearn.checks import check_positive
 from structlearn.torch_utils.averaging_rules import real_view
 
 if TYPE_CHECKING:
@@ -56,6 +57,11 @@ class ScheduleFreeAdamW(Optimizer):
         warmup_steps: int = 0,
         r: float = 0.0,
     ) -> None:
+        check_positive("eps", eps)
+        for name, value in {"lr": lr, "weight_decay": weight_decay, "warmup_steps": warmup_steps, "r": r}.items():
+            check_positive(name, value, zero=True)
+        if len(betas) != 2 or not all(0 <= each < 1 for each in betas):
+            raise ValueError(f"betas must be two numbers of at least 0 and below 1, got {betas}")
         options = {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay, "warmup_steps": warmup_steps}
         # With "fused", load_state_dict puts the step counts on the parameters' device, where the kernel needs them.
         super().__init__(params, {**options, "r": r, "fused": True, **_NEW_AVERAGE})
@@ -108,7 +114,7 @@ class ScheduleFreeAdamW(Optimizer):
             if each.grad is not None:
                 by_factor[self.factors.get(each, 1.0)].append(each)
                 self._init_state_of(each)
-        if not group["lr"]:
+        if not group["lr"] * self.scale:
             return
         group["steps"] += 1
         lr = float(group["lr"]) * min(1.0, group["steps"] / max(1, group["warmup_steps"]))
@@ -126,28 +132,38 @@ class ScheduleFreeAdamW(Optimizer):
         """
         states = [self.state[each] for each in parameters]
         leads, squares = [each[LEAD] for each in states], [each["exp_avg_sq"] for each in states]
-        gradients = [each.grad.to_dense() if each.grad.is_sparse else each.grad for each in parameters]
+        gradients = [_in_layout_of(lead, each.grad) for each, lead in zip(parameters, leads, strict=True)]
         if any(each.is_complex() for each in parameters):
             parameters, leads, squares, gradients = (
                 [*map(real_view, each)] for each in (parameters, leads, squares, gradients)
             )
         beta, decay = group["betas"][0], group["weight_decay"]
-        if first := newest >= 1:  # x, y and z coincide
-            moved, rate = parameters, lr
+        if first := newest >= 1:  # x, y and z coincide, so this is a plain step of AdamW, with the leads as scratch
+            rate = lr
+            torch._foreach_copy_(leads, parameters)
         else:
-            moved, rate = leads, (1 - newest) * (1 - beta) * lr
-            if decay:
-                torch._foreach_mul_(parameters, 1 - (1 - beta) * lr * decay)
-                torch._foreach_add_(leads, parameters, alpha=1 - 1 / (1 - (1 - beta) * lr * decay))
+            rate = (1 - newest) * (1 - beta) * lr
             torch._foreach_sub_(parameters, leads)
+            if shrink := (1 - beta) * lr * decay:  # the lead loses this fraction of y = x + lead
+                torch._foreach_mul_(leads, 1 - shrink)
+                torch._foreach_add_(leads, parameters, alpha=-shrink)
         # Without momentum the first moment is the gradient itself, and needs no memory.
         adamw(
-            moved, gradients, gradients, squares, [], [each["step"] for each in states], fused=True, amsgrad=False,
+            leads, gradients, gradients, squares, [], [each["step"] for each in states], fused=True, amsgrad=False,
             beta1=0.0, beta2=group["betas"][1], lr=rate, weight_decay=decay if first else newest / rate,
             eps=group["eps"], maximize=False,
         )  # fmt: skip
-        if not first:
+        if first:
+            torch._foreach_copy_(parameters, leads)
+            torch._foreach_zero_(leads)
+        else:
             torch._foreach_add_(parameters, leads, alpha=1 + newest / ((1 - newest) * (1 - beta)))
+
+
+def _in_layout_of(lead: Tensor, gradient: Tensor) -> Tensor:
+    """Return a dense gradient with the strides of `lead`: the fused kernel pairs entries by their order in memory."""
+    dense = gradient.to_dense() if gradient.is_sparse else gradient
+    return dense if dense.stride() == lead.stride() and not dense.is_conj() else torch.empty_like(lead).copy_(dense)
 
 
 _NEW_AVERAGE: Final = {"steps": 0, "lr_max": 0.0, "weight_sum": 0.0}

@@ -15,6 +15,7 @@ from structlearn.process_group import is_distributed
 from structlearn.regularizers import InputNoise, Regularizers, Shade
 from structlearn.regularizers.forward_check import ForwardCheck
 from structlearn.regularizers.shadow import Shadowed
+from structlearn.schedule_free import AutoRate
 from structlearn.seeding import seed_for
 from structlearn.step_hook import StepHook
 from structlearn.torch_utils.example_inputs import call_on_copy, example_arguments, runs_on_copy
@@ -107,7 +108,7 @@ def create_step_hooks(
 
     Returns:
         The hooks of the methods, and all hooks in the order of their calls. The sparsifier masks the gradients after
-        penalties have added theirs, and before they are clipped.
+        penalties have added theirs, and before they are clipped. `auto` measures them between the two.
     """
     of_methods: list[StepHook] = []
     early: list[StepHook] = [EvidenceAllReduce(model)] if isinstance(model, Alrao) else []
@@ -120,4 +121,4 @@ def create_step_hooks(
     if sparsifier is not None:
         sparsifier.begin(early + late, collectives)
         early.append(sparsifier)
-    return of_methods, early + late
+    return of_methods, early + sorted(late, key=lambda each: not isinstance(each, AutoRate))

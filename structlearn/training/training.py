@@ -183,7 +183,7 @@ class Training:
 
     @property
     def learning_rate(self) -> float:
-        """The learning rate of the first parameter group; with `auto`, the one that it has chosen."""
+        """The learning rate of the first parameter group; with `auto`, the one that it has chosen, without warm-up."""
         if self._optimizer is None:
             raise RuntimeError("there is no optimizer yet; call run.optimizer() first")
         scale = self._optimizer.scale if isinstance(self._optimizer, ScheduleFreeAdamW) else 1.0
@@ -372,12 +372,12 @@ class Training:
             )
         with self._manual_updates.detached(), self._training_weights():
             model, regularizers = deep_copy((self.model, self.regularizers), self.model)
-        for each in self._cut_followers():
-            each.answer(model)
-        regularizers.remove()
         if not self._has_forward:  # accelerate has set one on the instance, which would still call the original
             vars(model).pop("forward", None)
             vars(unwrap_alrao(model)).pop("forward", None)
+        for each in self._cut_followers():
+            each.answer(model)
+        regularizers.remove()
         return export_or_warn(model, None if self.setting.inputs is None else self._example_on_device())
 
     plain = export_model
@@ -415,7 +415,8 @@ class Training:
         self._manual_updates.stop()
         if state.get("head") != self.head:
             self.follow(Decision(head=state["head"]))
-        self.model.load_state_dict(state["model"], strict=not partial)
+        with self._training_weights():
+            self.model.load_state_dict(state["model"], strict=not partial)
         if self._optimizer is not None and not partial:
             self._optimizer.load_state_dict(state["optimizer"])
         if self.pruner is not None:

@@ -20,6 +20,7 @@ CUT = {"strength": 0.05, "until_epoch": 1}
 METHODS = {
     "alrao": m.alrao(lr_max=0.1),
     "alrao_adam": m.alrao_adam(lr_max=0.01, eps=1e-3),
+    "auto": m.auto(),
     "bn_lasso": m.bn_lasso(),
     "bn_lasso_penalty": m.bn_lasso_penalty(),
     "clip": m.clip(norm=0.01),
@@ -42,6 +43,7 @@ METHODS = {
     "reversed_group_lasso_penalty": m.reversed_group_lasso_penalty(),
     "scala": m.scala(),
     "scalp": m.scalp(),
+    "schedule_free": m.schedule_free(eps=1e-3),
     "shade": m.shade(strength=0.01),
     "shrinknets": m.shrinknets(rule="threshold", threshold=0.3, **CUT),
     "snip": m.snip(share=0.5),
@@ -94,12 +96,18 @@ def prepared(kind, *methods, model=None, **options):
     return structlearn.prepare(build(kind) if model is None else model, *methods, **options)
 
 
+def is_schedule_free(run):
+    return any(isinstance(each, m.auto | m.schedule_free) for each in run.methods)
+
+
 def trainer_of(run, kind, folder, **options):
     arguments = {
         "per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "num_train_epochs": 2, "optim": "sgd",
         "learning_rate": LR, "max_grad_norm": 0, "train_sampling_strategy": "sequential", "eval_strategy": "epoch",
         "save_strategy": "no", "logging_strategy": "no", "disable_tqdm": True, "use_cpu": True, "report_to": [],
     }  # fmt: skip
+    if is_schedule_free(run):
+        del arguments["optim"], arguments["learning_rate"]
     rows = [{key: each[i] for key, each in samples(kind).items()} for i in range(8)]
     args = transformers.TrainingArguments(folder, **arguments | options)
     return Trainer(run, args, train_dataset=rows, eval_dataset=rows)
@@ -113,10 +121,11 @@ class SeedEachStep(transformers.TrainerCallback):
 
 
 def train_by_hand(run, kind):
-    """Two epochs of two steps, each of two batches that count by their labels, with a linear schedule."""
-    optimizer = run.optimizer() if hasattr(run.model, "heads") else run.optimizer(torch.optim.SGD, lr=LR)
+    """Two epochs of two steps, each of two batches that count by their labels, with a linear schedule if any."""
+    has_its_own = hasattr(run.model, "heads") or is_schedule_free(run)
+    optimizer = run.optimizer() if has_its_own else run.optimizer(torch.optim.SGD, lr=LR)
     while True:
-        schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / STEPS)
+        schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: is_schedule_free(run) or 1 - step / STEPS)
         for step in range(STEPS):
             torch.manual_seed(step)
             pair = batches(kind)[step % 2 * 2 :][:2]
@@ -201,7 +210,9 @@ def test_a_resumed_trainer_ends_with_the_same_model(kind, names, tmp_path):
     torch.testing.assert_close(*(each.export_model().state_dict() for each in runs), rtol=0, atol=0)
 
 
-@pytest.mark.parametrize(("kind", "names"), [("gpt2", "magnitude ema"), ("bert", "magnitude ema alrao")])
+@pytest.mark.parametrize(
+    ("kind", "names"), [("gpt2", "magnitude ema"), ("bert", "magnitude ema alrao"), ("gpt2", "magnitude schedule_free")]
+)
 def test_the_best_average_is_evaluated_and_saved_with_its_zeros(kind, names, tmp_path):
     run = prepared(kind, *map(METHODS.get, names.split()))
     options = {"save_strategy": "epoch", "load_best_model_at_end": True, "metric_for_best_model": "step"}
@@ -227,12 +238,37 @@ def test_the_best_average_is_evaluated_and_saved_with_its_zeros(kind, names, tmp
         ("norm", {"eval_strategy": "no"}, "set eval_strategy"),
         ("norm", {"load_best_model_at_end": True, "save_strategy": "epoch"}, "cannot bring back the units"),
         ("ema", {"label_smoothing_factor": 0.1}, "give methods.label_smoothing"),
+        (
+            "auto",
+            {"learning_rate": 0.1, "lr_scheduler_type": "cosine"},
+            "learning_rate, lr_scheduler_type would have no",
+        ),
+        ("schedule_free", {"weight_decay": 0.1}, r"weight_decay to methods\.schedule_free"),
         ("dropconnect", {CHECKPOINTING: True}, "again without DropConnect"),
     ],
 )
 def test_arguments_that_would_bypass_a_method_are_refused(name, options, problem, tmp_path):
     with pytest.raises(ValueError, match=problem):
         trainer_of(prepared("bert", METHODS[name]), "bert", tmp_path, **options)
+
+
+def test_auto_measures_the_gradient_before_trainer_clips_it_and_resumes(tmp_path):
+    options = {"num_train_epochs": 4, "max_grad_norm": 0.01, "save_strategy": "steps", "save_steps": 6}
+    options |= {"logging_strategy": "epoch", "eval_strategy": "no"}
+    whole, resumed, clipped = (
+        prepared("bert", m.auto()),
+        prepared("bert", m.auto()),
+        prepared("bert", m.auto(), m.clip(norm=0.01)),
+    )
+    (trainer := trainer_of(whole, "bert", tmp_path, **options)).train()
+    trainer_of(resumed, "bert", tmp_path / "again", **options).train(str(tmp_path / "checkpoint-6"))
+    trainer_of(clipped, "bert", tmp_path / "clipped", **options | {"max_grad_norm": 0}).train()
+    for other in (resumed, clipped):
+        assert other.acting[0].probe == whole.acting[0].probe
+        torch.testing.assert_close(other.export_model().state_dict(), whole.export_model().state_dict(), rtol=0, atol=0)
+    assert 0.5 < whole.acting[0].probe.loss < 1.9  # near log(3), not the default of 2
+    assert trainer.state.log_history[-2]["learning_rate"] == whole.learning_rate
+    assert trainer.args.max_grad_norm == 0.01
 
 
 def test_the_plain_trainer_does_not_bypass_a_method(tmp_path):

@@ -90,6 +90,8 @@ def test_scaled_layers_are_pruned_by_any_method(pruning):
         ([m.scala(), m.bn_lasso(scaling="uniform")], "each of scala, bn_lasso puts layers behind a scaling"),
         ([m.norm(), m.shrinknets()], "each of norm, shrinknets decides which units go"),
         ([m.alrao(), m.alrao_adam()], "each of alrao, alrao-adam has an optimizer of its own"),
+        ([m.auto(), m.alrao()], "has an optimizer of its own; take one of them"),
+        ([m.schedule_free(), m.ema()], "exports an average of the weights; take one of them"),
     ],
 )
 def test_what_can_be_there_once_is_refused_twice(methods, reason):

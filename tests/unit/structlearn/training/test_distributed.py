@@ -33,8 +33,41 @@ distributed.destroy_process_group()
 """
 
 
+AUTO = """
+import sys
+import torch
+from torch import distributed, nn
+from torch.nn.parallel import DistributedDataParallel
+import structlearn
+from structlearn import methods as m
+
+rank = int(sys.argv[2])
+distributed.init_process_group("gloo", init_method=f"file://{sys.argv[1]}/store", rank=rank, world_size=2)
+torch.manual_seed(rank)  # other weights, until the wrapper broadcasts them
+run = structlearn.prepare(nn.Sequential(nn.Linear(4, 64), nn.ReLU(), nn.Linear(64, 3)), m.auto())
+optimizer = run.optimizer()
+model = DistributedDataParallel(run.model)
+for step in range(32):
+    inputs = torch.randn(16, 4) * (torch.nan if (step, rank) == (10, 1) else 5)
+    run.loss(model(inputs), inputs[:, :3].argmax(1)).backward()
+    optimizer.step()
+    optimizer.zero_grad()
+assert run.acting[0].health.recoveries == 1
+torch.save([run.model.state_dict(), run.export_model().state_dict()], f"{sys.argv[1]}/{rank}.pt")
+distributed.destroy_process_group()
+"""
+
+
 def test_all_processes_judge_alraos_output_layers_alike(tmp_path, environment):
-    (tmp_path / "body.py").write_text(ALRAO)
+    assert_both_ranks_save_the_same(ALRAO, tmp_path, environment)
+
+
+def test_auto_keeps_processes_identical_through_a_recovery(tmp_path, environment):
+    assert_both_ranks_save_the_same(AUTO, tmp_path, environment)
+
+
+def assert_both_ranks_save_the_same(program, tmp_path, environment):
+    (tmp_path / "body.py").write_text(program)
     command = [sys.executable, str(tmp_path / "body.py"), str(tmp_path)]
     ranks = [subprocess.Popen([*command, str(rank)], env=environment) for rank in range(2)]
     try:
