@@ -107,10 +107,11 @@ class AutoRate(ScheduleFreeAverage):
         return self.probe.rate(self.steps) / BACKOFF**self.health.recoveries
 
     def describe_rate(self) -> str:
-        """Return a sentence that states the learning rate."""
+        """Return a sentence that states the learning rate in use."""
+        rate, factors = self.optimizer.scale, self.optimizer.factors
         kind = " for a pretrained model" if self.probe.pretrained else ""
-        new = f", and {self.rate * self._new_layer_factor():.2g} for its new layers" if self.optimizer.factors else ""
-        return f"auto: chose the learning rate {self.rate:.2g}{kind}{new}"
+        new = f", and {rate * max(factors.values()):.2g} for its new layers" if factors else ""
+        return f"auto: chose the learning rate {rate:.2g}{kind}{new}"
 
     def _new_layer_factor(self) -> float:
         return min(NEW_LAYER_FACTOR, MAX_RATE / self.probe.rate(self.steps))

@@ -116,6 +116,8 @@ def test_new_layers_of_a_pretrained_model_take_longer_steps():
     train(run, 1)
     body, head = ((run.model[i].weight - before[i].weight).abs().max().item() for i in (0, 3))
     assert head / body == pytest.approx(rule.NEW_LAYER_FACTOR, rel=0.01)
+    new_rate = run.learning_rate * rule.NEW_LAYER_FACTOR
+    assert hook(run).describe_rate().endswith(f"for a pretrained model, and {new_rate:.2g} for its new layers")
 
 
 def test_weights_that_are_loaded_before_the_first_step_count_as_the_initial_ones():
