@@ -16,7 +16,7 @@ from torch.nn.utils import parametrize
 from structlearn import methods
 from structlearn.analysis.resumable_csv import ResumableCsv
 
-INTERVALS: Final = ((1e-5, 1e-1), (1e-4, 3e-2), (1e-3, 1e-1), (1e-3, 3e-2))
+INTERVALS: Final = ((1e-5, 1e-1), (1e-4, 3e-2), (1e-3, 1e-2), (1e-3, 3e-2))
 PER_UNIT: Final = "auto per unit"
 VARIANTS: Final = {
     "alrao": methods.alrao(),
