@@ -1,0 +1,160 @@
+"""``auto`` and ``schedule_free`` on two ranks: both weight sequences, other numbers of ranks, and recovery."""
+
+import os
+import sys
+import traceback
+from copy import deepcopy
+from pathlib import Path
+
+import pytest
+import torch
+from torch.nn.functional import cross_entropy
+
+EXCHANGES = {
+    "sync": {"name": "sync"},
+    "none": {"name": "none"},
+    "persyn": {"name": "persyn", "tau": 3},
+    "easgd in step": {"name": "easgd", "tau": 3, "mode": "sync"},
+    "gossip": {"name": "gossip", "rho": 0.5, "slices": 2, "consensus_every": 10},
+    "easgd": {"name": "easgd", "tau": 3, "mode": "async", "consensus_every": 10},
+    "a dedicated server": {"name": "downpour", "tau": 3, "master": "own"},
+}
+PARTS = ("references", "resizing", "recovery")
+
+
+@pytest.mark.parallel
+@pytest.mark.slow
+@pytest.mark.parametrize("part", PARTS)
+def test_two_ranks(part, ranks, tmp_path):
+    done = ranks(2, __file__, part, str(tmp_path), path=Path(__file__).parents[1] / "support")
+    assert (done.returncode, done.stdout.splitlines()[-1:]) == (0, ["passed"]), done.stdout + done.stderr
+
+
+def references(comm, folder):
+    sync_equals_one_rank(comm, folder)
+    local_sgd_equals_the_package(comm, folder)
+    for exchange in ({"name": "persyn", "tau": 4}, {"name": "gossip", "rho": 1.0, "slices": 2}):
+        for momentum in ("keep", "mix"):
+            unused_parameters_are_mixed(comm, folder / exchange["name"] / momentum, {**exchange, "momentum": momentum})
+
+
+def sync_equals_one_rank(comm, folder):
+    from auto_runs import SMALL, Run
+
+    model = {"name": "mlp", "widths": [24], "activation": "tanh"}
+    two = Run(folder / "two", comm, epochs=1, model=model).train()
+    one = Run(folder / f"one-{comm.rank}", epochs=1, model=model, data=SMALL["data"] | {"batch_size": 32}).train()
+    assert two.epochs["lr"] == pytest.approx(one.epochs["lr"], rel=1e-4)
+    assert one.epochs["lr"][0] < 0.01  # it was measured, and is not the upper limit
+    torch.testing.assert_close(two.answer.state_dict(), one.answer.state_dict(), rtol=1e-3, atol=1e-4)
+
+
+def local_sgd_equals_the_package(comm, folder):
+    import schedulefree
+    from auto_runs import Run
+
+    optimizer = {"name": "schedule_free", "lr": 0.01}
+    ours = Run(folder / "local", comm, epochs=1, optimizer=optimizer, exchange={"name": "persyn", "tau": 3})
+    models = [deepcopy(ours.parts.model) for _ in range(2)]
+    optimizers = [schedulefree.AdamWScheduleFree(each.parameters(), lr=0.01) for each in models]
+    loaders = [ours.parts.loader.for_rank(rank, 2).epoch_batches(0) for rank in range(2)]
+    pairs = list(zip(*(each.parameters() for each in models), strict=True))
+    for step, batches in enumerate(zip(*loaders, strict=True), 1):
+        for model, each, (x, y) in zip(models, optimizers, batches, strict=True):
+            each.train()
+            cross_entropy(model(x), y).backward()
+            each.step()
+            each.zero_grad()
+        for a, b in pairs if step % 3 == 0 else ():
+            for first, second in ((a.data, b.data), (optimizers[0].state[a]["z"], optimizers[1].state[b]["z"])):
+                first.copy_(second.lerp_(first, 0.5))
+    for each in optimizers:
+        each.eval()
+    expected = [(a + b) / 2 for a, b in pairs]
+    torch.testing.assert_close(list(ours.train().answer.parameters()), expected, rtol=1e-3, atol=1e-4)
+
+
+def unused_parameters_are_mixed(comm, folder, exchange):
+    """Rank 1 never has a gradient for one layer, so whatever state it holds for that has come from rank 0."""
+    from auto_runs import Run
+
+    run = Run(folder, comm, epochs=1, model={"name": "auto_runs:Branches"}, exchange=exchange)
+    model = run.parts.model
+    model.uses_extra = comm.rank == 0
+    state = run.train().parts.optimizer.state
+    assert run.average.steps == run.engine.state.local_steps
+    if comm.rank == 1 and run.parts.exchange.counters.received > 1:  # one message for each slice
+        assert state[model.extra.weight]["lead"].any()
+        assert bool(state[model.extra.weight]["exp_avg_sq"].any()) == (exchange["momentum"] == "mix")
+    if exchange["name"] == "persyn":  # the last step was followed by an exchange
+        assert len(set(comm.all_gather(float(state[model.gain]["lead"]), "compare a scalar's leads"))) == 1
+
+
+def resizing(comm, folder):
+    """Every exchange trains, and a single rank continues from the evaluated model, with a worker's rate."""
+    from auto_runs import Run
+
+    for name, exchange in EXCHANGES.items():
+        two = Run(folder / name, comm, exchange=exchange).train()
+        assert two.epochs["valid_accuracy"][-1] > 0.6, (name, two.epochs)
+        workers = comm.all_gather([two.parts.lr, two.engine.state.local_steps], "gather the rates")
+        if comm.rank == 0:
+            rate, steps = workers[0 if name == "none" else 1]
+            assert two.epochs["lr"][-1] == workers[name == "a dedicated server"][0], name
+            assert len(two.said("chose")) == 1, (name, two.messages)
+            assert rate < 0.01 or name not in ("sync", "a dedicated server")  # measured, and not the upper limit
+            expected = two.answer.state_dict()
+            one = Run(folder / name, epochs=3)
+            assert (one.parts.lr, one.average.steps) == (rate, steps), name
+            torch.testing.assert_close(one.parts.training.export_model().state_dict(), expected)
+        comm.barrier("end the case")
+
+
+def recovery(comm, folder):
+    """One rank's weights are spoiled at the start, in the middle, and after the very last step."""
+    from auto_runs import Run, spoil
+
+    callbacks = [
+        {"name": "auto_runs:Spoil", "rank": 1, "factor": "nan", "epoch": 1},
+        {"name": "auto_runs:Spoil", "rank": 1, "factor": 1e6, "epoch": 4},
+    ]
+    pruning = {"name": "norm", "threshold": 1.4, "strength": 0.0, "patience": 9}
+    for name, exchange in EXCHANGES.items():
+        run = Run(
+            folder / name, comm, epochs=5, exchange=exchange, callbacks=callbacks,
+            model={"name": "mlp", "widths": [64]}, **({"pruning": pruning} if name in ("gossip", "easgd") else {}),
+        )  # fmt: skip
+
+        def quiesce_and_spoil(run=run, quiesce=run.parts.exchange.quiesce):
+            quiesce()
+            if comm.rank == 1 and run.parts.exchange.global_step(run.engine.state.local_steps) >= total(run):
+                spoil(run.parts.model, "nan")
+
+        run.parts.exchange.quiesce = quiesce_and_spoil
+        print(name, flush=True)
+        run.train().assert_recovered(3, accuracy=0.6)
+        assert run.parts.exchange.structure_version == run.parts.pruning.version
+        assert bool(run.parts.pruning.version) == (name in ("gossip", "easgd"))
+    failing = Run(folder / "nan", comm, exchange=EXCHANGES["gossip"], loss={"name": "auto_runs:nan_loss"}).train()
+    assert failing.engine.state.progress.ended_by == "diverged"
+
+
+def total(run):
+    return run.engine.state.budget.total_steps
+
+
+if __name__ == "__main__":
+    from structlearn.hpc.comm.connect import connect_ranks
+    from structlearn.schedule_free import rate_probe
+
+    world = connect_ranks(60.0)
+    if sys.argv[1] != "recovery":
+        rate_probe.LOSS_SHARE = 0.08  # or these small models would all get the highest rate
+    try:
+        globals()[sys.argv[1]](world, Path(sys.argv[2]))
+    except Exception:  # noqa: BLE001 - the other rank must not wait
+        traceback.print_exc()
+        os._exit(1)
+    world.barrier("end")
+    if world.rank == 0:
+        print("passed")
