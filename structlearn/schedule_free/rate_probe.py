@@ -38,7 +38,8 @@ CAUTIOUS_STEPS: Final = 100
 """For this many steps a pretrained model gets at most twice its lowest rate; then the limit doubles every 25 steps.
 
 Behind a new output layer, the gradients of the other layers are small at first. The rate that they suggest would
-destroy what was pretrained.
+destroy what was pretrained. For a transformer the limit never rises: its loop usually clips the gradients, which hides
+their size, and it does not come back from too high a rate.
 """
 DECAY_AFTER: Final = {False: 5000, True: 500}
 """Step from which the rate falls with the inverse square root of the steps, by whether the model is pretrained.
@@ -57,6 +58,8 @@ class RateProbe:
     matrices: int = 1
     new_parameters: list[str] = field(default_factory=list)
     """Names of the parameters that get :data:`NEW_LAYER_FACTOR`."""
+    is_transformer: bool = False
+    """Whether the model has layer normalization."""
     batch_norms: int = 0
     """Number of BatchNorm layers in training mode."""
     loss: float = DEFAULT_LOSS
@@ -90,7 +93,8 @@ class RateProbe:
             for each in layer.parameters(recurse=False)
         }
         names = [name for name, each in model.named_parameters() if each in new]
-        return cls(pretrained, float(f"{median(scales):.2g}"), len(matrices), names)
+        is_transformer = any(type(each).__name__.endswith(("LayerNorm", "RMSNorm")) for each in model.modules())
+        return cls(pretrained, float(f"{median(scales):.2g}"), len(matrices), names, is_transformer)
 
     def add_norm(self, norm: float) -> None:
         """Add the 1-norm of a gradient."""
@@ -105,5 +109,6 @@ class RateProbe:
         norm = self.peak_norm if self.pretrained else self.norm
         rate = max(lowest, LOSS_SHARE * self.loss / norm) if norm else lowest
         if self.pretrained:
-            rate = min(rate, 2 * lowest * 2 ** (max(0, min(step, PROBE_STEPS) - CAUTIOUS_STEPS) / 25))
+            doublings = 0 if self.is_transformer else max(0, min(step, PROBE_STEPS) - CAUTIOUS_STEPS) / 25
+            rate = min(rate, 2 * lowest * 2**doublings)
         return min(rate, MAX_RATE) * math.sqrt(min(1.0, DECAY_AFTER[self.pretrained] / max(1, step)))

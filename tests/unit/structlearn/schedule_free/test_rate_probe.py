@@ -42,6 +42,13 @@ def test_small_first_gradients_do_not_raise_the_rate_of_a_pretrained_model():
     assert probe.rate(rule.CAUTIOUS_STEPS) == probe.rate(1) == 2 * RateProbe(pretrained=True).rate(1)
 
 
+def test_clipped_gradients_never_raise_the_rate_of_a_pretrained_transformer():
+    probe = RateProbe.from_model(network(learned=True).append(nn.LayerNorm(3)), pretrained=None)
+    lowest = probe.rate(1)
+    probe.add_norm(1e-6)
+    assert probe.rate(rule.PROBE_STEPS) == 2 * lowest
+
+
 def network(*, learned):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Embedding(9, 64), nn.Linear(64, 64), nn.Linear(64, 64), nn.Linear(64, 3))
