@@ -16,7 +16,7 @@ from torch.nn.utils import parametrize
 from structlearn import methods
 from structlearn.analysis.resumable_csv import ResumableCsv
 
-INTERVALS: Final = ((1e-5, 1e-1), (1e-4, 3e-2), (1e-3, 1e-2), (1e-3, 3e-2))
+INTERVALS: Final = ((1e-5, 1e-1), (1e-4, 3e-2), (1e-3, 1e-2))
 PER_UNIT: Final = "auto per unit"
 VARIANTS: Final = {
     "alrao": methods.alrao(),
@@ -67,9 +67,11 @@ def main() -> None:
             continue
         task = DEVELOPMENT[name]
         model, samples = set_up(task, options.data, seed)
+        trained = None
         if variant == PER_UNIT:
             add_unit_factors(model)
-        model, chosen_lr = train_with_method(VARIANTS[variant], task, model, samples, seed)
+            trained = False  # rows of such different sizes can pass for pretrained ones
+        model, chosen_lr = train_with_method(VARIANTS[variant], task, model, samples, seed, trained=trained)
         row = (name, variant, seed, *evaluate(task, model, samples), chosen_lr)
         table.append(dict(zip(COLUMNS, row, strict=True)))
         print(*row, flush=True)

@@ -84,10 +84,12 @@ def warmup_cosine(optimizer: torch.optim.Optimizer, warmup: int, steps: int) -> 
 
 
 def train_with_method(
-    method: Method, task: Task, model: nn.Module, samples: Data, seed: int
+    method: Method, task: Task, model: nn.Module, samples: Data, seed: int, *, trained: bool | None = None
 ) -> tuple[nn.Module, float | None]:
     """Train with `auto`, or with Alrao and AdamW's schedule. Return the model, and the rate that `auto` has chosen."""
-    training = structlearn.prepare(model, method, example=samples.inputs[:2], task=task.kind, seed=seed)
+    training = structlearn.prepare(
+        model, method, example=samples.inputs[:2], task=task.kind, trained=trained, seed=seed
+    )
     optimizer = training.optimizer()
     scheduler = None if isinstance(method, methods.auto) else warmup_cosine(optimizer, task.steps // 20, task.steps)
     for inputs, targets in batches(task, samples, seed):

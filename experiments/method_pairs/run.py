@@ -37,7 +37,7 @@ RESULTS, REASON = ["state", "valid_accuracy", "test_accuracy", "parameters", "se
 OPTIONS: Final[dict[str, list[dict[str, Any]]]] = {
     NONE: [{}],
     "alrao": [{"clip_units": None}],
-    "alrao_adam": [{"clip_units": None}],
+    "alrao_adam": [{"clip_units": None, "lr_max": 0.1}],
     "clip": [{}],
     "ema": [{}],
     "maxmin": [{}],

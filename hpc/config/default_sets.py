@@ -94,6 +94,7 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Derived("stem_of_pretrained_weights"),
     ),
     5: (
+        Changed("optimizer.lr_min", before=1e-5, names=("alrao-adam",)),
         Changed("optimizer.lr_max", before=10.0, names=("alrao-adam",)),
         Changed("checkpoint.every_epochs", before=1, unless=_has_min_interval),
         Derived("lr_max_above_given_lr_min"),

@@ -26,8 +26,8 @@ class Adam(PerUnit):
         network: Any model; usually an :class:`structlearn.alrao.Alrao`.
         lr_min: Lower end of the interval of rates.
         lr_max: Upper end. Steps are about as long as the rate, however small the gradient is: a rate of 10, as in
-            Alrao-SGD, can make units jump from step to step. With 0.1 the middle of the interval is Adam's usual 0.001;
-            the method `alrao_adam` takes that, while this class keeps the published default.
+            Alrao-SGD, can make units jump from step to step. The method `alrao_adam` takes rates from 0.001 to 0.01,
+            while this class keeps the published defaults.
         betas: Decay rates of the running averages of gradients and of their squares.
         eps: Added to the denominator.
         weight_decay: This factor times the weight is added to the gradient.

@@ -1,8 +1,9 @@
 """The `alrao` and `alrao_adam` methods: a random learning rate for every unit, so that none needs tuning."""
 
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
-from pydantic import Field, Strict
+from pydantic import Field, Strict, model_validator
+from pydantic_core import ArgsKwargs
 
 from structlearn import method_defaults as defaults
 from structlearn.methods.method import Method, Setting
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
     from structlearn.alrao import PerUnit
 
 MaxRate = Annotated[float, Strict(), Field(gt=0, le=defaults.ALRAO_LR_LIMIT)]
+WIDE_ADAM_INTERVAL: Final = {"lr_min": defaults.ALRAO_LR_MIN, "lr_max": 0.1}
+"""The other end of Alrao-Adam's interval, where only one is given."""
 
 
 @section
@@ -106,16 +109,29 @@ class alrao_adam(AllRates):
     """Alrao-Adam: Adam with a random learning rate for every unit (Wolinski 2020)."""
 
     name: Literal["alrao-adam"] = "alrao-adam"
-    lr_max: MaxRate = 0.1
+    lr_min: Positive = 1e-3
+    """Lower end of the interval from which each unit's learning rate is drawn, log-uniformly. If only `lr_max` is
+    given, it is 1e-5."""
+    lr_max: MaxRate = 1e-2
     """Upper end of the interval. Adam's steps are about as long as the rate, however small the gradient is, so it is
-    lower than for Alrao-SGD. In a run with the regularizer `variational`, and no `lr_min`, the default is 0.01; in one
-    with an `lr_min` of 0.1 or more it is 10."""
+    lower than for Alrao-SGD. If only `lr_min` is given, it is 0.1; in a run with an `lr_min` of 0.1 or more it is 10.
+    """
     clip_units: Positive | None = 0.3
     """As for ``alrao``."""
     betas: tuple[Fraction, Fraction] = defaults.ADAM_BETAS
     """Decay rates of the two running averages."""
     eps: Positive = defaults.ADAM_EPS
     """Small number added to the denominator of the step."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _widen_beside_one_end(cls, values: Any) -> Any:
+        """Complete an interval of which one end is given. That end may well lie outside the narrow default one."""
+        given = values.kwargs if isinstance(values, ArgsKwargs) else values
+        if not isinstance(given, dict) or not given.keys() & WIDE_ADAM_INTERVAL.keys():
+            return values
+        completed = WIDE_ADAM_INTERVAL | given
+        return ArgsKwargs(values.args, completed) if isinstance(values, ArgsKwargs) else completed
 
     def optimizer(self, model: "nn.Module", seed: int) -> "PerUnit":
         """Return the optimizer, with per-unit learning rates drawn from `seed`."""

@@ -76,7 +76,7 @@ ARGUMENTS = {"first_layer": "first", "power": "p", "gamma": "memory"}
 """Options whose argument has another name."""
 AS_PUBLISHED = {
     alrao.SGD: {"clip_units": None},
-    alrao.Adam: {"clip_units": None, "lr_max": 10.0},
+    alrao.Adam: {"clip_units": None, "lr_min": 1e-5, "lr_max": 10.0},
     regularizers.DropConnect: {"first_layer": True},
     scala.adopt: {"batch_norm": False},
 }
@@ -95,7 +95,8 @@ def test_an_implementation_has_the_defaults_of_its_method(name, implementation):
 
 def test_runs_that_began_with_earlier_defaults_keep_them():
     values = {"optimizer": {"name": "alrao-adam"}}
-    assert resolve_for_resume(values, resolve_config(values, 4)).optimizer.lr_max == 10.0
+    optimizer = resolve_for_resume(values, resolve_config(values, 4)).optimizer
+    assert (optimizer.lr_min, optimizer.lr_max) == (1e-5, 10.0)
     values = {"optimizer": {"clip_norm": 2.0}, "pruning": {"name": "norm"}}
     resumed = resolve_for_resume(values, resolve_config(values, 4))
     assert configured_methods(resumed)["optimizer.clip_norm"] == m.clip(norm=2.0, shorten=False)
@@ -109,3 +110,17 @@ def test_clipping_without_proximal_steps_keeps_its_identity():
 @pytest.mark.parametrize(("lr_min", "lr_max"), [(0.01, 0.1), (0.1, 10.0), (0.5, 10.0)])
 def test_a_high_lr_min_alone_stays_valid_for_alrao_adam(lr_min, lr_max):
     assert resolve_config({"optimizer": {"name": "alrao-adam", "lr_min": lr_min}}).optimizer.lr_max == lr_max
+
+
+@pytest.mark.parametrize(
+    ("given", "interval"),
+    [
+        ({}, (1e-3, 1e-2)),
+        ({"lr_max": 1e-4}, (1e-5, 1e-4)),
+        ({"lr_min": 0.05}, (0.05, 0.1)),
+        ({"lr_min": 0.2, "lr_max": 0.3}, (0.2, 0.3)),
+    ],
+)
+def test_alrao_adam_has_its_narrow_interval_only_if_neither_end_is_given(given, interval):
+    for method in (m.alrao_adam(**given), resolve_config({"optimizer": {"name": "alrao-adam", **given}}).optimizer):
+        assert (method.lr_min, method.lr_max) == interval
