@@ -223,7 +223,12 @@ class Exchange(ABC):
 
     def restart_from_workers(self) -> None:
         """Give all ranks the mean of the workers' weights, and forget any other copy. Collective, at a pause."""
-        self.merge_weight_averages(self.rank_local_tensors())
+        values = self.rank_local_tensors()
+        changed = values + self._spectral_vectors()
+        with preserve_values(changed):  # if a rank fails halfway, the survivors continue with their own models
+            self.merge_weight_averages(values)
+            merged = [each.clone() for each in changed]
+        copy_all(changed, merged)
         self.reset_to_model()
 
     def slices(self, values: list[torch.Tensor]) -> list[list[torch.Tensor]]:

@@ -115,7 +115,7 @@ def recovery(comm, folder):
     from auto_runs import Run, spoil
 
     callbacks = [
-        {"name": "auto_runs:Spoil", "rank": 1, "factor": "nan", "epoch": 1},
+        {"name": "auto_runs:Spoil", "rank": 1, "factor": "nan", "step": 1},
         {"name": "auto_runs:Spoil", "rank": 1, "factor": 1e6, "epoch": 4},
     ]
     pruning = {"name": "norm", "threshold": 1.4, "strength": 0.0, "patience": 9}

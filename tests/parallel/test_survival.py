@@ -11,6 +11,8 @@ import pytest
 
 from structlearn.hpc.exchange import push_sum
 from structlearn.jobs.ranks.mpi_launch import find_mpiexec
+from structlearn.schedule_free.auto_rate import BACKOFF
+from structlearn.schedule_free.rate_probe import MAX_RATE
 
 ROOT = Path(__file__).parents[2]
 MORTAL = ROOT / "tests" / "support" / "mortal.py"
@@ -113,6 +115,21 @@ def test_the_mean_of_swa_and_the_smoothness_go_on(ranks, tmp_path):
     assert summary.get("answer_epoch", 6) > 3
     assert summary["test_accuracy"] > 0.5
     assert tables["smoothness"]["step"]
+
+
+@pytest.mark.parallel
+@pytest.mark.slow
+@needs_ulfm
+def test_auto_recovers_before_and_after_the_loss_of_a_rank(ranks, tmp_path):
+    config, run_dir = tmp_path / "small.yaml", tmp_path / "run"
+    spoils = ", ".join(f"{{name: 'auto_runs:Spoil', rank: 1, factor: nan, {when}}}" for when in ("step: 1", "epoch: 3"))
+    config.write_text(f"{CONFIG}optimizer: {{name: auto}}\ncallbacks: [{spoils}]\n")
+    done = ranks(3, str(MORTAL), str(config), str(run_dir), "2@Engine._evaluate:3", tolerant=True)
+    _, tables = told(done, run_dir)
+    assert tables["lost"]["rank"] == [2]
+    assert all(0 < each < 10 for each in tables["epochs"]["train_loss"])
+    assert tables["epochs"]["lr"][-1] < 1.01 * MAX_RATE / BACKOFF**2
+    assert tables["epochs"]["test_loss"][-1] < tables["epochs"]["test_loss"][2]
 
 
 @pytest.mark.parallel
