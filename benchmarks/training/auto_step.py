@@ -110,10 +110,11 @@ def plain_loss(outputs: Any, targets: Tensor | None = None) -> Tensor:
 
 
 def hook_seconds(hook: AutoRate, step: int) -> float:
-    """Return the median time that `auto` spends after the optimizer's update in the step with this number."""
+    """Return the median time that `auto` spends around the optimizer's update in the step with this number."""
     seconds = []
     for _ in range(5):
         hook.steps, start = step - 1, time.perf_counter()
+        hook.regularise()
         hook.after_step(hook.optimizer)
         seconds.append(time.perf_counter() - start)
     return statistics.median(seconds)

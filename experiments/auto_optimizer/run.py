@@ -46,7 +46,7 @@ class Run(NamedTuple):
 def train_with_peer(run: Run, task: Task, model: nn.Module, samples: Data) -> nn.Module:
     """Train with an optimizer of torch or of another package, as its documentation says."""
     from prodigyopt import Prodigy
-    from schedulefree import AdamWScheduleFree
+    from schedulefree import AdamWScheduleFree  # type: ignore[import-untyped]
 
     optimizer: Any
     warmup = task.steps // 20
