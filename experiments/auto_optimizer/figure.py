@@ -49,7 +49,7 @@ def read(path: Path) -> pd.DataFrame:
     for task, tried in runs[runs.side == "adamw"].groupby("task"):
         scores = tried.groupby("lr").score.agg(["mean", "size"]).query(f"size == {SEEDS}")["mean"]
         if len(scores):
-            best = scores.index[scores.argmin() if is_regression(str(task)) else scores.argmax()]
+            best = scores.index[int(scores.argmin() if is_regression(str(task)) else scores.argmax())]
             assert tried.lr.min() < best < tried.lr.max(), f"{task}: AdamW's best rate, {best}, is at an edge"
             kept.append(tried[tried.lr == best])
     return pd.concat(kept)
