@@ -163,7 +163,7 @@ def draw_side(axes: Axes, runs: pd.DataFrame, side: str) -> dict[float, str]:
         y += 1
         means = task_differences(runs, group, side)
         missing = len(means) < sum(not is_regression(name) for name in tasks)
-        draw_bar(axes, y, means, COUNTS[len(means)] * missing, average=True)
+        draw_bar(axes, y, means, COUNTS[len(means)] if missing else "", average=True)
         labels[y] = "Average of the accuracies"
         axes.axhspan(y - 0.5, y + 0.5, color="#EEEEEE", linewidth=0, zorder=0)
         axes.vlines(0, y - len(tasks) - 0.5, y + 0.5, color="black", linewidth=0.7)
