@@ -11,9 +11,11 @@ Each is a :class:`Regularizer`, attached to a model in one line; its documentati
 | :class:`InputNoise`, :class:`WeightNoise`, :class:`LabelNoise` | add noise to inputs, weights or labels |
 | :class:`NormNoise` | shifts and scales the outputs of BatchNorms at random |
 | :class:`LabelSmoothing` | leaves some probability to every class |
+| :class:`Distillation` | learns from the outputs of a frozen teacher |
 | :class:`Variational` | learns a distribution over weights: variational inference |
 """
 
+from structlearn.regularizers.distillation import Distillation as Distillation
 from structlearn.regularizers.dropconnect import DropConnect as DropConnect
 from structlearn.regularizers.dropout import Dropout as Dropout
 from structlearn.regularizers.label_smoothing import BinaryLabelSmoothing as BinaryLabelSmoothing

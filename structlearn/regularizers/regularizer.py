@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from torch import Tensor, nn
 
@@ -51,6 +51,13 @@ class Regularizer:
     def remove(self) -> None:
         """Remove the regularizer's hooks and buffers from the model."""
         raise NotImplementedError
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state that is not in the model, as plain values and tensors. It is the same on all ranks."""
+        return {}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Load the result of :meth:`state_dict`."""
 
 
 def has_hook_of(module: nn.Module, owner: type) -> bool:
@@ -108,3 +115,12 @@ class Regularizers:
         """Remove the regularizers from the model."""
         for each in reversed(self.each):
             each.remove()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state that is not in the model, by the class of each regularizer that has any."""
+        return {type(each).__name__: state for each in self.each if (state := each.state_dict())}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Load the result of :meth:`state_dict`. Raises ValueError if it does not fit."""
+        for each in self.each:
+            each.load_state_dict(state.get(type(each).__name__, {}))

@@ -1,0 +1,229 @@
+"""Knowledge distillation: a frozen teacher's outputs as additional targets (Hinton, Vinyals and Dean 2015)."""
+
+from __future__ import annotations
+
+import inspect
+import zlib
+from contextlib import nullcontext, suppress
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
+
+from structlearn import method_defaults as defaults
+from structlearn.alrao import Alrao
+from structlearn.checks import check_choice, check_positive
+from structlearn.regularizers.distillation_loss import TASKS, DistillationLoss
+from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
+from structlearn.torch_utils.example_inputs import LABEL_KEYS
+from structlearn.torch_utils.model_copy import copy_model
+from structlearn.torch_utils.model_outputs import find_logits
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+class Distillation(Regularizer):
+    """Knowledge distillation: adds weight T^2 KL(softmax(teacher / T) || softmax(student / T)) to the loss.
+
+    In a multi-label task each label has two classes, yes and no. In a regression the term is the weight times the mean
+    squared difference of the outputs. Positions whose target is -100 do not count. In a training loop::
+
+        distillation = Distillation(model, teacher)
+        for x, y in batches:
+            loss = cross_entropy(model(x), y) + distillation.loss(y)
+
+    The teacher runs in :meth:`loss`, in evaluation mode and without gradients, with the arguments and the autocast of
+    the model's last call. So other passes through the model, as for counting FLOPs, never run it. It is no submodule:
+    neither the model's state nor its copies have it.
+
+    Args:
+        model: The student. It returns a tensor, or an object with `logits`.
+        teacher: A model with the same arguments and outputs. It is copied, and the copy follows the student's device
+            and dtype. None: there is no term until :meth:`set_teacher`.
+        weight: Factor of the term.
+        temperature: T, by which the logits of both are divided.
+        task: What the outputs mean, as in :func:`structlearn.prepare`.
+
+    Raises:
+        ValueError: an option is out of range, the model has a teacher already, or :func:`distillation_obstacle` finds
+            one. In :meth:`loss`: the outputs of the two do not fit each other, or the targets.
+
+    Reference:
+        Hinton, Vinyals and Dean, Distilling the Knowledge in a Neural Network, 2015, section 2.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        teacher: nn.Module | None,
+        *,
+        weight: float = defaults.DISTILLATION_WEIGHT,
+        temperature: float = defaults.DISTILLATION_TEMPERATURE,
+        task: str = "classification",
+    ) -> None:
+        super().__init__(model)
+        if obstacle := distillation_obstacle(model, task):
+            raise ValueError(obstacle)
+        check_choice("task", task, TASKS)
+        self.weight = check_positive("weight", weight, zero=True)
+        self._divergence = DistillationLoss(task, check_positive("temperature", temperature))
+        if has_hook_of(model, _LastCall):
+            raise ValueError("this model has a teacher already; give it one")
+        self._teacher: _Teacher | None = None
+        self.set_teacher(teacher)
+        self._last = _LastCall()
+        model.register_forward_pre_hook(self._last.before, with_kwargs=True, prepend=True)
+        model.register_forward_hook(self._last.after)
+
+    @property
+    def teacher(self) -> nn.Module | None:
+        """The frozen copy of the teacher, if there is one."""
+        return None if self._teacher is None else self._teacher.model
+
+    def set_teacher(self, teacher: nn.Module | None) -> None:
+        """Learn from a frozen copy of this model from now on; None: from no teacher."""
+        self._teacher = None if teacher is None else _Teacher(teacher)
+
+    def loss(self, targets: Tensor | None) -> Tensor | None:
+        """Run the teacher on the model's last batch, and return the term; None in evaluation and without a teacher."""
+        call, logits = self._last.take()
+        if self._teacher is None or not self.weight or not self.model.training:
+            return None
+        if call is None:
+            raise ValueError(
+                "distillation needs the arguments of the model, which was not called since the last loss; call "
+                "model(...) as a whole, once for each loss"
+            )
+        if logits is None:
+            raise ValueError("distillation needs a model that returns a tensor, or an object or dict with `logits`")
+        like = next((each for each in self.model.parameters() if each.is_floating_point()), logits)
+        return self.weight * self._divergence(logits, self._teacher.logits(call, like), targets)
+
+    def restructured(self) -> None:
+        """Forget the last call, whose graph has the old shapes. The teacher is not pruned."""
+        self._last.take()
+
+    def remove(self) -> None:
+        """Remove the hooks, and release the teacher."""
+        remove_hooks(self.model, _LastCall)
+        self._last.take()
+        self._teacher = None
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return a checksum of the teacher's weights as they were given."""
+        return {} if self._teacher is None else {"checksum": self._teacher.checksum}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Raise ValueError unless the state is that of a training with the same teacher."""
+        if dict(state) != self.state_dict():
+            raise ValueError(
+                "the teacher has other weights than the one that this training has learned from so far; give that "
+                "one, or start a new training"
+            )
+
+
+def distillation_obstacle(model: nn.Module, task: str) -> str:
+    """Return why a model cannot learn from a teacher, and what to do; empty if it can."""
+    if task == "custom":
+        return (
+            "distillation compares logits or predictions, and what the outputs of a custom task mean is not known; "
+            "call the teacher in that task's loss instead"
+        )
+    if isinstance(model, Alrao):
+        return "distillation needs one output, and alrao trains several output layers; take another optimizer"
+    if any(getattr(each, "carries", None) is True for each in model.modules()):
+        return (
+            "distillation gives the teacher one batch at a time, without the recurrent state that this model carries "
+            "from the batch before; set data.carry: false"
+        )
+    return ""
+
+
+class _Call(NamedTuple):
+    """The arguments of a call of the student, and the dtype of autocast during it; None: it was off."""
+
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+    autocast: torch.dtype | None
+
+
+class _LastCall:
+    """Forward hooks that keep the student's last call in training, and its logits. A copy of it starts empty."""
+
+    structural: ClassVar = False
+
+    def __init__(self) -> None:
+        self._call: _Call | None = None
+        self._logits: Tensor | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _LastCall, ()
+
+    def before(self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        """Keep copies of the arguments: the student may change them in place."""
+        if model.training:
+            args, kwargs = tree_map_only(Tensor, lambda each: each.detach().clone(), (args, kwargs))
+            self._call, self._logits = _Call(args, kwargs, None), None
+
+    def after(self, model: nn.Module, _args: Any, output: Any) -> None:
+        """Keep the logits, and the state of autocast on their device."""
+        if model.training and self._call is not None:
+            self._logits = logits = find_logits(output)
+            if isinstance(logits, Tensor) and not logits.is_meta and torch.is_autocast_enabled(logits.device.type):
+                self._call = _Call(self._call.args, self._call.kwargs, torch.get_autocast_dtype(logits.device.type))
+
+    def take(self) -> tuple[_Call | None, Tensor | None]:
+        """Return the call and the logits, and forget them."""
+        taken, self._call, self._logits = (self._call, self._logits), None, None
+        return taken
+
+
+class _Teacher:
+    """A frozen copy of a model. Its weights never change, so deep copies of a training share it."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self.model = copy_model(model).requires_grad_(requires_grad=False)
+        self.model.zero_grad()
+        self.checksum = _checksum(self.model)
+        self._unknown_keys = _labels_not_taken(self.model)
+
+    def __deepcopy__(self, _memo: dict[int, Any]) -> _Teacher:
+        return self
+
+    @torch.no_grad()
+    def logits(self, call: _Call, like: Tensor) -> Tensor:
+        """Return the logits for a call of the student, on the device and with the dtype of its weight `like`."""
+        own = next((each for each in self.model.parameters() if each.is_floating_point()), None)
+        if own is None or own.device != like.device:
+            self.model.to(like.device)
+        if own is not None and own.dtype != like.dtype:
+            self.model.to(like.dtype)
+        kwargs = {key: each for key, each in call.kwargs.items() if key not in self._unknown_keys}
+        with nullcontext() if call.autocast is None else torch.autocast(like.device.type, call.autocast):
+            output = self.model(*call.args, **kwargs)
+        if (logits := find_logits(output)) is None:
+            raise ValueError(
+                f"the teacher returns a {type(output).__name__}; it must return a tensor, or an object or dict with "
+                f"`logits`"
+            )
+        return logits
+
+
+def _labels_not_taken(model: nn.Module) -> set[str]:
+    """Return the keywords for targets that a model has no parameter for. A student may take them for its own loss."""
+    with suppress(ValueError):  # compiled code may have no signature
+        parameters = inspect.signature(model.forward).parameters
+        if not any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
+            return set(LABEL_KEYS) - parameters.keys()
+    return set()
+
+
+def _checksum(model: nn.Module) -> int:
+    found = 0
+    for each in model.state_dict().values():
+        if isinstance(each, Tensor) and not (each.is_meta or each.is_quantized):
+            values = each.to_dense().cpu().contiguous().view(-1)
+            found = zlib.crc32(values.view(torch.uint8).numpy().data, found)
+    return found
