@@ -195,6 +195,8 @@ class RunState:
             "taken": self.local_steps,
             "random": get_rng_states(components.device),
         }
+        if regularizers := components.training.regularizers.state_dict():
+            shared["regularizers"] = regularizers
         if components.example_batch is not None:
             shared["example_batch"] = components.example_batch
         if task_state := components.task.state_dict():

@@ -14,7 +14,7 @@ Uniforms = npt.NDArray[np.float64]
 # The index in this tuple identifies the stream: append, never reorder.
 PURPOSES = (
     "init", "split", "subset", "order", "augment", "forward", "exchange", "test", "heads", "rates", "pruning", "data",
-    "probe", "sparsity", "landscape", "spectrum",
+    "probe", "sparsity", "landscape", "spectrum", "teacher",
 )  # fmt: skip
 Purpose = Literal[
     "init",
@@ -33,6 +33,7 @@ Purpose = Literal[
     "sparsity",
     "landscape",
     "spectrum",
+    "teacher",
 ]
 
 

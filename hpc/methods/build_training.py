@@ -28,14 +28,20 @@ from structlearn.training import IncompatibleMethodError, Training
 
 
 def configured_methods(config: Config) -> dict[str, Method]:
-    """Return a run's methods, by the keys that select them. Raises ConfigError if a custom one cannot be built."""
+    """Return a run's methods, by the keys that select them. Raises ConfigError if a custom one cannot be built.
+
+    ``distill`` is left out: only training needs its teacher (``pretrained/teacher.py``).
+    """
     found: dict[str, Method] = {"pruning.name": config.pruning}
     if (sparsity := config.sparsity) is not None:
         found["sparsity.name"] = MaskFromFile(**vars(sparsity)) if isinstance(sparsity, MaskFile) else sparsity
     if isinstance(config.optimizer, Method):
         found["optimizer.name"] = config.optimizer
     for number, each in enumerate(config.regularizers):
-        found[f"regularizers.{number}.name"] = _custom_method(number, each) if isinstance(each, CustomMethod) else each
+        if isinstance(each, CustomMethod):
+            found[f"regularizers.{number}.name"] = _custom_method(number, each)
+        elif not isinstance(each, methods.distill):
+            found[f"regularizers.{number}.name"] = each
     found |= {f"penalties.{number}": each for number, each in enumerate(config.penalties)}
     if config.optimizer.clip_norm is not None:
         found["optimizer.clip_norm"] = methods.clip(

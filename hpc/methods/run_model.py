@@ -19,6 +19,7 @@ from structlearn.hpc.methods.model_check import check_model, example_output
 from structlearn.hpc.methods.module_modes import describe_modes
 from structlearn.hpc.methods.optim.parameter_groups import UserParameters
 from structlearn.hpc.methods.pretrained import load_weights
+from structlearn.hpc.methods.pretrained.teacher import distillation_methods
 from structlearn.hpc.methods.restructuring import Restructuring
 from structlearn.hpc.methods.sparsity_levels import SparsityLevels
 from structlearn.hpc.methods.structured_pruning import build_pruning
@@ -81,7 +82,8 @@ def build_run_model(
     notify: Callable[[str], None],
 ) -> RunModel:
     """Build, check and initialize a run's model, the same on all ranks, with all that trains it. Collective."""
-    example, methods = dataset.example, configured_methods(config)
+    example = dataset.example
+    methods = configured_methods(config) | distillation_methods(config, dataset, comm, notify)
     tried = needs_trial_batch(config, dataset.task, is_tree=dataset.example_batch is not None)
     plain: list[_PlainModel] = []
     named: list[UserParameters] = []

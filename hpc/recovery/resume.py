@@ -31,7 +31,7 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
     A finished run continues if the changes give it more to train.
 
     Raises:
-        ConfigError: the samples or the model's code have changed, or the run cannot resume with the changes.
+        ConfigError: the samples, the teacher or the model's code have changed, or the changes are not allowed.
     """
     state, components, shared = engine.state, engine.components, loaded.shared
     _check_samples(components, loaded)
@@ -51,6 +51,7 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
         why := resume_objection(progress.ended_by, progress.epoch, before, components.config, progress.step)
     ):
         raise ConfigError(why)
+    _restore_regularizers(components, shared)
     saved_exchange = _checkpoint_exchange(before, components)
     state.load_shared_state(shared if before.monitor == components.config.monitor else _without_patience(shared))
     epoch_steps = shared["epoch_steps"]
@@ -78,6 +79,14 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
     for change in changed:
         state.record.changes.append(state.progress.epoch + 1, state.progress.step, *change)
     return changed
+
+
+def _restore_regularizers(components: Components, shared: dict[str, Any]) -> None:
+    """Give the regularizers their state. Raises ConfigError if a teacher has changed."""
+    try:
+        components.training.regularizers.load_state_dict(shared.get("regularizers", {}))
+    except ValueError as error:
+        raise ConfigError(f"regularizers: {components.config.run_dir} cannot be resumed: {error}") from error
 
 
 def _without_patience(shared: dict[str, Any]) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from structlearn.methods.alrao import alrao as alrao
 from structlearn.methods.alrao import alrao_adam as alrao_adam
 from structlearn.methods.bn_lasso import bn_lasso as bn_lasso
 from structlearn.methods.clip import clip as clip
+from structlearn.methods.distill import distill as distill
 from structlearn.methods.dropconnect import dropconnect as dropconnect
 from structlearn.methods.dropout import dropout as dropout
 from structlearn.methods.ema import ema as ema

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import zlib
 from contextlib import nullcontext, suppress
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -16,12 +16,23 @@ from structlearn.alrao import Alrao
 from structlearn.checks import check_choice, check_positive
 from structlearn.regularizers.distillation_loss import TASKS, DistillationLoss
 from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
-from structlearn.torch_utils.example_inputs import LABEL_KEYS
+from structlearn.torch_utils.example_inputs import (
+    LABEL_KEYS,
+    arguments_to_device,
+    call_on_copy,
+    call_with_arguments,
+    example_arguments,
+)
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.model_outputs import find_logits
+from structlearn.torch_utils.restore_state import preserve_rng_state
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+
+    from structlearn.torch_utils.example_inputs import Example
+
+_NO_LOGITS: Final = "distillation needs a model that returns a tensor, or an object or dict with `logits`"
 
 
 class Distillation(Regularizer):
@@ -86,6 +97,31 @@ class Distillation(Regularizer):
         """Learn from a frozen copy of this model from now on; None: from no teacher."""
         self._teacher = None if teacher is None else _Teacher(teacher)
 
+    def check_teacher(self, example: Example) -> None:
+        """Raise ValueError if the teacher fails on an example that the model takes, or has other outputs for it."""
+        arguments = example_arguments(self.model, example)
+        try:
+            output = call_on_copy(self.model, arguments)
+        except ValueError:  # it may need another device
+            return
+        if (logits := find_logits(output)) is None:
+            raise ValueError(_NO_LOGITS)
+        if self._teacher is None:
+            return
+        like = self._first_weight(logits)
+        args, kwargs = call_with_arguments(lambda *a, **k: (a, k), arguments_to_device(arguments, like.device))
+        try:
+            with preserve_rng_state(like.device):
+                taught = self._teacher.logits(_Call(*_cloned((args, kwargs)), None), like)
+        except Exception as error:
+            raise ValueError(
+                f"the teacher fails on inputs that the model takes ({error}); give one with the same arguments"
+            ) from error
+        self._divergence.check_outputs(logits, taught)
+
+    def _first_weight(self, default: Tensor) -> Tensor:
+        return next((each for each in self.model.parameters() if each.is_floating_point()), default)
+
     def loss(self, targets: Tensor | None) -> Tensor | None:
         """Run the teacher on the model's last batch, and return the term; None in evaluation and without a teacher."""
         call, logits = self._last.take()
@@ -97,9 +133,8 @@ class Distillation(Regularizer):
                 "model(...) as a whole, once for each loss"
             )
         if logits is None:
-            raise ValueError("distillation needs a model that returns a tensor, or an object or dict with `logits`")
-        like = next((each for each in self.model.parameters() if each.is_floating_point()), logits)
-        return self.weight * self._divergence(logits, self._teacher.logits(call, like), targets)
+            raise ValueError(_NO_LOGITS)
+        return self.weight * self._divergence(logits, self._teacher.logits(call, self._first_weight(logits)), targets)
 
     def restructured(self) -> None:
         """Forget the last call, whose graph has the old shapes. The teacher is not pruned."""
@@ -164,7 +199,7 @@ class _LastCall:
     def before(self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Keep copies of the arguments: the student may change them in place."""
         if model.training:
-            args, kwargs = tree_map_only(Tensor, lambda each: each.detach().clone(), (args, kwargs))
+            args, kwargs = _cloned((args, kwargs))
             self._call, self._logits = _Call(args, kwargs, None), None
 
     def after(self, model: nn.Module, _args: Any, output: Any) -> None:
@@ -209,6 +244,11 @@ class _Teacher:
                 f"`logits`"
             )
         return logits
+
+
+def _cloned(arguments: tuple[tuple[Any, ...], dict[str, Any]]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    args, kwargs = tree_map_only(Tensor, lambda each: each.detach().clone(), arguments)
+    return args, kwargs
 
 
 def _labels_not_taken(model: nn.Module) -> set[str]:

@@ -33,7 +33,7 @@ class DistillationLoss:
         targets = targets if isinstance(targets, Tensor) else None
         if self._task == "segmentation" and targets is not None:
             student, teacher = (_enlarged(each, targets) for each in (student, teacher))
-        check_same_outputs(student, teacher, self._task)
+        self.check_outputs(student, teacher)
         if self._task == "regression":
             return mse_loss(student, teacher)
         student, teacher = student / self._temperature, teacher / self._temperature
@@ -49,6 +49,15 @@ class DistillationLoss:
             terms = torch.where(soft == 0, 0.0, soft * (log_p - log_q)).sum(axis)  # a masked class has the logit -inf
             counted = None if targets is None else _counted(targets, axis)
         return self._temperature**2 * _masked_mean(terms, counted)
+
+    def check_outputs(self, student: Tensor, teacher: Tensor) -> None:
+        """Raise ValueError unless two models' logits have one shape. Images of logits may differ in resolution."""
+        compared = 2 if self._task == "segmentation" and student.dim() == teacher.dim() == 4 else None
+        if student.shape[:compared] != teacher.shape[:compared]:
+            raise ValueError(
+                f"the teacher's outputs have the shape {tuple(teacher.shape)}, and the model's {tuple(student.shape)}; "
+                f"give a teacher for the same {'targets' if self._task == 'regression' else 'classes'}"
+            )
 
     def _class_axis(self, logits: Tensor, targets: Tensor | None) -> int:
         """Return the axis of the classes. In a classification with positions, it is 1 unless only the last one fits."""
@@ -73,15 +82,6 @@ class DistillationLoss:
         if self._axis is None or self._axis not in fitting:
             self._axis = fitting[0]
         return self._axis
-
-
-def check_same_outputs(student: Tensor, teacher: Tensor, task: str) -> None:
-    """Raise ValueError unless two models' logits have one shape. Maps of a segmentation may differ in resolution."""
-    if student.shape != teacher.shape:
-        raise ValueError(
-            f"the teacher's outputs have the shape {tuple(teacher.shape)}, and the model's {tuple(student.shape)}; "
-            f"give a teacher for the same {'targets' if task == 'regression' else 'classes'}"
-        )
 
 
 def _not_classes(problem: str) -> ValueError:

@@ -392,6 +392,7 @@ class Training:
             "head": self.head,
             "pruner": None if self.pruner is None else self.pruner.state_dict(),
             **({} if self.sparsifier is None else {"sparsity": self.sparsifier.state_dict()}),
+            **({"regularizers": state} if (state := self.regularizers.state_dict()) else {}),
             "acting": [each.state_dict() for each in self.acting],
             "epochs": self._tracker.epochs,
             "best": self._tracker.best_score,
@@ -406,10 +407,11 @@ class Training:
 
         Raises:
             ValueError: the methods are others, or there is no optimizer yet; or this training has removed units that
-                the state has.
+                the state has, or has another teacher.
         """
         has_optimizer = None if partial else self._optimizer is not None
         check_state_fits(state, [each.name for each in self.methods], self.head, has_optimizer)
+        self.regularizers.load_state_dict(state.get("regularizers", {}))
         if self.structure is not None and (plan := plan_between(self.structure.plan, Plan.from_dict(state["plan"]))):
             self.follow(Decision(plan))
         self._manual_updates.stop()

@@ -18,6 +18,7 @@ from structlearn.hpc.config.checks.pretrained_checks import pretrained_problems
 from structlearn.hpc.config.checks.problems import collect_problems
 from structlearn.hpc.config.checks.pruning_checks import unit_pruning_problems
 from structlearn.hpc.config.checks.regularization_checks import penalty_problems, regularizer_problems
+from structlearn.hpc.config.checks.teacher_checks import teacher_problems
 from structlearn.hpc.config.checks.training_checks import combination_problems, evaluation_problems, swa_problems
 from structlearn.hpc.config.frozen_config import check_run_folder
 from structlearn.hpc.config.run_config import Config
@@ -50,6 +51,7 @@ def check_config(config: Config, local_ranks: int | None, world_size: int) -> No
         *swa_problems(config),
         *custom_module_problems(config),
         *pretrained_problems(config),
+        *teacher_problems(config),
         *dataset_problems(config, count_workers(config.exchange, world_size)),
         *persyn_problems(config),
         *gossip_problems(config, world_size),

@@ -1,0 +1,193 @@
+"""Load the teacher of ``distill`` from another run or from the user's function, and adapt it to this run's data."""
+
+import inspect
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from structlearn import methods
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.config.checks.teacher_checks import names_function
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.data.dataset import DataSet, fingerprints_match
+from structlearn.hpc.data.sample_history import SampleHistory, SampleRole
+from structlearn.hpc.data.standardization import TargetScaler
+from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.methods.final_model import FinishedRun, load_finished_run
+from structlearn.hpc.methods.pretrained.data_inheritance import sample_history
+from structlearn.hpc.methods.torch_state import state_checksum
+from structlearn.hpc.user_code import load_user_object, user_error_location
+from structlearn.methods.method import Method
+from structlearn.seeding import seed_for
+from structlearn.torch_utils.model_outputs import find_logits
+from structlearn.torch_utils.restore_state import preserve_rng_state, seed_generators
+
+Affine = tuple[Tensor, Tensor]
+"""A scale and a shift."""
+
+
+def distillation_methods(
+    config: Config, dataset: DataSet, comm: Communicator, notify: Callable[[str], None]
+) -> dict[str, Method]:
+    """Return the run's ``distill`` with its loaded teacher, by its key; nothing if it has none. Collective.
+
+    Raises:
+        ConfigError: the teacher cannot be loaded, was trained for other data, or differs between the ranks.
+    """
+    found: dict[str, Method] = {}
+    for number, each in enumerate(config.regularizers):
+        if not isinstance(each, methods.distill):
+            continue
+        key, given = f"regularizers.{number}.teacher", str(each.teacher)
+        with preserve_rng_state(torch.device("cpu")):
+            if names_function(given):
+                teacher = _from_function(key, given, dataset, config.seed)
+            else:
+                teacher = _from_run(key, given, config, dataset, notify if comm.rank == 0 else None)
+        sums = comm.all_gather(state_checksum(teacher.state_dict().values()), "compare the teachers")
+        if others := [rank for rank, checksum in enumerate(sums) if checksum != sums[0]]:
+            raise ConfigError(
+                f"{key}: {given} gives other weights on rank(s) {others} than on rank 0; make the copies on their "
+                f"machines alike"
+            )
+        found[f"regularizers.{number}.name"] = replace(each, teacher=teacher)
+    return found
+
+
+def _from_function(key: str, given: str, dataset: DataSet, seed: int) -> nn.Module:
+    """Return the model of a function. It takes this run's inputs, and predicts a regression in the targets' units."""
+    function, sizes = load_user_object(key, given), {"input_shape": dataset.input_shape, "outputs": dataset.outputs}
+    taken: dict[str, Any] = {}
+    with suppress(TypeError, ValueError):  # some C functions have no signature
+        taken = {name: value for name, value in sizes.items() if name in inspect.signature(function).parameters}
+    seed_generators(nn.Identity(), seed_for(seed, "teacher"))
+    try:
+        teacher = function(**taken)
+    except Exception as error:
+        raise ConfigError(
+            f"{key}: {given} failed: {type(error).__name__}: {error}{user_error_location(error)}; name a function that "
+            f"returns a model, and takes no arguments but input_shape and outputs"
+        ) from error
+    if not isinstance(teacher, nn.Module):
+        raise ConfigError(f"{key}: {given} returned {type(teacher).__name__}, but a torch.nn.Module is needed")
+    return _adapted(teacher, None, _target_conversion(None, dataset.scaler))
+
+
+def _from_run(
+    key: str, given: str, config: Config, dataset: DataSet, notify: Callable[[str], None] | None
+) -> nn.Module:
+    """Return the selected model of a run, as that run evaluated it, for this run's scaling of inputs and targets."""
+    try:
+        finished = load_finished_run(Path(given), plain=False)
+    except (ConfigError, RunError) as error:
+        raise ConfigError(f"{key}: {error}") from error
+    if mismatch := _data_mismatch(finished, dataset):
+        raise ConfigError(f"{key}: {given} {mismatch}; give a teacher that was trained on data like this run's")
+    inputs = _conversion(_input_scaling(dataset.metadata()), _input_scaling(finished.data))
+    if notify is not None and (seen := _held_out_seen(Path(given), finished, config, dataset)):
+        notify(
+            f"{key}: {given} was trained on {seen} samples of this run, whose scores may therefore be too good; give "
+            f"both runs the same seed and split"
+        )
+    return _adapted(finished.model, inputs, _target_conversion(finished.scaler, dataset.scaler))
+
+
+def _data_mismatch(finished: FinishedRun, dataset: DataSet) -> str:
+    """Return in what a run's data differ from these, so that its model cannot teach; empty if it can."""
+    theirs, ours = finished.data, dataset.metadata()
+    if finished.config.task is not None:
+        return "has a custom task, so that the meaning of its outputs is not known"
+    if theirs["task"] != ours["task"]:
+        return f"was trained for a {theirs['task']} task, and this is a {ours['task']} task"
+    for field, what in (
+        ("labels", "outputs"),
+        ("target_names", "targets"),
+        ("columns", "input columns"),
+        ("input_names", "input columns"),
+    ):
+        if field in theirs and field in ours and list(theirs[field]) != list(ours[field]):
+            return f"has other {what}: {_first_difference(list(theirs[field]), list(ours[field]))}"
+    shapes = [_input_scaling(each)[0].shape for each in (theirs, ours)]
+    if all(shapes) and shapes[0] != shapes[1]:
+        return f"takes inputs of the shape {tuple(theirs['input_shape'])}, and these have {dataset.input_shape}"
+    return ""
+
+
+def _first_difference(theirs: list[Any], ours: list[Any]) -> str:
+    if len(theirs) != len(ours):
+        return f"{len(theirs)}, and this run has {len(ours)}"
+    return next(
+        f"{one!r} where this run has {other!r}" for one, other in zip(theirs, ours, strict=True) if one != other
+    )
+
+
+def _held_out_seen(run_dir: Path, finished: FinishedRun, config: Config, dataset: DataSet) -> str:
+    """Return how many validation and test samples a run has trained on, in words; empty if none, or not known."""
+    if dataset.split is None or fingerprints_match(finished.fingerprint, dataset.fingerprint()):
+        return ""
+    history = sample_history(run_dir, finished.data, finished.config, config.data)
+    if history is None or not history.identifies_samples:
+        return ""
+    ours = SampleHistory.from_dataset(dataset)
+    trained = history.roles_of(ours.keys) == SampleRole.TRAIN
+    counts = {
+        name: np.count_nonzero(trained & (ours.roles == role))
+        for name, role in (("validation", SampleRole.VALID), ("test", SampleRole.TEST))
+    }
+    return " and ".join(f"{count:,} {name}" for name, count in counts.items() if count)
+
+
+# --- other scalings of inputs and targets ------------------------------------------------------------------
+
+
+def _input_scaling(about: Mapping[str, Any]) -> tuple[Tensor, Tensor]:
+    return torch.tensor(about["mean"], dtype=torch.float64), torch.tensor(about["std"], dtype=torch.float64)
+
+
+def _target_conversion(source: TargetScaler | None, target: TargetScaler | None) -> Affine | None:
+    unscaled = torch.zeros((), dtype=torch.float64), torch.ones((), dtype=torch.float64)
+    return _conversion(*(unscaled if each is None else (each.mean, each.std) for each in (source, target)))
+
+
+def _conversion(source: tuple[Tensor, Tensor], target: tuple[Tensor, Tensor]) -> Affine | None:
+    """Return the map between two standardizations, each a mean and a standard deviation; None if they are equal."""
+    scale, shift = source[1] / target[1], (source[0] - target[0]) / target[1]
+    return None if bool((scale == 1).all() and (shift == 0).all()) else (scale.float(), shift.float())
+
+
+def _adapted(teacher: nn.Module, inputs: Affine | None, outputs: Affine | None) -> nn.Module:
+    return teacher if inputs is None and outputs is None else RescaledTeacher(teacher, inputs, outputs)
+
+
+class RescaledTeacher(nn.Module):
+    """A model between two affine maps: of its first argument, and of its outputs.
+
+    Args:
+        model: the model.
+        inputs: the map of its input; None: there is none.
+        outputs: the map of its outputs; None: there is none.
+    """
+
+    inputs: Tensor | None
+    outputs: Tensor | None
+
+    def __init__(self, model: nn.Module, inputs: Affine | None, outputs: Affine | None) -> None:
+        super().__init__()
+        self.model = model
+        for name, affine in (("inputs", inputs), ("outputs", outputs)):
+            self.register_buffer(name, None if affine is None else torch.stack(torch.broadcast_tensors(*affine)))
+
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        """Return the model's outputs, in the student's units."""
+        if self.inputs is not None:
+            args = (args[0] * self.inputs[0] + self.inputs[1], *args[1:])
+        output = self.model(*args, **kwargs)
+        if self.outputs is None or (logits := find_logits(output)) is None:
+            return output
+        return logits * self.outputs[0] + self.outputs[1]

@@ -1,0 +1,67 @@
+"""The `distill` method: knowledge distillation from a trained model."""
+
+import sys
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+from pydantic import Field, ValidatorFunctionWrapHandler, WrapValidator
+from pydantic_core import PydanticCustomError
+
+from structlearn import method_defaults as defaults
+from structlearn.methods.method import Method, Setting
+from structlearn.methods.options import PathText, Positive, section
+
+if TYPE_CHECKING:
+    from torch import nn
+
+    from structlearn.regularizers import Regularizer
+
+
+def _allow_model(value: Any, validate_text: ValidatorFunctionWrapHandler) -> Any:
+    """Accept a module beside text, without importing torch."""
+    if (torch := sys.modules.get("torch")) is not None and isinstance(value, torch.nn.Module):
+        return value
+    if not isinstance(value, str) or not value:
+        raise PydanticCustomError(
+            "teacher_type", "Input should be a run's folder or module:function; in prepare, a torch.nn.Module"
+        )
+    return validate_text(value)
+
+
+if TYPE_CHECKING:
+    Teacher = nn.Module | str
+else:
+    Teacher = Annotated[PathText, Field(min_length=1), WrapValidator(_allow_model)]
+
+
+@section
+class distill(Method):
+    """Knowledge distillation: also learn from the outputs of a trained teacher, which stays frozen.
+
+    The loss gains weight T^2 KL(teacher || model) at the temperature T; in a regression, the squared difference.
+    """
+
+    name: Literal["distill"] = "distill"
+    teacher: Teacher
+    """The folder of a finished run, or `package.module:function`, which returns a model. In `prepare`, the model."""
+    weight: Positive = defaults.DISTILLATION_WEIGHT
+    """Factor of this term; the task's loss has the factor 1."""
+    temperature: Positive = defaults.DISTILLATION_TEMPERATURE
+    """The logits of both models are divided by it. A higher one gives more weight to the unlikely classes."""
+
+    def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
+        """Attach the regularizer to the model, and try the teacher on the example, if there is one."""
+        from structlearn import regularizers
+
+        if isinstance(self.teacher, str):
+            raise ValueError(  # noqa: TRY004  text is of the right type in a configuration
+                f"got the teacher {self.teacher!r}, but only a run's configuration takes a name; give prepare the "
+                f"model itself"
+            )
+        if setting.task == "regression" and self.temperature != defaults.DISTILLATION_TEMPERATURE:
+            raise ValueError(f"got the temperature {self.temperature:g}, but a regression has none; leave it out")
+        distillation = regularizers.Distillation(
+            model, self.teacher, weight=self.weight, temperature=self.temperature, task=setting.task
+        )
+        if setting.inputs is not None:
+            distillation.check_teacher(setting.inputs)
+        return distillation
