@@ -131,22 +131,23 @@ class AutoRate(ScheduleFreeAverage):
 
     # --- measuring -------------------------------------------------------------------------------------
 
-    @torch.no_grad()
     def regularise(self) -> None:
         """Measure the gradient, if that is due. This hook runs after penalties and masks, and before clipping."""
         if not self.steps:  # a wrapper may have broadcast the weights; the buffers have seen a batch, which may be bad
             for name, each in self.model.named_parameters():
                 if name in self.values:
-                    self.values[name].copy_(each)
+                    self.values[name].copy_(each.detach())
         if _is_measured(self.steps + 1):
             self._norm = self._gradient_norm()
 
-    @torch.no_grad()
     def after_step(self, optimizer: Optimizer) -> None:
         """Every few steps, act on the previous measurement and start a new one."""
         super().after_step(optimizer)
-        if not _is_measured(self.steps):
-            return
+        if _is_measured(self.steps):
+            self._after_measured_step()
+
+    @torch.no_grad()
+    def _after_measured_step(self) -> None:
         self.read_measurement()
         if recovers := self.has_diverged and self.recovers_alone:
             self.recover()
@@ -161,6 +162,7 @@ class AutoRate(ScheduleFreeAverage):
         losses = self.replicas.total(self._losses) if self.steps == PROBE_EVERY else torch.zeros_like(self._losses)
         self._pending, self.health.measured_step = DelayedRead(torch.cat([norm[None], losses])), self.steps
 
+    @torch.no_grad()
     def _gradient_norm(self) -> Tensor:
         """Return the 1-norm of the gradient, weighted by each parameter's factor on the rate."""
         norms = [torch.zeros((), device=self._device)]

@@ -83,15 +83,18 @@ class ScheduleFreeAdamW(Optimizer):
         """Allocate the state of all parameters now, instead of at their first gradients."""
         for group in self.param_groups:
             for each in group["params"]:
-                self._init_state_of(each)
+                self._state_of(each)
 
-    def _init_state_of(self, parameter: Tensor) -> None:
-        if not self.state[parameter]:
-            self.state[parameter] = {
+    def _state_of(self, parameter: Tensor) -> dict[str, Tensor]:
+        """Return a parameter's state, which is allocated at the first call."""
+        state: dict[str, Tensor] = self.state[parameter]
+        if not state:
+            state = self.state[parameter] = {
                 "step": torch.zeros((), dtype=torch.float32, device=parameter.device),
                 LEAD: torch.zeros_like(parameter),
                 "exp_avg_sq": torch.zeros_like(parameter),
             }
+        return state
 
     def lead(self, parameter: Tensor) -> Tensor | None:
         """Return a parameter minus its average; None if it has taken no step."""
@@ -111,9 +114,8 @@ class ScheduleFreeAdamW(Optimizer):
     def _step_group(self, group: dict[str, Any]) -> None:
         by_factor = defaultdict(list)
         for each in group["params"]:
-            if each.grad is not None:
-                by_factor[self.factors.get(each, 1.0)].append(each)
-                self._init_state_of(each)
+            if (gradient := each.grad) is not None:
+                by_factor[self.factors.get(each, 1.0) if self.factors else 1.0].append(self._operands(each, gradient))
         if not group["lr"] * self.scale:
             return
         group["steps"] += 1
@@ -121,37 +123,36 @@ class ScheduleFreeAdamW(Optimizer):
         group["lr_max"] = max(lr, group["lr_max"])
         weight = group["steps"] ** group["r"] * group["lr_max"] ** 2
         group["weight_sum"] += weight
-        for factor, parameters in by_factor.items():
-            self._update(parameters, group, lr * self.scale * factor, weight / group["weight_sum"])
+        for factor, operands in by_factor.items():
+            self._update(operands, group, lr * self.scale * factor, weight / group["weight_sum"])
 
-    def _update(self, parameters: list[Any], group: dict[str, Any], lr: float, newest: float) -> None:
+    def _operands(self, parameter: Tensor, gradient: Tensor) -> tuple[Tensor, ...]:
+        """Return a parameter, its lead, its gradient, its squared gradients and its step count, as real tensors."""
+        state = self._state_of(parameter)
+        tensors = parameter, state[LEAD], _in_layout_of(state[LEAD], gradient), state["exp_avg_sq"], state["step"]
+        return tuple(map(real_view, tensors)) if parameter.is_complex() else tensors
+
+    def _update(self, operands: list[tuple[Tensor, ...]], group: dict[str, Any], lr: float, newest: float) -> None:
         """Take a step of z that gets the share `newest` (c in the paper) of the average.
 
         With Adam's direction u, the lead becomes (1 - c) (lead - (1 - beta) lr u). That is one call of AdamW on the
         lead, with 1 - c as its weight decay. The parameters lose the old lead, and gain a multiple of the new one.
         """
-        states = [self.state[each] for each in parameters]
-        leads, squares = [each[LEAD] for each in states], [each["exp_avg_sq"] for each in states]
-        gradients = [_in_layout_of(lead, each.grad) for each, lead in zip(parameters, leads, strict=True)]
-        if any(each.is_complex() for each in parameters):
-            parameters, leads, squares, gradients = (
-                [*map(real_view, each)] for each in (parameters, leads, squares, gradients)
-            )
+        parameters, leads, gradients, squares, steps = map(list, zip(*operands, strict=True))
         beta, decay = group["betas"][0], group["weight_decay"]
         if first := newest >= 1:  # x, y and z coincide, so this is a plain step of AdamW, with the leads as scratch
             rate = lr
             torch._foreach_copy_(leads, parameters)
         else:
             rate = (1 - newest) * (1 - beta) * lr
-            torch._foreach_sub_(parameters, leads)
+            torch._foreach_add_(parameters, leads, alpha=-1.0)
             if shrink := (1 - beta) * lr * decay:  # the lead loses this fraction of y = x + lead
                 torch._foreach_mul_(leads, 1 - shrink)
                 torch._foreach_add_(leads, parameters, alpha=-shrink)
         # Without momentum the first moment is the gradient itself, and needs no memory.
         adamw(
-            leads, gradients, gradients, squares, [], [each["step"] for each in states], fused=True, amsgrad=False,
-            beta1=0.0, beta2=group["betas"][1], lr=rate, weight_decay=decay if first else newest / rate,
-            eps=group["eps"], maximize=False,
+            leads, gradients, gradients, squares, [], steps, fused=True, amsgrad=False, maximize=False, beta1=0.0,
+            beta2=group["betas"][1], lr=rate, weight_decay=decay if first else newest / rate, eps=group["eps"],
         )  # fmt: skip
         if first:
             torch._foreach_copy_(parameters, leads)

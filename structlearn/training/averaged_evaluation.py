@@ -53,10 +53,11 @@ class AveragedEvaluation(StepHook):
         self._attach()
 
     def _attach(self) -> None:
+        before, after = _Hook(self._before_call, self._is_needed), _Hook(self._swap_back, self._is_needed)
         self._handles = [
-            self._model.register_forward_pre_hook(_Hook(self, "_before_call"), with_kwargs=True, prepend=True),
-            self._model.register_forward_hook(_Hook(self, "_swap_back"), always_call=True),
-            self._model.register_load_state_dict_post_hook(_Hook(self, "_after_load")),
+            self._model.register_forward_pre_hook(before, with_kwargs=True, prepend=True),
+            self._model.register_forward_hook(after, always_call=True),
+            self._model.register_load_state_dict_post_hook(_Hook(self._after_load)),
         ]
 
     @contextmanager
@@ -73,6 +74,10 @@ class AveragedEvaluation(StepHook):
                 self._attach()
 
     # --- the model's hooks -----------------------------------------------------------------------------
+
+    def _is_needed(self) -> bool:
+        """Return whether the forward hooks may have work. In training without BatchNorm they have none."""
+        return self._swapped or bool(self._norms) or not torch.is_grad_enabled()
 
     def _before_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._swap_back()  # after a KeyboardInterrupt, torch does not call the forward hook
@@ -193,16 +198,16 @@ class AveragedEvaluation(StepHook):
 
 
 class _Hook:
-    """A module hook that calls a method of an :class:`AveragedEvaluation`. A copy of it, or a pickle, does nothing."""
+    """A module hook that calls a function outside torch.compile, if a condition holds. A copy or pickle never does."""
 
-    def __init__(self, owner: AveragedEvaluation | None = None, method: str = "") -> None:
-        self._call = None if owner is None else torch.compiler.disable(getattr(owner, method))
+    def __init__(self, call: Callable[..., None] | None = None, condition: Callable[[], bool] = lambda: True) -> None:
+        self._call, self._condition = None if call is None else torch.compiler.disable(call), condition
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _Hook, ()
 
     def __call__(self, _module: nn.Module, *arguments: Any) -> None:
-        if self._call is not None:
+        if self._call is not None and self._condition():
             self._call(*arguments)
 
 

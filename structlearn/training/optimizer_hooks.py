@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING, Any
 
 import torch
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Sequence
 
     from torch import Tensor, nn
     from torch.optim import Optimizer
@@ -40,7 +39,7 @@ class OptimizerHooks:
         self._regularizers, self._pruner = regularizers, pruner
         self._hooks: list[StepHook] = [*([] if pruner is None else [pruner]), *acting]
         self._saved_lrs: list[Any] = []
-        self._device = next(_iter_parameters(optimizer)).device
+        self._device = _parameters(optimizer)[0].device
         optimizer.register_step_pre_hook(self._pre_step)
         optimizer.register_step_post_hook(self._post_step)
 
@@ -61,9 +60,12 @@ class OptimizerHooks:
     def _prepare_step(self, optimizer: Optimizer) -> None:
         self._check_step(optimizer)
         _unscale_gradients(optimizer)
-        shares = [share for each in self._hooks if (share := each.regularise()) is not None]
+        share: Tensor | float = 1.0
         for each in self._hooks:
-            each.share = math.prod(shares, start=1.0)
+            if (factor := each.regularise()) is not None:
+                share = share * factor
+        for each in self._hooks:
+            each.share = share
         if self._pruner is not None and self._pruner.factor != 1:
             self._saved_lrs = [group["lr"] for group in optimizer.param_groups]
             for group in optimizer.param_groups:
@@ -71,7 +73,8 @@ class OptimizerHooks:
 
     def _check_step(self, optimizer: Optimizer) -> None:
         """Raise RuntimeError if gradients or regularizer terms are missing, or the model has changed its device."""
-        if all(each.grad is None for each in _iter_parameters(optimizer)):
+        parameters = _parameters(optimizer)
+        if all(each.grad is None for each in parameters):
             raise RuntimeError("no parameter has a gradient; call run.loss(outputs, targets).backward() first")
         if self._regularizers.each and not self._regularizers.heard:
             missing = ", ".join(type(each).__name__ for each in self._regularizers.each)
@@ -80,24 +83,25 @@ class OptimizerHooks:
                 f"transformers' Trainer, use structlearn.huggingface.Trainer(run, ...)"
             )
         self._regularizers.heard = False
-        if self._device != (now := next(_iter_parameters(optimizer)).device):
+        if self._device != (now := parameters[0].device):
             raise RuntimeError(f"the model went from {self._device} to {now} after run.optimizer(); move it before")
 
     def _post_step(self, optimizer: Optimizer, _args: tuple[Any, ...], _named: dict[str, Any]) -> None:
         for each in self._hooks:
             each.after_step(optimizer)
-        for group, rate in zip(optimizer.param_groups, self._saved_lrs, strict=False):
-            group["lr"] = rate
-        self._saved_lrs = []
+        if self._saved_lrs:
+            for group, rate in zip(optimizer.param_groups, self._saved_lrs, strict=False):
+                group["lr"] = rate
+            self._saved_lrs = []
 
 
-def _iter_parameters(optimizer: Optimizer) -> Iterator[nn.Parameter]:
-    return (each for group in optimizer.param_groups for each in group["params"])
+def _parameters(optimizer: Optimizer) -> list[nn.Parameter]:
+    return [each for group in optimizer.param_groups for each in group["params"]]
 
 
 def _unscale_gradients(optimizer: Any) -> None:
     """Unscale the gradients: a GradScaler leaves this to fused optimizers, but the methods need it done first."""
     scale: Tensor | None = getattr(optimizer, "grad_scale", None)
     if scale is not None:
-        torch._foreach_mul_([each.grad for each in _iter_parameters(optimizer) if each.grad is not None], 1 / scale)
+        torch._foreach_mul_([each.grad for each in _parameters(optimizer) if each.grad is not None], 1 / scale)
         optimizer.grad_scale = None

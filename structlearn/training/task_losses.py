@@ -61,7 +61,7 @@ class InferredTaskLoss:
     def criterion(self, outputs: Tensor, targets: Tensor) -> Criterion:
         """Return the loss function for these outputs and targets. Raise ValueError if it is ambiguous."""
         if outputs.dim() > 1 and not targets.is_floating_point():
-            fitting = [task for task, axis in _class_axes(outputs) if outputs.select(axis, 0).shape == targets.shape]
+            fitting = [task for task, axis in _class_axes(outputs) if _shape_without(outputs, axis) == [*targets.shape]]
         elif outputs.dim() and targets.shape == outputs.shape and not (self._probabilities_seen or targets.is_meta):
             fitting = [task for task, axis in _class_axes(outputs) if _are_probabilities(targets, axis)]
             if not fitting:
@@ -86,6 +86,12 @@ class InferredTaskLoss:
 def _class_axes(outputs: Tensor) -> list[tuple[str, int]]:
     """Return the tasks that are possible for these outputs, each with its class axis."""
     return [("classification", 1), ("sequence", -1)] if outputs.dim() > 2 else [("classification", -1)]
+
+
+def _shape_without(tensor: Tensor, axis: int) -> list[int]:
+    shape = [*tensor.shape]
+    del shape[axis]
+    return shape
 
 
 def _are_probabilities(targets: Tensor, axis: int) -> bool:

@@ -13,6 +13,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 import structlearn
 from structlearn import methods
 from structlearn.methods.method import Method
+from structlearn.schedule_free import auto_rate
 from structlearn.training import training
 
 ALL = sorted(
@@ -47,6 +48,31 @@ def test_a_step_waits_for_nothing(name):
         run.loss(run.model(x), y).backward()
         optimizer.step()
         optimizer.zero_grad()
+
+
+def test_auto_reads_only_earlier_measurements_through_a_snapshot_and_a_recovery(monkeypatch):
+    every, norms, delays = auto_rate.PROBE_EVERY, iter([1.0, 1.0, torch.nan]), []
+
+    class Measurement:
+        def __init__(self, _values):
+            self.step = hook.steps
+
+        def read(self):
+            delays.append(hook.steps - self.step)
+            return [next(norms), 0.0, 0.0]
+
+    monkeypatch.setattr(auto_rate, "DelayedRead", Measurement)
+    monkeypatch.setattr(auto_rate, "SNAPSHOT_EVERY", 2 * every)
+    run = structlearn.prepare(network(), methods.auto())
+    run.model.to("meta")
+    optimizer, hook = run.optimizer(), run.acting[0]
+    x, y = torch.empty(4, 1, 8, 8, device="meta"), torch.empty(4, dtype=torch.int64, device="meta")
+    for _ in range(4 * every):
+        run.loss(run.model(x), y).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    assert delays == [every] * 3
+    assert (hook.health.good_step, hook.health.recoveries) == (2 * every, 1)
 
 
 class Counted(TorchDispatchMode):

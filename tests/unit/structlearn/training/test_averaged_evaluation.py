@@ -110,6 +110,30 @@ def test_an_interrupted_evaluation_leaves_the_training_weights(error, is_first):
     assert_same(train(run).model, train(train(prepared())).model)
 
 
+def without_batch_norm():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 3))
+
+
+def test_an_interrupted_evaluation_without_batch_norm_leaves_the_training_weights():
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    run, expected = (train(prepared(model=without_batch_norm())) for _ in range(2))
+    with run.model[1].register_forward_hook(interrupt), pytest.raises(KeyboardInterrupt):
+        evaluate(run)
+    assert_same(train(run).model, train(expected).model)
+
+
+def test_a_compiled_model_trains_with_the_weights_and_evaluates_with_their_average():
+    run = prepared(model=without_batch_norm())
+    compiled = torch.compile(run.model, backend="eager")
+    for _ in range(2):
+        assert compiled.train()(INPUTS[0]).equal(run.model.forward(INPUTS[0]))
+        train(run)
+        assert evaluate(SimpleNamespace(model=compiled)).equal(run.export_model()(INPUTS[-1]))
+
+
 def test_weights_that_are_edited_or_cast_after_an_evaluation_are_evaluated_as_they_are():
     run = train(prepared())
     before = evaluate(run)
