@@ -24,6 +24,7 @@ METHODS = {
     "bn_lasso": m.bn_lasso(),
     "bn_lasso_penalty": m.bn_lasso_penalty(),
     "clip": m.clip(norm=0.01),
+    "distill": m.distill(teacher="the model itself, see prepared"),
     "dropconnect": m.dropconnect(),
     "dropout": m.dropout(),
     "ema": m.ema(),
@@ -91,6 +92,7 @@ def batches(kind, size=2):
 
 
 def prepared(kind, *methods, model=None, **options):
+    methods = [m.distill(teacher=build(kind)) if each.name == "distill" else each for each in methods]
     torch.manual_seed(0)
     options = {"batches": batches(kind, 8), "samples": 8, "seed": 0, "trained": False} | options
     return structlearn.prepare(build(kind) if model is None else model, *methods, **options)

@@ -17,6 +17,8 @@ from structlearn.methods.method import Method
 METHODS = {name: each for name, each in vars(m).items() if isinstance(each, type) and issubclass(each, Method)}
 OWN_KEYS = {"ema", "swa", "clip", "maxmin"}
 """Methods that a run does not choose by name in a section."""
+NEEDED = {"distill": {"teacher": "runs/big"}}
+"""Options without a default."""
 
 
 def options(method) -> dict:
@@ -29,9 +31,9 @@ def test_every_method_is_compared():
 
 @pytest.mark.parametrize("name", sorted(METHODS.keys() - OWN_KEYS))
 def test_a_run_has_the_options_and_defaults_of_prepare(name):
-    method = METHODS[name]()
+    method = METHODS[name](**NEEDED.get(name, {}))
     in_list = method.key in {"regularizers", "penalties"}
-    section = {"name": method.name}
+    section = {"name": method.name, **NEEDED.get(name, {})}
     # Without a patience, a run derives until_epoch from its number of epochs, which prepare does not know.
     section |= {"patience": method.patience} if hasattr(method, "patience") else {}
     found = getattr(resolve_config({method.key: [section] if in_list else section}), method.key)
