@@ -14,6 +14,11 @@ def is_distributed() -> bool:
     return distributed.is_available() and distributed.is_initialized() and distributed.get_world_size() > 1
 
 
+def is_first_rank() -> bool:
+    """Return whether this process is rank 0, or has no group."""
+    return not is_distributed() or distributed.get_rank() == 0
+
+
 def broadcast_value(value: Any, device: torch.device) -> Any:
     """Broadcast a JSON-serializable value from rank 0, and return it; without a group, return the value itself.
 

@@ -11,6 +11,7 @@ modules must not import torch, so they import their implementations inside funct
 from structlearn.methods.alrao import alrao as alrao
 from structlearn.methods.alrao import alrao_adam as alrao_adam
 from structlearn.methods.bn_lasso import bn_lasso as bn_lasso
+from structlearn.methods.budget import budget as budget
 from structlearn.methods.clip import clip as clip
 from structlearn.methods.distill import distill as distill
 from structlearn.methods.dropconnect import dropconnect as dropconnect

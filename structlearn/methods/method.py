@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
     from torch.optim import Optimizer
 
-    from structlearn.pruning import Pruner
+    from structlearn.pruning.pruner import BasePruner
     from structlearn.regularizers import Regularizer
     from structlearn.sparse.weight_scores import Batches
     from structlearn.step_hook import StepHook
@@ -36,6 +36,10 @@ class Setting:
     """Standard deviation by which regression targets were divided; None: they are in their original units."""
     batches: "Batches | None" = None
     """A re-iterable of (inputs, targets) training batches, or None if none was given."""
+    steps: int | None = None
+    """Number of optimizer steps in the whole training, or None if it is not known."""
+    batch_size: int | None = None
+    """Number of samples in one rank's training batch, or None if it is not known."""
 
     @property
     def example(self) -> "Example":
@@ -121,7 +125,7 @@ class Method:
         """Return a step hook, which runs around each optimizer step. The model is on its final device."""
         return None
 
-    def prune(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "Pruner | None":
+    def prune(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "BasePruner | None":
         """Return a pruner, which removes units from the model."""
         return None
 

@@ -1,4 +1,4 @@
-"""Base class of the structured pruning methods, with their common options."""
+"""Base classes of the structured pruning methods, with their common options."""
 
 from typing import TYPE_CHECKING, Any
 
@@ -9,13 +9,30 @@ from structlearn.methods.options import Count, Flag, Positive, section
 if TYPE_CHECKING:
     from torch.optim import Optimizer
 
+    from structlearn.methods.size_target import SizeTarget
+
 MIN_LR = 1e-7
 """Learning rate below which pruning without fine-tuning ends by default (ShrinkNets draft, section 4.1.1)."""
 
 
+class UnitRemoval(Method):
+    """A method that removes units from the model during training."""
+
+    key = "pruning"
+
+    @property
+    def size_target(self) -> "SizeTarget | None":
+        """The size to prune to, by cuts between steps; None if the method cuts at the ends of epochs."""
+        return None
+
+    def shrinks(self, *, sgd: bool) -> bool:
+        """Return whether the method takes proximal steps, given whether the optimizer is torch's SGD."""
+        return False
+
+
 @section
-class UnitPruning(Method):
-    """Keys common to the structured pruning methods.
+class UnitPruning(UnitRemoval):
+    """Keys common to the structured pruning methods that have a penalty.
 
     :class:`structlearn.pruning.Pruner` describes the two phases.
     """
@@ -38,12 +55,6 @@ class UnitPruning(Method):
     """Last epoch of pruning, if `patience` has not ended it earlier; fine-tuning follows. null: only `patience` ends
     it. A run of three epochs or more that sets neither key prunes for 70 % of its initial `epochs`.
     """
-
-    key = "pruning"
-
-    def shrinks(self, *, sgd: bool) -> bool:
-        """Return whether the method takes proximal steps, given whether the optimizer is torch's SGD."""
-        return False
 
     def _phase_options(self, optimizer: "Optimizer") -> dict[str, Any]:
         """Return the pruner's arguments that determine when its phases end."""

@@ -1,4 +1,4 @@
-"""`Pruner`: the base class of structured pruning methods."""
+"""The base classes of structured pruning methods."""
 
 from __future__ import annotations
 
@@ -40,8 +40,76 @@ class Judgement(NamedTuple):
     """The sets that keep one unit although the criterion would prune all."""
 
 
-class Pruner(StepHook, ABC):
-    """A method that prunes units of a model during training.
+def check_has_units(structure: Structure) -> None:
+    """Raise ValueError if a model has no prunable unit."""
+    if not structure.sets:
+        raise ValueError(
+            "this network has no unit that can be cut (structure.fixed says why); give one with a hidden layer"
+        )
+
+
+class BasePruner(StepHook, ABC):
+    """What all pruners have, whether they cut at the ends of epochs (:class:`Pruner`) or between steps.
+
+    Args:
+        structure: Structure of the model that is trained.
+
+    Raises:
+        ValueError: the model has no prunable unit.
+    """
+
+    def __init__(self, structure: Structure) -> None:
+        check_has_units(structure)
+        self.structure = structure
+
+    @property
+    @abstractmethod
+    def phase(self) -> Phase:
+        """The current phase."""
+
+    @property
+    @abstractmethod
+    def best(self) -> bool:
+        """Whether the model of the last epoch should be kept."""
+
+    @property
+    def factor(self) -> float:
+        """Factor on the learning rate."""
+        return 1.0
+
+    @abstractmethod
+    def after_epoch(self, accuracy: float) -> None:
+        """Report an epoch's validation score; higher is better."""
+
+    def cut(self, plan: Plan, optimizer: Optimizer | None = None) -> Cut:
+        """Prune the model and the optimizer state as planned, and update the method.
+
+        With any method, scaled layers (:mod:`structlearn.scala`) whose inputs were pruned or reordered get new sigmas.
+        This preserves the sum rule and the model's function, and gives each unit the same position in the scaling
+        sequence as in its set (Wolinski 2020, section 3.4.2, step 3).
+
+        Args:
+            plan: The units to keep, as decided on this or another rank.
+            optimizer: The optimizer that trains the model.
+
+        Raises:
+            ValueError: the plan does not fit the current structure, or the optimizer has state that cannot be adapted.
+                Nothing is changed.
+        """
+        if optimizer is not None:
+            for layer in scaled_layers(self.structure.model).values():
+                check_optimizer_state(layer, optimizer)
+        cut = self.structure.apply(plan, optimizer)
+        rescale_cut_layers(self.structure, cut, optimizer)
+        self._after_cut(cut)
+        return cut
+
+    def _after_cut(self, cut: Cut) -> None:
+        """Update the method after a cut of the structure, even if no unit was cut."""
+
+
+class Pruner(BasePruner):
+    """A method that prunes units of a model at the ends of epochs.
 
     In any training loop::
 
@@ -82,11 +150,7 @@ class Pruner(StepHook, ABC):
     def __init__(
         self, structure: Structure, *, patience: int = defaults.PRUNING_PATIENCE, min_factor: float | None = None
     ) -> None:
-        if not structure.sets:
-            raise ValueError(
-                "this network has no unit that can be cut (structure.fixed says why); give one with a hidden layer"
-            )
-        self.structure = structure
+        super().__init__(structure)
         self._phases = PhaseSchedule(patience, min_factor)
 
     @property
@@ -170,29 +234,6 @@ class Pruner(StepHook, ABC):
         """The `floor` of :meth:`judge`; call that method if you need the plan as well, as it computes both."""
         return self.judge().floor
 
-    def cut(self, plan: Plan, optimizer: Optimizer | None = None) -> Cut:
-        """Prune the model and the optimizer state as planned, and update the method.
-
-        With any method, scaled layers (:mod:`structlearn.scala`) whose inputs were pruned or reordered get new sigmas.
-        This preserves the sum rule and the model's function, and gives each unit the same position in the scaling
-        sequence as in its set (Wolinski 2020, section 3.4.2, step 3).
-
-        Args:
-            plan: The result of :meth:`plan`, on this or another rank.
-            optimizer: The optimizer that trains the model.
-
-        Raises:
-            ValueError: the plan does not fit the current structure, or the optimizer has state that cannot be adapted.
-                Nothing is changed.
-        """
-        if optimizer is not None:
-            for layer in scaled_layers(self.structure.model).values():
-                check_optimizer_state(layer, optimizer)
-        cut = self.structure.apply(plan, optimizer)
-        rescale_cut_layers(self.structure, cut, optimizer)
-        self._after_cut(cut)
-        return cut
-
     def after_epoch(self, accuracy: float) -> None:
         """Update the phase, after the cut at an epoch's end.
 
@@ -230,9 +271,6 @@ class Pruner(StepHook, ABC):
 
     def _after_step(self, optimizer: Optimizer) -> None:
         """Do the method's work after a step, without waiting for the device."""
-
-    def _after_cut(self, cut: Cut) -> None:
-        """Update the method after a cut of the structure, even if no unit was cut."""
 
     def _collapsed_sets(self, verdicts: dict[str, Verdict]) -> tuple[str, ...]:
         """Return the sets that keep one unit although the rule would cut all."""

@@ -19,7 +19,7 @@ from structlearn.methods.penalties import KinkedPenalty, bn_lasso_penalty
 from structlearn.methods.schedule_free import ScheduleFreeMethod
 from structlearn.methods.sparsity import Sparsity
 from structlearn.methods.swa import swa
-from structlearn.methods.unit_pruning import UnitPruning
+from structlearn.methods.unit_pruning import UnitRemoval
 from structlearn.regularizers import Regularizer, Regularizers
 from structlearn.schedule_free import ScheduleFreeAdamW
 
@@ -74,8 +74,8 @@ def check_methods(methods: Sequence[Method], *, criterion: bool) -> None:
         raise ValueError(f"{repeated} is there twice; give it once")
     exclusive: dict[str, list[Method]] = {
         "puts layers behind a scaling": [each for each in methods if is_scaled(each)],
-        "decides which units go, and when pruning ends": [each for each in methods if isinstance(each, UnitPruning)],
-        "decides which weights and units go": [each for each in methods if isinstance(each, UnitPruning | Sparsity)],
+        "decides which units go, and when pruning ends": [each for each in methods if isinstance(each, UnitRemoval)],
+        "decides which weights and units go": [each for each in methods if isinstance(each, UnitRemoval | Sparsity)],
         "has an optimizer of its own": [each for each in methods if isinstance(each, AllRates | ScheduleFreeMethod)],
         "exports an average of the weights": [
             each for each in methods if isinstance(each, ema | swa | ScheduleFreeMethod)
@@ -102,7 +102,7 @@ def methods_needing_optimizer(methods: Sequence[Method], regularizers: Regulariz
     acting = [
         each.name
         for each in methods
-        if isinstance(each, UnitPruning | Sparsity | AllRates) or _overrides_any(each, Method, "act")
+        if isinstance(each, UnitRemoval | Sparsity | AllRates) or _overrides_any(each, Method, "act")
     ]
     in_loss = [
         type(each).__name__ for each in regularizers.each if _overrides_any(each, Regularizer, "loss", "targets")
@@ -147,7 +147,7 @@ def check_optimizer(optimizer: Optimizer, model: nn.Module, methods: Sequence[Me
 
 def _takes_proximal_steps(method: Method, optimizer: Optimizer) -> bool:
     """Return whether a method takes proximal steps with this optimizer."""
-    if isinstance(method, UnitPruning):
+    if isinstance(method, UnitRemoval):
         return method.shrinks(sgd=isinstance(optimizer, SGD))
     return isinstance(method, KinkedPenalty) and method.proximal
 

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
     from torch.optim import Optimizer
 
-    from structlearn.pruning import Pruner
+    from structlearn.pruning.pruner import BasePruner
     from structlearn.regularizers import Regularizers
     from structlearn.step_hook import StepHook
 
@@ -34,7 +34,7 @@ class OptimizerHooks:
     """
 
     def __init__(
-        self, optimizer: Optimizer, regularizers: Regularizers, pruner: Pruner | None, acting: Sequence[StepHook]
+        self, optimizer: Optimizer, regularizers: Regularizers, pruner: BasePruner | None, acting: Sequence[StepHook]
     ) -> None:
         self._regularizers, self._pruner = regularizers, pruner
         self._hooks: list[StepHook] = [*([] if pruner is None else [pruner]), *acting]

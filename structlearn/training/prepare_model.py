@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from structlearn.checks import check_choice
+from structlearn.checks import check_choice, check_count
 from structlearn.methods.method import Method, Setting, Task
 from structlearn.sparse.weight_scores import checked_samples
 from structlearn.structure.cut_copies import deep_copy
@@ -33,6 +33,7 @@ def prepare(
     task: Task | None = None,
     criterion: Criterion | None = None,
     samples: int | None = None,
+    steps: int | None = None,
     trained: bool | None = None,
     seed: int | None = None,
     inplace: bool = False,
@@ -66,6 +67,7 @@ def prepare(
             error.
         criterion: A custom loss, called with the model's outputs and the targets.
         samples: Number of training samples, for strengths that are defined relative to a prior.
+        steps: Number of optimizer steps that the training will take, for methods that prune to a size.
         trained: Whether the model is pretrained, so that methods preserve its function; by default this is detected
             from its weights.
         seed: Seed for the methods' random numbers; by default they come from torch's global generator.
@@ -80,9 +82,9 @@ def prepare(
     batches, example = checked_samples(batches, example, partial(split_dict, model))
     task = task or declared_task(model, example)
     inputs = tuple(example) if isinstance(example, list) else model_inputs(model, example)
-    setting = Setting(
-        task or "classification", samples, inputs, trained, batches=None if batches in ((), []) else batches
-    )
+    given = None if batches in ((), []) else batches
+    steps = None if steps is None else check_count("steps", steps)
+    setting = Setting(task or "classification", samples, inputs, trained, batches=given, steps=steps)
     check_methods(methods, criterion=criterion is not None)
     check_options(methods, model, setting)
     loss = InferredTaskLoss() if task is None and criterion is None else criterion

@@ -16,10 +16,12 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.alrao import Alrao
+from structlearn.budget import StepPruner
 from structlearn.methods.method import unwrap_alrao
 from structlearn.methods.sparsity import Sparsity
-from structlearn.methods.unit_pruning import UnitPruning
+from structlearn.methods.unit_pruning import UnitPruning, UnitRemoval
 from structlearn.process_group import Collectives, broadcast_value
+from structlearn.pruning import Pruner
 from structlearn.pruning.cut_decision import Decision
 from structlearn.schedule_free import ScheduleFreeAdamW, ScheduleFreeAverage
 from structlearn.sparse.sparsifier import reset_optimizer_state
@@ -43,6 +45,7 @@ from structlearn.training.optimizer_factory import create_optimizer
 from structlearn.training.optimizer_hooks import OptimizerHooks
 from structlearn.training.plain import export_or_warn
 from structlearn.training.state_check import check_state_fits
+from structlearn.training.step_cuts import cut_between_steps, cut_copy_to_budget
 from structlearn.training.training_loss import TrainingLoss
 
 if TYPE_CHECKING:
@@ -51,7 +54,7 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
 
     from structlearn.methods.method import Method, Setting
-    from structlearn.pruning import Pruner
+    from structlearn.pruning.pruner import BasePruner
     from structlearn.sparse import Sparsifier
     from structlearn.sparse.weight_scores import Batches
     from structlearn.step_hook import StepHook
@@ -83,7 +86,7 @@ class Training:
     """The model to train; it takes the same arguments as the one that was given."""
     structure: Structure | None = None
     """The model's dependency groups, if a method prunes; for a pruner, available once there is an optimizer."""
-    pruner: Pruner | None = None
+    pruner: BasePruner | None = None
     sparsifier: Sparsifier | None = None
     """The masks, and what each level has kept, if a method prunes single weights."""
 
@@ -146,19 +149,22 @@ class Training:
             optimizer.register_step_post_hook(self._evaluation.forget_average)
         return optimizer
 
-    def begin(self, optimizer: Optimizer, samples: Callable[[], Example] | None = None) -> Optimizer:
+    def begin(
+        self, optimizer: Optimizer, samples: Callable[[], Example] | None = None, *, cuts: bool = True
+    ) -> Optimizer:
         """Register the methods' hooks on an optimizer that was created for :attr:`model`, and return it.
 
         Args:
             optimizer: The optimizer.
             samples: Returns typical inputs, for a trial pruning and for `absorb`; by default the example.
+            cuts: Whether optimizer steps make the cuts towards a size. If not, the caller makes them.
         """
         if self._optimizer is not None:
             raise ValueError("this training has an optimizer already; prepare the model again for another one")
         check_optimizer(optimizer, self.model, self.methods)
         self._samples = samples or self._example_on_device
         for each in self.methods:
-            if isinstance(each, UnitPruning):
+            if isinstance(each, UnitRemoval):
                 with attribute_errors_to(each, self.model):
                     self.structure = Structure(self.model, self._example_on_device())
                     self.pruner = each.prune(self.structure, self.setting, optimizer)
@@ -173,8 +179,16 @@ class Training:
         self._initial_lrs = [{"lr": copy.copy(each["lr"])} if "lr" in each else {} for each in optimizer.param_groups]
         OptimizerHooks(optimizer, self.regularizers, self.pruner, hooks)
         optimizer.register_step_post_hook(self._manual_updates.stop)
+        if cuts and isinstance(self.pruner, StepPruner):
+            optimizer.register_step_post_hook(self._cut_if_due)
         reserve_for_optimizer(self.model, optimizer)
         return optimizer
+
+    def _cut_if_due(self, *_: Any) -> None:
+        assert isinstance(self.pruner, StepPruner)
+        if self.pruner.steps >= (self.pruner.next_cut or inf):
+            with self._training_weights():
+                cut_between_steps(self.pruner, self.follow)
 
     @property
     def active_optimizer(self) -> Optimizer | None:
@@ -251,6 +265,9 @@ class Training:
         self._manual_updates.check()
         if self.pruner is None:
             return self._tracker.end_epoch(score, self._model_device())
+        if not isinstance(self.pruner, Pruner):
+            self.pruner.after_epoch(broadcast_value(float(score), self._model_device()))
+            return Epoch(changed=False, best=self.pruner.best, phase=self.pruner.phase)
         method = next(each for each in self.methods if isinstance(each, UnitPruning))
         with self._training_weights():
             return self._tracker.end_pruning_epoch(
@@ -364,7 +381,8 @@ class Training:
         """
         self._manual_updates.check()
         has_stepped = self._optimizer is not None and bool(self._optimizer.state)
-        if self.pruner and has_stepped and not self._tracker.epochs and hasattr(self.model, "main_input_name"):
+        never_cut = isinstance(self.pruner, Pruner) and not self._tracker.epochs
+        if never_cut and has_stepped and hasattr(self.model, "main_input_name"):
             warnings.warn(  # transformers' own Trainer has made the steps, most likely
                 "no unit was removed, because run.end_epoch was never called; call it after each epoch, or train with "
                 "structlearn.huggingface.Trainer",
@@ -377,6 +395,9 @@ class Training:
             vars(unwrap_alrao(model)).pop("forward", None)
         for each in self._cut_followers():
             each.answer(model)
+        if isinstance(self.pruner, StepPruner):
+            with self._training_weights():
+                cut_copy_to_budget(self.pruner, model)
         regularizers.remove()
         return export_or_warn(model, None if self.setting.inputs is None else self._example_on_device())
 

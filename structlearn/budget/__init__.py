@@ -1,0 +1,20 @@
+"""Pruning to a size budget, by cuts between training steps.
+
+| module | question |
+|---|---|
+| ``cut_schedule.py`` | after which steps are units removed? |
+| ``importance.py`` | how much does the loss depend on each unit? |
+| ``cost_model.py`` | about how large is the model with given widths? |
+| ``measures.py``, ``latency.py`` | how large is it really? |
+| ``allocation.py`` | which widths keep the most importance at a given size? |
+| ``size_limit.py`` | which units stay, so that the measured size meets the budget? |
+
+:class:`StepPruner` ties these together for any criterion, and :class:`BudgetPruner` uses the importance.
+"""
+
+from structlearn.budget.cut_schedule import CutSchedule
+from structlearn.budget.importance import BudgetPruner
+from structlearn.budget.size_limit import SizeLimit
+from structlearn.budget.step_pruner import StepPruner
+
+__all__ = ["BudgetPruner", "CutSchedule", "SizeLimit", "StepPruner"]

@@ -1,0 +1,89 @@
+"""Choose the width of each coupled set, so that a given cost keeps as much importance as possible."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import numpy as np
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from numpy.typing import NDArray
+
+    from structlearn.budget.cost_model import CostModel, Widths
+
+PREFERRED_MULTIPLE: Final = 8
+"""Vector units of CPUs and tensor cores of GPUs work on blocks of eight channels, or on multiples of that."""
+TOLERANCE: Final = 0.05
+"""The result should be at most this fraction below the budget."""
+
+
+class Allocation:
+    """A greedy search: it removes the block of units with the least importance for the cost that it saves.
+
+    Widths are multiples of 8, from 256 on of 16, from 512 on of 32, and so on; a set that is not cut keeps its width.
+    Finer widths are used only where the budget, or its tolerance, cannot be met otherwise.
+
+    Args:
+        cost: The cost for any widths.
+        importances: For each set, the importance of its units in descending order.
+        multiple: If given, widths are always multiples of this, and not finer.
+    """
+
+    def __init__(self, cost: CostModel, importances: Sequence[NDArray[np.float64]], multiple: int | None) -> None:
+        self._cost = cost
+        self._kept = [np.concatenate([[0.0], np.cumsum(each)]) for each in importances]
+        """For each set, the importance that each width keeps."""
+        self._widths = np.array([len(each) for each in importances])
+        self._multiples = [multiple] if multiple else [PREFERRED_MULTIPLE, 4, 2, 1]
+
+    def approach(self, limit: float) -> Widths:
+        """Return the last widths on the way down whose cost is not below the limit, so later cuts keep their choice."""
+        return self._shrink(limit)[0]
+
+    def fit(self, limit: float) -> Widths:
+        """Return widths whose cost is at most the limit and close to it; the smallest ones if there are none."""
+        widths = self._grow(self._shrink(limit)[1], limit, self._multiples[0], coarse=True)
+        for multiple in self._multiples:
+            if self._cost(widths) < (1 - TOLERANCE) * limit:
+                widths = self._grow(widths, limit, multiple, coarse=False)
+        return widths
+
+    def _shrink(self, limit: float) -> tuple[Widths, Widths]:
+        """Remove blocks until the cost is at most the limit. Return the widths before and after the last block."""
+        before = widths = self._widths
+        for multiple in self._multiples:
+            while self._cost(widths) > limit:
+                block = _block_size(widths - 1, multiple)
+                narrower = np.minimum(widths, np.maximum(multiple, (widths - 1) // block * block))
+                saved = -self._cost.changes(widths, narrower)
+                if not (possible := saved > 0).any():
+                    break
+                price = self._importance_between(narrower, widths) / np.where(possible, saved, 1)
+                before, widths = widths, _with_width(widths, narrower, int(np.where(possible, price, np.inf).argmin()))
+        return before, widths
+
+    def _grow(self, widths: Widths, limit: float, multiple: int, *, coarse: bool) -> Widths:
+        """Put back the blocks with the most importance for their cost, as long as one fits under the limit."""
+        while True:
+            block = _block_size(widths, multiple) if coarse else multiple
+            wider = np.minimum(self._widths, (widths // block + 1) * block)
+            added = self._cost.changes(widths, wider)
+            if not (possible := (added > 0) & (self._cost(widths) + added <= limit)).any():
+                return widths
+            value = self._importance_between(widths, wider) / np.where(possible, added, 1)
+            widths = _with_width(widths, wider, int(np.where(possible, value, -np.inf).argmax()))
+
+    def _importance_between(self, narrow: Widths, wide: Widths) -> NDArray[np.float64]:
+        return np.array([kept[high] - kept[low] for kept, low, high in zip(self._kept, narrow, wide, strict=True)])
+
+
+def _block_size(widths: Widths, multiple: int) -> Widths:
+    """Return the multiple, doubled until each set has fewer than 32 blocks."""
+    doublings = np.log2(np.maximum(1, widths // (16 * multiple))).astype(np.int64)
+    return multiple << doublings
+
+
+def _with_width(widths: Widths, others: Widths, index: int) -> Widths:
+    return np.where(np.arange(len(widths)) == index, others, widths)

@@ -1,0 +1,71 @@
+"""An estimate of a model's size as a polynomial in the widths of its coupled sets."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from structlearn.structure import Structure
+
+Widths: TypeAlias = NDArray[np.int64]
+"""The number of units in each coupled set, [sets]."""
+
+
+class Term(NamedTuple):
+    """A part of the cost that is proportional to the size of one tensor."""
+
+    tensor: str
+    cost: float
+    """The cost at the tensor's current size."""
+    outputs_only: bool = False
+    """Whether it does not depend on the number of the layer's inputs, as the size of its activations does not."""
+
+
+class CostModel:
+    """The cost of a model for any widths: a constant, plus terms that shrink with the axes of their tensors.
+
+    It is exact for parameters, and for the FLOPs of linear, convolutional and recurrent layers.
+
+    Args:
+        structure: The model's structure, at the size for which the terms are given.
+        terms: The terms.
+        constant: The cost that no width changes.
+    """
+
+    def __init__(self, structure: Structure, terms: Sequence[Term], constant: float = 0.0) -> None:
+        widths = np.array(list(structure.widths.values()))
+        set_of_unit = np.repeat(np.arange(len(widths)), widths)
+        shares: dict[str, list[tuple[bool, NDArray[np.float64]]]] = {}
+        for axis in structure.axes:
+            entries = np.bincount(set_of_unit[axis.units[axis.units >= 0]], minlength=len(widths))
+            shares.setdefault(axis.tensor, []).append((axis.role == "in", entries / widths / len(axis.units)))
+        rows = [
+            [share for is_input, share in shares.get(term.tensor, ()) if not (is_input and term.outputs_only)]
+            for term in terms
+        ]
+        self._shares = np.zeros((len(terms), max(map(len, rows), default=0), len(widths)))
+        """[terms, axes, sets]: the fraction of an axis that one unit of a set takes."""
+        for number, row in enumerate(rows):
+            self._shares[number, : len(row)] = np.reshape(row, (len(row), len(widths)))
+        self._costs, self._constant, self._widths = np.array([term.cost for term in terms]), constant, widths
+
+    def __call__(self, widths: Widths) -> float:
+        """Return the cost with these widths."""
+        return float(self._constant + self._costs @ self._lengths(widths).prod(1))
+
+    def changes(self, widths: Widths, others: Widths) -> NDArray[np.float64]:
+        """Return, for each set, the change of the cost if it alone had its width from `others`."""
+        lengths = self._lengths(widths)
+        changed = lengths[..., None] + self._shares * (others - widths)
+        changes: NDArray[np.float64] = self._costs @ (changed.prod(1) - lengths.prod(1)[:, None])
+        return changes
+
+    def _lengths(self, widths: Widths) -> NDArray[np.float64]:
+        """Return the length of each axis relative to its initial length, [terms, axes]."""
+        lengths: NDArray[np.float64] = 1 + self._shares @ (widths - self._widths)
+        return lengths

@@ -1,0 +1,59 @@
+"""The steps after which a model is pruned on its way to one or more sizes."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Final
+
+PRUNING_SHARE: Final = 0.25
+"""By default, a size is reached after this fraction of its steps; the rest are fine-tuning."""
+STEPS_IF_UNKNOWN: Final = 600
+"""The number of steps that is assumed for each size if the length of the training is not known."""
+MAX_CUTS: Final = 20
+MIN_INTERVAL: Final = 4
+"""Steps between two cuts, at least."""
+WARMUP_SHARE: Final = 0.2
+"""The fraction of the pruning steps that passes before the first cut."""
+
+
+@dataclass(frozen=True)
+class CutSchedule:
+    """Evenly spaced cuts at the start of each stage. A stage prunes the model to one size and then fine-tunes it."""
+
+    stage_steps: int
+    """The length of a stage."""
+    until_step: int
+    """The step of a stage after which its last cut is made."""
+    stages: int = 1
+
+    @classmethod
+    def of(cls, steps: int | None, until_step: int | None, stages: int = 1) -> CutSchedule:
+        """Return the schedule for a training of `steps` steps in all, if that is known.
+
+        Raises:
+            ValueError: `until_step` leaves no step for fine-tuning.
+        """
+        if steps is None:
+            stage_steps = STEPS_IF_UNKNOWN if until_step is None else round(until_step / PRUNING_SHARE)
+        else:
+            stage_steps = max(1, steps // stages)
+        if until_step is not None and until_step >= stage_steps:
+            raise ValueError(
+                f"until_step is {until_step}, but there are {stage_steps} steps{' for each size' * (stages > 1)}; "
+                f"give fewer, or leave it out"
+            )
+        return cls(stage_steps, until_step or max(1, round(PRUNING_SHARE * stage_steps)), stages)
+
+    @cached_property
+    def cuts(self) -> list[int]:
+        """The steps of a stage after which the model is cut."""
+        span = self.until_step - max(1, round(WARMUP_SHARE * self.until_step))
+        gaps = min(MAX_CUTS - 1, span // MIN_INTERVAL)
+        return [self.until_step - round(span * number / max(1, gaps)) for number in range(gaps, -1, -1)]
+
+    def cuts_after(self, stage: int, step: int) -> list[int]:
+        """Return the steps of the training, later than `step`, after which a stage (from 0) cuts."""
+        start = stage * self.stage_steps
+        return [start + each for each in self.cuts[bisect_right(self.cuts, step - start) :]]

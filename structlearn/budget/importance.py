@@ -1,0 +1,102 @@
+"""The pruner of the method `budget`: it ranks units by the first-order change of the loss without them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from structlearn.budget.step_pruner import StepPruner
+from structlearn.torch_utils.reductions import sum_except_axis, upcast
+
+if TYPE_CHECKING:
+    from structlearn.budget.cut_schedule import CutSchedule
+    from structlearn.budget.size_limit import SizeLimit
+    from structlearn.pruning.cut_decision import Decision
+    from structlearn.structure import Cut
+
+GATHER_EVERY: Final = 2
+"""Steps between two batches whose gradients are used."""
+MEMORY: Final = 0.5
+"""The factor by which each cut discounts the importance gathered before it."""
+
+
+class BudgetPruner(StepPruner):
+    """Prunes by Taylor importance (Molchanov et al. 2019): the squared gradient of a factor on each unit's output.
+
+    That gradient is the sum of weight times gradient over the unit's outgoing weights, so it needs no hook in the model
+    and no BatchNorm. Each batch's values are normalized to the sum 1. So neither clipping, a loss scale nor one huge
+    gradient changes their weight.
+    """
+
+    def __init__(self, limit: SizeLimit, schedule: CutSchedule) -> None:
+        super().__init__(limit, schedule)
+        self._device = next(self.structure.model.parameters()).device
+        self._gathered = torch.zeros(sum(self.structure.widths.values()), device=self._device)
+        """This rank's sum over batches, for all units."""
+        self._find_outgoing_weights()
+
+    def _find_outgoing_weights(self) -> None:
+        """List the axes of parameters that use units, each with the unit of every entry."""
+        parameters, count = dict(self.structure.model.named_parameters()), len(self._gathered)
+        self._widths = self.structure.widths
+        self._outgoing = [
+            (parameters[each.tensor], each.axis, torch.from_numpy(each.units % (count + 1)).to(self._device))
+            for each in self.structure.axes
+            if each.role == "in" and each.tensor in parameters
+        ]
+
+    def regularise(self) -> None:
+        """Add this step's importance, before penalties change the gradients."""
+        if self.steps % GATHER_EVERY == 0 and self.is_approaching:
+            self._gather()
+
+    @torch.no_grad()
+    def _gather(self) -> None:
+        slopes = self._gathered.new_zeros(len(self._gathered) + 1)  # the last entry is for units that are never cut
+        for weight, axis, units in self._outgoing:
+            if weight.grad is not None:
+                products = upcast(weight) * weight.grad.to_dense().conj()
+                slopes.index_add_(0, units, sum_except_axis(products.real, axis).to(slopes))
+        squares = slopes[:-1].square_()
+        self._gathered += squares.div_(squares.sum()).nan_to_num_(0.0)  # an infinite or zero gradient adds nothing
+
+    def statistics(self) -> Tensor:
+        """Return the importance that this rank has gathered, for all units."""
+        return self._gathered
+
+    def importance(self, statistics: Tensor) -> dict[str, Tensor]:
+        """Split the importance by set. A set without gradients, as in a frozen model, is ranked by its weights."""
+        found = dict(zip(self._widths, statistics.cpu().split(list(self._widths.values())), strict=True))
+        totals = [float(each.sum()) for each in found.values()]
+        if not all(totals):
+            typical = float(np.mean([each for each in totals if each] or [1.0]))
+            incoming, outgoing = self.structure.norms("out"), self.structure.norms("in")
+            for name in (name for name, total in zip(self._widths, totals, strict=True) if not total):
+                sizes = (incoming[name] * outgoing[name]).double().square().cpu()
+                found[name] = (typical * sizes / sizes.sum()).nan_to_num(0.0)
+        return found
+
+    def accept(self, proposal: dict[str, Any]) -> Decision:
+        """Advance the schedule, and discount what was gathered; a new size starts afresh."""
+        self._gathered *= MEMORY if proposal["reached"] == self.progress.reached else 0.0
+        return super().accept(proposal)
+
+    def _after_cut(self, cut: Cut) -> None:
+        parts = zip(self._widths, self._gathered.split(list(self._widths.values())), strict=True)
+        keep = cut.plan.keep
+        self._gathered = torch.cat([each[list(keep[name])] if name in keep else each for name, each in parts])
+        self._find_outgoing_weights()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state, with this rank's importance."""
+        state = super().state_dict()
+        state["local"]["importance"] = self._gathered.clone()
+        return state
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load the result of :meth:`state_dict`; the model must already have the shape that it had then."""
+        super().load_state_dict(state)
+        self._gathered.copy_(state["local"]["importance"])

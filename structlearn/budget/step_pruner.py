@@ -1,0 +1,127 @@
+"""`StepPruner`: the base class of pruners that reach a size by cuts between training steps."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from dataclasses import asdict, dataclass
+from math import inf
+from typing import TYPE_CHECKING, Any
+
+from structlearn.budget.cut_schedule import CutSchedule
+from structlearn.pruning.cut_decision import Decision
+from structlearn.pruning.pruner import BasePruner
+
+if TYPE_CHECKING:
+    from torch import Tensor
+    from torch.optim import Optimizer
+
+    from structlearn.budget.size_limit import SizeLimit
+    from structlearn.pruning import Phase
+    from structlearn.structure import Plan
+
+
+@dataclass
+class Progress:
+    """How far pruning has come, as plain data. It is the same on all ranks."""
+
+    reached: int = 0
+    """The number of sizes that have been reached."""
+    last_cut: int = 0
+    """The step after which the last cut was made."""
+    best_score: float = -inf
+    """The best validation score at the last size that was reached."""
+    best: bool = False
+
+
+class StepPruner(BasePruner):
+    """Prunes a model to one or more sizes, on a schedule of steps. A subclass says how important each unit is.
+
+    Whoever runs the loop does this on all ranks when a step is at or past :attr:`next_cut`::
+
+        statistics = all_reduce(pruner.statistics())
+        proposal = broadcast(pruner.propose(step, statistics) if rank == 0 else None)
+        decision = pruner.accept(proposal)
+        pruner.cut(decision.plan, optimizer)
+
+    Args:
+        limit: The sizes, for the model's structure.
+        schedule: When to cut.
+
+    Attributes:
+        steps: The number of optimizer steps that this rank has taken.
+    """
+
+    def __init__(self, limit: SizeLimit, schedule: CutSchedule) -> None:
+        super().__init__(limit.structure)
+        self.limit, self.schedule = limit, schedule
+        self.progress, self.steps = Progress(), 0
+
+    @property
+    def next_cut(self) -> int | None:
+        """The step after which the next cut is due; None once the last size is reached."""
+        reached, last_cut = self.progress.reached, self.progress.last_cut
+        if reached == self.schedule.stages:
+            return None
+        return next(iter(self.schedule.cuts_after(reached, last_cut)), last_cut + 1)
+
+    @property
+    def phase(self) -> Phase:
+        """The phase: "fine_tuning" from a size's last cut until the next size's first one, otherwise "pruning"."""
+        reached = self.progress.reached
+        begun = reached < self.schedule.stages and self.progress.last_cut > reached * self.schedule.stage_steps
+        return "pruning" if begun or not reached else "fine_tuning"
+
+    @property
+    def is_approaching(self) -> bool:
+        """Whether the coming step leads up to a cut, so that it must gather statistics or apply a penalty."""
+        reached = self.progress.reached
+        return reached < self.schedule.stages and self.steps >= reached * self.schedule.stage_steps
+
+    @property
+    def best(self) -> bool:
+        """Whether the last epoch was the best of those that have the size reached last."""
+        return self.progress.best
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Count the step."""
+        self.steps += 1
+
+    def after_epoch(self, accuracy: float) -> None:
+        """Report an epoch's validation score; higher is better."""
+        progress = self.progress
+        progress.best = self.phase == "fine_tuning" and accuracy > progress.best_score
+        if progress.best:
+            progress.best_score = accuracy
+
+    @abstractmethod
+    def statistics(self) -> Tensor:
+        """Return what this rank has gathered for the next cut. It is summed over the ranks."""
+
+    @abstractmethod
+    def importance(self, statistics: Tensor) -> dict[str, Tensor]:
+        """Return a non-negative number for each unit of each set, comparable across sets."""
+
+    def propose(self, step: int, statistics: Tensor) -> dict[str, Any]:
+        """Decide on the cut that is due after a step, without changing anything. Return it as plain data."""
+        reached = self.progress.reached
+        cuts_left = 1 + len(self.schedule.cuts_after(reached, step))
+        plan = self.limit.plan(self.importance(statistics), self.limit.limits[reached], cuts_left)
+        return {"decision": Decision(plan).as_dict(), "step": step, "reached": reached + (cuts_left == 1)}
+
+    def accept(self, proposal: dict[str, Any]) -> Decision:
+        """Advance the schedule by rank 0's proposal, and return its cut, which the caller applies."""
+        self.progress = Progress(proposal["reached"], proposal["step"])
+        return Decision.from_dict(proposal["decision"])
+
+    def final_plan(self) -> Plan:
+        """Return the one cut that takes the model to the size that it is approaching, by this rank's statistics."""
+        return self.limit.plan(self.importance(self.statistics()), self.limit.limits[self.progress.reached])
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state without the structure. The entry "local" differs between ranks, the others do not."""
+        return {"schedule": asdict(self.schedule), "progress": asdict(self.progress), "local": {"steps": self.steps}}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load the result of :meth:`state_dict`. The saved schedule holds: a longer training fine-tunes more."""
+        self.schedule, self.progress = CutSchedule(**state["schedule"]), Progress(**state["progress"])
+        self.steps = int(state["local"]["steps"])

@@ -1,0 +1,101 @@
+"""The options that name a size to prune to."""
+
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+from pydantic import PlainSerializer, PlainValidator, WithJsonSchema
+from pydantic_core import PydanticCustomError
+
+from structlearn.methods.options import Count, section
+from structlearn.sizes import MeasureName, Size, parse_size
+
+if TYPE_CHECKING:
+    from structlearn.budget import CutSchedule, SizeLimit
+    from structlearn.methods.method import Setting
+    from structlearn.structure import Structure
+
+MEASURES: Final[tuple[MeasureName, ...]] = ("flops", "parameters", "latency")
+
+
+def size_field(*measures: MeasureName) -> tuple[Any, ...]:
+    """Return the annotations of a field that takes a size in any of these measures."""
+
+    def check(given: Any) -> Any:
+        problems = []
+        for measure in measures:
+            try:
+                parse_size(measure, given)
+            except ValueError as error:
+                problems.append(str(error))
+            else:
+                return given if isinstance(given, str) else float(given)
+        raise PydanticCustomError("size", problems[0])
+
+    schema = WithJsonSchema({"anyOf": [{"type": "number", "exclusiveMinimum": 0}, {"type": "string"}]})
+    return PlainValidator(check), PlainSerializer(lambda given: given), schema
+
+
+FlopsSize = Annotated[float | str, *size_field("flops")]
+ParametersSize = Annotated[float | str, *size_field("parameters")]
+LatencySize = Annotated[float | str, *size_field("latency")]
+AnySize = Annotated[float | str, *size_field(*MEASURES)]
+
+
+@section
+class SizeTarget:
+    """A size to prune to. Give one of `flops`, `parameters` and `latency`."""
+
+    flops: FlopsSize | None = None
+    """FLOPs of the forward pass for one sample: a fraction of the uncut model's, or an amount such as 20M."""
+    parameters: ParametersSize | None = None
+    """Number of parameters: a fraction of the uncut model's, or an amount such as 50K."""
+    latency: LatencySize | None = None
+    """Time of the forward pass for one batch, measured on the training device: a fraction of the uncut model's, or a
+    time such as 2ms. Measurements vary, so two runs with one seed may end with different widths."""
+    latency_batch_size: Count | None = None
+    """Samples in the batch whose latency is measured; null: as many as in a training batch (for `prepare`: in the
+    example)."""
+    multiple_of: Count | None = None
+    """Pruned layers have a multiple of this many units. null: a multiple of 8, which devices compute fastest, unless
+    the size would then be more than 5 % below the budget."""
+    until_step: Count | None = None
+    """Step at which the size is reached; the remaining steps are fine-tuning. null: after a quarter of the steps."""
+
+    @property
+    def measure(self) -> MeasureName:
+        """The measure of the size."""
+        return next((each for each in MEASURES if getattr(self, each) is not None), "flops")
+
+    def target_sizes(self) -> list[Size]:
+        """Return the sizes to reach, in their order.
+
+        Raises:
+            ValueError: the options name no size, or contradict each other.
+        """
+        named = [each for each in MEASURES if getattr(self, each) is not None]
+        if len(named) > 1:
+            raise ValueError(f"got {' and '.join(named)}, but a size has one measure; give one of them")
+        if self.latency_batch_size is not None and self.measure != "latency":
+            raise ValueError(f"latency_batch_size is for a latency, not for {self.measure}; leave it out")
+        given = [*self._earlier_sizes(), *(getattr(self, each) for each in named)]
+        if not given:
+            raise ValueError("no size is given; give one of flops, parameters and latency, such as flops: 0.25")
+        try:
+            return list(dict.fromkeys(parse_size(self.measure, each) for each in given))
+        except ValueError as error:
+            raise ValueError(f"got the sizes {given} for {self.measure}; for each, {error}") from None
+
+    def _earlier_sizes(self) -> tuple[float | str, ...]:
+        return ()
+
+    def limit_and_schedule(self, structure: "Structure", setting: "Setting") -> "tuple[SizeLimit, CutSchedule]":
+        """Return the arguments of a :class:`~structlearn.budget.StepPruner` for the uncut model."""
+        from structlearn.budget import CutSchedule, SizeLimit
+        from structlearn.pruning.pruner import check_has_units
+        from structlearn.torch_utils.example_inputs import arguments_to_device, example_arguments
+
+        check_has_units(structure)
+        sizes, model = self.target_sizes(), structure.model
+        schedule = CutSchedule.of(setting.steps, self.until_step, len(sizes))
+        example = arguments_to_device(example_arguments(model, setting.example), next(model.parameters()).device)
+        batch_size = self.latency_batch_size or setting.batch_size
+        return SizeLimit(structure, example, sizes, multiple=self.multiple_of, batch_size=batch_size), schedule

@@ -1,0 +1,55 @@
+"""Model sizes as users write them: a fraction of the uncut model, or a number with a unit."""
+
+import re
+from typing import Final, Literal, NamedTuple
+
+MeasureName = Literal["flops", "parameters", "latency"]
+_PREFIXES: Final = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "b": 1e9, "t": 1e12}
+_UNITS: Final[dict[MeasureName, dict[str, float]]] = {
+    "flops": {prefix + word: factor for prefix, factor in _PREFIXES.items() for word in ("", "flop", "flops")},
+    "parameters": {
+        prefix + word: factor for prefix, factor in _PREFIXES.items() for word in ("", "params", "parameters")
+    },
+    "latency": {"s": 1.0, "ms": 1e-3, "us": 1e-6, "μs": 1e-6},
+}
+_EXAMPLES: Final = {"flops": "20M or 1.5G", "parameters": "50K or 7M", "latency": "2ms or 500us"}
+_NUMBER_AND_UNIT: Final = re.compile(r"((?:\d+\.?\d*|\.\d+)(?:e[+-]?\d{1,2})?)(\D*)")
+
+
+class Size(NamedTuple):
+    """A limit on the size of a model."""
+
+    measure: MeasureName
+    value: float
+    """A fraction if `relative`; otherwise FLOPs for one sample, parameters, or seconds for one batch."""
+    relative: bool
+
+    def __str__(self) -> str:
+        return f"{self.value:g}" if self.relative else format_size(self.measure, self.value)
+
+
+def parse_size(measure: MeasureName, given: float | str) -> Size:
+    """Return the size that a number or a text names. Numbers up to 1 without a unit are fractions.
+
+    Raises:
+        ValueError: it is neither a fraction nor a positive amount of the measure.
+    """
+    found = _NUMBER_AND_UNIT.fullmatch(re.sub(r"[\s_]", "", str(given)[:100]).casefold())
+    value, unit = (float(found[1]), found[2]) if found else (0.0, "")
+    if unit == "%":
+        value, unit = (value / 100 if value <= 100 else 0.0), ""
+    if not unit and 0 < value <= 1:
+        return Size(measure, value, relative=True)
+    if value > 0 and unit in _UNITS[measure]:
+        return Size(measure, value * _UNITS[measure][unit], relative=False)
+    raise ValueError(
+        f"give a fraction of the uncut model above 0 and up to 1, such as 0.25, or an amount such as "
+        f"{_EXAMPLES[measure]}"
+    )
+
+
+def format_size(measure: MeasureName, amount: float) -> str:
+    """Return an amount of a measure with its unit."""
+    if measure == "latency":
+        return f"{amount * 1e3:.3g} ms"
+    return f"{round(amount):,} {'FLOPs' if measure == 'flops' else measure}"

@@ -1,0 +1,89 @@
+"""Count the FLOPs of a forward pass with torch's counter."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch.utils._pytree import tree_leaves
+from torch.utils.flop_counter import FlopCounterMode
+
+from structlearn.torch_utils.example_inputs import Example, KeywordArguments, call_with_arguments, example_arguments
+from structlearn.torch_utils.restore_state import preserve_rng_state
+from structlearn.torch_utils.train_eval_modes import evaluating
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+def count_flops(model: nn.Module, example: Example) -> int:
+    """Return the FLOPs of a model's forward pass for one sample, in evaluation mode.
+
+    As in ``torch.utils.flop_counter``, only matrix products, convolutions and attention count, and a multiplication
+    with its addition is two FLOPs.
+
+    Args:
+        model: The model.
+        example: A batch on the model's device, or a tuple or dict of its arguments. The count is divided by the length
+            of its first tensor.
+    """
+    return round(sum(flops_by_module(model, example).values()))
+
+
+@torch.no_grad()
+def flops_by_module(model: nn.Module, example: Example) -> dict[str, float]:
+    """Return the FLOPs for one sample of each module that is called, without those of the modules that it calls."""
+    arguments = example_arguments(model, example)
+    counter = FlopCounterMode(display=False)
+    own: Counter[str] = Counter()
+    running, counted = [""], 0
+
+    def add_to_running_module() -> None:
+        nonlocal counted
+        total = counter.get_total_flops()
+        own[running[-1]] += total - counted
+        counted = total
+
+    def enter(name: str, *_: Any) -> None:
+        add_to_running_module()
+        running.append(name)
+
+    def leave(*_: Any) -> None:
+        add_to_running_module()
+        running.pop()
+
+    with ExitStack() as stack, evaluating(model), preserve_rng_state(model), _countable_kernels():
+        for name, module in model.named_modules():
+            if name and not isinstance(module, torch.jit.ScriptModule):  # scripted modules take no hooks
+                stack.callback(module.register_forward_pre_hook(partial(enter, name)).remove)
+                stack.callback(module.register_forward_hook(leave).remove)
+        with counter:
+            call_with_arguments(model, arguments)
+            add_to_running_module()
+    return {name: flops / batch_size_of(arguments) for name, flops in own.items()}
+
+
+def batch_size_of(arguments: tuple[Any, ...]) -> int:
+    """Return the length of the first tensor among a model's arguments; 1 if there is none."""
+    leaves = tree_leaves([dict(each) if isinstance(each, KeywordArguments) else each for each in arguments])
+    return next((len(each) for each in leaves if isinstance(each, Tensor) and each.dim() and len(each)), 1)
+
+
+@contextmanager
+def _countable_kernels() -> Iterator[None]:
+    """Turn off the fused kernels for recurrent layers and attention, for which the counter has no formula."""
+    backends = torch.backends
+    before = backends.mkldnn.enabled, backends.cudnn.enabled, backends.mha.get_fastpath_enabled()
+    backends.mkldnn.enabled = backends.cudnn.enabled = False  # type: ignore[assignment]
+    backends.mha.set_fastpath_enabled(False)
+    try:
+        with sdpa_kernel(SDPBackend.MATH):
+            yield
+    finally:
+        backends.mkldnn.enabled, backends.cudnn.enabled = before[:2]
+        backends.mha.set_fastpath_enabled(before[2])
