@@ -4,22 +4,27 @@ from typing import TYPE_CHECKING, Literal
 
 from structlearn import method_defaults as defaults
 from structlearn.methods.method import Method, Setting
-from structlearn.methods.options import Flag, section
+from structlearn.methods.options import Flag, Positive, section
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
     from torch import nn
 
 
-def add_scaling(model: "nn.Module", scaling: str, setting: Setting, *, batch_norm: bool) -> "nn.Module":
+def add_scaling(
+    model: "nn.Module", scaling: str, setting: Setting, *, batch_norm: bool, init_std: float = 1.0
+) -> "nn.Module":
     """Insert a scaling of the inputs before each layer of a model.
 
     The weights are reinitialized as the method requires, and BatchNorms are added. A pretrained model keeps its
-    function instead, and gets no BatchNorm.
+    function instead, and gets neither a BatchNorm nor the longer steps of `init_std`.
     """
     from structlearn import scala
 
-    keep = setting.keeps(model)
-    return scala.adopt(model, scaling=scaling, keep_function=keep, batch_norm=batch_norm and not keep)
+    if setting.keeps(model):
+        return scala.adopt(model, scaling=scaling, keep_function=True)
+    return scala.adopt(model, scaling=scaling, batch_norm=batch_norm, init_std=init_std)
 
 
 @section
@@ -35,12 +40,21 @@ class Scaled(Method):
     falling as 1/k (inverse). In the first layer it is the same for all."""
     batch_norm: Flag = True
     """Add a BatchNorm after each layer that has none before the next layer; the scaling relies on it."""
+    init_std: Positive = 1.0
+    """Standard deviation of the initial weights of layers that feed a BatchNorm. Their scaling is divided by it, so the
+    model starts the same. With the published 1 these layers learn slowly; 0.1 makes SGD's steps in them 100 times as
+    long, and is the default of a run with `sgd` or `adam` that gives no learning rate. Not for pretrained models."""
 
     key = "pruning"
 
+    def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":
+        """Yield `init_std` if no weights are drawn."""
+        if self.init_std != 1 and trained():
+            yield "init_std", "it has no effect on a trained model, whose weights are kept; leave it out"
+
     def convert(self, model: "nn.Module", setting: Setting) -> "nn.Module":
         """Insert a scaling of the inputs before each layer."""
-        return add_scaling(model, self.scaling, setting, batch_norm=self.batch_norm)
+        return add_scaling(model, self.scaling, setting, batch_norm=self.batch_norm, init_std=self.init_std)
 
 
 @section

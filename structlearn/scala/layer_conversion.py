@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, fx, nn
 
 from structlearn import method_defaults as defaults
-from structlearn.checks import check_choice
+from structlearn.checks import check_choice, check_positive
 from structlearn.fx_graph import downstream_nodes, sequential_graph, trace_graph, trace_input_units
 from structlearn.scala.scaled_layers import SCALED, Scaled
 from structlearn.scala.scaling_sequences import SEQUENCES
@@ -37,6 +37,7 @@ def adopt(
     batch_norm: bool = False,
     s2: float | None = None,
     tau_b2: float = 0.0,
+    init_std: float = 1.0,
 ) -> nn.Module:
     """Scale the inputs of every linear layer and convolution, so that learning rate 1 suits any width.
 
@@ -68,6 +69,11 @@ def adopt(
             (batch, features).
         s2: s^2 of all layers but the output layer, instead of the values for their activations.
         tau_b2: Variance of the biases at the start. It is a part of s^2. Layers without a bias have 0.
+        init_std: Standard deviation of w~ in the layers whose outputs go straight into a BatchNorm; their sigma is
+            divided by it, so the model starts with the same function. Such a layer depends only on the direction of a
+            unit's weights, which SGD turns at a speed of lr / ||w~||^2. With the published value 1, ||w~||^2 is the
+            number of weights, against 2 under He initialization, and the layer hardly moves. 0.1 is the same as a
+            learning rate 100 times as high in these layers (with Adam, 10 times), whatever their width.
 
     Returns:
         The model.
@@ -77,6 +83,7 @@ def adopt(
             is not known which activation follows a layer, and `s2` is not given. Then nothing has changed.
     """
     check_choice("scaling", scaling, SEQUENCES)
+    check_positive("init_std", init_std)
     if batch_norm and keep_function:
         raise ValueError("a new BatchNorm changes the function: give batch_norm or keep_function, not both")
     layers = _convertible_layers(model)
@@ -85,11 +92,12 @@ def adopt(
     rules = {name: (graph.sequence(name, scaling), graph.variance(name, s2)) for name in layers}
     for sequence, variance in rules.values():
         factors(sequence, 1, s2=variance, tau_b2=tau_b2)  # raises errors before anything is changed
+    unnormalized = [name for name in layers if batch_norm and graph.is_unnormalised(name)]
     for name, layer in layers.items():
-        _convert_layer(layer, *rules[name], tau_b2, inputs.get(name), keep_function=keep_function)
-    if batch_norm:
-        for name in [name for name in layers if graph.is_unnormalised(name)]:
-            _append_batch_norm(model, name)
+        std = init_std if name in unnormalized or graph.feeds_batch_norm(name) else 1.0
+        _convert_layer(layer, *rules[name], tau_b2, inputs.get(name), init_std=std, keep_function=keep_function)
+    for name in unnormalized:
+        _append_batch_norm(model, name)
     return model
 
 
@@ -109,6 +117,7 @@ def fold(layer: Scaled) -> nn.Module:
     del layer.scale
     for name in ("scaling", "s2", "tau_b2"):
         delattr(layer, name)
+    vars(layer).pop("init_std", None)
     layer.__class__ = layer.plain  # type: ignore[assignment]
     return layer
 
@@ -174,6 +183,14 @@ class _LayerGraph:
         nodes = downstream_nodes(self._calls[name], lambda node: self.is_layer(node) or self._is_norm(node))
         return any(self.is_layer(node) for node in nodes)
 
+    def feeds_batch_norm(self, name: str) -> bool:
+        """Return whether a layer's values go into BatchNorms only, so that the size of its weights has no effect."""
+        users = [user for call in self._calls[name] for user in call.users]
+        kinds = (*BATCH_NORMS.values(), nn.SyncBatchNorm)
+        return bool(users) and all(
+            user.op == "call_module" and isinstance(self.modules[str(user.target)], kinds) for user in users
+        )
+
     def _is_norm(self, node: fx.Node) -> bool:
         norm = node.op == "call_module" and isinstance(self.modules[str(node.target)], NORM_LAYERS)
         return norm and not isinstance(self.modules[str(node.target)], nn.PReLU)
@@ -215,7 +232,14 @@ def _output_ranks(module: nn.Module) -> Tensor | None:
 
 @torch.no_grad()
 def _convert_layer(
-    layer: nn.Module, sequence: str, s2: float, tau_b2: float, ranks: Tensor | None, *, keep_function: bool
+    layer: nn.Module,
+    sequence: str,
+    s2: float,
+    tau_b2: float,
+    ranks: Tensor | None,
+    *,
+    init_std: float,
+    keep_function: bool,
 ) -> None:
     """Turn a plain layer into a scaled one, in place.
 
@@ -226,6 +250,7 @@ def _convert_layer(
     layer.__class__ = SCALED[type(layer)]
     assert isinstance(layer, Scaled)
     layer.scaling, layer.s2, layer.tau_b2 = sequence, s2, tau_b2 if layer.bias is not None else 0.0
+    layer.init_std = init_std
     inputs = layer.weight.shape[1] * getattr(layer, "groups", 1)
     if ranks is not None and len(ranks) and inputs % len(ranks) == 0:
         ranks = ranks.repeat_interleave(

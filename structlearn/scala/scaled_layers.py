@@ -32,6 +32,8 @@ class Scaled(nn.Module):
         scaling: Name of the sequence, as :func:`structlearn.scala.scaling` takes it.
         s2: Wanted variance of the pre-activations.
         tau_b2: Variance of the biases at the start.
+        init_std: Standard deviation of W~ at the start, 1 unless :func:`structlearn.scala.adopt` sets another. sigma is
+            divided by it, so W starts the same, and SGD moves it 1 / init_std^2 times as fast.
     """
 
     plain: ClassVar[type[nn.Module]]
@@ -41,6 +43,7 @@ class Scaled(nn.Module):
     scaling: str
     s2: float
     tau_b2: float
+    init_std: float = 1.0
 
     def __init__(
         self, *sizes: Any, scaling: str = defaults.SCALING, s2: float = 2.0, tau_b2: float = 0.0, **options: Any
@@ -50,8 +53,8 @@ class Scaled(nn.Module):
         self.register_buffer("scale", self.sigma().to(self.weight))
 
     def reset_parameters(self) -> None:
-        """Draw the weights from N(0, 1) and the biases from N(0, tau_b2)."""
-        nn.init.normal_(self.weight)
+        """Draw the weights from N(0, init_std^2) and the biases from N(0, tau_b2)."""
+        nn.init.normal_(self.weight, std=self.init_std)
         if isinstance(bias := self.bias, Tensor):  # else None
             nn.init.normal_(bias, std=self.tau_b2**0.5) if self.tau_b2 else nn.init.zeros_(bias)
 
@@ -64,7 +67,7 @@ class Scaled(nn.Module):
         groups = getattr(self, "groups", 1)
         inputs = self.weight.shape[1] * groups
         area = prod(self.weight.shape[2:])
-        return factors(
+        sigma = factors(
             self.scaling,
             inputs if ranks is None else ranks,
             kernel_area=area,
@@ -72,6 +75,7 @@ class Scaled(nn.Module):
             tau_b2=self.tau_b2,
             groups=groups,
         )
+        return sigma / self.init_std
 
     def effective(self) -> Tensor:
         """Return W = W~ S, the weight of the equivalent plain layer."""
@@ -90,7 +94,8 @@ class Scaled(nn.Module):
 
     def extra_repr(self) -> str:
         """Return the sizes and the scaling."""
-        return f"{super().extra_repr()}, scaling={self.scaling}, s2={self.s2:g}"
+        init = "" if self.init_std == 1 else f", init_std={self.init_std:g}"
+        return f"{super().extra_repr()}, scaling={self.scaling}, s2={self.s2:g}{init}"
 
     def _scaled_operands(self, x: Tensor) -> tuple[Tensor, Tensor]:
         """Return the input and the weight, with the scaling applied to whichever is smaller."""
