@@ -100,6 +100,7 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Derived("lr_max_above_given_lr_min"),
         Derived("clip_proximal_steps"),
         Derived("batches_as_given_for_custom_task"),
+        Derived("small_init_for_scaled_layers"),
     ),
 }
 """What each set changed from the one before."""

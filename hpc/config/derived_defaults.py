@@ -15,7 +15,7 @@ from structlearn.hpc.config.dotted_keys import replace_dotted_key
 from structlearn.hpc.config.pretrained_stem import STEM_KEY, stem_for_weights
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import CustomData, Tabular, TextFiles
-from structlearn.hpc.config.sections.model import Lstm
+from structlearn.hpc.config.sections.model import Lstm, effective_norm
 from structlearn.hpc.config.sections.optimizer import AlraoAdam
 from structlearn.hpc.config.sections.pruning import uses_proximal_steps
 from structlearn.methods.penalties import KinkedPenalty
@@ -34,6 +34,9 @@ SCALED_LAYER_LRS: Final[Mapping[str, Mapping[str, float]]] = {
     "alrao-adam": {},
 }
 """Learning rates, by optimizer, for scaled layers, whose weights are larger than those of plain layers."""
+SCALED_INIT_STD: Final = 0.1
+"""Initial size of scaled weights before a BatchNorm. With the published 1 they hardly move
+(``experiments/scala_start``)."""
 HIGH_GAIN_ACTIVATIONS: Final = frozenset({"maxmin", "identity", "selu"})
 """Activations that pass on about twice the second moment that ReLU does."""
 REDUCED_LR: Final = {"activation": 0.005, "dropout": 0.01}
@@ -83,6 +86,13 @@ def lr_for_scaled_layers(config: Config, given: Collection[str]) -> Mapping[str,
     if isinstance(config.pruning, Scaled) and "optimizer.lr" not in given and "optimizer.lr_max" not in given:
         return SCALED_LAYER_LRS.get(config.optimizer.name, {})
     return {}
+
+
+@_rule
+def small_init_for_scaled_layers(config: Config, given: Collection[str]) -> Mapping[str, Any]:
+    """Speed up scaled layers before a BatchNorm, unless a learning rate is given: it was chosen for their speed."""
+    applies = config.optimizer.name in {"sgd", "adam", "auto"} and "optimizer.lr" not in given
+    return {"pruning.init_std": SCALED_INIT_STD} if applies and init_std_has_effect(config) else {}
 
 
 @_rule
@@ -161,6 +171,14 @@ def carry_lstm_state(config: Config, _given: Collection[str]) -> Mapping[str, An
 def stem_of_pretrained_weights(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
     """Take the variant of the model that its pretrained weights belong to."""
     return {STEM_KEY: stem} if (stem := stem_for_weights(config)) else {}
+
+
+def init_std_has_effect(config: Config) -> bool:
+    """Return whether a run may draw the weights of scaled layers that feed a BatchNorm."""
+    if not isinstance(config.pruning, Scaled) or config.model.weights is not None:
+        return False
+    norm = effective_norm(config.model)
+    return norm in {"batch", None} or (norm == "none" and config.pruning.batch_norm)
 
 
 def _has_variational(config: Config) -> bool:

@@ -43,7 +43,8 @@ class Scaled(Method):
     init_std: Positive = 1.0
     """Standard deviation of the initial weights of layers that feed a BatchNorm. Their scaling is divided by it, so the
     model starts the same. With the published 1 these layers learn slowly; 0.1 makes SGD's steps in them 100 times as
-    long, and is the default of a run with `sgd` or `adam` that gives no learning rate. Not for pretrained models."""
+    long, and is the default of a run with `sgd`, `adam` or `auto` that gives no learning rate. It has no effect
+    on a pretrained model."""
 
     key = "pruning"
 

@@ -17,7 +17,7 @@ this must be d / P. The publication gives it for d = P and, with linear layers, 
 
 So 1 / P is the wanted second moment of a weight. P is 1 if the inputs of a unit are not added up, or are scaled before:
 for an embedding (one symbol at a time), for a BatchNorm's scale (one input), and for a scaled layer
-(:mod:`structlearn.scala`), whose weights are drawn from N(0, 1).
+(:mod:`structlearn.scala`), whose weights are drawn from N(0, 1). With another `init_std`, P is 1 / init_std^2.
 """
 
 from __future__ import annotations

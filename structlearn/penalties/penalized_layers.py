@@ -32,7 +32,7 @@ class Weight(NamedTuple):
     tensor: nn.Parameter
     axes: dict[Side, int]
     """The axes of its inputs ("in") and its outputs ("out")."""
-    inputs: int
+    inputs: float
     """P of :mod:`structlearn.penalties.layer_factors`."""
 
 
@@ -52,9 +52,11 @@ def weight_axes(module: nn.Module, key: str) -> dict[Side, int] | None:
     return {"in": 1, "out": 0} if isinstance(module, nn.Linear) else None
 
 
-def effective_fan_in(module: nn.Module, tensor: nn.Parameter, out: int) -> int:
+def effective_fan_in(module: nn.Module, tensor: nn.Parameter, out: int) -> float:
     """Return P of a tensor whose outputs lie along the axis `out`; layer_factors.py lists the cases where it is 1."""
-    if isinstance(module, (*EMBEDDINGS, Scaled)):
+    if isinstance(module, Scaled):
+        return module.init_std**-2
+    if isinstance(module, EMBEDDINGS):
         return 1
     if isinstance(module, Heads):
         return tensor.shape[2]
@@ -70,7 +72,7 @@ class PenalizedLayer(NamedTuple):
     tensor: nn.Parameter
     entries: dict[Side, Entries]
     """Entries with one unit's incoming weights ("out"), or one input's outgoing weights ("in"); empty for scales."""
-    inputs: int
+    inputs: float
     """P."""
 
 

@@ -94,7 +94,7 @@ class Variational(Regularizer):
             weight = layer.weight
             assert isinstance(weight, Tensor)
             fan_in = len(weight) if isinstance(layer, TransposedLinear) else weight[0].numel()
-            glorot = 1.0 if isinstance(layer, Scaled) else fan_in**-0.5
+            glorot = layer.init_std if isinstance(layer, Scaled) else fan_in**-0.5
             scale = glorot if prior_deviation is None else prior_deviation
             start = torch.full_like(weight, math.log(deviation * scale), requires_grad=False)
             layer.register_parameter(PARAMETER_NAME, nn.Parameter(start))

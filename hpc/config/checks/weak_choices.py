@@ -5,7 +5,7 @@ from typing import Final
 
 from structlearn.hpc.config.checks.ignored_options import ignored_option_warnings
 from structlearn.hpc.config.checks.model_checks import has_scaled_layers
-from structlearn.hpc.config.derived_defaults import SCALED_LAYER_LRS
+from structlearn.hpc.config.derived_defaults import SCALED_INIT_STD, SCALED_LAYER_LRS, init_std_has_effect
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Downpour, count_workers
 from structlearn.hpc.config.sections.lr_schedule import WARMUP_KEYS, CustomSchedule, goes_by_step
@@ -17,7 +17,8 @@ from structlearn.methods.unit_pruning import UnitPruning
 ALRAO_ADAM_HIGH_LR: Final = 10.0
 """The published upper end of Alrao-Adam's rates, at which it trains worse than Alrao (``experiments/defaults``)."""
 FEW_STEPS: Final = 1000
-"""With fewer steps than this, SGD trains scaled layers less far than plain ones (``experiments/defaults``)."""
+"""With fewer steps than this, SGD trains scaled layers with `init_std: 1` less far than plain ones
+(``experiments/defaults``)."""
 DEEP_LAYER_COUNT: Final = 6
 """From this many hidden layers on, tanh and sigmoid train better with edge-of-chaos than with He initialization. With
 fewer, tanh gains less than half a point of accuracy, and sigmoid loses (``experiments/edge_of_chaos``).
@@ -39,23 +40,7 @@ def weak_choice_warnings(config: Config, ranks: int, steps: int) -> Iterator[str
             f"optimizer.name: alrao-adam with lr_max: {optimizer.lr_max:g} is less reliable than alrao, and mostly "
             f"less accurate; the default is {AlraoAdam().lr_max:g}"
         )
-    if isinstance(config.pruning, Scaled) and isinstance(optimizer, Sgd):
-        usual = SCALED_LAYER_LRS["sgd"]["optimizer.lr"]
-        if optimizer.lr < usual / 10:
-            yield (
-                f"optimizer.lr: {optimizer.lr:g} is low for the scaled layers of pruning.name: {config.pruning.name}, "
-                f"which learn slowly so; {usual:g} suits them"
-            )
-        elif optimizer.lr <= usual and not optimizer.momentum and steps < FEW_STEPS:
-            yield (
-                f"{steps} steps are few for the scaled layers of pruning.name: {config.pruning.name}, which start "
-                f"slowly with sgd; raise {'steps' if config.steps else 'epochs'}, or take optimizer.name: adam"
-            )
-    if isinstance(config.pruning, Scaled) and isinstance(optimizer, CustomOptimizer) and optimizer.lr is None:
-        yield (
-            f"optimizer.lr: the default of {optimizer.name} may be too low for the scaled layers of pruning.name: "
-            f"{config.pruning.name}; {SCALED_LAYER_LRS['adam']['optimizer.lr']:g} suits them with adam"
-        )
+    yield from _scaled_layer_warnings(config, steps)
     if isinstance(config.pruning, UnitPruning) and config.penalties:
         yield (
             f"penalties add to the one that pruning.name: {config.pruning.name} has itself, which often costs "
@@ -73,6 +58,31 @@ def weak_choice_warnings(config: Config, ranks: int, steps: int) -> Iterator[str
                 f"exchange.updates: sum adds up the steps of {training} ranks, which with optimizer.momentum: "
                 f"{momentum:g} often fails; set the momentum to 0 and a lower rate, or take updates: mean"
             )
+
+
+def _scaled_layer_warnings(config: Config, steps: int) -> Iterator[str]:
+    """Yield a warning if scaled layers will learn slowly."""
+    pruning, optimizer = config.pruning, config.optimizer
+    if not isinstance(pruning, Scaled):
+        return
+    layers, has_effect = f"the scaled layers of pruning.name: {pruning.name}", init_std_has_effect(config)
+    if pruning.init_std != 1 and not has_effect and config.model.weights is None:
+        yield "pruning.init_std: it has no effect, because no layer feeds a BatchNorm; leave it out"
+    if isinstance(optimizer, Sgd):
+        usual, is_fast = SCALED_LAYER_LRS["sgd"]["optimizer.lr"], has_effect and pruning.init_std < 1
+        if optimizer.lr < usual / 10:
+            yield f"optimizer.lr: {optimizer.lr:g} is low for {layers}, which learn slowly so; {usual:g} suits them"
+        elif optimizer.lr <= usual and not optimizer.momentum and steps < FEW_STEPS and not is_fast:
+            faster = f"give pruning.init_std: {SCALED_INIT_STD:g}, " * has_effect
+            yield (
+                f"{steps} steps are few for {layers}, which start slowly with sgd; {faster}raise "
+                f"{'steps' if config.steps else 'epochs'}, or take optimizer.name: adam"
+            )
+    if isinstance(optimizer, CustomOptimizer) and optimizer.lr is None:
+        yield (
+            f"optimizer.lr: the default of {optimizer.name} may be too low for {layers}; "
+            f"{SCALED_LAYER_LRS['adam']['optimizer.lr']:g} suits them with adam"
+        )
 
 
 def _init_warnings(config: Config) -> Iterator[str]:

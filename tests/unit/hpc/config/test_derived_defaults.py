@@ -21,6 +21,26 @@ def test_scaling_layers_train_with_the_rate_1(method: str) -> None:
     assert (optimizer.lr, optimizer.momentum) == (1.0, 0.0)
 
 
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ({}, 0.1),
+        ({"optimizer": {"name": "adam"}}, 0.1),
+        ({"optimizer": {"name": "auto"}}, 0.1),
+        ({"optimizer": {"name": "alrao"}}, 1),
+        ({"optimizer": {"lr": 1}}, 1),
+        ({"defaults_version": LAST_UNNUMBERED}, 1),
+        ({"pruning": {"name": "scalp", "init_std": 0.5}}, 0.5),
+        ({"pruning": {"name": "scala", "batch_norm": False}}, 1),
+        ({"pruning": {"name": "scala", "batch_norm": False}, "model": {"norm": "batch"}}, 0.1),
+    ],
+)
+def test_scaled_weights_start_small_in_new_runs_without_a_given_rate(
+    values: dict[str, object], expected: float
+) -> None:
+    assert resolve_config({"pruning": {"name": "scalp"}} | values).pruning.init_std == expected
+
+
 def test_what_is_given_stays() -> None:
     given = {"pruning": {"name": "scala"}, "optimizer": {"lr": 0.5}}
     assert resolve_config(given) == validate_config(given)

@@ -54,8 +54,15 @@ def test_other_choices_are_not(values: dict[str, Any], ranks: int) -> None:
 
 
 def test_a_short_run_is_told_where_scaled_layers_start_slowly() -> None:
-    scaled = {"pruning": {"name": "scala"}}
+    scaled = {"pruning": {"name": "scala", "init_std": 1}}
     (text,) = weak_choice_warnings(resolve_config(scaled), 1, 400)
     assert text.startswith("400 steps are few")
+    assert "give pruning.init_std: 0.1" in text
+    assert not list(weak_choice_warnings(resolve_config({"pruning": {"name": "scala"}}), 1, 400))
+    unnormalized = {"pruning": {"name": "scala", "batch_norm": False, "init_std": 0.1}}
+    ignored, slow = weak_choice_warnings(resolve_config(unnormalized), 1, 400)
+    assert ignored.startswith("pruning.init_std: it has no effect")
+    assert slow.startswith("400 steps are few")
+    assert "init_std" not in slow
     for values in ({}, scaled | {"optimizer": {"name": "adam"}}, scaled | {"optimizer": {"momentum": 0.9}}):
         assert not list(weak_choice_warnings(resolve_config(values), 1, 400))

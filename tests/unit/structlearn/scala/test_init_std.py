@@ -1,0 +1,83 @@
+"""`init_std` changes how fast scaled layers before a BatchNorm learn, and nothing else."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+import structlearn
+from structlearn import methods
+from structlearn.pruning.rescale_after_cut import rescale_cut_layers
+from structlearn.scala import Scaled, adopt, unscaled
+from structlearn.structure import Plan, Structure
+
+INPUTS = torch.randn(16, 2, 4, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+TARGETS = torch.arange(16) % 3
+
+
+def network() -> nn.Module:
+    torch.manual_seed(0)
+    convolution = nn.Conv2d(2, 6, 3), nn.BatchNorm2d(6), nn.ReLU(), nn.Flatten()
+    return nn.Sequential(*convolution, nn.Linear(24, 8), nn.ReLU(), nn.Linear(8, 3)).double()
+
+
+def scaled(model: nn.Module) -> list[Scaled]:
+    return [each for each in model.modules() if isinstance(each, Scaled)]
+
+
+def effective(model: nn.Module) -> list[Tensor]:
+    return [each.effective().detach() for each in scaled(model)]
+
+
+@pytest.mark.parametrize(("batch_norm", "expected"), [(False, [0.1, 1, 1]), (True, [0.1, 0.1, 1])])
+def test_only_layers_before_a_batch_norm_change_and_the_function_stays(batch_norm: bool, expected: list[float]) -> None:
+    published, small = (adopt(network(), batch_norm=batch_norm, init_std=std) for std in (1, 0.1))
+    assert [each.init_std for each in scaled(small)] == expected
+    torch.testing.assert_close(effective(small), effective(published))
+    plain = unscaled(small)
+    torch.testing.assert_close(plain(INPUTS), published(INPUTS))
+    assert not any(hasattr(each, "init_std") for each in plain.modules())
+
+
+def test_it_equals_a_higher_learning_rate_in_these_layers_also_after_a_cut() -> None:
+    results = []
+    for std, lr in ((1, 10.0), (0.1, 0.1)):
+        model = adopt(network(), batch_norm=True, init_std=std)
+        hidden = [each.weight for each in scaled(model)[:2]]
+        others = [each for each in model.parameters() if each not in set(hidden)]
+        optimizer = torch.optim.SGD([{"params": hidden, "lr": lr}, {"params": others}], lr=0.1)
+        structure = Structure(model, INPUTS[:2])
+        for step in range(4):
+            if step == 2:
+                rescale_cut_layers(structure, structure.apply(Plan({"0": (4, 0, 2)}), optimizer), optimizer)
+            optimizer.zero_grad()
+            nn.functional.cross_entropy(model(INPUTS), TARGETS).backward()
+            optimizer.step()
+        results.append(effective(model))
+    assert len(results[0][0]) == 3
+    torch.testing.assert_close(*results)
+
+
+@pytest.mark.parametrize(
+    "other", [methods.l2_penalty(), methods.group_lasso_penalty(), methods.variational()], ids=lambda each: each.name
+)
+def test_priors_follow_the_size_of_the_weights(other: methods.Method) -> None:
+    losses = []
+    for std in (1, 0.1):
+        run = structlearn.prepare(network(), methods.scala(init_std=std), other, example=INPUTS[:2], samples=16, seed=0)
+        run.optimizer()
+        losses.append(run.loss(run.model(INPUTS), TARGETS).detach())
+    torch.testing.assert_close(*losses, rtol=1e-5, atol=0)
+
+
+def test_a_trained_model_is_scaled_as_published_with_a_warning() -> None:
+    with pytest.warns(UserWarning, match="init_std: it has no effect on a trained model"):
+        run = structlearn.prepare(network(), methods.scala(init_std=0.1), trained=True)
+    assert [each.init_std for each in scaled(run.model)] == [1, 1, 1]
+
+
+@pytest.mark.parametrize("std", [0, -1, float("nan")])
+def test_a_size_that_is_not_positive_is_refused(std: float) -> None:
+    with pytest.raises(ValueError, match="init_std"):
+        adopt(network(), init_std=std)
