@@ -5,14 +5,16 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from pydantic import Field
 
 from structlearn.methods.method import Setting
-from structlearn.methods.options import section
+from structlearn.methods.options import Flag, section
 from structlearn.methods.size_target import AnySize, SizeTarget
 from structlearn.methods.unit_pruning import UnitRemoval
 
 if TYPE_CHECKING:
+    from torch import nn
     from torch.optim import Optimizer
 
     from structlearn.budget import BudgetPruner
+    from structlearn.regularizers import Regularizer
     from structlearn.structure import Structure
 
 
@@ -24,6 +26,9 @@ class budget(UnitRemoval, SizeTarget):
     sizes: Annotated[tuple[AnySize, ...], Field(max_length=16)] = ()
     """Several sizes from one run, the largest first: the model is pruned to each and then fine-tuned. They are FLOPs,
     unless `parameters` or `latency` is given, which is then the last size."""
+    distill: Flag | None = None
+    """Also learn from the outputs of the uncut model, as with the regularizer `distill`. null: if the model is
+    pretrained, has no other teacher, and distillation suits the task."""
 
     @property
     def size_target(self) -> SizeTarget:
@@ -32,6 +37,26 @@ class budget(UnitRemoval, SizeTarget):
 
     def _earlier_sizes(self) -> tuple[float | str, ...]:
         return self.sizes
+
+    def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer | None":
+        """Attach the distillation from the uncut model."""
+        from structlearn.regularizers.distillation import distillation_obstacle
+        from structlearn.regularizers.self_distillation import SelfDistillation
+
+        optional = self.distill is None
+        if self.distill is False or (optional and distillation_obstacle(model, setting.task)):
+            return None
+        distillation, pretrained = SelfDistillation(model, task=setting.task, optional=optional), setting.keeps(model)
+        if not pretrained:
+            distillation.enabled, distillation.has_trained_outputs = not optional, False
+        if distillation.enabled and setting.inputs is not None:
+            try:
+                distillation.check_teacher(setting.inputs)
+            except ValueError:  # the model returns no logits
+                if optional:
+                    return None
+                raise
+        return distillation
 
     def prune(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "BudgetPruner":
         """Return the pruner for the model."""

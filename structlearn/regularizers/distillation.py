@@ -80,22 +80,33 @@ class Distillation(Regularizer):
         check_choice("task", task, TASKS)
         self.weight = check_positive("weight", weight, zero=True)
         self._divergence = DistillationLoss(task, check_positive("temperature", temperature))
-        if has_hook_of(model, _LastCall):
-            raise ValueError("this model has a teacher already; give it one")
-        self._teacher: _Teacher | None = None
-        self.set_teacher(teacher)
-        self._last = _LastCall()
-        model.register_forward_pre_hook(self._last.before, with_kwargs=True, prepend=True)
-        model.register_forward_hook(self._last.after)
+        self._teacher: FrozenTeacher | None = None
+        self._last, self._is_listening = _LastCall(), False
+        if teacher is not None:
+            self.set_teacher(teacher)
+
+    def _register_hooks(self) -> None:
+        if self._is_listening:
+            return
+        if has_teacher(self.model):
+            raise ValueError("this model has a teacher already, and takes only one; leave one of them out")
+        self.model.register_forward_pre_hook(self._last.before, with_kwargs=True, prepend=True)
+        self.model.register_forward_hook(self._last.after)
+        self._is_listening = True
 
     @property
     def teacher(self) -> nn.Module | None:
         """The frozen copy of the teacher, if there is one."""
         return None if self._teacher is None else self._teacher.model
 
-    def set_teacher(self, teacher: nn.Module | None) -> None:
-        """Learn from a frozen copy of this model from now on; None: from no teacher."""
-        self._teacher = None if teacher is None else _Teacher(teacher)
+    def set_teacher(self, teacher: nn.Module) -> None:
+        """Learn from a frozen copy of this model from now on."""
+        self._register_hooks()
+        self._teacher = FrozenTeacher(self.copy_of(teacher))
+
+    def copy_of(self, teacher: nn.Module) -> nn.Module:
+        """Return a copy of a model, in evaluation mode and without the hooks of training."""
+        return copy_model(teacher)
 
     def check_teacher(self, example: Example) -> None:
         """Raise ValueError if the teacher fails on an example that the model takes, or has other outputs for it."""
@@ -144,7 +155,7 @@ class Distillation(Regularizer):
         """Remove the hooks, and release the teacher."""
         remove_hooks(self.model, _LastCall)
         self._last.take()
-        self._teacher = None
+        self._teacher, self._is_listening = None, False
 
     def state_dict(self) -> dict[str, Any]:
         """Return a checksum of the teacher's weights as they were given."""
@@ -157,6 +168,11 @@ class Distillation(Regularizer):
                 "the teacher has other weights than the one that this training has learned from so far; give that "
                 "one, or start a new training"
             )
+
+
+def has_teacher(model: nn.Module) -> bool:
+    """Return whether a :class:`Distillation` acts on a model."""
+    return has_hook_of(model, _LastCall)
 
 
 def distillation_obstacle(model: nn.Module, task: str) -> str:
@@ -215,16 +231,16 @@ class _LastCall:
         return taken
 
 
-class _Teacher:
-    """A frozen copy of a model. Its weights never change, so deep copies of a training share it."""
+class FrozenTeacher:
+    """Takes over a model in evaluation mode. Its weights never change, so deep copies of a training share it."""
 
     def __init__(self, model: nn.Module) -> None:
-        self.model = copy_model(model).requires_grad_(requires_grad=False)
+        self.model = model.requires_grad_(requires_grad=False)
         self.model.zero_grad()
         self.checksum = _checksum(self.model)
         self._unknown_keys = _labels_not_taken(self.model)
 
-    def __deepcopy__(self, _memo: dict[int, Any]) -> _Teacher:
+    def __deepcopy__(self, _memo: dict[int, Any]) -> FrozenTeacher:
         return self
 
     @torch.no_grad()

@@ -29,8 +29,14 @@ class Regularizer:
         model: The model to attach it to.
     """
 
+    optional = False
+    """Whether a loop may leave its term out of the loss. Then :meth:`missed` is called, in place of an error."""
+
     def __init__(self, model: nn.Module) -> None:
         self.model = model
+
+    def missed(self) -> None:
+        """React to an optimizer step whose loss did not come from :meth:`Regularizers.added`, if :attr:`optional`."""
 
     def targets(self, targets: Tensor) -> Tensor:
         """Return the targets to learn in this step, in place of those given."""

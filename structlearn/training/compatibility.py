@@ -105,7 +105,9 @@ def methods_needing_optimizer(methods: Sequence[Method], regularizers: Regulariz
         if isinstance(each, UnitRemoval | Sparsity | AllRates) or _overrides_any(each, Method, "act")
     ]
     in_loss = [
-        type(each).__name__ for each in regularizers.each if _overrides_any(each, Regularizer, "loss", "targets")
+        type(each).__name__
+        for each in regularizers.each
+        if not each.optional and _overrides_any(each, Regularizer, "loss", "targets")
     ]
     return ", ".join(acting + in_loss)
 

@@ -76,12 +76,14 @@ class OptimizerHooks:
         parameters = _parameters(optimizer)
         if all(each.grad is None for each in parameters):
             raise RuntimeError("no parameter has a gradient; call run.loss(outputs, targets).backward() first")
-        if self._regularizers.each and not self._regularizers.heard:
-            missing = ", ".join(type(each).__name__ for each in self._regularizers.each)
+        unheard = [] if self._regularizers.heard else self._regularizers.each
+        if unheard and (missing := ", ".join(type(each).__name__ for each in unheard if not each.optional)):
             raise RuntimeError(
                 f"the loss of this step did not come from run.loss(outputs, targets), which {missing} needs; with "
                 f"transformers' Trainer, use structlearn.huggingface.Trainer(run, ...)"
             )
+        for each in unheard:
+            each.missed()
         self._regularizers.heard = False
         if self._device != (now := parameters[0].device):
             raise RuntimeError(f"the model went from {self._device} to {now} after run.optimizer(); move it before")

@@ -47,6 +47,7 @@ from structlearn.training.plain import export_or_warn
 from structlearn.training.state_check import check_state_fits
 from structlearn.training.step_cuts import cut_between_steps, cut_copy_to_budget
 from structlearn.training.training_loss import TrainingLoss
+from structlearn.training.uncut_teacher import copy_teacher_if_due, find_self_distillation
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -170,6 +171,8 @@ class Training:
                     self.pruner = each.prune(self.structure, self.setting, optimizer)
                     typical = self._samples()
                     verify(self.model, typical[:2] if isinstance(typical, Tensor) else typical)
+                    if distillation := find_self_distillation(self.regularizers):
+                        distillation.begin()
         collectives = Collectives(self._model_device())
         of_methods, hooks = create_step_hooks(self.model, self.methods, self.setting, self.sparsifier, collectives)
         for hook in of_methods:
@@ -188,6 +191,7 @@ class Training:
         assert isinstance(self.pruner, StepPruner)
         if self.pruner.steps >= (self.pruner.next_cut or inf):
             with self._training_weights():
+                copy_teacher_if_due(self.regularizers, self.pruner, self.acting)
                 cut_between_steps(self.pruner, self.follow)
 
     @property

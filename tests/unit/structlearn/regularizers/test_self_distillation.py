@@ -1,0 +1,115 @@
+"""`budget` distills from the uncut model."""
+
+import copy
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+
+import structlearn
+from structlearn import methods as m
+from structlearn.training.uncut_teacher import find_self_distillation
+
+X = torch.randn(32, 12, generator=torch.Generator().manual_seed(0))
+Y = X[:, :4].argmax(1)
+STEPS = 24
+
+
+def network(*, trained_head=True):
+    """Return a model whose output layer has one strong direction, as training leaves it, or is new."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(12, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 4))
+    if trained_head:
+        model[3].weight.data += 0.3 * torch.randn(4, 1) * torch.randn(64)
+    return model
+
+
+def prepared(model, *others, distill=None, **options):
+    options = {"example": X[:2], "steps": STEPS, "trained": True} | options
+    run = structlearn.prepare(model, m.budget(flops=0.5, distill=distill), *others, **options)
+    run.optimizer()
+    return run
+
+
+def train(run, steps=STEPS, loss=None):
+    for _ in range(steps):
+        (loss or run.loss)(run.model(X), Y).backward()
+        run.active_optimizer.step()
+        run.active_optimizer.zero_grad()
+    return run.model.state_dict()
+
+
+def teacher_of(run):
+    distillation = find_self_distillation(run.regularizers)
+    return distillation and distillation.teacher
+
+
+def assert_equal(one, other):
+    torch.testing.assert_close(one, other, rtol=0, atol=0)
+
+
+def test_a_pretrained_model_learns_from_its_initial_weights_as_from_a_given_teacher():
+    run = prepared(network())
+    weights = train(run)
+    assert_equal(weights, train(prepared(network(), m.distill(teacher=network()))))
+    assert_equal(teacher_of(run).state_dict(), network().state_dict())
+    assert not torch.equal(weights["3.bias"], train(prepared(network(), distill=False))["3.bias"])
+    exported = run.export_model()
+    assert exported[0].out_features < 64
+    assert not exported._forward_hooks
+
+
+@pytest.mark.parametrize("others", [(), (m.auto(),)], ids=["sgd", "auto"])
+def test_with_a_new_output_layer_the_teacher_is_the_model_right_before_the_first_cut(others):
+    run = prepared(network(trained_head=False), *others)
+    uncut = structlearn.prepare(network(trained_head=False), *others, trained=True)
+    uncut.optimizer()
+    first_cut = run.pruner.next_cut
+    assert_equal(train(run, first_cut - 1), train(uncut, first_cut - 1))
+    assert teacher_of(run) is None
+    train(uncut, 1)
+    train(run, STEPS - first_cut + 1)
+    assert_equal(teacher_of(run).state_dict(), uncut.export_model().state_dict())
+
+
+@pytest.mark.parametrize(("trained_head", "steps"), [(True, 10), (False, 0), (False, 10)])
+def test_a_training_built_with_random_weights_resumes_with_its_teacher(trained_head, steps):
+    whole = prepared(network(trained_head=trained_head))
+    train(whole, steps)
+    resumed = prepared(network(trained_head=False), trained=None)
+    assert "regularizers" not in resumed.state_dict()
+    resumed.load_state_dict(copy.deepcopy(whole.state_dict()))
+    assert_equal(train(resumed, STEPS - steps), train(whole, STEPS - steps))
+
+
+def test_a_new_model_is_distilled_only_on_request():
+    unasked, asked = (prepared(network(), distill=distill, trained=False) for distill in (None, True))
+    train(unasked, loss=cross_entropy)
+    train(asked)
+    assert teacher_of(unasked) is None
+    assert teacher_of(asked)[0].out_features == 64
+
+
+def test_a_loop_with_its_own_loss_gets_one_warning_unless_it_has_asked_for_distillation():
+    with pytest.warns(UserWarning, match=r"without distillation .* did not come from run") as caught:
+        weights = train(prepared(network()), loss=cross_entropy)
+    assert len(caught) == 1
+    assert_equal(weights, train(prepared(network(), distill=False), loss=cross_entropy))
+    with pytest.raises(RuntimeError, match="did not come from run"):
+        train(prepared(network(), distill=True), loss=cross_entropy)
+
+
+def test_a_criterion_for_other_than_classes_gets_one_warning():
+    run = prepared(network(), criterion=nn.MSELoss())
+    with pytest.warns(UserWarning, match="neither classes nor their probabilities") as caught:
+        train(run, 3, lambda outputs, _: run.loss(outputs, X[:, :4]))
+    assert len(caught) == 1
+
+
+def test_where_it_cannot_apply_it_is_off_or_refused():
+    assert not prepared(network(), m.alrao()).regularizers.each
+    with pytest.raises(ValueError, match="alrao trains several output layers"):
+        prepared(network(), m.alrao(), distill=True)
+    with pytest.raises(ValueError, match="has a teacher already"):
+        prepared(network(), m.distill(teacher=network()), distill=True)
