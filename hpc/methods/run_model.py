@@ -46,6 +46,7 @@ from structlearn.hpc.task.task_setup import (
 )
 from structlearn.seeding import seed_for
 from structlearn.training import Training
+from structlearn.training.uncut_teacher import find_self_distillation
 
 
 class RunModel(NamedTuple):
@@ -70,6 +71,8 @@ class _PlainModel(NamedTuple):
     """The shape of one sample's output, where a custom loss needs it."""
     failed: bool
     """Whether it has raised an error for the example."""
+    has_trained_outputs: bool | None
+    """Whether ``model.weights`` has trained all its outputs; None: not known."""
 
 
 def build_run_model(
@@ -95,8 +98,7 @@ def build_run_model(
             notify(line)
         probe = probe_model(config.model, network, example) if comm.rank == 0 else None
         output = None if config.loss is None or tried else example_output(network, example)
-        plain.append(_PlainModel(probe, call, output, failed))
-        load(network)
+        plain.append(_PlainModel(probe, call, output, failed, load(network)))
         init_weights(config, network, dataset, loader, comm)
         named.append(UserParameters(network))
 
@@ -114,8 +116,10 @@ def build_run_model(
             model = model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
         torch.manual_seed(seed_for(config.seed, "forward", comm.rank))  # dropout differs from rank to rank
         optimizer = build_checked_optimizer(config, training, named.pop(), comm.rank, notify)
+        if (distillation := find_self_distillation(training.regularizers)) and pretrained is not None:
+            distillation.has_trained_outputs = plain[0].has_trained_outputs
         training.begin(optimizer, typical_inputs)
-    (probe, call, output, failed), about = plain[0], dataset.metadata()
+    (probe, call, output, failed, _), about = plain[0], dataset.metadata()
     data = TaskData(dataset.task, dataset.outputs, deviation, loader.first_batch if tried else None)
     task = build_task(config, data, model, call, training.regularizers, notify)
     # A count may be drawn at random, as that of masked tokens.

@@ -62,7 +62,7 @@ class Distillation(Regularizer):
             one. In :meth:`loss`: the outputs of the two do not fit each other, or the targets.
 
     Reference:
-        Hinton, Vinyals and Dean, Distilling the Knowledge in a Neural Network, 2015, section 2.
+        Hinton, Vinyals and Dean, Distilling the Knowledge in a Neural Network, 2015.
     """
 
     def __init__(

@@ -31,8 +31,8 @@ METADATA_KEY: Final = "structlearn"
 """Metadata key in each export format: JSON with what is needed to use the model (pt2: with the suffix .json)."""
 BATCH_NORMS_KEY: Final = "structlearn.batch_norms"
 """Metadata key for merged BatchNorms in a weights file (see :func:`encode_merged_norms`)."""
-WeightLoader = Callable[[nn.Module], None]
-"""Loads weights into a new network."""
+WeightLoader = Callable[[nn.Module], bool | None]
+"""Loads weights into a new network, and returns whether all its outputs are now trained ones; None: not known."""
 WeightVariants = tuple[dict[str, Tensor], dict[str, Tensor]]
 """A model's weights in two forms: as trained, and with BatchNorms merged as in an export."""
 
@@ -90,7 +90,7 @@ def make_weight_loader(
         return lambda _: None
     given = pretrained.source
 
-    def load(model: nn.Module) -> None:
+    def load(model: nn.Module) -> bool | None:
         is_numbered = dataset.example_batch is not None and dataset.task in {
             "sequence",
             "custom",
@@ -109,6 +109,9 @@ def make_weight_loader(
             )
         for text in filter(None, notes) if comm.rank == 0 else ():
             notify(text)
+        if fresh or notes[1]:
+            return False
+        return None if known is None else bool(known.all())
 
     return load
 
