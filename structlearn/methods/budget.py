@@ -40,8 +40,7 @@ class budget(UnitRemoval, SizeTarget):
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer | None":
         """Attach the distillation from the uncut model."""
-        from structlearn.regularizers.distillation import distillation_obstacle
-        from structlearn.regularizers.self_distillation import SelfDistillation
+        from structlearn.regularizers import SelfDistillation, distillation_obstacle
 
         optional = self.distill is None
         if self.distill is False or (optional and distillation_obstacle(model, setting.task)):

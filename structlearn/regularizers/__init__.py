@@ -11,11 +11,12 @@ Each is a :class:`Regularizer`, attached to a model in one line; its documentati
 | :class:`InputNoise`, :class:`WeightNoise`, :class:`LabelNoise` | add noise to inputs, weights or labels |
 | :class:`NormNoise` | shifts and scales the outputs of BatchNorms at random |
 | :class:`LabelSmoothing` | leaves some probability to every class |
-| :class:`Distillation` | learns from the outputs of a frozen teacher |
+| :class:`Distillation`, :class:`SelfDistillation` | learn from a frozen teacher, or from the uncut model |
 | :class:`Variational` | learns a distribution over weights: variational inference |
 """
 
 from structlearn.regularizers.distillation import Distillation as Distillation
+from structlearn.regularizers.distillation import distillation_obstacle as distillation_obstacle
 from structlearn.regularizers.dropconnect import DropConnect as DropConnect
 from structlearn.regularizers.dropout import Dropout as Dropout
 from structlearn.regularizers.label_smoothing import BinaryLabelSmoothing as BinaryLabelSmoothing
@@ -29,6 +30,7 @@ from structlearn.regularizers.norm_noise import NormNoise as NormNoise
 from structlearn.regularizers.regularizer import Regularizer as Regularizer
 from structlearn.regularizers.regularizer import Regularizers as Regularizers
 from structlearn.regularizers.reve import Reve as Reve
+from structlearn.regularizers.self_distillation import SelfDistillation as SelfDistillation
 from structlearn.regularizers.shade.shade import Shade as Shade
 from structlearn.regularizers.targeted_dropout import TargetedDropout as TargetedDropout
 from structlearn.regularizers.variational import Variational as Variational
