@@ -24,6 +24,12 @@ def find_self_distillation(regularizers: Regularizers) -> SelfDistillation | Non
     return next((each for each in regularizers.each if isinstance(each, SelfDistillation)), None)
 
 
+def declare_trained_outputs(regularizers: Regularizers, trained: bool | None) -> None:
+    """Say, before there is an optimizer, whether all outputs of a pretrained model are trained; None: not known."""
+    if trained is not None and (distillation := find_self_distillation(regularizers)):
+        distillation.has_trained_outputs = trained
+
+
 def waiting_for_teacher(regularizers: Regularizers, pruner: StepPruner) -> SelfDistillation | None:
     """Return the distillation whose teacher must be copied before the coming cut, if any; the same on all ranks."""
     distillation = find_self_distillation(regularizers)
