@@ -7,7 +7,6 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from structlearn.hpc.budget import Budget
 from structlearn.hpc.callbacks.callback_list import CallbackList
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
@@ -17,6 +16,7 @@ from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.files.heartbeat import Heartbeat
 from structlearn.hpc.files.record_writer import RecordWriter
 from structlearn.hpc.methods.restructuring import Restructuring
+from structlearn.hpc.run_length import RunLength
 from structlearn.hpc.task.metrics.metric_set import MetricSet
 from structlearn.hpc.task.task import Task
 from structlearn.training import Training
@@ -44,7 +44,7 @@ class Components:
     callbacks: CallbackList
     pruning: Restructuring
     loader: BatchLoader
-    budget: Budget
+    length: RunLength
     fingerprint: str
     """Checksum of the samples. A resumed run rejects different samples."""
     data: dict[str, Any]

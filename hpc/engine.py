@@ -42,7 +42,7 @@ class Engine:
         self._checkpoint_schedule = CheckpointSchedule(components.config.checkpoint)
         self._keep_eval = eval_modules(components.model)
         set_train_mode(components.model, self._keep_eval)
-        self._forward: ForwardFn = self._compile_model()
+        self._compiled: ForwardFn = self._compile_model()
         self._divergence = DivergenceRecovery(components, self.state, self.reporter.show_message)
 
     def _compile_model(self) -> ForwardFn:
@@ -51,10 +51,15 @@ class Engine:
         torch.compiler.reset()  # code compiled before pruning is invalid after it
         return torch.compile(self.components.model)
 
+    @property
+    def _forward(self) -> ForwardFn:
+        """The function that runs the model. Compilation waits until the cuts towards a size are over."""
+        return self.components.model if self.components.pruning.cuts_often else self._compiled
+
     def replace_components(self, components: Components) -> None:
         """Continue with new components that hold the same model, built for fewer ranks."""
         self.components = self.reporter.components = components
-        self._forward = self._compile_model()  # the model may have been pruned, now or when the loss was noticed
+        self._compiled = self._compile_model()  # the model may have been pruned, now or when the loss was noticed
         self._divergence = DivergenceRecovery(components, self.state, self.reporter.show_message)
         self._timer.enter("")
         self.state.progress.seconds = self.reporter.seconds()
@@ -83,7 +88,7 @@ class Engine:
         if not state.progress.ended_by:  # a run that is done stays done
             self.reporter.write_heartbeat("starting")
             components.callbacks.before_training(
-                state.progress.epoch, state.local_steps, state.budget.total_steps, components.comm, components.device
+                state.progress.epoch, state.local_steps, state.length.total_steps, components.comm, components.device
             )
         set_train_mode(self.components.model, self._keep_eval)
         while not state.progress.ended_by:
@@ -91,6 +96,8 @@ class Engine:
             if at_rung or self._train_epoch() is Pause.STOP:
                 self._save_checkpoint()
                 self.components.exchange.close()
+                for text in components.pruning.pause_messages() if at_rung else ():
+                    self.reporter.show_message(text)
                 return self._write_final_record("stopped", ENDED_BY_RUNG if at_rung else "signal")
             self._end_epoch()
         if not state.done_at_other_world_size:
@@ -103,22 +110,45 @@ class Engine:
     def _train_epoch(self) -> Pause:
         """Train the rest of the epoch. Return EPOCH, or STOP if the ranks agreed to stop before its end."""
         exchange, callbacks, progress = self.components.exchange, self.components.callbacks, self.state.progress
+        batches = None
         while True:
             if self.prepare_to_train():
                 self.reporter.show_level()
             callbacks.before_epoch(progress.epoch + 1, self.state.local_steps)
+            exchange.pause_schedule.next_cut = self.components.pruning.next_cut
             exchange.resume(progress.epoch, self.state.local_steps)
-            pause = self._train_until_pause()
+            if exchange.is_worker:
+                batches = batches or self.components.loader.training_batches(self.state.loader_step)
+                pause = self._train_until_pause(batches)
+            else:
+                pause = self._serve_until_pause()
+            if pause is not Pause.CUT:  # across a cut the loader keeps the batches that it has read ahead
+                batches = None
             self.reporter.write_heartbeat("bringing messages to rest")
             exchange.quiesce()
             progress.step = exchange.global_step(self.state.local_steps)
             pause = self._divergence.at_pause(pause)
+            self._cut_if_due(last=pause is Pause.EPOCH and progress.epoch + 1 >= self.state.length.total_epochs)
             if pause is not Pause.EPOCH and callbacks.agree_on_stop(self.components.comm):
                 return Pause.EPOCH  # a short one, with which the run ends
-            if pause is not Pause.SAVE:
+            if pause is Pause.SAVE:
+                self._save_checkpoint(wait=False)
+            elif pause is not Pause.CUT:
                 return pause
-            self._save_checkpoint(wait=False)
             self.reporter.write_heartbeat("training")
+
+    def _cut_if_due(self, *, last: bool) -> None:
+        """Make the cut that is due after this step; after the run's ``last`` step, all that remain. Collective."""
+        components, step = self.components, self.state.progress.step
+        pruning = components.pruning
+        while pruning.next_cut is not None and (last or step >= pruning.next_cut):
+            self.reporter.write_heartbeat("pruning")
+            version = pruning.version
+            for text in pruning.cut_after_step(step, components.exchange, components.optimizer):
+                self.reporter.show_message(text)
+            if pruning.version > version:
+                self._compiled = self._compile_model()
+                self.state.recurrent_state.reset()
 
     def prepare_to_train(self) -> bool:
         """Let the methods act before training continues. Return whether a sparsity level begins. Collective."""
@@ -127,20 +157,18 @@ class Engine:
             progress.epoch, progress.step, components.exchange, components.optimizer
         ):
             self.state.start_level(components)
-            self._forward = self._compile_model()
+            self._compiled = self._compile_model()
         self.state.schedule_swa(components)
         return begins
 
-    def _train_until_pause(self) -> Pause:
+    def _train_until_pause(self, batches: Iterator[Batch]) -> Pause:
         """Train until the ranks pause, and return the reason."""
         components, state, timer = self.components, self.state, self._timer
         progress = state.progress
         scaler, exchange = state.scaler, components.exchange
-        if not exchange.is_worker:
-            return self._serve_until_pause()
         state.set_learning_rates(components)
         timer.enter("data")
-        level_start, batches = state.level * state.budget.steps, components.loader.training_batches(state.loader_step)
+        level_start = state.level * state.length.steps
         while True:
             if state.schedule.changes_within_epoch(progress.step - level_start):
                 state.set_learning_rates(components)
@@ -214,7 +242,7 @@ class Engine:
         lr = components.lr
         components.model.eval()
         if components.pruning.cut(progress.epoch + 1, components.exchange, components.optimizer):
-            self._forward = self._compile_model()
+            self._compiled = self._compile_model()
             state.recurrent_state.reset()  # it has pruned cells; an asynchronous rank may be in mid-text
         inputs = batch_norm_inputs(config, components.loader, components.exchange, components.task)
         with (
@@ -236,7 +264,7 @@ class Engine:
         components.pruning.record(state.record)
         if decision := components.callbacks.decision():
             components.pruning.apply_decision(decision, components.exchange, components.optimizer)
-            self._forward = self._compile_model()
+            self._compiled = self._compile_model()
         self.reporter.record_exchange()
         self.reporter.record_measured()
         state.record["profile"].append(**self._timer.take())
@@ -253,8 +281,8 @@ class Engine:
     def _score_epoch(self, train_loss: float) -> tuple[Score, Score, bool]:
         """Evaluate if that is due, count the epoch, and call the callbacks. Return (valid, test, whether they stop)."""
         components, state, progress = self.components, self.state, self.state.progress
-        epochs_in_level = progress.epoch + 1 - state.level * state.budget.epochs
-        last = epochs_in_level >= state.budget.epochs or not math.isfinite(train_loss)
+        epochs_in_level = progress.epoch + 1 - state.level * state.length.epochs
+        last = epochs_in_level >= state.length.epochs or not math.isfinite(train_loss)
         due = last or epochs_in_level % components.config.evaluation.every_epochs == 0
         valid, test = (self._evaluate(part) if due else UNKNOWN_SCORE for part in ("valid", "test"))
         progress.epoch += 1
@@ -317,7 +345,7 @@ class Engine:
         watching = self.components.pruning.phase != "pruning"  # penalty and cuts disturb the loss
         if state.patience is not None and watching and state.patience.exhausted(valid.watched_loss):
             return "early_stopping"
-        if state.progress.epoch < state.budget.total_epochs:
+        if state.progress.epoch < state.length.total_epochs:
             return ""
         return "steps" if self.components.config.steps else "epochs"
 

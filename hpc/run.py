@@ -14,7 +14,6 @@ from torch.optim import Optimizer
 from structlearn.hpc import data, exchange
 from structlearn.hpc.accelerator import device_setup
 from structlearn.hpc.accelerator.cuda_aware_mpi import configure_device_pointers
-from structlearn.hpc.budget import Budget
 from structlearn.hpc.callbacks.build_callbacks import build_callbacks
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.components import Components, StopFlag
@@ -49,6 +48,7 @@ from structlearn.hpc.reporting.final_table import print_final_report
 from structlearn.hpc.reporting.learning_failure import detect_learning_failure
 from structlearn.hpc.reporting.progress_display import ProgressDisplay, SilentDisplay, open_display
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, RECORD_FILE, SAMPLES_FILE, has_results, is_resumable
+from structlearn.hpc.run_length import RunLength
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.methods.sparsity import ticket
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
@@ -120,7 +120,7 @@ def _start_engine(
             first = f"step {position.step + 1}" if config.steps else f"epoch {position.epoch + 1}"
             since = "the run ends here" if position.ended_by else f"from {first} on"
             display.message(f"{since}: {describe_changes(changed)}")
-        steps = components.budget.steps
+        steps = components.length.steps
         warnings = (*weak_choice_warnings(config, comm.size, steps), *components.pruning.start_messages(config.epochs))
         for text in () if engine.state.progress.ended_by else warnings:
             display.message(text)
@@ -132,7 +132,7 @@ def _open_display(engine: Engine, progress: str, as_json: bool) -> ProgressDispl
     components = engine.components
     if components.comm.rank > 0:
         return SilentDisplay()
-    epochs, steps = None if components.config.steps else components.budget.total_epochs, components.budget.total_steps
+    epochs, steps = None if components.config.steps else components.length.total_epochs, components.length.total_steps
     return open_display(
         progress, epochs=epochs, steps=steps, first_step=engine.state.progress.step,
         samples_per_step=components.samples_per_step, out=message_stream(as_json),
@@ -252,9 +252,9 @@ def _build_rank_components(
     """Build the components that depend on the set of ranks. Collective."""
     run_dir, identity = Path(config.run_dir), compute_run_id(config)
     rewind = config.sparsity.rewind if isinstance(config.sparsity, ticket) else 0
-    budget, workers = Budget.of(config, loader.steps_per_epoch), count_workers(config.exchange, comm.size)
+    length, workers = RunLength.of(config, loader.steps_per_epoch), count_workers(config.exchange, comm.size)
     pause_schedule = PauseSchedule(
-        budget.steps_per_epoch, config.checkpoint.every_steps, workers, rewind, budget.epoch_start
+        length.steps_per_epoch, config.checkpoint.every_steps, workers, rewind, length.epoch_start
     )
     deadline_s = config.compute.deadline_s
 
@@ -284,7 +284,7 @@ def _build_rank_components(
     return {
         "comm": comm,
         "loader": loader,
-        "budget": budget,
+        "length": length,
         "exchange": exchange.build_exchange(config, comm, model, optimizer, pause_schedule),
         "checkpoints": CheckpointManager(
             run_dir / CHECKPOINTS_DIR, comm, identity, config.checkpoint.keep, notify, deadline_s

@@ -6,7 +6,6 @@ from typing import Any
 
 import torch
 
-from structlearn.hpc.budget import Budget
 from structlearn.hpc.components import Components
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.methods.final_model import selected_plan_of
@@ -14,6 +13,7 @@ from structlearn.hpc.methods.lr_scheduler import LRSchedule, Patience, build_ear
 from structlearn.hpc.methods.optim.gradient_scaler import GradientScaler
 from structlearn.hpc.methods.torch_state import copy_to_host, get_rng_states, split_state_dict
 from structlearn.hpc.methods.weight_averaging import RunSwaAverage, find_weight_average, split_average_state
+from structlearn.hpc.run_length import RunLength
 from structlearn.hpc.task.loss_buffer import LossBuffer
 from structlearn.hpc.task.recurrent_state import RecurrentState
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
@@ -25,7 +25,7 @@ from structlearn.structure import Plan
 def build_schedule(components: Components, groups: list[dict[str, Any]]) -> LRSchedule:
     """Return a new schedule for the run, or for one of its levels, given the optimizer's initial hyperparameters."""
     config = components.config
-    return LRSchedule(config.schedule, config.epochs, components.budget.steps_per_epoch, config.steps, groups)
+    return LRSchedule(config.schedule, config.epochs, components.length.steps_per_epoch, config.steps, groups)
 
 
 @dataclass
@@ -46,7 +46,7 @@ class RunProgress:
 class RunState:
     """Progress, schedules and record of a run. Checkpoints store it together with the state of the components."""
 
-    budget: Budget
+    length: RunLength
     """That of the components."""
     initial_groups: list[dict[str, Any]]
     """The optimizer's hyperparameters without the schedule."""
@@ -80,18 +80,18 @@ class RunState:
     @classmethod
     def new(cls, components: Components) -> "RunState":
         """Return the initial state of a run."""
-        config, budget, groups = components.config, components.budget, initial_groups(components.optimizer)
+        config, length, groups = components.config, components.length, initial_groups(components.optimizer)
         patience = build_early_stopping(config.early_stopping) if config.early_stopping else None
         schedule = build_schedule(components, groups)
-        losses = LossBuffer(min(budget.steps_per_epoch, budget.steps), components.device)
+        losses = LossBuffer(min(length.steps_per_epoch, length.steps), components.device)
         keeps_answer = components.comm.rank == 0 or config.compute.fault_tolerance == "shrink"
         scaler = GradientScaler(components.optimizer, components.device, enabled=config.compute.scales_loss)
-        return cls(budget, groups, schedule, patience, losses, RecurrentState(components.model), scaler, keeps_answer)
+        return cls(length, groups, schedule, patience, losses, RecurrentState(components.model), scaler, keeps_answer)
 
     @property
     def steps_per_epoch(self) -> int:
         """Steps in one epoch."""
-        return self.budget.steps_per_epoch
+        return self.length.steps_per_epoch
 
     def best_score(self, components: Components) -> Score:
         """Return the validation score of the best model so far."""
@@ -108,31 +108,31 @@ class RunState:
     def loader_step(self) -> int:
         """The step at which the loader stands. A ticket level repeats the first level's batches."""
         return (
-            self.local_steps % self.budget.steps if self.level else self.local_steps
+            self.local_steps % self.length.steps if self.level else self.local_steps
         )  # a slow rank is in the last one
 
     def steps_in_level(self, step: int) -> int:
         """Return how many of the run's first ``step`` steps belong to the current level."""
-        return step - self.level * self.budget.steps
+        return step - self.level * self.length.steps
 
     def set_learning_rates(self, components: Components) -> None:
         """Apply the schedule for the next step. Pruning has a factor of its own."""
-        budget, progress = self.budget, self.progress
-        epoch = progress.epoch - budget.extra_epochs - self.level * budget.epochs
-        factor = self.schedule.apply(components.optimizer, epoch, progress.step - self.level * budget.steps)
+        length, progress = self.length, self.progress
+        epoch = progress.epoch - length.extra_epochs - self.level * length.epochs
+        factor = self.schedule.apply(components.optimizer, epoch, progress.step - self.level * length.steps)
         components.callbacks.edits.follow_schedule(factor)
 
     def schedule_swa(self, components: Components) -> None:
         """Tell the SWA average at which step it starts. Call it before training continues."""
         if isinstance(mean := find_weight_average(components.training), RunSwaAverage):
             first = self._swa_start_step(components)
-            mean.schedule_start(first - self.progress.step, due=self.progress.epoch >= self.budget.epoch_of(first))
+            mean.schedule_start(first - self.progress.step, due=self.progress.epoch >= self.length.epoch_of(first))
 
     def _swa_start_step(self, components: Components) -> int:
         """Return the step of the run after which SWA starts averaging."""
         assert components.config.swa is not None
-        within = steps_before_averaging(components.config.swa.start, self.budget.steps)
-        return self.level * self.budget.steps + within
+        within = steps_before_averaging(components.config.swa.start, self.length.steps)
+        return self.level * self.length.steps + within
 
     def start_level(self, components: Components) -> None:
         """Start a sparsity level like a new run: reset the schedule, the random numbers and the model selection."""
@@ -153,7 +153,7 @@ class RunState:
         """
         if components.config.swa is not None and self.record.selected_epoch and not best and math.isfinite(valid.loss):
             # SWA beats these epochs, which pruning does not know.
-            plain = self.budget.epoch_of(self._swa_start_step(components))
+            plain = self.length.epoch_of(self._swa_start_step(components))
             best = plain < self.progress.epoch and (
                 self.record.selected_epoch <= plain or valid.beats(self.best_score(components))
             )
@@ -201,14 +201,15 @@ class RunState:
             shared["example_batch"] = components.example_batch
         if task_state := components.task.state_dict():
             shared["task"] = per_rank["task"] = task_state
-        if scale := self.scaler.state_dict():
-            per_rank["scaler"] = scale
-        if self.budget.extra_epochs:
-            shared["extra_epochs"] = self.budget.extra_epochs
-        if callbacks := components.callbacks.state_dict():
-            per_rank["callbacks"] = callbacks
-        if carried := self.recurrent_state.state_dict():
-            per_rank["carried"] = carried
+        if self.length.extra_epochs:
+            shared["extra_epochs"] = self.length.extra_epochs
+        optional = {
+            "scaler": self.scaler.state_dict(),
+            "callbacks": components.callbacks.state_dict(),
+            "pruning": components.pruning.rank_state(),
+            "carried": self.recurrent_state.state_dict(),
+        }
+        per_rank |= {key: value for key, value in optional.items() if value}
         average = find_weight_average(components.training)
         if any(acting := [{} if each is average else each.state_dict() for each in components.training.acting]):
             per_rank["acting"] = acting
@@ -221,7 +222,7 @@ class RunState:
     def load_shared_state(self, shared: dict[str, Any]) -> None:
         """Restore the progress, the record and the schedules from a shared state."""
         self.progress = RunProgress(**shared["place"])
-        self.completed_epochs, self.budget.extra_epochs = self.progress.epoch, shared.get("extra_epochs", 0)
+        self.completed_epochs, self.length.extra_epochs = self.progress.epoch, shared.get("extra_epochs", 0)
         self.record.load_state_dict(shared["record"])
         selected = shared["answer"] or shared["pruning"].get("best")  # where earlier versions had it until the end
         self.selected_weights = selected if self.keeps_selected and self.record.selected_epoch else None

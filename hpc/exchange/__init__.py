@@ -23,7 +23,7 @@ from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule as Pa
 from structlearn.hpc.exchange.no_exchange import NoExchangeStrategy
 from structlearn.hpc.exchange.strategy import Exchange as Exchange
 from structlearn.hpc.exchange.sync_ddp import SyncStrategy
-from structlearn.methods.unit_pruning import UnitPruning
+from structlearn.methods.unit_pruning import UnitRemoval
 
 
 def build_exchange(
@@ -43,7 +43,7 @@ def build_exchange(
         case Gossip() as gossip:
             return GossipStrategy(
                 comm, model, optimizer, gossip, pause_schedule, seed=seed, deadline_s=deadline_s,
-                shrinks=isinstance(config.pruning, UnitPruning) or drops_heads or config.sparsity is not None,
+                shrinks=isinstance(config.pruning, UnitRemoval) or drops_heads or config.sparsity is not None,
             )  # fmt: skip
         case Easgd() as elastic:
             return build_easgd(comm, model, elastic, pause_schedule, seed=seed, deadline_s=deadline_s)

@@ -107,6 +107,7 @@ def build_training(
     num_targets: int,
     load: Callable[[nn.Module], None] = lambda _: None,
     deviation: torch.Tensor | None = None,
+    steps: int | None = None,
 ) -> Training:
     """Build a run's model and apply its methods, on the host. Used for training and for export.
 
@@ -119,6 +120,7 @@ def build_training(
         num_targets: number of targets in the mean training loss: one for each sample (text: for each character).
         load: loads the initial weights into the model, before methods change it.
         deviation: standard deviation by which regression targets were divided, if they were.
+        steps: optimizer steps of the whole run, if it is built for training.
     """
     _check_model_fits_data(config.model, example, data, task)
     model = build_model.build_model(config.model, data, config.seed)
@@ -134,7 +136,15 @@ def build_training(
     else:
         trained = True  # also where a checkpoint follows: its tensors have names and shapes by what methods do here
     inputs = ModelCall.from_signature(model, example).inputs(example)
-    setting = Setting("custom" if config.task else task, num_targets, inputs, trained, deviation)
+    setting = Setting(
+        "custom" if config.task else task,
+        num_targets,
+        inputs,
+        trained,
+        deviation,
+        steps=steps,
+        batch_size=config.data.batch_size,
+    )
     training = Training(model, list(methods.values()), setting, seed=config.seed)
     check_head_is_trained(training.model, frozen)
     return training

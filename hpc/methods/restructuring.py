@@ -7,6 +7,7 @@ from torch.optim import Optimizer
 from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.files.record import Record
+from structlearn.hpc.run_length import RunLength
 from structlearn.hpc.task.score import Score
 from structlearn.pruning.cut_decision import Decision
 from structlearn.structure import Plan
@@ -34,6 +35,10 @@ class Restructuring:
     """The remaining units, as indices into the original model."""
     phase = ""
     """Phase of the last epoch: ``pruning`` or ``fine_tuning``; empty if the structure is kept."""
+    next_cut: int | None = None
+    """The step after which :meth:`cut_after_step` is due; None if no further cut is made between steps."""
+    cuts_often = False
+    """Whether the next cuts follow each other too closely for compiling the model in between."""
 
     def __init__(self, training: Training | None = None) -> None:
         self._training = training
@@ -44,6 +49,13 @@ class Restructuring:
         Collective. No message is in flight.
         """
         return False
+
+    def cut_after_step(self, step: int, exchange: Exchange, optimizer: Optimizer) -> list[str]:
+        """Make the cut that is due after a step, like all ranks. Return messages for the user.
+
+        Collective. No message is in flight, and afterwards each rank holds its own weights again.
+        """
+        raise AssertionError("no cut is due")
 
     def cut(self, epoch: int, exchange: Exchange, optimizer: Optimizer) -> bool:
         """Prune this rank's model at the end of an epoch (from 1), like all ranks. Return whether it has changed.
@@ -90,6 +102,10 @@ class Restructuring:
         """
         return []
 
+    def pause_messages(self) -> list[str]:
+        """Return messages for the user when the run waits at a rung, from which it may never continue."""
+        return []
+
     def state_dict(self) -> dict[str, Any]:
         """Return the state that is carried from epoch to epoch, the same on all ranks."""
         head = None if self._training is None else self._training.head
@@ -97,6 +113,24 @@ class Restructuring:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore what :meth:`state_dict` returned; the network already has the saved structure."""
+
+    def rank_state(self) -> dict[str, Any]:
+        """Return the state that differs between ranks."""
+        return {}
+
+    def load_rank_state(self, state: dict[str, Any]) -> None:
+        """Restore what :meth:`rank_state` returned, on this or another rank, after :meth:`restore`."""
+
+    @property
+    def cuts_made(self) -> tuple[int, int]:
+        """How far the cuts between steps have come; a later position is larger."""
+        return 0, 0
+
+    def catch_up(self, cuts_made: tuple[int, int]) -> None:
+        """Adopt the largest :attr:`cuts_made` of the ranks that remain after a loss."""
+
+    def follow_length(self, length: RunLength, step: int) -> None:
+        """Adapt to the run's length at a step, after a resume or the loss of a rank. No rank waits for another."""
 
     def restore(self, state: dict[str, Any], exchange: Exchange, optimizer: Optimizer) -> None:
         """Prune a newly built model to the structure saved by :meth:`state_dict`, and restore the remaining state."""

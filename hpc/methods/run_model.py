@@ -7,11 +7,13 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from structlearn.budget import StepPruner
 from structlearn.hpc.accelerator import device_setup
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.data import BatchLoader, DataSet
 from structlearn.hpc.data.calibration_batch import FixedBatches, saliency_batch_indices
+from structlearn.hpc.methods.budget_pruning import BudgetPruning
 from structlearn.hpc.methods.build_optimizer import build_checked_optimizer
 from structlearn.hpc.methods.build_training import as_config_errors, build_training, configured_methods
 from structlearn.hpc.methods.code_change_probe import probe_model
@@ -22,8 +24,9 @@ from structlearn.hpc.methods.pretrained import load_weights
 from structlearn.hpc.methods.pretrained.teacher import distillation_methods
 from structlearn.hpc.methods.restructuring import Restructuring
 from structlearn.hpc.methods.sparsity_levels import SparsityLevels
-from structlearn.hpc.methods.structured_pruning import build_pruning
+from structlearn.hpc.methods.structured_pruning import StructuredPruning
 from structlearn.hpc.methods.weight_init import init_weights
+from structlearn.hpc.run_length import RunLength
 from structlearn.hpc.task.batch_notes import batch_notes
 from structlearn.hpc.task.metrics.metric_set import MetricSet
 from structlearn.hpc.task.metrics_setup import prepare_metrics
@@ -44,6 +47,8 @@ from structlearn.hpc.task.task_setup import (
     needs_trial_batch,
     saliency_criterion,
 )
+from structlearn.methods.unit_pruning import UnitPruning
+from structlearn.pruning import Pruner
 from structlearn.seeding import seed_for
 from structlearn.training import Training
 from structlearn.training.uncut_teacher import find_self_distillation
@@ -109,16 +114,16 @@ def build_run_model(
         load = load_weights.make_weight_loader(config, comm, pretrained, dataset, notify)
         deviation = None if dataset.scaler is None else dataset.scaler.std
         num_targets = max(1, round(dataset.target_count * labelled_fraction(dataset.train)))
-        training = build_training(config, methods, dataset, example, dataset.task, num_targets, init_model, deviation)
-        model = training.model.to(device)
-        device_setup.check_deterministic(config.compute, model, device)
-        if config.compute.channels_last:
-            model = model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+        length = RunLength.of(config, loader.steps_per_epoch)
+        training = build_training(
+            config, methods, dataset, example, dataset.task, num_targets, init_model, deviation, length.steps
+        )
+        model = _move_to_device(config, training.model, device)
         torch.manual_seed(seed_for(config.seed, "forward", comm.rank))  # dropout differs from rank to rank
         optimizer = build_checked_optimizer(config, training, named.pop(), comm.rank, notify)
         if (distillation := find_self_distillation(training.regularizers)) and pretrained is not None:
             distillation.has_trained_outputs = plain[0].has_trained_outputs
-        training.begin(optimizer, typical_inputs)
+        training.begin(optimizer, typical_inputs, cuts=False)
     (probe, call, output, failed, _), about = plain[0], dataset.metadata()
     data = TaskData(dataset.task, dataset.outputs, deviation, loader.first_batch if tried else None)
     task = build_task(config, data, model, call, training.regularizers, notify)
@@ -135,9 +140,28 @@ def build_run_model(
         about["constant"] = constant_scores(task, config, dataset, about["constant"])
     elif config.task is not None:
         about["constant"] = {}  # the loss is not that of the data's targets
-    pruning = build_pruning(training, typical_inputs)
+    pruning = _build_pruning(config, training, length, typical_inputs)
     if config.sparsity is not None:
         indices = saliency_batch_indices(dataset, config.data.batch_size, config.seed)
         pruning = SparsityLevels(config, training, FixedBatches(loader, indices, call.inputs), saliency_criterion(task))
     metrics = prepare_metrics(config, task, model, dataset, loader, comm)
     return RunModel(training, model, optimizer, task, metrics, pruning, about, probe)
+
+
+def _move_to_device(config: Config, model: nn.Module, device: torch.device) -> nn.Module:
+    model = model.to(device)
+    device_setup.check_deterministic(config.compute, model, device)
+    if config.compute.channels_last:
+        model = model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+    return model
+
+
+def _build_pruning(config: Config, training: Training, length: RunLength, samples: Callable[[], Any]) -> Restructuring:
+    """Return the restructuring for a run's pruning method. `samples` returns typical inputs, the same on all ranks."""
+    pruner, method = training.pruner, config.pruning
+    if isinstance(pruner, StepPruner):
+        return BudgetPruning(pruner, training, None if config.steps else length.steps_per_epoch)
+    if isinstance(pruner, Pruner) and isinstance(method, UnitPruning):
+        example = samples if method.absorb else None
+        return StructuredPruning(pruner, method.every_epochs, example, training, method.until_epoch)
+    return Restructuring(training)

@@ -8,7 +8,6 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from structlearn.hpc.budget import Budget
 from structlearn.hpc.comm.processes_adapter import RankProcesses
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.pruning import MaskFile
@@ -18,6 +17,7 @@ from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.files import mask_files
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.methods.restructuring import Restructuring
+from structlearn.hpc.run_length import RunLength
 from structlearn.methods.method import Setting
 from structlearn.methods.options import section
 from structlearn.process_group import Collectives
@@ -104,7 +104,7 @@ class SparsityLevels(Restructuring):
 
     def _save_rewind_point(self, ticket: Ticket, step: int, exchange: Exchange) -> None:
         """Save the consensus weights as the initialization of later levels, once the rewind step is reached."""
-        if ticket.rewind >= (steps := Budget.of(self._config, self._samples.loader.steps_per_epoch).steps):
+        if ticket.rewind >= (steps := RunLength.of(self._config, self._samples.loader.steps_per_epoch).steps):
             raise ConfigError(
                 f"sparsity.rewind: got {ticket.rewind}, but a level has {steps} steps; give fewer, about a hundredth "
                 f"of these"

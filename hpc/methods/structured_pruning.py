@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 import torch
 from torch.optim import Optimizer
@@ -13,20 +13,111 @@ from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.methods.restructuring import Restructuring
 from structlearn.hpc.task.score import Score
-from structlearn.methods.unit_pruning import UnitPruning
 from structlearn.pruning import Pruner
 from structlearn.pruning.cut_decision import Decision, decide_cut
+from structlearn.pruning.pruner import BasePruner
 from structlearn.structure import Plan
 from structlearn.training import Training
 
+PrunerT = TypeVar("PrunerT", bound=BasePruner)
 
-class StructuredPruning(Restructuring):
-    """Prunes channels at the ends of epochs, identically on all ranks.
+
+class UnitCuts(Restructuring, Generic[PrunerT]):
+    """Applies, records and restores the cuts of a pruner, identically on all ranks. A subclass says when they are made.
 
     Rank 0 plans the cut for the consensus model and sends the plan as plain data. Each rank then prunes its own model,
     optimizer state and exchange buffers. Finally the ranks compare their structures. Deciding on each rank would be
     unsafe: different CPUs round differently, which changes the order of nearly equal norms and the values that biases
     absorb.
+
+    Args:
+        pruner: the pruning method, for this rank's model.
+        training: the run's model and methods, which are updated after each cut.
+    """
+
+    def __init__(self, pruner: PrunerT, training: Training | None) -> None:
+        super().__init__(training)
+        self._pruner, self._model = pruner, pruner.structure.model
+        self._units = self._recorded_units = self._remaining_units
+        self.phase, self._floor, self._changed = str(pruner.phase), 0, False
+
+    @property
+    def _remaining_units(self) -> int:
+        return sum(self._pruner.structure.widths.values())
+
+    @property
+    def factor(self) -> float:  # type: ignore[override]
+        """Factor on the learning rate; it falls during fine-tuning."""
+        return self._pruner.factor
+
+    @property
+    def plan(self) -> Plan:  # type: ignore[override]
+        """All cuts so far, composed into one plan."""
+        return self._pruner.structure.plan
+
+    def _check_structures_equal(self, when: str, exchange: Exchange) -> None:
+        structure = self._pruner.structure
+        held = exchange.comm.all_gather([structure.plan.digest, structure.widths], "compare what is cut")
+        if others := [str(rank) for rank, each in enumerate(held) if each != held[0]]:
+            raise RunError(
+                f"after {when} rank(s) {', '.join(others)} hold a network of another structure than rank 0 "
+                f"(digests {[digest for digest, _ in held]}); a device or the network between them is faulty"
+            )
+
+    @torch.no_grad()
+    def apply_decision(self, decision: Decision, exchange: Exchange, optimizer: Optimizer) -> None:
+        """Prune the model and the optimizer state, then the exchange's buffers."""
+        if decision.head is not None:
+            super().apply_decision(decision, exchange, optimizer)
+            return
+        shifts = decision.shift(self._pruner.structure)
+        cut = self._pruner.cut(decision.plan, optimizer)
+        if self._training is not None:
+            self._training.followed(cut, shifts)
+        exchange.restructure(CutTransform(cut, shifts))
+        self.version += 1
+        self.last_decision = decision
+
+    def record(self, record: Record) -> None:
+        """Add a row to /structure."""
+        structure = self._pruner.structure
+        record.structure.append(structure.widths, self.phase, structure.plan.digest, self._floor)
+        self._changed, self._recorded_units = self._remaining_units < self._recorded_units, self._remaining_units
+
+    def epoch_summary(self) -> str:
+        """Return how many units and parameters are left, if that has changed."""
+        if not self._changed:
+            return ""
+        parameters = sum(parameter.numel() for parameter in self._model.parameters())
+        return f"{self._remaining_units:,} of {self._units:,} units are left ({parameters:,} parameters)"
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return all cuts as one plan, and the method's state."""
+        return {
+            **super().state_dict(),
+            "plan": self.plan.as_dict(),
+            "pruner": self._pruner.state_dict(),
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore all but the plan."""
+        self._pruner.load_state_dict(state["pruner"])
+
+    def restore(self, state: dict[str, Any], exchange: Exchange, optimizer: Optimizer) -> None:
+        """Prune the model to the saved structure in one cut, and restore the remaining state.
+
+        The model is always built at full size, so there is one way to build it, and the code that prunes optimizer and
+        exchange in training also does so here. Rejected: storing the shapes of all layers in the checkpoint.
+        """
+        super().restore(state, exchange, optimizer)
+        if plan := Plan.from_dict(state["plan"]):
+            self.apply_decision(Decision(plan), exchange, optimizer)
+        self._recorded_units = self._remaining_units
+        self.load_state_dict(state)
+
+
+class StructuredPruning(UnitCuts[Pruner]):
+    """Prunes channels at the ends of epochs.
 
     Args:
         pruner: the pruning method, for this rank's model.
@@ -45,32 +136,15 @@ class StructuredPruning(Restructuring):
         training: Training | None = None,
         until: int | None = None,
     ) -> None:
-        super().__init__(training)
-        self._pruner, self._every, self._example = pruner, every, example
+        super().__init__(pruner, training)
+        self._every, self._example = every, example
         self._until, self._epoch = until, 0
-        self._model = pruner.structure.model
-        self._units = self._remaining_units
-        self._changed = self._warned_last_unit = False
-        self.phase, self._floor = str(pruner.phase), 0
-
-    @property
-    def _remaining_units(self) -> int:
-        return sum(self._pruner.structure.widths.values())
-
-    @property
-    def factor(self) -> float:  # type: ignore[override]
-        """Factor on the learning rate; it falls during fine-tuning."""
-        return self._pruner.factor
+        self._warned_last_unit = False
 
     @property
     def done(self) -> bool:  # type: ignore[override]
         """Whether fine-tuning is over."""
         return self._pruner.phase == "done"
-
-    @property
-    def plan(self) -> Plan:  # type: ignore[override]
-        """All cuts so far, composed into one plan."""
-        return self._pruner.structure.plan
 
     # --- the end of an epoch ---------------------------------------------------------------------------
 
@@ -80,7 +154,7 @@ class StructuredPruning(Restructuring):
         Raises:
             RunError: on every rank, where ranks hold different structures after it.
         """
-        self.phase, self._floor, self._changed = str(self._pruner.phase), 0, False
+        self.phase, self._floor = str(self._pruner.phase), 0
         self._epoch = epoch
         if self.phase != "pruning" or epoch % self._every:
             return False
@@ -90,36 +164,13 @@ class StructuredPruning(Restructuring):
         decision = Decision.from_dict(received)
         if decision.plan:
             self.apply_decision(decision, exchange, optimizer)
-        self._check_structures_equal(epoch, exchange)
+        self._check_structures_equal(f"epoch {epoch}", exchange)
         return bool(decision.plan)
 
     def _decide_cut(self) -> list[Any]:
         """Plan a cut of the consensus model. Biases absorb the outputs of its units, not those of a single rank's."""
         decision, floor = decide_cut(self._pruner, self._example() if self._example else None)
         return [decision.as_dict(), floor]
-
-    def _check_structures_equal(self, epoch: int, exchange: Exchange) -> None:
-        structure = self._pruner.structure
-        held = exchange.comm.all_gather([structure.plan.digest, structure.widths], "compare what is cut")
-        if others := [str(rank) for rank, each in enumerate(held) if each != held[0]]:
-            raise RunError(
-                f"after epoch {epoch} rank(s) {', '.join(others)} hold a network of another structure than rank 0 "
-                f"(digests {[digest for digest, _ in held]}); a device or the network between them is faulty"
-            )
-
-    @torch.no_grad()
-    def apply_decision(self, decision: Decision, exchange: Exchange, optimizer: Optimizer) -> None:
-        """Prune the model and the optimizer state, then the exchange's buffers."""
-        if decision.head is not None:
-            super().apply_decision(decision, exchange, optimizer)
-            return
-        before, shifts = self._remaining_units, decision.shift(self._pruner.structure)
-        cut = self._pruner.cut(decision.plan, optimizer)
-        if self._training is not None:
-            self._training.followed(cut, shifts)
-        exchange.restructure(CutTransform(cut, shifts))
-        self.version += 1
-        self.last_decision, self._changed = decision, self._remaining_units < before
 
     def after_epoch(self, valid: Score, best: Score) -> bool:
         """Score the epoch by its merit. If there is fine-tuning, the best epoch is one of its."""
@@ -132,19 +183,7 @@ class StructuredPruning(Restructuring):
         """Continue with fine-tuning if it had ended the run."""
         self._pruner.reopen()
 
-    # --- record and messages ---------------------------------------------------------------------------
-
-    def record(self, record: Record) -> None:
-        """Add a row to /structure."""
-        structure = self._pruner.structure
-        record.structure.append(structure.widths, self.phase, structure.plan.digest, self._floor)
-
-    def epoch_summary(self) -> str:
-        """Return how many units and parameters are left, if that has changed."""
-        if not self._changed:
-            return ""
-        parameters = sum(parameter.numel() for parameter in self._model.parameters())
-        return f"{self._remaining_units:,} of {self._units:,} units are left ({parameters:,} parameters)"
+    # --- messages --------------------------------------------------------------------------------------
 
     def start_messages(self, epochs: int) -> list[str]:
         """Warn if the run is too short for the fine-tuning that is wanted. The first epoch is always an improvement."""
@@ -175,42 +214,3 @@ class StructuredPruning(Restructuring):
         return [
             f"{self._floor} layer(s) would lose all their units, and keep one; a smaller pruning.strength leaves more"
         ]
-
-    # --- state -----------------------------------------------------------------------------------------
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return all cuts as one plan, and the method's state."""
-        return {
-            **super().state_dict(),
-            "plan": self.plan.as_dict(),
-            "pruner": self._pruner.state_dict(),
-        }
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore all but the plan."""
-        self._pruner.load_state_dict(state["pruner"])
-
-    def restore(self, state: dict[str, Any], exchange: Exchange, optimizer: Optimizer) -> None:
-        """Prune the model to the saved structure in one cut, and restore the remaining state.
-
-        The model is always built at full size, so there is one way to build it, and the code that prunes optimizer and
-        exchange in training also does so here. Rejected: storing the shapes of all layers in the checkpoint.
-        """
-        super().restore(state, exchange, optimizer)
-        if plan := Plan.from_dict(state["plan"]):
-            self.apply_decision(Decision(plan), exchange, optimizer)
-        self.load_state_dict(state)
-
-
-def build_pruning(training: Training, samples: Callable[[], torch.Tensor]) -> Restructuring:
-    """Return the restructuring for a run's pruning method; without one, a restructuring that prunes nothing.
-
-    Args:
-        training: the run's model and methods, with its optimizer.
-        samples: returns typical inputs, the same on all ranks.
-    """
-    if training.pruner is None:
-        return Restructuring(training)
-    method = next(each for each in training.methods if isinstance(each, UnitPruning))
-    example = samples if method.absorb else None
-    return StructuredPruning(training.pruner, method.every_epochs, example, training, method.until_epoch)

@@ -55,9 +55,9 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
     saved_exchange = _checkpoint_exchange(before, components)
     state.load_shared_state(shared if before.monitor == components.config.monitor else _without_patience(shared))
     epoch_steps = shared["epoch_steps"]
-    if before.evaluation.every_steps and changed and state.budget.levels == 1:
+    if before.evaluation.every_steps and changed and state.length.levels == 1:
         epoch_steps = epoch_steps // before.evaluation.every_steps * state.steps_per_epoch
-        state.budget.realign(progress.epoch, progress.step)
+        state.length.realign(progress.epoch, progress.step)
     components.pruning.restore(shared["pruning"], components.exchange, components.optimizer)
     components.task.load_state_dict((loaded.rank_state or shared).get("task", {}))  # with other ranks: that of rank 0
     if changed and progress.ended_by:
@@ -70,11 +70,12 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
         _load_merged_state(state, components, loaded, saved_exchange, epoch_steps)
     if not state.progress.ended_by:
         _restore_schedule_and_callbacks(state, components, loaded, before)
+        _restore_pruning(state, components, loaded)
         components.loader.load_state_dict(shared.get("stream", {}), state.steps_in_level(state.progress.step))
         known = shared.get("sources", {})
         edited = [module for module, checksum in components.sources.items() if known.get(module, checksum) != checksum]
         changed += [ConfigChange(f"code of {module}", "", "changed") for module in edited]
-    if state.progress.epoch >= state.budget.total_epochs and not state.progress.ended_by:
+    if state.progress.epoch >= state.length.total_epochs and not state.progress.ended_by:
         _end_shortened_run(state)
     for change in changed:
         state.record.changes.append(state.progress.epoch + 1, state.progress.step, *change)
@@ -104,6 +105,14 @@ def _restore_schedule_and_callbacks(
     if components.config.callbacks:  # further ranks copy the state of the first ones
         per_rank = loaded.rank_state or loaded.read_rank_state(components.comm.rank % loaded.world_size)
         components.callbacks.load_state_dict(per_rank.get("callbacks", {}))
+
+
+def _restore_pruning(state: RunState, components: Components, loaded: LoadedCheckpoint) -> None:
+    """Give the pruning what this rank had gathered. Other ranks get that of the last, which is never a server."""
+    if components.pruning.rank_state():
+        per_rank = loaded.rank_state or loaded.read_rank_state(loaded.world_size - 1)
+        components.pruning.load_rank_state(per_rank["pruning"])
+    components.pruning.follow_length(state.length, state.progress.step)
 
 
 def _check_samples(components: Components, loaded: LoadedCheckpoint) -> None:
@@ -264,14 +273,16 @@ def continue_with_survivors(engine: Engine, components: Components, agreement: S
     assert state.progress.epoch == agreement.epoch
     epoch_steps, schedule = state.steps_per_epoch * before.exchange.num_workers, state.schedule.state_dict()
     position = before.loader.state_dict(state.steps_in_level(agreement.steps // before.exchange.num_workers))
-    components.budget.extra_epochs = state.budget.extra_epochs
-    state.budget, state.schedule = components.budget, build_schedule(components, state.initial_groups)
+    components.length.extra_epochs = state.length.extra_epochs
+    state.length, state.schedule = components.length, build_schedule(components, state.initial_groups)
     state.schedule.load_state_dict(schedule)
     components.exchange.load_state_dict(agreement.exchange)
     if agreement.cut:
         components.pruning.apply_decision(agreement.cut, components.exchange, components.optimizer)
+    components.pruning.catch_up(agreement.cuts_made)
     components.exchange.consensus_errors += sorted(consensus_errors.items())
     redistribute_steps(state, components, agreement.steps, epoch_steps)
+    components.pruning.follow_length(state.length, state.progress.step)
     components.loader.load_state_dict(position, state.steps_in_level(state.progress.step))
     _record_resize(state, components, before.comm.size)
     now = time.monotonic()

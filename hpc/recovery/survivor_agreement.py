@@ -27,6 +27,8 @@ class SurvivorAgreement:
     """Consensus errors not yet recorded, as (step, error)."""
     cut: Decision = field(default_factory=Decision)
     """The cut that other ranks have made and this rank has not, if any."""
+    cuts_made: tuple[int, int] = (0, 0)
+    """How far the cuts between steps have come on the rank that is furthest."""
 
 
 def agree_among_survivors(
@@ -53,9 +55,10 @@ def agree_among_survivors(
         exchange.consensus_errors,
         pruning.version,
         pruning.last_decision.as_dict(),
+        list(pruning.cuts_made),
     ]
     everyone = comm.all_gather(local, "agree on how to continue without a lost rank")
-    epochs, steps, states, errors, versions, cuts = zip(*everyone, strict=True)
+    epochs, steps, states, errors, versions, cuts, cuts_made = zip(*everyone, strict=True)
     newest = max(versions)
     state, mass = exchange.state_after_rank_loss(states, comm.rank, before.size)
     return SurvivorAgreement(
@@ -66,4 +69,5 @@ def agree_among_survivors(
         mass=mass,
         consensus_errors=[(int(at), float(error)) for at, error in errors[0]],
         cut=Decision.from_dict(cuts[versions.index(newest)]) if pruning.version < newest else Decision(),
+        cuts_made=max(map(tuple, cuts_made)),
     )

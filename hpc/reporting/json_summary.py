@@ -61,7 +61,7 @@ def summarize_run(components: Components, state: RunState, final_state: str) -> 
             final_state,
             heartbeat=time.time(),
             epoch=progress.epoch,
-            epochs=state.budget.total_epochs,
+            epochs=state.length.total_epochs,
             step=progress.step,
             **about,
         )

@@ -49,14 +49,14 @@ class Reporter:
 
     def write_heartbeat(self, activity: str) -> None:
         """Write a heartbeat that names the run's current activity."""
-        progress, now, steps = self.state.progress, time.monotonic(), self.state.budget.total_steps
+        progress, now, steps = self.state.progress, time.monotonic(), self.state.length.total_steps
         made = progress.step - self._resumed_step
         pace = (now - self._resumed_at) / made if made else math.nan  # seconds a step
         self.components.heartbeat.beat(
             "running",
             activity,
             epoch=progress.epoch,
-            epochs=self.state.budget.total_epochs,
+            epochs=self.state.length.total_epochs,
             step=progress.step,
             steps_planned=steps,
             seconds=round(now - self._started, 3),
@@ -79,9 +79,9 @@ class Reporter:
         if line := self.components.pruning.epoch_summary():
             scores.append(line)
         if self.display is not None:
-            position = f"epoch {progress.epoch}/{self.state.budget.total_epochs}"
+            position = f"epoch {progress.epoch}/{self.state.length.total_epochs}"
             if self.components.config.steps:
-                position = f"step {progress.step}/{self.state.budget.total_steps}"
+                position = f"step {progress.step}/{self.state.length.total_steps}"
             line = "  ".join([position, *scores, format_duration(progress.seconds)])
             self.display.epoch(line, progress.epoch, progress.step)
             for text in (*self._early_end_messages(), *self.components.pruning.epoch_messages(progress.ended_by)):
@@ -128,7 +128,7 @@ class Reporter:
         """Return the mean training loss since the last evaluation, and add the rows of /steps if configured."""
         every, state = self.components.config.record.every_steps, self.state
         mean, spans = state.losses.reduce_and_reset(self.components.comm, every)
-        start, ends = state.budget.epoch_start(state.progress.epoch), state.record["epochs"].columns["step"]
+        start, ends = state.length.epoch_start(state.progress.epoch), state.record["epochs"].columns["step"]
         if self.components.config.steps and ends:
             start = ends[-1]  # in an extended run, an epoch may start between two multiples of its length
         for number, loss in enumerate(spans, 1):

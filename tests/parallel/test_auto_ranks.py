@@ -140,7 +140,7 @@ def recovery(comm, folder):
 
 
 def total(run):
-    return run.engine.state.budget.total_steps
+    return run.engine.state.length.total_steps
 
 
 if __name__ == "__main__":

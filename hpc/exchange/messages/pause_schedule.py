@@ -1,4 +1,4 @@
-"""When all ranks pause together: at the end of an epoch, for a checkpoint, or to stop."""
+"""When all ranks pause together: at the end of an epoch, for a checkpoint, for a cut, or to stop."""
 
 from collections.abc import Callable
 from enum import Enum
@@ -8,6 +8,7 @@ class Pause(Enum):
     """The reason for a pause. It is the same on all ranks."""
 
     SAVE = "save"
+    CUT = "cut"
     EPOCH = "epoch"
     STOP = "stop"
 
@@ -38,25 +39,32 @@ class PauseSchedule:
         self._extra_save = at_step * size
         self._epoch_end = self._epoch_start(1) * size
         self._next_save = self._save_every
+        self.next_cut: int | None = None
+        """Steps per rank after which the model is pruned. It takes effect with :meth:`resume`."""
+        self._cut_at: int | None = None
 
     def resume(self, epoch: int, total: int) -> None:
         """Resume in epoch ``epoch`` (from 0), after ``total`` steps. Every epoch gets at least one step."""
         self._epoch_end = max(self._epoch_start(epoch + 1) * self._size, total + 1)
         self._next_save = (total // self._save_every + 1) * self._save_every if self._save_every else None
+        self._cut_at = None if self.next_cut is None else max(self.next_cut * self._size, total + 1)
         if total < self._extra_save:
             self._next_save = min(self._extra_save, self._next_save or self._extra_save)
 
     def steps_left(self, total: int) -> int:
         """Return the total steps left until the next pause; 0 or less if it is due."""
-        return min(self._epoch_end, self._next_save or self._epoch_end) - total
+        return min(self._epoch_end, self._next_save or self._epoch_end, self._cut_at or self._epoch_end) - total
 
     def due_pause(self, total: int, *, stop: bool) -> Pause | None:
         """Return the pause that is due after ``total`` steps, or None.
 
-        The end of an epoch takes precedence over a stop request, because no step of the epoch is left.
+        The end of an epoch takes precedence over a stop request, because no step of the epoch is left. A cut that
+        is due is made in any pause.
         """
         if total >= self._epoch_end:
             return Pause.EPOCH
         if stop:
             return Pause.STOP
-        return Pause.SAVE if self._next_save is not None and total >= self._next_save else None
+        if self._next_save is not None and total >= self._next_save:
+            return Pause.SAVE
+        return Pause.CUT if self._cut_at is not None and total >= self._cut_at else None

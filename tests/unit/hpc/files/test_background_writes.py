@@ -201,7 +201,7 @@ def test_a_run_that_fails_leaves_its_last_checkpoint_and_all_rows(engine, tmp_pa
 
 @pytest.mark.parametrize("error", [ValueError, RankTimeoutError])
 def test_a_rank_that_fails_gives_the_others_time_to_write_unless_one_is_missing(error, engine, monkeypatch):
-    def fail():
+    def fail(_batches):
         raise error("enough")
 
     waits = []

@@ -183,7 +183,6 @@ class Feed:
 
 def change_of_one_step(tmp_path, clip_norm: float | None) -> float:
     """The length of the change that one step of the engine makes, at rate 1."""
-    from structlearn.hpc.budget import Budget
     from structlearn.hpc.callbacks.callback import CallbackContext
     from structlearn.hpc.callbacks.callback_list import CallbackList
     from structlearn.hpc.comm.single_process import SingleProcess
@@ -196,6 +195,7 @@ def change_of_one_step(tmp_path, clip_norm: float | None) -> float:
     from structlearn.hpc.files.heartbeat import Heartbeat
     from structlearn.hpc.files.record_writer import RecordWriter
     from structlearn.hpc.reporting.progress_display import SilentDisplay
+    from structlearn.hpc.run_length import RunLength
     from structlearn.hpc.stop_signals import StopRequest
     from structlearn.hpc.task.supervised import SupervisedTask
     from structlearn.methods.method import Setting
@@ -218,7 +218,7 @@ def change_of_one_step(tmp_path, clip_norm: float | None) -> float:
         config, comm, device, training, model, training.begin(build_optimizer(config.optimizer, model)),
         NoExchangeStrategy(comm, model, PauseSchedule(1, None, 1), seed=0, consensus_every=None),
         Doubles("regression", device, torch.float32),
-        CallbackList(CallbackContext(model, None, tmp_path)), Restructuring(), Feed(), Budget(1, 1),
+        CallbackList(CallbackContext(model, None, tmp_path)), Restructuring(), Feed(), RunLength(1, 1),
         "", {}, None, {}, CheckpointManager(tmp_path, comm, "", 2, print), Heartbeat(tmp_path, 0, 1, {}), StopRequest(),
         RecordWriter(None, lambda *_: {}, 60.0),
     )  # fmt: skip

@@ -7,7 +7,7 @@ from structlearn.hpc.config.sections.pruning import count_levels
 
 
 @dataclass
-class Budget:
+class RunLength:
     """How many steps a run takes, and where its epochs end.
 
     An epoch is the stretch between two evaluations, one row of the record's /epochs. With the key ``epochs`` it is a
@@ -24,8 +24,8 @@ class Budget:
     """
 
     @classmethod
-    def of(cls, config: Config, steps_per_pass: int) -> "Budget":
-        """Return the budget of a new run whose loader makes a pass over the data in ``steps_per_pass`` steps."""
+    def of(cls, config: Config, steps_per_pass: int) -> "RunLength":
+        """Return the length of a new run whose loader makes a pass over the data in ``steps_per_pass`` steps."""
         steps_per_epoch = config.evaluation.every_steps or steps_per_pass
         return cls(steps_per_epoch, config.steps or config.epochs * steps_per_epoch, count_levels(config.sparsity))
 

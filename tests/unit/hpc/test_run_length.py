@@ -12,13 +12,13 @@ import pytest
 import torch
 
 from structlearn.analysis.grouping import distinguishing_columns
-from structlearn.hpc.budget import Budget
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.frozen_config import freeze_config, resolve_run_config
 from structlearn.hpc.config.loading import config_to_dict, load_config, resolve_config
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.run import build_components, train_run
+from structlearn.hpc.run_length import RunLength
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.jobs.sweep.halving_rule import Halving
 
@@ -61,10 +61,10 @@ def weights(run_dir):
 
 
 def test_epochs_divide_each_level_and_the_last_is_shorter():
-    budget = Budget(10, 25, levels=2)
-    starts = [budget.epoch_start(epoch) for epoch in range(budget.total_epochs + 1)]
+    length = RunLength(10, 25, levels=2)
+    starts = [length.epoch_start(epoch) for epoch in range(length.total_epochs + 1)]
     assert starts == [0, 10, 20, 25, 35, 45, 50]
-    assert all(starts[budget.epoch_of(step)] <= step < starts[budget.epoch_of(step) + 1] for step in range(50))
+    assert all(starts[length.epoch_of(step)] <= step < starts[length.epoch_of(step) + 1] for step in range(50))
 
 
 @pytest.mark.parametrize(("steps", "every", "epochs"), [(1, 1, 1), (25, 3, 9), (1000, 100, 10), (10**6, 1000, 1000)])

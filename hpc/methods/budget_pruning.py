@@ -1,0 +1,171 @@
+"""Pruning to a size across ranks: at pauses between steps, rank 0 decides on a cut, and every rank applies it."""
+
+import math
+from dataclasses import replace
+from typing import Any, Final
+
+import torch
+from torch.optim import Optimizer
+
+from structlearn.budget import StepPruner
+from structlearn.budget.cut_schedule import PRUNING_SHARE
+from structlearn.budget.step_pruner import Progress
+from structlearn.hpc.exchange import Exchange
+from structlearn.hpc.methods.structured_pruning import UnitCuts
+from structlearn.hpc.run_length import RunLength
+from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
+from structlearn.training import Training
+
+MAX_SHOWN_WIDTHS: Final = 12
+
+
+class BudgetPruning(UnitCuts[StepPruner]):
+    """Makes the cuts of a :class:`~structlearn.budget.StepPruner`. Its schedule counts the run's steps.
+
+    Args:
+        pruner: the pruning method, for this rank's model.
+        training: the run's model and methods, which are updated after each cut.
+        steps_per_epoch: that of the run's length; None if the length is given in steps. With other ranks or batches an
+            epoch has other steps, and the cuts keep their places in the epochs.
+    """
+
+    def __init__(self, pruner: StepPruner, training: Training, steps_per_epoch: int | None) -> None:
+        super().__init__(pruner, training)
+        self._steps_per_epoch = steps_per_epoch
+
+    @property
+    def next_cut(self) -> int | None:  # type: ignore[override]
+        """The step after which the next cut is due; None once the last size is reached."""
+        return self._pruner.next_cut
+
+    @property
+    def cuts_often(self) -> bool:  # type: ignore[override]
+        """Whether the model is on its way to a size."""
+        return self._pruner.phase == "pruning"
+
+    # --- cuts ------------------------------------------------------------------------------------------
+
+    def cut_after_step(self, step: int, exchange: Exchange, optimizer: Optimizer) -> list[str]:
+        """Sum the ranks' statistics, apply the cut that rank 0 proposes, and compare the structures of all ranks.
+
+        Raises:
+            RunError: on every rank, where ranks hold different structures after it.
+        """
+        pruner, comm, reached = self._pruner, exchange.comm, self._pruner.progress.reached
+        statistics = pruner.statistics().detach().to("cpu", torch.float64, copy=True)
+        comm.all_reduce_(statistics, "sum the importance of the units")
+        with exchange.consensus():
+            proposal = pruner.propose(step, statistics.to(pruner.statistics())) if comm.rank == 0 else None
+        decision = pruner.accept(comm.all_gather(proposal, "hear what is cut")[0] or {})
+        pruner.steps = step  # an asynchronous rank has its own count, and a loss scaler skips steps
+        if decision:
+            self.apply_decision(decision, exchange, optimizer)
+        self._check_structures_equal(f"step {step}", exchange)
+        if pruner.progress.reached == reached or comm.rank > 0:
+            return []
+        limit = pruner.limit.limits[reached]
+        return [f"after step {step} the model is within its budget: {self._describe_size(limit)}"]
+
+    def _describe_size(self, limit: float) -> str:
+        """Return the model's size and widths. A latency is not measured again: the last cut has just done that."""
+        sizes, widths = self._pruner.limit, list(self._pruner.structure.widths.values())
+        timed = sizes.sizes[0].measure == "latency"
+        size = f"at most {sizes.describe(limit)}" if timed else sizes.describe(sizes.measure.size(self._model))
+        if len(widths) <= MAX_SHOWN_WIDTHS:
+            return f"{size}; widths {', '.join(map(str, widths))}"
+        return f"{size}; {self._remaining_units:,} of {self._units:,} units"
+
+    def cut(self, epoch: int, exchange: Exchange, optimizer: Optimizer) -> bool:
+        """Note the phase of the epoch. One in which a size is reached counts as fine-tuning: its model can be used."""
+        self.phase = self._pruner.phase
+        return False
+
+    def after_epoch(self, valid: Score, best: Score) -> bool:
+        """Return whether the model is the best one that has the size reached last."""
+        is_first = self._pruner.progress.best_score == -math.inf
+        self._pruner.after_epoch(valid.merit)
+        return self.phase == "fine_tuning" and valid.beats(UNKNOWN_SCORE if is_first else best)
+
+    # --- messages --------------------------------------------------------------------------------------
+
+    def start_messages(self, epochs: int) -> list[str]:
+        """Say so if the uncut model is within the budget already."""
+        sizes = self._pruner.limit
+        if sizes.limits[0] < sizes.measure.full:
+            return []
+        return [
+            (
+                f"pruning: the budget is {sizes.describe(sizes.limits[0])}, so nothing is cut for it; give a fraction "
+                f"below 1, or a smaller amount"
+            )
+        ]
+
+    def epoch_messages(self, ended_by: str) -> list[str]:
+        """Warn if the run ends before it has reached its size."""
+        return self.pause_messages() if ended_by else []
+
+    def pause_messages(self) -> list[str]:
+        """Warn if the model has not reached its size."""
+        if self.next_cut is None:
+            return []
+        sizes, schedule = self._pruner.limit, self._pruner.schedule
+        last_cut = (schedule.stages - 1) * schedule.stage_steps + schedule.until_step
+        return [
+            (
+                f"the model is above its budget of {sizes.describe(sizes.limits[-1])}: the run has stopped before "
+                f"its last cut, after step {last_cut}; train longer, or lower pruning.until_step"
+            )
+        ]
+
+    # --- state -----------------------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return all cuts as one plan, and the state that the method has on all ranks."""
+        state = super().state_dict()
+        del state["pruner"]["local"]
+        return state | {"steps_per_epoch": self._steps_per_epoch}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore all but the plan and this rank's statistics."""
+        self._pruner.load_state_dict(state["pruner"] | {"local": self.rank_state()})
+        self._steps_per_epoch = state["steps_per_epoch"]
+
+    def rank_state(self) -> dict[str, Any]:
+        """Return what this rank has gathered for the next cut."""
+        local: dict[str, Any] = self._pruner.state_dict()["local"]
+        return local
+
+    def load_rank_state(self, state: dict[str, Any]) -> None:
+        """Restore what :meth:`rank_state` returned."""
+        self._pruner.load_state_dict(self._pruner.state_dict() | {"local": state})
+
+    @property
+    def cuts_made(self) -> tuple[int, int]:
+        """The number of sizes reached, and the step of the last cut."""
+        return self._pruner.progress.reached, self._pruner.progress.last_cut
+
+    def catch_up(self, cuts_made: tuple[int, int]) -> None:
+        """Advance the schedule past a cut that only other ranks have heard of."""
+        if cuts_made != self.cuts_made:
+            self._pruner.progress = Progress(*cuts_made)
+
+    def follow_length(self, length: RunLength, step: int) -> None:
+        """Move the cuts if an epoch has other steps now, or if the run has become too short for them."""
+        pruner = self._pruner
+        schedule, reached, last_cut, phase = pruner.schedule, *self.cuts_made, pruner.phase
+        if self._steps_per_epoch not in {None, length.steps_per_epoch}:
+            ratio = length.steps_per_epoch / (self._steps_per_epoch or 1)
+            stage_steps, until_step = (
+                max(1, int(ratio * each)) for each in (schedule.stage_steps, schedule.until_step)
+            )
+            schedule = replace(schedule, stage_steps=stage_steps, until_step=until_step)
+            last_cut, self._steps_per_epoch = math.ceil(ratio * last_cut), length.steps_per_epoch
+        if (stage_steps := max(1, length.steps // schedule.stages)) < schedule.stage_steps:
+            done = min(stage_steps, max(0, step - reached * stage_steps))
+            until_step = min(schedule.until_step, max(1, done + round(PRUNING_SHARE * (stage_steps - done))))
+            schedule = replace(schedule, stage_steps=stage_steps, until_step=until_step)
+        if schedule != pruner.schedule:
+            start = reached * schedule.stage_steps  # the pruner tells its phase by which side of this the last cut is
+            if reached:
+                last_cut = max(last_cut, start + 1) if phase == "pruning" else min(last_cut, start)
+            pruner.schedule, pruner.progress.last_cut, pruner.steps = schedule, last_cut, step
