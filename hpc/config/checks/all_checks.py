@@ -58,6 +58,7 @@ def check_config(config: Config, local_ranks: int | None, world_size: int) -> No
         *fault_tolerance_problems(config),
         *parameter_server_problems(config, world_size),
         *unit_pruning_problems(config, world_size),
+        *pruning_checks.size_problems(config),
         *pruning_checks.sparsity_problems(config),
         *ignored_options.overridden_option_problems(config),
         *training_checks.record_problems(config, world_size),

@@ -14,7 +14,7 @@ from structlearn.hpc.config.sections.model import (
     PooledModel,
 )
 from structlearn.methods.scala import Scaled
-from structlearn.methods.unit_pruning import UnitPruning
+from structlearn.methods.unit_pruning import UnitRemoval
 
 RESIDUAL_MODELS: Final = ("mobilenet_v2", "resnet18", "resnet50", "wideresnet28_10")
 """Networks with residual blocks."""
@@ -51,7 +51,7 @@ def _norm_problems(config: Config, model: BuiltinModel) -> Iterator[str]:
             f"model.norm: got {model.norm}, which contradicts model.batch_norm: {str(model.batch_norm).lower()}; "
             f"leave batch_norm out"
         )
-    if model.norm == "layer" and isinstance(config.pruning, UnitPruning):
+    if model.norm == "layer" and isinstance(config.pruning, UnitRemoval):
         yield (
             f"pruning.name: {config.pruning.name} removes units, but model.norm: layer normalizes a layer's units "
             f"together, so that none can go; take another norm, or prune single weights with the key sparsity"

@@ -9,7 +9,7 @@ from structlearn.hpc.config.sections.pruning import uses_proximal_steps
 from structlearn.methods.penalties import KinkedPenalty
 from structlearn.methods.schedule_free import ScheduleFreeMethod
 from structlearn.methods.sparsity import ticket
-from structlearn.methods.unit_pruning import UnitPruning
+from structlearn.methods.unit_pruning import UnitPruning, UnitRemoval
 
 
 def optimizer_problems(config: Config) -> Iterator[str]:
@@ -71,7 +71,7 @@ def _prodigy_problems(config: Config) -> Iterator[str]:
             "sparsity.name: ticket restarts the optimizer at each level, and prodigy cannot restart its estimate of "
             "the learning rate; take optimizer.name: auto, or another sparsity"
         )
-    elif isinstance(config.pruning, UnitPruning) or (config.sparsity and config.sparsity.remove_units):
+    elif isinstance(config.pruning, UnitRemoval) or (config.sparsity and config.sparsity.remove_units):
         key, remedy = ("sparsity.remove_units", "set it false") if config.sparsity else ("pruning", "leave it out")
         yield (
             f"{key}: optimizer.name: prodigy keeps flat copies of the weights, from which units cannot be removed; "

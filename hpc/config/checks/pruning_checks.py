@@ -10,8 +10,35 @@ from structlearn.hpc.config.sections.exchange import NoExchange
 from structlearn.hpc.config.sections.optimizer import PerUnit, Sgd
 from structlearn.hpc.config.sections.pruning import MaskFile
 from structlearn.hpc.run_folder import is_resumable
+from structlearn.methods.method import Method
+from structlearn.methods.size_target import SizeTarget
 from structlearn.methods.sparsity import ticket
-from structlearn.methods.unit_pruning import MIN_LR, UnitPruning
+from structlearn.methods.unit_pruning import MIN_LR, UnitPruning, UnitRemoval
+
+
+def size_target_of(pruning: Method) -> tuple[str, SizeTarget | None]:
+    """Return the section that names the size to prune to, and that size; None if the method has none."""
+    target = pruning.size_target if isinstance(pruning, UnitRemoval) else None
+    return "pruning" if target is pruning else "pruning.target", target
+
+
+def size_problems(config: Config) -> Iterator[str]:
+    """Check the size to prune to, as far as that needs neither the model nor the data."""
+    section, target = size_target_of(config.pruning)
+    if target is None:
+        return
+    try:
+        sizes = target.target_sizes()
+    except ValueError as error:
+        yield f"{section}: {error}"
+        return
+    steps = config.steps and config.steps // len(sizes)
+    if steps and target.until_step and target.until_step >= steps and not is_resumable(Path(config.run_dir)):
+        each = " for each size" * (len(sizes) > 1)
+        yield (
+            f"{section}.until_step: got {target.until_step}, but the run has {steps} steps{each}; give fewer, or leave "
+            f"it out"
+        )
 
 
 def unit_pruning_problems(config: Config, world_size: int) -> Iterator[str]:
@@ -95,7 +122,7 @@ def _shrinknets_problems(config: Config, pruning: methods.shrinknets) -> Iterato
 def sparsity_problems(config: Config) -> Iterator[str]:
     """Yield a problem for each reason why this run cannot prune individual weights as requested."""
     sparsity = config.sparsity
-    if sparsity is not None and isinstance(config.pruning, UnitPruning):
+    if sparsity is not None and isinstance(config.pruning, UnitRemoval):
         yield (
             f"sparsity.name: {sparsity.name} and pruning.name: {config.pruning.name} each decide which units go; take "
             f"one of them"

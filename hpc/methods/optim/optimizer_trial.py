@@ -23,7 +23,7 @@ from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatte
 from structlearn.hpc.methods.optim.parameter_groups import OptimizerPart
 from structlearn.hpc.methods.torch_state import load_optimizer_state
 from structlearn.methods.sparsity import ticket
-from structlearn.methods.unit_pruning import UnitPruning
+from structlearn.methods.unit_pruning import UnitRemoval
 from structlearn.pruning.rescale_after_cut import scaled_layers
 from structlearn.scala.scaled_layers import check_optimizer_state
 from structlearn.sparse.sparsifier import reset_optimizer_state
@@ -58,7 +58,7 @@ def try_optimizer(config: Config, model: nn.Module, part: OptimizerPart, build: 
             resumed = begin(0)
             resumed.load_checkpoint_of(trial)
             _check_same_steps(trial, resumed, "it takes other steps after load_state_dict(state_dict())")
-        if isinstance(config.pruning, UnitPruning) or (config.sparsity and config.sparsity.remove_units):
+        if isinstance(config.pruning, UnitRemoval) or (config.sparsity and config.sparsity.remove_units):
             remedy = "set sparsity.remove_units: false" if config.sparsity else "leave pruning out"
             with _refusing(f"{subject} cannot follow the removal of units", f"{other}, or {remedy}"):
                 trial.cut(scaled=bool(scaled_layers(model)))
