@@ -18,6 +18,7 @@ from structlearn.hpc.data.loading.batch_loader import Batch
 from structlearn.hpc.divergence import DivergenceRecovery
 from structlearn.hpc.errors import RankTimeoutError, RunError
 from structlearn.hpc.exchange import Pause
+from structlearn.hpc.methods.pretrained.uncut_teacher import copy_teacher_if_due
 from structlearn.hpc.methods.torch_state import state_checksum
 from structlearn.hpc.methods.weight_averaging import batch_norm_inputs, use_evaluation_weights
 from structlearn.hpc.reporting.phase_timer import PhaseTimer
@@ -143,6 +144,9 @@ class Engine:
         pruning = components.pruning
         while pruning.next_cut is not None and (last or step >= pruning.next_cut):
             self.reporter.write_heartbeat("pruning")
+            copy_teacher_if_due(
+                components.config, components.training, components.loader, components.exchange, components.task
+            )
             version = pruning.version
             for text in pruning.cut_after_step(step, components.exchange, components.optimizer):
                 self.reporter.show_message(text)

@@ -51,7 +51,7 @@ from structlearn.methods.unit_pruning import UnitPruning
 from structlearn.pruning import Pruner
 from structlearn.seeding import seed_for
 from structlearn.training import Training
-from structlearn.training.uncut_teacher import find_self_distillation
+from structlearn.training.uncut_teacher import declare_trained_outputs
 
 
 class RunModel(NamedTuple):
@@ -121,8 +121,7 @@ def build_run_model(
         model = _move_to_device(config, training.model, device)
         torch.manual_seed(seed_for(config.seed, "forward", comm.rank))  # dropout differs from rank to rank
         optimizer = build_checked_optimizer(config, training, named.pop(), comm.rank, notify)
-        if (distillation := find_self_distillation(training.regularizers)) and pretrained is not None:
-            distillation.has_trained_outputs = plain[0].has_trained_outputs
+        declare_trained_outputs(training.regularizers, plain[0].has_trained_outputs)
         training.begin(optimizer, typical_inputs, cuts=False)
     (probe, call, output, failed, _), about = plain[0], dataset.metadata()
     data = TaskData(dataset.task, dataset.outputs, deviation, loader.first_batch if tried else None)

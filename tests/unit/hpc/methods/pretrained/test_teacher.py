@@ -20,9 +20,18 @@ from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.hpc.trained import export_model
+from structlearn.training.uncut_teacher import find_self_distillation
 
 DIGITS = {"epochs": 2, "model": {"name": "mlp", "widths": [24]}, "data": {"name": "digits", "train_size": 320}}
+BIG = {"name": "mlp", "widths": [40], "norm": "batch"}
 CUT = {"name": "norm", "threshold": 0.6, "strength": 0.08}
+THREE_CLASSES = """
+import torch
+
+def load():
+    x = torch.rand(200, 1, 8, 8, generator=torch.Generator().manual_seed(0))
+    return x, x.flatten(1)[:, :3].argmax(1)
+"""
 FUNCTIONS = """
 from torch import nn
 
@@ -80,7 +89,7 @@ def teacher_of(engine):
 @pytest.fixture(scope="module")
 def big(tmp_path_factory):
     run_dir = tmp_path_factory.mktemp("teacher") / "big"
-    config = config_of(run_dir, model={"name": "mlp", "widths": [40], "norm": "batch"})
+    config = config_of(run_dir, model=BIG)
     threads = torch.get_num_threads()
     assert run_rank(config, StopRequest(), progress="none") == 0
     torch.set_num_threads(threads)
@@ -167,3 +176,43 @@ def test_a_teacher_that_cannot_be_loaded_is_reported_before_any_rank_starts(big,
         (problem,) = teacher_problems(config_of(tmp_path / "run", teacher))
         assert message in problem
     assert not list(teacher_problems(config_of(tmp_path / "run", big)))
+
+
+# --- budget: the uncut model -------------------------------------------------------------------------------
+
+
+def uncut_teacher_of(engine):
+    return find_self_distillation(engine.components.training.regularizers).teacher
+
+
+def test_budget_keeps_the_pretrained_weights_as_its_teacher_and_resumes_without_them(big, tmp_path):
+    weights = shutil.copytree(big, tmp_path / "weights")
+    sections = {"model": {**BIG, "weights": str(weights)}, "pruning": {"name": "budget", "flops": 0.5}}
+    whole = trained(tmp_path / "whole", **sections)
+    alone = trained(tmp_path / "alone", **sections | {"pruning": {**sections["pruning"], "distill": False}})
+    assert not torch.equal(whole["head.bias"], alone["head.bias"])
+    trained(tmp_path / "broken", stop_after=7, **sections)
+    shutil.rmtree(weights)
+    teacher = uncut_teacher_of(engine_of(tmp_path / "broken", **sections))
+    torch.testing.assert_close(teacher.state_dict(), load_finished_run(big).model.state_dict(), rtol=0, atol=0)
+    torch.testing.assert_close(trained(tmp_path / "broken", **sections), whole, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("optimizer", ["sgd", "auto"])
+def test_with_new_classes_the_teacher_is_what_would_be_evaluated_at_the_first_cut(optimizer, big, tmp_path):
+    (tmp_path / "own_samples.py").write_text(THREE_CLASSES)
+    uncut = {
+        "model": {**BIG, "weights": str(big)},
+        "data": {"name": "own_samples:load", "batch_size": 16},
+        "optimizer": {"name": optimizer},
+    }
+    sections = uncut | {"pruning": {"name": "budget", "flops": 0.5, "until_step": 10}}
+    first_cut = engine_of(tmp_path / "whole", **sections).components.pruning.next_cut
+    whole = trained(tmp_path / "whole", **sections)
+    trained(tmp_path / "broken", stop_after=first_cut - 1, **sections)
+    assert uncut_teacher_of(engine_of(tmp_path / "broken", **sections)) is None
+    trained(tmp_path / "broken", stop_after=first_cut + 2, **sections)
+    teacher = uncut_teacher_of(engine_of(tmp_path / "broken", **sections))
+    torch.testing.assert_close(trained(tmp_path / "broken", **sections), whole, rtol=0, atol=0)
+    trained(tmp_path / "uncut", **uncut, steps=first_cut, evaluation={"every_steps": first_cut})
+    torch.testing.assert_close(teacher.state_dict(), load_finished_run(tmp_path / "uncut").model.state_dict())
