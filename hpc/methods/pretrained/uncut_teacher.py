@@ -11,7 +11,9 @@ from structlearn.training import Training
 from structlearn.training.uncut_teacher import waiting_for_teacher
 
 
-def copy_teacher_if_due(config: Config, training: Training, loader: BatchLoader, exchange: Exchange, task: Task) -> None:
+def copy_teacher_if_due(
+    config: Config, training: Training, loader: BatchLoader, exchange: Exchange, task: Task
+) -> None:
     """Do as the function of this name in :mod:`structlearn.training.uncut_teacher`, for a run's ranks. Collective."""
     if not isinstance(training.pruner, StepPruner):
         return
