@@ -73,6 +73,7 @@ Some defaults depend on other keys (`--print-config` shows them):
 
 - With `pruning.name: scala` or `scalp`, unless a learning rate is given:
 {scaled}.
+  With `sgd`, `adam` and `auto`, `pruning.init_std` is then 0.1.
 - `optimizer.lr` of `sgd` is {activation:g} with `model.activation` `maxmin`, `selu` or `identity`, {sigmoid:g} with
   `sigmoid` (without `pruning`, `penalties` and `variational`), and else {dropout:g} with the regularisers
   `dropout` and `dropconnect`.
