@@ -175,7 +175,7 @@ def stem_of_pretrained_weights(config: Config, _given: Collection[str]) -> Mappi
 
 def init_std_has_effect(config: Config) -> bool:
     """Return whether a run may draw the weights of scaled layers that feed a BatchNorm."""
-    if not isinstance(config.pruning, Scaled) or config.model.weights is not None:
+    if not isinstance(config.pruning, Scaled) or getattr(config.model, "weights", None) is not None:
         return False
     norm = effective_norm(config.model)
     return norm in {"batch", None} or (norm == "none" and config.pruning.batch_norm)

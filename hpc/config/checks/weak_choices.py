@@ -66,7 +66,7 @@ def _scaled_layer_warnings(config: Config, steps: int) -> Iterator[str]:
     if not isinstance(pruning, Scaled):
         return
     layers, has_effect = f"the scaled layers of pruning.name: {pruning.name}", init_std_has_effect(config)
-    if pruning.init_std != 1 and not has_effect and config.model.weights is None:
+    if pruning.init_std != 1 and not has_effect and getattr(config.model, "weights", None) is None:
         yield "pruning.init_std: it has no effect, because no layer feeds a BatchNorm; leave it out"
     if isinstance(optimizer, Sgd):
         usual, is_fast = SCALED_LAYER_LRS["sgd"]["optimizer.lr"], has_effect and pruning.init_std < 1

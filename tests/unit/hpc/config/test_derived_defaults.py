@@ -29,6 +29,7 @@ def test_scaling_layers_train_with_the_rate_1(method: str) -> None:
         ({"optimizer": {"name": "auto"}}, 0.1),
         ({"optimizer": {"name": "alrao"}}, 1),
         ({"optimizer": {"lr": 1}}, 1),
+        ({"model": {"name": "mine:build"}}, 0.1),
         ({"defaults_version": LAST_UNNUMBERED}, 1),
         ({"pruning": {"name": "scalp", "init_std": 0.5}}, 0.5),
         ({"pruning": {"name": "scala", "batch_norm": False}}, 1),
