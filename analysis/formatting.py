@@ -96,6 +96,7 @@ _COLUMN_FORMATS = {
     "epochs": ColumnFormat("epochs", format_count),
     "steps": ColumnFormat("steps", format_count),
     "parameters": ColumnFormat("parameters", format_count),
+    "flops": ColumnFormat("FLOPs", format_count),
     "train_loss": ColumnFormat("train loss", format_loss),
     "valid_loss": ColumnFormat("valid loss", format_loss),
     "test_loss": ColumnFormat("test loss", format_loss),
@@ -202,7 +203,8 @@ def _is_metric(name: str, frame: pd.DataFrame) -> bool:
 
 def _format_spread(name: str, value: Any, std: float, names: SettingLabels | None) -> str:
     """Format the standard deviation with the mean's decimals; empty if undefined, or if all runs must agree."""
-    if math.isnan(std) or format_cell(name, value) == MISSING or (std == 0 and name in ("parameters", "epochs")):
+    all_agree = std == 0 and name in ("parameters", "flops", "epochs")
+    if math.isnan(std) or format_cell(name, value) == MISSING or all_agree:
         return ""
     if column_format(name, names).write is format_loss or name.endswith("_loss"):
         return f" ± {std:.4f}" if "e" not in format_cell(name, value, names) else f" ± {format_cell(name, std, names)}"

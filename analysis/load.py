@@ -66,7 +66,7 @@ class Records:
         name: The name of the loaded folder; of several sources, that of the folder that they have in common.
         runs: One row per run: identity, state, last and best values, and the flattened config in columns such as
             `config.model.name`; None is a null in the config, NaN a key that this run does not have. Parameters,
-            validation and test values are those of the run's selected model, from epoch `answer_epoch`: the best, or
+            FLOPs and scores are those of the run's selected model, from epoch `answer_epoch`: the best, or
             the last (see the setting `answer`). If a run crashed, its status file says so, not its record: `state`
             and `error` are then from that file. `failed` says why a run that is done has failed to learn ("diverged",
             "chance"), and `averaged` whether tables and figures average it with others that differ in the seed only.
@@ -97,6 +97,7 @@ class Records:
         noise: One row for each step in which the gradient's noise was measured: the samples of the step, and estimates
             of the squared norm of the true gradient and of the variance of one sample's gradient.
         smoothness: One row for each step in which the loss was followed along the gradient.
+        sizes: One row for each size of a run with `pruning.sizes`: the size, and the epoch of its selected model.
     """
 
     name: str
@@ -122,6 +123,7 @@ class Records:
     smoothness: pd.DataFrame = field(
         default_factory=lambda: _build_frame({}, "smoothness", _FRAME_DTYPES["smoothness"])
     )
+    sizes: pd.DataFrame = field(default_factory=lambda: _build_frame({}, "sizes", _FRAME_DTYPES["sizes"]))
 
 
 def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> Records:

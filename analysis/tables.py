@@ -44,7 +44,7 @@ def run_table(runs: pd.DataFrame) -> pd.DataFrame:
     chosen = varied_columns(runs)
     first = ["run", *(name for name in chosen if name != "world_size"), "world_size", "seed"]
     late = (frame["test_epoch"] < frame["epochs"]).any()
-    last = ["best_epoch", "seconds", "samples_per_second", "parameters"]
+    last = ["best_epoch", "seconds", "samples_per_second", *_size_columns(frame)]
     # The validation loss stands in where there is no accuracy; both would make the table too wide to read.
     valid = "valid_loss" if frame["valid_accuracy"].isna().all() else "valid_accuracy"
     results = ["test_accuracy", "test_loss", valid, *_further_columns(frame)]
@@ -60,7 +60,7 @@ def group_table(runs: pd.DataFrame) -> pd.DataFrame:
     frame = group_runs(runs)
     chosen, means = (
         varied_columns(runs),
-        dict.fromkeys((*score_columns(frame), *_further_columns(frame), "parameters", "epochs", "seconds")),
+        dict.fromkeys((*score_columns(frame), *_further_columns(frame), *_size_columns(frame), "epochs", "seconds")),
     )
     averaged, ended = is_averaged(frame).to_numpy(), run_outcomes(frame).to_numpy()
     names = {name: frame[name].to_numpy() for name in chosen or ["group"]}
@@ -94,6 +94,11 @@ def score_columns(runs: pd.DataFrame) -> list[str]:
     return list(
         dict.fromkeys([*_SCORE_COLUMNS, *common, *(name for name in monitor if name not in metric_columns(runs))])
     )
+
+
+def _size_columns(runs: pd.DataFrame) -> list[str]:
+    """Return the columns of the models' sizes. Older records have no FLOPs."""
+    return ["parameters", "flops"] if "flops" in runs and runs["flops"].notna().any() else ["parameters"]
 
 
 def _series_keeping_none(values: list[Any]) -> pd.Series[Any]:

@@ -24,9 +24,12 @@ if TYPE_CHECKING:
     from structlearn.analysis.setting_labels import SettingLabels
 
 
-def front_table(task: ComparableRuns, cost: str) -> pd.DataFrame:
-    """Return one row for each setting: the means of a cost and the scores, and whether it is on the `front`."""
-    runs, measures = task.runs, list(dict.fromkeys([cost, task.chosen_by, task.tested]))
+def front_table(task: ComparableRuns, cost: str, *, models: pd.DataFrame | None = None) -> pd.DataFrame:
+    """Return one row for each setting: the means of a cost and the scores, and whether it is on the `front`.
+
+    `models` stands in for the task's runs, such as the result of `split_by_size`.
+    """
+    runs, measures = task.runs if models is None else models, list(dict.fromkeys([cost, task.chosen_by, task.tested]))
     counted = runs[is_averaged(runs) & np.isfinite(runs[cost]) & np.isfinite(runs[task.chosen_by])]
     table: pd.DataFrame = counted.groupby("group", sort=False)["seed"].nunique(dropna=False).to_frame("seeds")
     for name in measures:
@@ -36,7 +39,14 @@ def front_table(task: ComparableRuns, cost: str) -> pd.DataFrame:
 
 
 def front_figure(
-    task: ComparableRuns, cost: str, names: SettingLabels, title: str, axis: str, width: float = PAGE_WIDTH
+    task: ComparableRuns,
+    cost: str,
+    names: SettingLabels,
+    title: str,
+    axis: str,
+    width: float = PAGE_WIDTH,
+    *,
+    models: pd.DataFrame | None = None,
 ) -> Figure:
     """Plot validation and test score against a cost. With many settings, each method gets its own front.
 
@@ -47,9 +57,10 @@ def front_figure(
         title: The text above the panels.
         axis: The label of the cost axis.
         width: Figure width in inches.
+        models: See `front_table`.
     """
-    table = front_table(task, cost)
-    methods = _method_labels(task, table, names)
+    table = front_table(task, cost, models=models)
+    methods = _method_labels(task.runs if models is None else models, table, names)
     if methods:
         table["entry"] = methods
         for _, rows in table.groupby("entry"):
@@ -94,9 +105,9 @@ def front_figure(
         return figure
 
 
-def _method_labels(task: ComparableRuns, table: pd.DataFrame, names: SettingLabels) -> list[str]:
+def _method_labels(runs: pd.DataFrame, table: pd.DataFrame, names: SettingLabels) -> list[str]:
     """Return the method of each setting; empty if there are few settings or too many methods."""
-    first = task.runs.drop_duplicates("group").set_index("group").loc[table["group"]]
+    first = runs.drop_duplicates("group").set_index("group").loc[table["group"]]
     for name in names.keys:
         if (count := first[name].map(value_text).nunique()) > 1:
             return (

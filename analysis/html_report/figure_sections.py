@@ -11,6 +11,7 @@ from structlearn.analysis.compare import noise_scale, paired_differences
 from structlearn.analysis.compare.comparable_runs import ComparableRuns, split_by_task
 from structlearn.analysis.compare.importance import MIN_SPARE_SETTINGS, is_continuous
 from structlearn.analysis.compare.pareto_fronts import front_figure, front_table
+from structlearn.analysis.compare.run_sizes import split_by_size
 from structlearn.analysis.compare.rung_scores import format_rung_table, rung_table
 from structlearn.analysis.compare.search_results import SearchResults, collect_search_results, effect_figure
 from structlearn.analysis.html_report.report_options import FIGURE_NAMES, OptionError, unknown_value_error
@@ -175,7 +176,9 @@ def _importance_sections(study: ReportData, task: ComparableRuns) -> Iterator[Se
 def _pareto_sections(
     study: ReportData, task: ComparableRuns, cost: str, what: str, axis: str, note: str = ""
 ) -> Iterator[Section]:
-    table = front_table(task, cost)
+    # Only the last size of a run is timed.
+    models = split_by_size(task.runs, study.records) if cost in {"parameters", "flops"} else task.runs
+    table = front_table(task, cost, models=models)
     if table[cost].nunique() < 2:
         return
     title = f"{task.name}: {task.score_name} against {what}"
@@ -184,7 +187,8 @@ def _pareto_sections(
         f" {metric_name(task.chosen_by)}; {formatting.describe_spread(table['seeds'])}.{note}"
     )
     shown = table[table["front"]].drop(columns="front").sort_values(cost, kind="stable")
-    draw = partial(front_figure, task, cost, _labels_in_color_order(study, task), title, axis, study.width)
+    names = _labels_in_color_order(study, task)
+    draw = partial(front_figure, task, cost, names, title, axis, study.width, models=models)
     yield Section(title, caption, draw, table, shown)
 
 
@@ -345,6 +349,10 @@ _SECTION_BUILDERS: Final[dict[str, tuple[Callable[[ReportData, ComparableRuns], 
     "pareto_size": (
         partial(_pareto_sections, cost="parameters", what="size", axis="parameters"),
         "finished settings of different size",
+    ),
+    "pareto_flops": (
+        partial(_pareto_sections, cost="flops", what="FLOPs", axis="FLOPs for one sample"),
+        "finished settings with different FLOPs, or a run with pruning.sizes",
     ),
     "pareto_time": (partial(_latency_sections, cost="inference_ms"), _NEEDS_TIMED_RUNS),
     "pareto_batch": (partial(_latency_sections, cost="inference_batch_ms"), _NEEDS_TIMED_RUNS),

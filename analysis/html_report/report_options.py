@@ -21,7 +21,7 @@ OptionValues = str | Sequence[str] | Mapping[str, Any]
 """One or more command-line values. `{KEY: VALUE}` stands for `KEY=VALUE`, and `{KEY: [A, B]}` for `KEY=A,B`."""
 
 FIGURE_NAMES: Final = (
-    "differences", "effects", "pareto_size", "pareto_time", "pareto_batch",
+    "differences", "effects", "pareto_size", "pareto_flops", "pareto_time", "pareto_batch",
     "sparsity", "learning_curves", "layer_widths", "smoothness", "time_profile",
 )  # fmt: skip
 PANEL_NAMES: Final = ("train_loss", "valid_loss", "test_loss", "valid_accuracy", "test_accuracy", "parameters")

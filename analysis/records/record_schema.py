@@ -133,6 +133,7 @@ OPTIONAL_COLUMNS: Final[dict[str, dict[str, ColumnKind]]] = {
         "test_top5_accuracy": "float",
         "valid_task_loss": "float",  # cross-entropy or mean squared error, beside a custom loss only
         "test_task_loss": "float",
+        "flops": "float",  # of the forward pass for one sample
     },
 }
 """Columns of required groups that older records lack; they are then NaN."""
@@ -160,6 +161,7 @@ OPTIONAL_GROUPS: Final[dict[str, dict[str, ColumnKind]]] = {
         "change_high": "float",
         "smoothness": "float",
     },
+    "sizes": {"size": "float", "answer_epoch": "integer"},  # 0: the size has no model yet
 }
 
 # Groups that are not a set of columns; `reader.py` parses them.

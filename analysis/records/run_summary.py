@@ -49,6 +49,7 @@ def summarize_run(name: str, path: str, run: RunRecord) -> dict[str, Any]:
         "steps": int(last["step"]) if begun else 0,
         "answer_epoch": selected_epoch,
         "parameters": epochs["parameters"][until - 1] if until else np.nan,
+        "flops": epochs["flops"][until - 1] if until else np.nan,
         "train_loss": last["train_loss"],
         "valid_loss": valid["valid_loss"],
         "valid_accuracy": valid["valid_accuracy"],

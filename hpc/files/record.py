@@ -9,8 +9,8 @@ variable-length strings without a checksum.
 
 Schema 1: attributes ``schema_version``, ``run_id``, ``config`` (YAML), ``versions`` (JSON), ``world_size``,
 ``state``, ``ended_by``, ``answer_epoch``; groups ``epochs``, ``exchange``, ``profile`` and, where they apply,
-``steps``, ``consensus``, ``ranks``, ``resized``, ``lost``, ``noise`` and ``smoothness``, each with a one-dimensional
-dataset for each column, all of equal length; and ``alrao``, ``structure``, ``changes`` and ``sparsity``
+``steps``, ``consensus``, ``ranks``, ``resized``, ``lost``, ``noise``, ``smoothness`` and ``sizes``, each with a
+one-dimensional dataset for each column, all of equal length; and ``alrao``, ``structure``, ``changes`` and ``sparsity``
 (`record_tables.py`). A run with metrics has the attributes ``metrics`` and ``monitor``, and two more columns of
 ``epochs`` for each. A packed copy follows (`record_packed_copy.py`).
 
@@ -56,6 +56,7 @@ COLUMNS: Final[dict[str, dict[str, type]]] = {
         "test_top5_accuracy": float,
         "valid_task_loss": float,
         "test_task_loss": float,
+        "flops": float,
     },
     "exchange": {
         "rank": int,
@@ -83,17 +84,18 @@ COLUMNS: Final[dict[str, dict[str, type]]] = {
     "noise": {"step": int, "batch": int, "signal": float, "variance": float},
     "smoothness": {"step": int}
     | dict.fromkeys(("lr", "loss", "loss_low", "loss_high", "change_low", "change_high", "smoothness"), float),
+    "sizes": {"size": float, "answer_epoch": int},
 }
 """Every table's columns and their types, in order. All times are in seconds."""
 
-OPTIONAL_TABLES: Final = frozenset({"steps", "consensus", "ranks", "resized", "lost", "noise", "smoothness"})
+OPTIONAL_TABLES: Final = frozenset({"steps", "consensus", "ranks", "resized", "lost", "noise", "smoothness", "sizes"})
 """Tables that are left out of the file while they are empty."""
 
-ADDED_TABLES: Final = frozenset({"noise", "smoothness"})
+ADDED_TABLES: Final = frozenset({"noise", "smoothness", "sizes"})
 """Tables that checkpoints of earlier versions lack. They are left out of a checkpoint while they are empty."""
 
-OPTIONAL_COLUMNS: Final = frozenset({"valid_task_loss", "test_task_loss"})
-"""Columns that only runs with a custom loss fill. Rows may omit them, and files lack them while they are all nan."""
+OPTIONAL_COLUMNS: Final = frozenset({"valid_task_loss", "test_task_loss", "flops"})
+"""Columns that not every run can fill. Rows may omit them, and files lack them while they are all nan."""
 
 ADDED_COLUMNS: Final = OPTIONAL_COLUMNS | {"valid_top5_accuracy", "test_top5_accuracy"}
 """Columns that checkpoints of earlier versions lack. A run that resumes from one has nan there."""
@@ -177,11 +179,13 @@ class Record:
 
     def selected_row(self) -> dict[str, Any]:
         """Return the row of /epochs for the selected model; empty if there is none."""
-        epochs = self["epochs"]
-        if not self.selected_epoch:
-            return epochs.last()
-        index = epochs.columns["epoch"].index(self.selected_epoch)
-        return {name: values[index] for name, values in epochs.columns.items()}
+        return self.epoch_row(self.selected_epoch) if self.selected_epoch else self["epochs"].last()
+
+    def epoch_row(self, epoch: int) -> dict[str, Any]:
+        """Return the row of /epochs for an epoch (from 1)."""
+        columns = self["epochs"].columns
+        index = columns["epoch"].index(epoch)
+        return {name: values[index] for name, values in columns.items()}
 
     def __getitem__(self, name: str) -> Table:
         return self.tables[name]

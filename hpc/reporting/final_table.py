@@ -2,6 +2,7 @@
 
 import json
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TextIO, cast
 
@@ -35,6 +36,8 @@ def print_final_report(summary: dict[str, Any], config: Config, *, progress: str
         width = None if out.isatty() else 120
         console = Console(file=cast("TextIO", SafeOutput(out)), width=width, highlight=False, markup=False, emoji=False)
         console.print(build_final_table(summary))
+        if summary.get("sizes"):
+            console.print(build_sizes_table(summary))
         if text := learning_failure_advice(summary.get("failed", ""), summary["epochs"], config.optimizer):
             console.print(text)
     if as_json:
@@ -58,6 +61,7 @@ def build_final_table(summary: dict[str, Any]) -> "Table":
         "selected": f"the network of epoch {summary['answer_epoch']}" if "answer_epoch" in summary else None,
         "ranks": f"{summary['world_size']}",
         "parameters": f"{summary['parameters']:,}",
+        "FLOPs for one sample": _format_count(summary.get("flops")),
         "weights kept": f"{summary['weights_kept']:,} of {summary['weights']:,}" if "weights" in summary else None,
         "valid accuracy": _format_percent(summary["valid_accuracy"]),
         "valid accuracy, top 5": _format_percent(summary.get("valid_top5_accuracy")),
@@ -73,6 +77,35 @@ def build_final_table(summary: dict[str, Any]) -> "Table":
         if value is not None:
             table.add_row(name, value)
     return table
+
+
+def build_sizes_table(summary: dict[str, Any]) -> "Table":
+    """Return the table of the models of a run with several sizes, without empty columns."""
+    from rich import box
+    from rich.table import Table
+
+    forms: dict[str, tuple[str, Callable[[Any], str | None]]] = {
+        "size": ("size", str),
+        "flops": ("FLOPs", _format_count),
+        "parameters": ("parameters", _format_count),
+        "answer_epoch": ("epoch", str),
+        "valid_accuracy": ("valid accuracy", _format_percent),
+        "test_accuracy": ("test accuracy", _format_percent),
+        "test_loss": ("test loss", "{:.4f}".format),
+    }
+    if monitor := summary.get("monitor"):
+        forms.setdefault(monitor, (monitor.replace("_", " ", 1), "{:.4g}".format))
+    shown = {key: form for key, form in forms.items() if any(row[key] is not None for row in summary["sizes"])}
+    table = Table(box=box.SIMPLE, pad_edge=False)
+    for heading, _ in shown.values():
+        table.add_column(heading, justify="right")
+    for row in summary["sizes"]:
+        table.add_row(*(None if row[key] is None else write(row[key]) for key, (_, write) in shown.items()))
+    return table
+
+
+def _format_count(count: int | None) -> str | None:
+    return None if count is None else f"{count:,}"
 
 
 def _format_rank_accuracies(accuracies: list[float | None]) -> str | None:

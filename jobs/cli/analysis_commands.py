@@ -43,7 +43,7 @@ def _repeatable_option(metavar: str, text: str) -> Any:
 
 _Strings = list[str] | None
 _FIGURES = (
-    "differences, effects, pareto_size, pareto_time, pareto_batch, "
+    "differences, effects, pareto_size, pareto_flops, pareto_time, pareto_batch, "
     "sparsity, learning_curves, layer_widths, smoothness, time_profile"
 )
 _PANELS = "train_loss, valid_loss, test_loss, valid_accuracy, test_accuracy, parameters"

@@ -497,8 +497,8 @@ def test_json_is_the_last_line_and_alone_on_standard_output(
     (only,) = done.stdout.splitlines()
     found = json.loads(only)
     assert [key for key in found if key != "failed"] == [  # so few steps may not teach it anything
-        "run_dir", "state", "ended_by", "epochs", "steps", "parameters", "test_accuracy", "test_loss", "valid_accuracy",
-        "valid_loss", "seconds", "world_size", "exchange",
+        "run_dir", "state", "ended_by", "epochs", "steps", "parameters", "flops", "test_accuracy", "test_loss",
+        "valid_accuracy", "valid_loss", "seconds", "world_size", "exchange",
     ]  # fmt: skip
     assert (found["run_dir"], found["state"], found["epochs"], found["steps"]) == ("run", "done", 1, 2)
     assert "epoch 1/1" in done.stderr

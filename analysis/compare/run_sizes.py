@@ -1,0 +1,35 @@
+"""The models of runs that were pruned to several sizes, one after another."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pandas as pd
+
+from structlearn.analysis.plots.drawing import abbreviate_number
+
+if TYPE_CHECKING:
+    from structlearn.analysis.load import Records
+
+
+def size_scores(records: Records) -> pd.DataFrame:
+    """Return one row for each run and finished size: `size`, and the row of `Records.epochs` for its selected model."""
+    sizes = records.sizes.rename(columns={"answer_epoch": "epoch"}).astype({"run": object})
+    return sizes.merge(records.epochs.astype({"run": object}), on=["run", "epoch"])
+
+
+def split_by_size(runs: pd.DataFrame, records: Records) -> pd.DataFrame:
+    """Return runs from `group_runs` with a row for each of a run's sizes, which then counts as a setting."""
+    scores = size_scores(records)
+    scores = scores[scores["run"].isin(runs["run"])].reset_index(drop=True)
+    if scores.empty:
+        return runs
+    rows = scores[["run"]].merge(runs.astype({"run": object}), on="run", how="left")
+    for name in scores.columns.intersection(rows.columns):
+        if name.endswith("_task_loss"):  # without a custom loss, `runs` has the loss there
+            rows[name] = scores[name].fillna(scores[name.replace("_task", "")]).where(rows[name].notna())
+        elif name.startswith(("valid_", "test_")) or name in {"parameters", "flops"}:
+            rows[name] = scores[name]
+    prefix = rows["group"] + ", " if runs["group"].nunique() > 1 else ""
+    rows["group"] = prefix + scores["size"].map(lambda size: f"size {abbreviate_number(size)}")
+    return pd.concat([runs[~runs["run"].isin(rows["run"])], rows], ignore_index=True)

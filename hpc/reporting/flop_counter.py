@@ -1,0 +1,81 @@
+"""The FLOPs of a run's model, for its record. Counting never changes a run, and never makes it fail."""
+
+import math
+import random
+import warnings
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from typing import Any, Final
+
+import numpy as np
+import torch
+from torch import nn
+
+from structlearn.hpc.data.batch_tree import map_tensors
+from structlearn.torch_utils.example_inputs import Example
+from structlearn.torch_utils.flop_count import count_flops
+from structlearn.torch_utils.model_copy import copy_model
+from structlearn.torch_utils.restore_state import preserve_python_rng_state, use_buffer_copies
+
+MAX_COPIED_PARAMETERS: Final = 20_000_000
+"""A larger model is first tried on the meta device, which needs no memory but is slow for small layers."""
+
+
+class FlopCounter:
+    """Counts the FLOPs of a forward pass for one sample on a copy of the model, once for each structure.
+
+    Create it before the loaders' threads start. They share the generators of Python and numpy, so afterwards these
+    are restored only for a model that draws from them itself.
+
+    Args:
+        model: the model, on its device.
+        example: its inputs for a few samples; None: the FLOPs are unknown.
+    """
+
+    def __init__(self, model: nn.Module, example: Example | None) -> None:
+        self._model, self._example, self._version = model, example, 0
+        with preserve_python_rng_state():
+            before = _python_rng_position()
+            self._flops = self._count()
+            self._draws = _python_rng_position() != before
+
+    def flops(self, version: int) -> float:
+        """Return the FLOPs of the model after `version` cuts; nan if they cannot be counted."""
+        if version != self._version:
+            with preserve_python_rng_state() if self._draws else nullcontext():
+                self._flops, self._version = self._count(), version
+        return self._flops
+
+    def _count(self) -> float:
+        with suppress(Exception):  # a custom model may raise anything
+            if sum(each.numel() for each in self._model.parameters()) > MAX_COPIED_PARAMETERS:
+                with suppress(Exception):  # it may need the values of its tensors
+                    return self._count_on_copy("meta")
+            return self._count_on_copy(None)
+        return math.nan
+
+    def _count_on_copy(self, device: str | None) -> int:
+        # A function in the copy may still refer to the original.
+        with warnings.catch_warnings(action="ignore"), use_buffer_copies(self._model):
+            copy = copy_model(self._model, device)
+            _drop_custom_hooks(copy)
+            place = next(copy.parameters()).device
+            with torch.compiler.set_stance("force_eager"):
+                return count_flops(copy, map_tensors(lambda each: each.to(place, copy=True), self._example))
+
+
+def _drop_custom_hooks(model: nn.Module) -> None:
+    """Remove the user's forward hooks from a copy: the state that such a function keeps has not been copied."""
+    for module in model.modules():
+        for hooks in (module._forward_pre_hooks, module._forward_hooks):  # noqa: SLF001 - torch has no other list
+            for number in [number for number, hook in hooks.items() if _is_custom(hook)]:
+                del hooks[number]
+
+
+def _is_custom(hook: Callable[..., Any]) -> bool:
+    return not str(getattr(hook, "func", hook).__module__).startswith(("torch.", "structlearn."))
+
+
+def _python_rng_position() -> tuple[Any, ...]:
+    _, key, *rest = np.random.get_state()  # noqa: NPY002 - user code may draw from it
+    return random.getstate(), np.asarray(key).tobytes(), rest
