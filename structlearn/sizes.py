@@ -1,6 +1,9 @@
 """Model sizes as users write them: a fraction of the uncut model, or a number with a unit."""
 
+import math
 import re
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final, Literal, NamedTuple
 
 MeasureName = Literal["flops", "parameters", "latency"]
@@ -27,6 +30,16 @@ class Size(NamedTuple):
     def __str__(self) -> str:
         return f"{self.value:g}" if self.relative else format_size(self.measure, self.value)
 
+    @property
+    def as_option(self) -> float | str:
+        """A short value that :func:`parse_size` reads as this size: a fraction, or an amount such as 20M."""
+        if self.relative:
+            return self.value
+        if self.measure == "latency":
+            return f"{self.value * 1e3:.12g}ms"
+        prefix = next((each for each in "gmk" if self.value >= _PREFIXES[each]), "")
+        return f"{self.value / _PREFIXES[prefix]:.12g}{prefix.upper()}"
+
 
 def parse_size(measure: MeasureName, given: float | str) -> Size:
     """Return the size that a number or a text names. Numbers up to 1 without a unit are fractions.
@@ -46,6 +59,20 @@ def parse_size(measure: MeasureName, given: float | str) -> Size:
         f"give a fraction of the uncut model above 0 and up to 1, such as 0.25, or an amount such as "
         f"{_EXAMPLES[measure]}"
     )
+
+
+def find_size(sizes: Sequence[Size], given: float | str) -> int:
+    """Return the index of the size that a number or a text names, in any spelling.
+
+    Raises:
+        ValueError: it is none of them.
+    """
+    with suppress(ValueError):
+        wanted = parse_size(sizes[0].measure, given)
+        for index, each in enumerate(sizes):
+            if each.relative == wanted.relative and math.isclose(each.value, wanted.value):
+                return index
+    raise ValueError(f"got the size {given}; give one of {', '.join(str(each.as_option) for each in sizes)}")
 
 
 def format_size(measure: MeasureName, amount: float) -> str:

@@ -30,7 +30,7 @@ def export_or_warn(model: nn.Module, example: Example | None) -> nn.Module:
     try:
         model = export_verified(model, example)
     except ValueError as error:
-        warnings.warn(f"{error}; they stay in the model that is returned", stacklevel=3)
+        warnings.warn(f"{error}; they stay in the model that is returned", stacklevel=4)
         model = model.best() if isinstance(model, Alrao) else model
     model.eval()
     return model
@@ -57,7 +57,7 @@ def export_verified(model: nn.Module, example: Example | None) -> nn.Module:
             else:
                 reference = ReferenceOutputs(model, example_arguments(model, example), call_with_arguments)
         except RuntimeError as error:  # it needs a GPU, or other dtypes of several arguments
-            warnings.warn(f"the folded model is not checked: the model fails on the example ({error})", stacklevel=4)
+            warnings.warn(f"the folded model is not checked: the model fails on the example ({error})", stacklevel=5)
             return folded
         if not reference.matches(folded):
             raise ValueError(

@@ -36,6 +36,6 @@ def cut_copy_to_budget(pruner: StepPruner, model: nn.Module) -> None:
         warnings.warn(
             f"the model reaches its budget at step {last}, and has taken {pruner.steps}, so the exported copy is cut "
             f"at once and is not fine-tuned; train longer, or give the number of steps: prepare(..., steps=N)",
-            stacklevel=3,
+            stacklevel=4,
         )
         pruner.structure.of(model).apply(plan)

@@ -44,6 +44,7 @@ from structlearn.training.model_copies import ModelCopies
 from structlearn.training.optimizer_factory import create_optimizer
 from structlearn.training.optimizer_hooks import OptimizerHooks
 from structlearn.training.plain import export_or_warn
+from structlearn.training.size_models import SizeModels
 from structlearn.training.state_check import check_state_fits
 from structlearn.training.step_cuts import cut_between_steps, cut_copy_to_budget
 from structlearn.training.training_loss import TrainingLoss
@@ -113,6 +114,7 @@ class Training:
         self._manual_updates = ManualUpdateDetector(model, "")
         self._tracker = EpochTracker()
         self._evaluation: AveragedEvaluation | None = None
+        self._sizes: SizeModels | None = None
         self._initial_lrs: list[dict[str, Any]] = []
         for each in (each for each in self.methods if isinstance(each, Sparsity)):
             with attribute_errors_to(each, model):
@@ -183,12 +185,15 @@ class Training:
         OptimizerHooks(optimizer, self.regularizers, self.pruner, hooks)
         optimizer.register_step_post_hook(self._manual_updates.stop)
         if cuts and isinstance(self.pruner, StepPruner):
+            self._sizes = SizeModels(self.pruner, self._export)
             optimizer.register_step_post_hook(self._cut_if_due)
         reserve_for_optimizer(self.model, optimizer)
         return optimizer
 
     def _cut_if_due(self, *_: Any) -> None:
         assert isinstance(self.pruner, StepPruner)
+        assert self._sizes is not None
+        self._sizes.keep_if_due()
         if self.pruner.steps >= (self.pruner.next_cut or inf):
             with self._training_weights():
                 copy_teacher_if_due(self.regularizers, self.pruner, self.acting)
@@ -377,12 +382,23 @@ class Training:
 
     # --- results and state -----------------------------------------------------------------------------
 
-    def export_model(self) -> nn.Module:
+    def export_model(self, size: float | str | None = None) -> nn.Module:
         """Return the trained model as a copy made of standard torch layers, in evaluation mode.
 
         It has the averaged weights of `auto`, `ema` or `swa`, scalings and switches folded into the weights, Alrao's
         best head, and no regularizers. Training can continue afterwards.
+
+        Args:
+            size: One of the `sizes` of `budget`; by default the current one. An earlier size's model is on the CPU.
+
+        Raises:
+            ValueError: the training has no such size, or has not come to it.
         """
+        if size is not None:
+            if self._sizes is None:
+                raise ValueError(f"got the size {size}, but this training has no sizes; see methods.budget(sizes=...)")
+            if (kept := self._sizes.get(size)) is not None:
+                return kept
         self._manual_updates.check()
         has_stepped = self._optimizer is not None and bool(self._optimizer.state)
         never_cut = isinstance(self.pruner, Pruner) and not self._tracker.epochs
@@ -392,6 +408,9 @@ class Training:
                 "structlearn.huggingface.Trainer",
                 stacklevel=2,
             )
+        return self._export(to_budget=True)
+
+    def _export(self, *, to_budget: bool = False) -> nn.Module:
         with self._manual_updates.detached(), self._training_weights():
             model, regularizers = deep_copy((self.model, self.regularizers), self.model)
         if not self._has_forward:  # accelerate has set one on the instance, which would still call the original
@@ -399,7 +418,7 @@ class Training:
             vars(unwrap_alrao(model)).pop("forward", None)
         for each in self._cut_followers():
             each.answer(model)
-        if isinstance(self.pruner, StepPruner):
+        if to_budget and isinstance(self.pruner, StepPruner):
             with self._training_weights():
                 cut_copy_to_budget(self.pruner, model)
         regularizers.remove()
@@ -418,6 +437,7 @@ class Training:
             "pruner": None if self.pruner is None else self.pruner.state_dict(),
             **({} if self.sparsifier is None else {"sparsity": self.sparsifier.state_dict()}),
             **({"regularizers": state} if (state := self.regularizers.state_dict()) else {}),
+            **({"sizes": sizes} if self._sizes and (sizes := self._sizes.state_dict()) else {}),
             "acting": [each.state_dict() for each in self.acting],
             "epochs": self._tracker.epochs,
             "best": self._tracker.best_score,
@@ -437,6 +457,8 @@ class Training:
         has_optimizer = None if partial else self._optimizer is not None
         check_state_fits(state, [each.name for each in self.methods], self.head, has_optimizer)
         self.regularizers.load_state_dict(state.get("regularizers", {}))
+        if self._sizes is not None:
+            self._sizes.load_state_dict(state.get("sizes", []), lambda plan: self.follow(Decision(plan)))
         if self.structure is not None and (plan := plan_between(self.structure.plan, Plan.from_dict(state["plan"]))):
             self.follow(Decision(plan))
         self._manual_updates.stop()
