@@ -13,6 +13,7 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.pruning import budget_sizes
 from structlearn.hpc.data.batch_tree import Batch
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.errors import ConfigError, RunError
@@ -24,6 +25,7 @@ from structlearn.hpc.task.model_call import ModelCall
 from structlearn.hpc.task.task_setup import needs_trial_batch
 from structlearn.output_rescaling import rescale_outputs
 from structlearn.regularizers import Regularizers
+from structlearn.sizes import find_size
 from structlearn.structure import Plan, Structure
 from structlearn.torch_utils.train_eval_modes import eval_modules, evaluating
 from structlearn.training import Training
@@ -58,6 +60,8 @@ class FinishedRun(NamedTuple):
     """The state of a custom task at the end of the run."""
     is_pruned: bool
     """Whether units were removed from the model."""
+    is_earlier_size: bool = False
+    """Whether it is the model of a size before the run's last one."""
 
     @property
     def has_trial_batch(self) -> bool:
@@ -70,7 +74,11 @@ def _raise_code_changed(text: str) -> None:
 
 
 def load_finished_run(
-    run_dir: Path, on_code_change: Callable[[str], None] = _raise_code_changed, *, plain: bool = True
+    run_dir: Path,
+    on_code_change: Callable[[str], None] = _raise_code_changed,
+    *,
+    plain: bool = True,
+    size: float | str | None = None,
 ) -> FinishedRun:
     """Load the final model from a run's newest intact checkpoint. The folder is not modified.
 
@@ -79,10 +87,11 @@ def load_finished_run(
         on_code_change: called with a message if the code of a custom model has changed since training.
         plain: return a model of plain layers, whose regression outputs are in the targets' units. Otherwise return the
             model as the run evaluated it: Alrao mixes its heads, and regression outputs are standardized.
+        size: one of the run's `pruning.sizes`; None: the last.
 
     Raises:
         RunError: the run has not ended, or its checkpoints are damaged.
-        ConfigError: there is no run, or its model's code has changed.
+        ConfigError: there is no run, it has no such size, or its model's code has changed.
     """
     config = load_frozen_config(run_dir)
     if config is None:
@@ -106,6 +115,8 @@ def load_finished_run(
             f"{config.total_epochs}), so there is no network that it ended with; run the same structlearn train again "
             f"to resume{damaged}"
         )
+    earlier = {} if size is None else _earlier_size(config, shared, size, run_dir)
+    shared |= earlier
     data = {**shared["data"], "split": _split_settings(config, shared)}
 
     batch, calls = _example_batch(shared), list[ModelCall]()
@@ -130,8 +141,25 @@ def load_finished_run(
             rescale_outputs(model, scaler.std, scaler.mean)
     return FinishedRun(
         config, model, example, data, passed_over, shared["samples"], scaler, keep_eval, shared.get("example_batch"),
-        calls[0], training.regularizers, shared.get("task", {}), bool(selected_plan_of(shared)),
+        calls[0], training.regularizers, shared.get("task", {}), bool(selected_plan_of(shared)), bool(earlier),
     )  # fmt: skip
+
+
+def _earlier_size(config: Config, shared: Mapping[str, Any], size: float | str, run_dir: Path) -> dict[str, Any]:
+    """Return the entries of a shared state that hold the model of a size; none if it is the run's final model."""
+    if not (sizes := budget_sizes(config.pruning)):
+        raise ConfigError(f"{run_dir}: got the size {size}, but this run has no pruning.sizes; leave the size out")
+    try:
+        index = find_size(sizes, size)
+    except ValueError as error:
+        raise ConfigError(f"{run_dir}: {error}") from None
+    if index < len(kept := shared.get("sizes", [])):
+        return dict(kept[index])
+    if index >= shared["pruning"]["pruner"]["progress"]["reached"]:
+        raise RunError(
+            f"{run_dir}: the run has ended ({shared['place']['ended_by']}) before it reached the size {size}"
+        )
+    return {}
 
 
 def _split_settings(config: Config, shared: Mapping[str, Any]) -> dict[str, Any]:

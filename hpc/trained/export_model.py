@@ -43,20 +43,21 @@ class ExportResult(NamedTuple):
     """Messages for the user, one sentence each, for example about damaged checkpoints that were skipped."""
 
 
-def export_run(run_dir: Path, kind: str, out: Path) -> ExportResult:
+def export_run(run_dir: Path, kind: str, out: Path, size: float | str | None = None) -> ExportResult:
     """Write a run's trained model to a file, after checking that the file reproduces the model's outputs.
 
     Args:
         run_dir: the run's folder; it is not modified.
         kind: the file format, a key of EXPORT_FORMATS.
         out: the file; an existing one is replaced.
+        size: one of the run's `pruning.sizes`; None: the last.
 
     Raises:
         RunError: the run has not ended, its checkpoints are damaged, the format cannot hold the model, or the file
             cannot be written.
         ConfigError: there is no run.
     """
-    return write_export(load_exportable(run_dir), kind, out)
+    return write_export(load_exportable(run_dir, size), kind, out)
 
 
 def write_export(network: ExportableModel, kind: str, out: Path) -> ExportResult:
@@ -140,9 +141,9 @@ def _root_cause(error: BaseException) -> str:
     return f"{type(error).__name__}: {str(error).strip()}".partition("\n")[0][:300]
 
 
-def load_exportable(run_dir: Path) -> ExportableModel:
+def load_exportable(run_dir: Path, size: float | str | None = None) -> ExportableModel:
     """Load the trained model from a run's newest intact checkpoint, as plain layers. Raises as :func:`export_run`."""
-    return make_exportable(load_finished_run(run_dir, plain=False), run_dir)
+    return make_exportable(load_finished_run(run_dir, plain=False, size=size), run_dir)
 
 
 def make_exportable(finished: FinishedRun, run_dir: Path) -> ExportableModel:

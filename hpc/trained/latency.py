@@ -30,13 +30,16 @@ MAX_CPU_SAMPLE_MS, MAX_CPU_SAMPLE_VALUES = 20.0, 1 << 16
 """A CPU gets no batch if one sample takes longer, or has more numbers: it may be that of a login node."""
 
 
-def record_latency(run_dir: Path, get_model: Callable[[], ExportableModel], *, again: bool) -> dict[str, Any]:
+def record_latency(
+    run_dir: Path, get_model: Callable[[], ExportableModel], *, again: bool, store: bool = True
+) -> dict[str, Any]:
     """Measure the latency, store it in the run's folder, and return it. Problems are reported on standard error.
 
     Args:
         run_dir: the folder of a finished run.
         get_model: returns its model; it is called only if a measurement is needed.
         again: replace an earlier measurement of this model.
+        store: whether it is the run's final model. The file is neither read nor written for another size.
 
     Returns:
         The result of :func:`measure_latency`; empty if the model cannot be timed.
@@ -45,7 +48,7 @@ def record_latency(run_dir: Path, get_model: Callable[[], ExportableModel], *, a
     network = {"epochs": status.get("epoch"), "answer_epoch": status.get("answer_epoch", status.get("epoch"))}
     with suppress(OSError, ValueError, KeyError, TypeError):
         stored = json.loads(path.read_bytes())
-        if not again and {key: stored[key] for key in network} == network and stored["ms"] > 0:
+        if store and not again and {key: stored[key] for key in network} == network and stored["ms"] > 0:
             return {key: stored[key] for key in ("device", "ms", "batch", "batch_ms")}
     try:
         exportable, config = get_model(), load_frozen_config(run_dir)
@@ -55,7 +58,8 @@ def record_latency(run_dir: Path, get_model: Callable[[], ExportableModel], *, a
         print_line(f"structlearn: {run_dir}: no inference time ({type(error).__name__}: {error})", sys.stderr)
         return {}
     try:
-        write_atomically(path, json.dumps(network | found) + "\n")
+        if store:
+            write_atomically(path, json.dumps(network | found) + "\n")
     except OSError as error:
         print_line(f"structlearn: {path} cannot be written ({error.strerror}), so reports lack this time", sys.stderr)
     return found

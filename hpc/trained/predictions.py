@@ -24,7 +24,9 @@ from structlearn.hpc.trained.prediction_files import Arrays, PredictionBatches, 
 from structlearn.hpc.trained.trained_model import TrainedModel
 
 
-def predict(run_dir: Path | str, inputs: Any = None, *, probabilities: bool = False) -> Arrays:
+def predict(
+    run_dir: Path | str, inputs: Any = None, *, probabilities: bool = False, size: float | str | None = None
+) -> Arrays:
     """Return the predictions of a run's trained model.
 
     Args:
@@ -34,6 +36,7 @@ def predict(run_dir: Path | str, inputs: Any = None, *, probabilities: bool = Fa
             images. For a run on dicts, streams or collated batches: a list of samples, a dict of arrays, or a .jsonl or
             .npz file. None: the run's own test samples.
         probabilities: also return the probabilities of all classes.
+        size: one of the run's `pruning.sizes`; None: the last.
 
     Returns:
         Arrays with a row for each sample. `sample`: its index from 0, or the path of an image. For classification:
@@ -46,19 +49,23 @@ def predict(run_dir: Path | str, inputs: Any = None, *, probabilities: bool = Fa
         RunError: the run has not ended, its data have changed, or a file is damaged.
         ConfigError: there is no run, or the inputs do not fit the model.
     """
-    return predict_batches(run_dir, inputs, probabilities=probabilities).concatenate()
+    return predict_batches(run_dir, inputs, probabilities=probabilities, size=size).concatenate()
 
 
-def predict_to_file(run_dir: Path, inputs: Any, out: Path, *, probabilities: bool) -> int:
+def predict_to_file(
+    run_dir: Path, inputs: Any, out: Path, *, probabilities: bool, size: float | str | None = None
+) -> int:
     """Write the result of :func:`predict` batch by batch, as .csv or .npz, and return the number of samples."""
-    found = predict_batches(run_dir, inputs, probabilities=probabilities)
+    found = predict_batches(run_dir, inputs, probabilities=probabilities, size=size)
     write_batches(found, out)
     return found.samples
 
 
-def predict_batches(run_dir: Path | str, inputs: Any = None, *, probabilities: bool = False) -> PredictionBatches:
+def predict_batches(
+    run_dir: Path | str, inputs: Any = None, *, probabilities: bool = False, size: float | str | None = None
+) -> PredictionBatches:
     """Return the result of :func:`predict` as lazily computed batches."""
-    network = TrainedModel(expand_user_path(run_dir))
+    network = TrainedModel(expand_user_path(run_dir), size=size)
     config, finished = network.config.data, network.finished
     inputs = expand_user_path(inputs) if isinstance(inputs, str | Path) else inputs
     samples = None

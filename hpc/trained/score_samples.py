@@ -40,7 +40,9 @@ from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.seeding import seed_for
 
 
-def evaluate(run_dir: Path | str, data: Mapping[str, Any] | None = None) -> dict[str, Any]:
+def evaluate(
+    run_dir: Path | str, data: Mapping[str, Any] | None = None, *, size: float | str | None = None
+) -> dict[str, Any]:
     """Evaluate a run's trained model on its validation and test samples, or on other data.
 
     Other data are normalized like the run's, and their columns and classes are matched by name. Their validation and
@@ -49,6 +51,7 @@ def evaluate(run_dir: Path | str, data: Mapping[str, Any] | None = None) -> dict
     Args:
         run_dir: the run's folder; it is not modified.
         data: keys of the section `data` that differ from the run's, such as {"root": "others.csv"}.
+        size: one of the run's `pruning.sizes`; None: the last.
 
     Returns:
         `test_loss`, `test_accuracy`, `test_top5_accuracy` and `test_samples`, and the same for `valid`. Metrics that do
@@ -59,7 +62,7 @@ def evaluate(run_dir: Path | str, data: Mapping[str, Any] | None = None) -> dict
         RunError: the run has not ended, or its data have changed.
         ConfigError: there is no run, or the data do not fit the model.
     """
-    return {"run_dir": str(run_dir), **score_model(TrainedModel(expand_user_path(run_dir)), data)}
+    return {"run_dir": str(run_dir), **score_model(TrainedModel(expand_user_path(run_dir), size=size), data)}
 
 
 def score_model(network: TrainedModel, data: Mapping[str, Any] | None = None) -> dict[str, Any]:

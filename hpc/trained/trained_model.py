@@ -35,6 +35,7 @@ class TrainedModel:
     Args:
         run_dir: the run's folder; it is not modified.
         device: where the model runs; None: on a GPU if there is one.
+        size: one of the run's `pruning.sizes`; None: the last.
 
     Attributes:
         finished: the loaded run, which shares its model with this object.
@@ -49,8 +50,8 @@ class TrainedModel:
         ConfigError: there is no run.
     """
 
-    def __init__(self, run_dir: Path, device: torch.device | None = None) -> None:
-        self.finished = finished = load_finished_run(run_dir, plain=False)
+    def __init__(self, run_dir: Path, device: torch.device | None = None, size: float | str | None = None) -> None:
+        self.finished = finished = load_finished_run(run_dir, plain=False, size=size)
         for text in finished.skipped_checkpoints:
             print_line(f"structlearn: {text}", sys.stderr)
         self.config, self.about, self.scaler = finished.config, finished.data, finished.scaler

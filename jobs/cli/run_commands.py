@@ -8,6 +8,10 @@ import typer
 from structlearn.jobs.cli.shared_options import JsonFlag, Progress, config_and_overrides, override_args
 from structlearn.jobs.commands.export import ExportFormat, export_command
 
+SizeOption = Annotated[
+    str | None, typer.Option(help="One of the run's pruning.sizes, such as 0.25; default: the last.")
+]
+
 
 def train(
     context: typer.Context,
@@ -46,15 +50,17 @@ def export(
         ExportFormat | None,
         typer.Option("--format", help="Default: inferred from the extension.", case_sensitive=False),
     ] = None,
+    size: SizeOption = None,
 ) -> None:
     """Export a run's final model, pruned and with standard layers only, for torch, ONNX or safetensors."""
-    typer.echo(export_command(run_dir, kind, out))
+    typer.echo(export_command(run_dir, kind, out, size))
 
 
 def evaluate(
     context: typer.Context,
     run_dir: Annotated[Path, typer.Argument(help="The folder of a finished run, or of a sweep.")],
     as_json: JsonFlag = False,
+    size: SizeOption = None,
 ) -> None:
     """Evaluate a run's final model on its own data or, with --data.KEY VALUE, on other data.
 
@@ -62,7 +68,8 @@ def evaluate(
     """
     from structlearn.jobs.commands.evaluate import evaluate_command
 
-    raise typer.Exit(evaluate_command(run_dir, override_args(context, context.args, "data"), as_json=as_json))
+    overrides = override_args(context, context.args, "data")
+    raise typer.Exit(evaluate_command(run_dir, overrides, as_json=as_json, size=size))
 
 
 def predict(
@@ -75,11 +82,12 @@ def predict(
     probabilities: Annotated[
         bool, typer.Option("--probabilities", help="Also write the probability of every class.")
     ] = False,
+    size: SizeOption = None,
 ) -> None:
     """Write the predictions of a run's final model for samples, which need no targets."""
     from structlearn.jobs.commands.predict import predict_command
 
-    typer.echo(predict_command(run_dir, inputs, out, probabilities=probabilities))
+    typer.echo(predict_command(run_dir, inputs, out, probabilities=probabilities, size=size))
 
 
 def models(as_json: JsonFlag = False) -> None:

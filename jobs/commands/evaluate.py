@@ -21,13 +21,14 @@ from structlearn.jobs.sweep.sweep_folder import METADATA_DIR, RUNS_FILE, SweepFo
 _SPLITS: Final = {split: SPLIT_NAMES[split] for split in ("valid", "test")}
 
 
-def evaluate_command(run_dir: Path, overrides: Sequence[str], *, as_json: bool) -> int:
+def evaluate_command(run_dir: Path, overrides: Sequence[str], *, as_json: bool, size: str | None = None) -> int:
     """Print scores and inference time. Return 0, or 1 if a finished run of a sweep cannot be evaluated.
 
     Args:
         run_dir: the folder of a run or of a sweep.
         overrides: ``--data PATH`` or ``--data.KEY VALUE``, to evaluate on other data than the run's.
         as_json: print one JSON object.
+        size: one of the run's `pruning.sizes`; None: the last.
 
     Raises:
         ConfigError: the folder does not exist, or an override is not a key of `data`.
@@ -43,8 +44,8 @@ def evaluate_command(run_dir: Path, overrides: Sequence[str], *, as_json: bool) 
         raise ConfigError(f"--{others[0]}: only the data can differ from the run's: --data.KEY VALUE")
     keys = {key.removeprefix("data."): value for key, value in given.items()}
     if (run_dir / METADATA_DIR / RUNS_FILE).exists():
-        return _evaluate_sweep(SweepFolder(run_dir), keys, as_json=as_json)
-    found = _evaluate_run(run_dir, keys)
+        return _evaluate_sweep(SweepFolder(run_dir), keys, size, as_json=as_json)
+    found = _evaluate_run(run_dir, keys, size)
     if as_json:
         print_line(json.dumps(found), sys.stdout)
     elif sys.stdout is not None:
@@ -55,19 +56,20 @@ def evaluate_command(run_dir: Path, overrides: Sequence[str], *, as_json: bool) 
     return 0
 
 
-def _evaluate_run(run_dir: Path, data: dict[str, Any]) -> dict[str, Any]:
+def _evaluate_run(run_dir: Path, data: dict[str, Any], size: str | None) -> dict[str, Any]:
     from structlearn.hpc.trained.export_model import make_exportable
     from structlearn.hpc.trained.latency import record_latency
     from structlearn.hpc.trained.score_samples import score_model
     from structlearn.hpc.trained.trained_model import TrainedModel
 
-    model = TrainedModel(run_dir)
+    model = TrainedModel(run_dir, size=size)
     scores = score_model(model, data)
-    latency = record_latency(run_dir, lambda: make_exportable(model.finished, run_dir), again=not data)
+    is_final = not model.finished.is_earlier_size
+    latency = record_latency(run_dir, lambda: make_exportable(model.finished, run_dir), again=not data, store=is_final)
     return {"run_dir": str(run_dir), **scores, "inference": latency}
 
 
-def _evaluate_sweep(folder: SweepFolder, data: dict[str, Any], *, as_json: bool) -> int:
+def _evaluate_sweep(folder: SweepFolder, data: dict[str, Any], size: str | None, *, as_json: bool) -> int:
     """Evaluate the finished runs sequentially, so that their inference times are comparable."""
     runs, scored, errors = folder.runs(), {}, {}
     done = [run for run in runs.values() if read_status(folder.run_dir(run.id)).get("state") == "done"]
@@ -75,7 +77,7 @@ def _evaluate_sweep(folder: SweepFolder, data: dict[str, Any], *, as_json: bool)
         raise RunError(f"{folder.path}: none of its {len(runs):,} run(s) is done; see structlearn status")
     for run in done:
         try:
-            scored[run.id] = _evaluate_run(folder.run_dir(run.id), data)
+            scored[run.id] = _evaluate_run(folder.run_dir(run.id), data, size)
         except RunError as error:
             if data and not scored and isinstance(error, ConfigError):  # all runs would fail in the same way
                 raise

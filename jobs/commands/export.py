@@ -15,13 +15,14 @@ REQUIRED_PACKAGES: Final[dict[ExportFormat, tuple[str, ...]]] = {
 """Packages that each format needs besides torch."""
 
 
-def export_command(run_dir: Path, kind: ExportFormat | None, out: Path) -> str:
+def export_command(run_dir: Path, kind: ExportFormat | None, out: Path, size: str | None = None) -> str:
     """Export the model, and return a description of the file. Checks that do not need torch run before it is imported.
 
     Args:
         run_dir: the folder of a finished run.
         kind: the file format; None infers it from the extension of `out`.
         out: the file to write.
+        size: one of the run's `pruning.sizes`; None: the last.
 
     Raises:
         ConfigError: `run_dir` is not a folder, `out` is one, or the format cannot be inferred.
@@ -31,14 +32,16 @@ def export_command(run_dir: Path, kind: ExportFormat | None, out: Path) -> str:
     check_run_and_packages(run_dir, f"export --format {kind}", "export", *REQUIRED_PACKAGES[kind])
     if out.is_dir():
         raise ConfigError(f"--out: {out} is a folder; give the name of a file in it, such as {out / f'network.{kind}'}")
-    from structlearn.hpc.trained.export_model import load_exportable, write_export
+    from structlearn.hpc.methods.final_model import load_finished_run
+    from structlearn.hpc.trained.export_model import make_exportable, write_export
     from structlearn.hpc.trained.latency import record_latency
 
-    model = load_exportable(run_dir)
+    finished = load_finished_run(run_dir, plain=False, size=size)
+    model = make_exportable(finished, run_dir)
     done = write_export(model, kind, out)
     lines = [f"structlearn: {text}" for text in done.notes]
     lines.append(f"export: {out} ({kind}, {done.parameters:,} parameters, {done.bytes:,} bytes)")
-    if timed := record_latency(run_dir, lambda: model, again=False):
+    if timed := record_latency(run_dir, lambda: model, again=False, store=not finished.is_earlier_size):
         lines.append(format_inference_time(timed))
     return "\n".join(lines)
 

@@ -9,7 +9,9 @@ from structlearn.jobs.commands.trained_run import check_run_and_packages
 OUTPUT_SUFFIXES: Final = (".csv", ".npz")
 
 
-def predict_command(run_dir: Path, inputs: Path | None, out: Path, *, probabilities: bool) -> str:
+def predict_command(
+    run_dir: Path, inputs: Path | None, out: Path, *, probabilities: bool, size: str | None = None
+) -> str:
     """Write the predictions, and return a description of the file.
 
     Args:
@@ -18,6 +20,7 @@ def predict_command(run_dir: Path, inputs: Path | None, out: Path, *, probabilit
             None: the run's own test samples.
         out: the file to write, .csv or .npz.
         probabilities: also write the probability of every class.
+        size: one of the run's `pruning.sizes`; None: the last.
 
     Raises:
         ConfigError: the folder does not exist, or a file has an unsupported type.
@@ -28,5 +31,5 @@ def predict_command(run_dir: Path, inputs: Path | None, out: Path, *, probabilit
         raise ConfigError(f"--out: got {out}; give a file that ends in {' or '.join(OUTPUT_SUFFIXES)}")
     from structlearn.hpc.trained.predictions import predict_to_file
 
-    samples = predict_to_file(run_dir, inputs, out, probabilities=probabilities)
+    samples = predict_to_file(run_dir, inputs, out, probabilities=probabilities, size=size)
     return f"predict: {out} ({samples:,} samples)"
