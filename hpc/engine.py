@@ -129,7 +129,7 @@ class Engine:
             exchange.quiesce()
             progress.step = exchange.global_step(self.state.local_steps)
             pause = self._divergence.at_pause(pause)
-            self._cut_if_due(last=pause is Pause.EPOCH and progress.epoch + 1 >= self.state.length.total_epochs)
+            self._cut_if_due(last=pause is Pause.EPOCH and progress.epoch + 1 >= self.state.level_end)
             if pause is not Pause.EPOCH and callbacks.agree_on_stop(self.components.comm):
                 return Pause.EPOCH  # a short one, with which the run ends
             if pause is Pause.SAVE:
@@ -139,7 +139,7 @@ class Engine:
             self.reporter.write_heartbeat("training")
 
     def _cut_if_due(self, *, last: bool) -> None:
-        """Make the cut that is due after this step; after the run's ``last`` step, all that remain. Collective."""
+        """Make the cut that is due after this step; after a level's ``last`` step, all that remain. Collective."""
         components, step = self.components, self.state.progress.step
         pruning = components.pruning
         while pruning.next_cut is not None and (last or step >= pruning.next_cut):
@@ -155,7 +155,7 @@ class Engine:
                 self.state.recurrent_state.reset()
 
     def prepare_to_train(self) -> bool:
-        """Let the methods act before training continues. Return whether a sparsity level begins. Collective."""
+        """Let the methods act before training continues. Return whether a level begins. Collective."""
         components, progress = self.components, self.state.progress
         if begins := components.pruning.prepare_to_train(
             progress.epoch, progress.step, components.exchange, components.optimizer
@@ -310,6 +310,7 @@ class Engine:
             seconds=progress.seconds,
             train_loss=train_loss,
             parameters=sum(parameter.numel() for parameter in components.model.parameters()),
+            flops=state.flop_counter.flops(components.pruning.version),
             lr=lr,
             **valid.by_name("valid_"),
             **test.by_name("test_"),
@@ -346,7 +347,8 @@ class Engine:
             return ENDED_BY_CALLBACK
         if self.components.pruning.done:
             return "pruned"
-        watching = self.components.pruning.phase != "pruning"  # penalty and cuts disturb the loss
+        # Penalty and cuts disturb the loss, and no size may be skipped.
+        watching = self.components.pruning.phase != "pruning" and state.is_last_level
         if state.patience is not None and watching and state.patience.exhausted(valid.watched_loss):
             return "early_stopping"
         if state.progress.epoch < state.length.total_epochs:

@@ -3,7 +3,6 @@
 from dataclasses import dataclass
 
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.pruning import count_levels
 
 
 @dataclass
@@ -16,7 +15,7 @@ class RunLength:
 
     steps_per_epoch: int
     steps: int
-    """Steps of one level. Only a lottery ticket has more than one level."""
+    """Steps of one level. A lottery ticket has several levels, and so has a run with several sizes."""
     levels: int = 1
     extra_epochs: int = 0
     """How many more epochs the run has had than fit into its steps, because it was resumed with other ``steps`` or
@@ -27,7 +26,7 @@ class RunLength:
     def of(cls, config: Config, steps_per_pass: int) -> "RunLength":
         """Return the length of a new run whose loader makes a pass over the data in ``steps_per_pass`` steps."""
         steps_per_epoch = config.evaluation.every_steps or steps_per_pass
-        return cls(steps_per_epoch, config.steps or config.epochs * steps_per_epoch, count_levels(config.sparsity))
+        return cls(steps_per_epoch, config.steps or config.epochs * steps_per_epoch, config.levels)
 
     @property
     def epochs(self) -> int:
@@ -56,5 +55,5 @@ class RunLength:
 
     def realign(self, epoch: int, step: int) -> None:
         """Let the current epoch (from 0) end at the first multiple of ``steps_per_epoch`` after ``step``."""
-        assert self.levels == 1, "the levels of a ticket cannot change"
+        assert self.levels == 1, "the length of levels cannot change"
         self.extra_epochs = epoch - min(step, self.steps - 1) // self.steps_per_epoch

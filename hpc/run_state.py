@@ -13,6 +13,7 @@ from structlearn.hpc.methods.lr_scheduler import LRSchedule, Patience, build_ear
 from structlearn.hpc.methods.optim.gradient_scaler import GradientScaler
 from structlearn.hpc.methods.torch_state import copy_to_host, get_rng_states, split_state_dict
 from structlearn.hpc.methods.weight_averaging import RunSwaAverage, find_weight_average, split_average_state
+from structlearn.hpc.reporting.flop_counter import FlopCounter
 from structlearn.hpc.run_length import RunLength
 from structlearn.hpc.task.loss_buffer import LossBuffer
 from structlearn.hpc.task.recurrent_state import RecurrentState
@@ -57,6 +58,7 @@ class RunState:
     scaler: GradientScaler
     keeps_selected: bool
     """Whether this rank keeps ``selected_weights``: rank 0, which writes them, or all ranks under fault tolerance."""
+    flop_counter: FlopCounter
     record: Record = field(default_factory=Record)
     progress: RunProgress = field(default_factory=RunProgress)
     local_steps: int = 0
@@ -74,6 +76,8 @@ class RunState:
     """
     selected_plan: Plan = field(default_factory=Plan)
     """Channels of the selected model; more may have been pruned since."""
+    earlier_sizes: tuple[dict[str, Any], ...] = ()
+    """The selected model of each finished size but the last, under the checkpoint's keys for the run's own."""
     rollback: tuple[dict[str, Any], dict[str, Any], list[tuple[int, float]]] | None = None
     """Under fault tolerance: the state before the last epoch's end, and consensus errors not yet recorded."""
 
@@ -86,7 +90,9 @@ class RunState:
         losses = LossBuffer(min(length.steps_per_epoch, length.steps), components.device)
         keeps_answer = components.comm.rank == 0 or config.compute.fault_tolerance == "shrink"
         scaler = GradientScaler(components.optimizer, components.device, enabled=config.compute.scales_loss)
-        return cls(length, groups, schedule, patience, losses, RecurrentState(components.model), scaler, keeps_answer)
+        counter = FlopCounter(components.model, components.training.setting.inputs)
+        recurrent = RecurrentState(components.model)
+        return cls(length, groups, schedule, patience, losses, recurrent, scaler, keeps_answer, counter)
 
     @property
     def steps_per_epoch(self) -> int:
@@ -101,19 +107,34 @@ class RunState:
 
     @property
     def level(self) -> int:
-        """The current level of a lottery ticket; 0 in all other runs."""
-        return max(0, len(self.record.sparsity) - 1)
+        """The current level of a lottery ticket, or the index of the current size; 0 in all other runs."""
+        return max(1, len(self.record.sparsity), len(self.record["sizes"])) - 1
+
+    @property
+    def is_last_level(self) -> bool:
+        """Whether no level follows the current one."""
+        return self.level + 1 >= self.length.levels
+
+    @property
+    def level_end(self) -> int:
+        """The epoch (from 1) with which the current level ends."""
+        return (self.level + 1) * self.length.epochs
+
+    @property
+    def _rewinds(self) -> bool:
+        """Whether a level starts like a new run, as a ticket's does. That of a size continues the training."""
+        return len(self.record.sparsity) > 0
 
     @property
     def loader_step(self) -> int:
         """The step at which the loader stands. A ticket level repeats the first level's batches."""
-        return (
-            self.local_steps % self.length.steps if self.level else self.local_steps
-        )  # a slow rank is in the last one
+        if self.level and self._rewinds:
+            return self.local_steps % self.length.steps  # a slow rank is in the last one
+        return self.local_steps
 
-    def steps_in_level(self, step: int) -> int:
-        """Return how many of the run's first ``step`` steps belong to the current level."""
-        return step - self.level * self.length.steps
+    def steps_since_rewind(self, step: int) -> int:
+        """Return how many of the run's first ``step`` steps were taken since the loader started."""
+        return step - self.level * self.length.steps if self._rewinds else step
 
     def set_learning_rates(self, components: Components) -> None:
         """Apply the schedule for the next step. Pruning has a factor of its own."""
@@ -135,13 +156,14 @@ class RunState:
         return self.level * self.length.steps + within
 
     def start_level(self, components: Components) -> None:
-        """Start a sparsity level like a new run: reset the schedule, the random numbers and the model selection."""
-        components.pruning.record(self.record)
+        """Start a level: reset the schedule and the model selection, and for a sparse run the random numbers."""
+        components.pruning.record_level(self.record)
         self.schedule = build_schedule(components, self.initial_groups)
         components.callbacks.edits.load_state_dict({})
         self.record.selected_epoch, self.selected_weights = 0, None
-        self.recurrent_state.reset()
-        torch.manual_seed(seed_for(components.config.seed, "forward", components.comm.rank))
+        if self._rewinds:
+            self.recurrent_state.reset()
+            torch.manual_seed(seed_for(components.config.seed, "forward", components.comm.rank))
 
     def select_model(self, components: Components, valid: Score = UNKNOWN_SCORE, *, best: bool) -> None:
         """Keep a copy of the evaluated model if it is now the selected one, as the best or as the last model.
@@ -161,12 +183,18 @@ class RunState:
             best, self.record.selected_epoch, self.selected_weights = False, 0, None
         if best:
             self.record.selected_epoch = self.progress.epoch
-        if self.keeps_selected and (best or (self.progress.ended_by and not self.record.selected_epoch)):
+        sizes = self.record["sizes"]
+        ends = bool(self.progress.ended_by) or (len(sizes) > 0 and self.progress.epoch >= self.level_end)
+        if self.keeps_selected and (best or (ends and not self.record.selected_epoch)):
             self.selected_weights = None  # first, so that there are never two copies
             self.selected_weights, self.selected_plan = (
                 copy_to_host(components.model.state_dict()),
                 components.pruning.plan,
             )
+        if len(sizes) and components.pruning.phase == "fine_tuning":
+            sizes.columns["answer_epoch"][-1] = self.record.selected_epoch or self.progress.epoch * ends
+        if ends and not self.progress.ended_by and self.keeps_selected:
+            self.earlier_sizes += ({"answer": self.selected_weights, "answer_plan": self.selected_plan.as_dict()},)
 
     def checkpoint_state(self, components: Components) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return (the state shared by all ranks, the state of this rank), including that of the components."""
@@ -186,7 +214,7 @@ class RunState:
             "answer_plan": self.selected_plan.as_dict(),
             "pruning": components.pruning.state_dict(),
         }
-        if position := components.loader.state_dict(self.steps_in_level(self.progress.step)):
+        if position := components.loader.state_dict(self.steps_since_rewind(self.progress.step)):
             shared["stream"] = position
         per_rank = {
             "buffers": buffers,
@@ -197,6 +225,8 @@ class RunState:
         }
         if regularizers := components.training.regularizers.state_dict():
             shared["regularizers"] = regularizers
+        if self.earlier_sizes:
+            shared["sizes"] = list(self.earlier_sizes)
         if components.example_batch is not None:
             shared["example_batch"] = components.example_batch
         if task_state := components.task.state_dict():
@@ -227,6 +257,7 @@ class RunState:
         selected = shared["answer"] or shared["pruning"].get("best")  # where earlier versions had it until the end
         self.selected_weights = selected if self.keeps_selected and self.record.selected_epoch else None
         self.selected_plan = selected_plan_of(shared)
+        self.earlier_sizes = tuple(shared.get("sizes", ())) if self.keeps_selected else ()
         self.schedule.load_state_dict(shared["schedule"])
         if self.patience is not None and shared["patience"] is not None:  # early stopping may be new
             self.patience.load_state_dict(shared["patience"])

@@ -30,6 +30,6 @@ def split_by_size(runs: pd.DataFrame, records: Records) -> pd.DataFrame:
             rows[name] = scores[name].fillna(scores[name.replace("_task", "")]).where(rows[name].notna())
         elif name.startswith(("valid_", "test_")) or name in {"parameters", "flops"}:
             rows[name] = scores[name]
-    prefix = rows["group"] + ", " if runs["group"].nunique() > 1 else ""
+    prefix = rows["group"] + ", " if len(set(runs["group"])) > 1 else ""
     rows["group"] = prefix + scores["size"].map(lambda size: f"size {abbreviate_number(size)}")
     return pd.concat([runs[~runs["run"].isin(rows["run"])], rows], ignore_index=True)

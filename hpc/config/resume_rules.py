@@ -8,7 +8,6 @@ from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.identity import NON_IDENTITY_KEYS
 from structlearn.hpc.config.loading import config_to_dict
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.pruning import count_levels
 from structlearn.methods.unit_pruning import UnitPruning
 
 CHANGEABLE_KEYS: Final = (
@@ -100,7 +99,7 @@ def _epochs_objection(ended_by: str, epochs_done: int, before: Config, now: Conf
     """Return :func:`resume_objection` for a budget in epochs."""
     if now.total_epochs > now.epochs != before.epochs:
         return (
-            f"epochs: got {now.epochs}, but each level of the ticket in {now.run_dir} has {before.epochs}; give "
+            f"epochs: got {now.epochs}, but {_each_level(now)} in {now.run_dir} has {before.epochs}; give "
             f"{before.epochs}, or another run_dir"
         )
     if not ended_by:
@@ -128,13 +127,13 @@ def _steps_objection(ended_by: str, steps_done: int, before: Config, now: Config
             f"{given}: the run in {now.run_dir} began with {kept}: {before.steps or before.epochs}; give {kept}, or "
             f"another run_dir"
         )
-    is_ticket, every = now.total_epochs > now.epochs, before.evaluation.every_steps
-    if is_ticket and (now.steps, now.evaluation.every_steps) != (before.steps, every):
+    has_levels, every = now.levels > 1, before.evaluation.every_steps
+    if has_levels and (now.steps, now.evaluation.every_steps) != (before.steps, every):
         return (
-            f"steps: each level of the ticket in {now.run_dir} has {before.steps} steps, with evaluation.every_steps: "
+            f"steps: {_each_level(now)} in {now.run_dir} has {before.steps} steps, with evaluation.every_steps: "
             f"{every}; give these, or another run_dir"
         )
-    steps_left = now.steps * count_levels(now.sparsity) > steps_done
+    steps_left = now.steps * now.levels > steps_done
     if not ended_by:
         if steps_left or now.steps == before.steps:
             return ""
@@ -148,8 +147,12 @@ def _steps_objection(ended_by: str, steps_done: int, before: Config, now: Config
     remedy = f"to continue, raise steps: --steps {max(steps_done, before.steps) + 1} or more"
     return (
         f"run_dir: {now.run_dir} is done ({ended_by}, after {steps_done} steps), and nothing is left to train with "
-        f"{describe_changes(changed)}; {'give another run_dir' if is_ticket else remedy}"
+        f"{describe_changes(changed)}; {'give another run_dir' if has_levels else remedy}"
     )
+
+
+def _each_level(config: Config) -> str:
+    return "each level of the ticket" if config.sparsity else "each size of the run"
 
 
 def _removes_reason(ended_by: str, changed: Sequence[ConfigChange]) -> bool:

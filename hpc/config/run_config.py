@@ -18,7 +18,7 @@ from structlearn.hpc.config.sections.lr_schedule import ConstantSchedule, Schedu
 from structlearn.hpc.config.sections.metrics import MetricConfig, MonitorConfig
 from structlearn.hpc.config.sections.model import Mlp, ModelConfig
 from structlearn.hpc.config.sections.optimizer import OptimizerConfig, Sgd, custom_optimizers
-from structlearn.hpc.config.sections.pruning import NoPruning, PruningConfig, SparsityConfig, count_levels
+from structlearn.hpc.config.sections.pruning import NoPruning, PruningConfig, SparsityConfig, budget_sizes, count_levels
 from structlearn.hpc.config.sections.record import RecordConfig
 from structlearn.hpc.config.sections.regularization import PenaltyConfig, RegularizerConfig
 from structlearn.hpc.config.sections.task import TaskSection
@@ -147,9 +147,14 @@ class Config:
         return any(key.partition(".")[0] not in outside for key in self.custom_sections)
 
     @property
+    def levels(self) -> int:
+        """How many times the run trains for ``epochs`` or ``steps``: once for each level of a ticket, or each size."""
+        return max(count_levels(self.sparsity), len(budget_sizes(self.pruning)))
+
+    @property
     def total_epochs(self) -> int:
-        """Epochs of the whole run: each level of a ticket has ``epochs``."""
-        return self.epochs * count_levels(self.sparsity)
+        """Epochs of the whole run."""
+        return self.epochs * self.levels
 
 
 ProgressMode = Literal["auto", "bar", "plain", "none"]

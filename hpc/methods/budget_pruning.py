@@ -11,6 +11,7 @@ from structlearn.budget import StepPruner
 from structlearn.budget.cut_schedule import PRUNING_SHARE
 from structlearn.budget.step_pruner import Progress
 from structlearn.hpc.exchange import Exchange
+from structlearn.hpc.files.record import Record
 from structlearn.hpc.methods.structured_pruning import UnitCuts
 from structlearn.hpc.run_length import RunLength
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
@@ -22,26 +23,48 @@ MAX_SHOWN_WIDTHS: Final = 12
 class BudgetPruning(UnitCuts[StepPruner]):
     """Makes the cuts of a :class:`~structlearn.budget.StepPruner`. Its schedule counts the run's steps.
 
+    Each of several sizes is a level of the run, with all its epochs. A level starts before its first epoch.
+
     Args:
         pruner: the pruning method, for this rank's model.
         training: the run's model and methods, which are updated after each cut.
         steps_per_epoch: that of the run's length; None if the length is given in steps. With other ranks or batches an
             epoch has other steps, and the cuts keep their places in the epochs.
+        epochs: epochs for each size, if there are several.
     """
 
-    def __init__(self, pruner: StepPruner, training: Training, steps_per_epoch: int | None) -> None:
+    def __init__(self, pruner: StepPruner, training: Training, steps_per_epoch: int | None, epochs: int) -> None:
         super().__init__(pruner, training)
-        self._steps_per_epoch = steps_per_epoch
+        self._steps_per_epoch, self._epochs = steps_per_epoch, epochs
+        self._levels = int(pruner.schedule.stages == 1)
+        """The number of levels that have begun. A run with one size has no start of a level."""
+
+    @property
+    def _has_size(self) -> bool:
+        """Whether the model has reached the size of the current level."""
+        return self._pruner.progress.reached >= self._levels
 
     @property
     def next_cut(self) -> int | None:  # type: ignore[override]
-        """The step after which the next cut is due; None once the last size is reached."""
-        return self._pruner.next_cut
+        """The step after which the next cut is due; None once the level's size is reached."""
+        return None if self._has_size else self._pruner.next_cut
 
     @property
     def cuts_often(self) -> bool:  # type: ignore[override]
         """Whether the model is on its way to a size."""
-        return self._pruner.phase == "pruning"
+        return not self._has_size
+
+    def prepare_to_train(self, epoch: int, step: int, exchange: Exchange, optimizer: Optimizer) -> bool:
+        """Begin the level of the next size if it is due."""
+        if self._levels == self._pruner.schedule.stages or epoch < self._levels * self._epochs:
+            return False
+        self._levels += 1
+        self._pruner.steps = step
+        return True
+
+    def record_level(self, record: Record) -> None:
+        """Add a row to /sizes."""
+        record["sizes"].append(size=self._pruner.limit.sizes[self._levels - 1].value, answer_epoch=0)
 
     # --- cuts ------------------------------------------------------------------------------------------
 
@@ -77,7 +100,7 @@ class BudgetPruning(UnitCuts[StepPruner]):
 
     def cut(self, epoch: int, exchange: Exchange, optimizer: Optimizer) -> bool:
         """Note the phase of the epoch. One in which a size is reached counts as fine-tuning: its model can be used."""
-        self.phase = self._pruner.phase
+        self.phase = "fine_tuning" if self._has_size else "pruning"
         return False
 
     def after_epoch(self, valid: Score, best: Score) -> bool:
@@ -89,8 +112,10 @@ class BudgetPruning(UnitCuts[StepPruner]):
     # --- messages --------------------------------------------------------------------------------------
 
     def start_messages(self, epochs: int) -> list[str]:
-        """Say so if the uncut model is within the budget already."""
+        """Name the level's size if there are several, or say that the uncut model is within the budget already."""
         sizes = self._pruner.limit
+        if len(sizes.limits) > 1:
+            return [f"size {self._levels} of {len(sizes.limits)}: {sizes.describe(sizes.limits[self._levels - 1])}"]
         if sizes.limits[0] < sizes.measure.full:
             return []
         return [
@@ -106,7 +131,7 @@ class BudgetPruning(UnitCuts[StepPruner]):
 
     def pause_messages(self) -> list[str]:
         """Warn if the model has not reached its size."""
-        if self.next_cut is None:
+        if self._pruner.next_cut is None:
             return []
         sizes, schedule = self._pruner.limit, self._pruner.schedule
         last_cut = (schedule.stages - 1) * schedule.stage_steps + schedule.until_step
@@ -123,12 +148,12 @@ class BudgetPruning(UnitCuts[StepPruner]):
         """Return all cuts as one plan, and the state that the method has on all ranks."""
         state = super().state_dict()
         del state["pruner"]["local"]
-        return state | {"steps_per_epoch": self._steps_per_epoch}
+        return state | {"steps_per_epoch": self._steps_per_epoch, "levels": self._levels}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore all but the plan and this rank's statistics."""
         self._pruner.load_state_dict(state["pruner"] | {"local": self.rank_state()})
-        self._steps_per_epoch = state["steps_per_epoch"]
+        self._steps_per_epoch, self._levels = state["steps_per_epoch"], state["levels"]
 
     def rank_state(self) -> dict[str, Any]:
         """Return what this rank has gathered for the next cut."""
@@ -160,7 +185,7 @@ class BudgetPruning(UnitCuts[StepPruner]):
             )
             schedule = replace(schedule, stage_steps=stage_steps, until_step=until_step)
             last_cut, self._steps_per_epoch = math.ceil(ratio * last_cut), length.steps_per_epoch
-        if (stage_steps := max(1, length.steps // schedule.stages)) < schedule.stage_steps:
+        if (stage_steps := length.steps) < schedule.stage_steps:
             done = min(stage_steps, max(0, step - reached * stage_steps))
             until_step = min(schedule.until_step, max(1, done + round(PRUNING_SHARE * (stage_steps - done))))
             schedule = replace(schedule, stage_steps=stage_steps, until_step=until_step)

@@ -44,7 +44,7 @@ class Restructuring:
         self._training = training
 
     def prepare_to_train(self, epoch: int, step: int, exchange: Exchange, optimizer: Optimizer) -> bool:
-        """Act before training continues at an epoch and step. Return whether training restarts with a new level.
+        """Act before training continues at an epoch and step. Return whether a new level begins.
 
         Collective. No message is in flight.
         """
@@ -85,6 +85,9 @@ class Restructuring:
 
     def record(self, record: Record) -> None:
         """Add the epoch that has ended to the record."""
+
+    def record_level(self, record: Record) -> None:
+        """Add the level that has begun to the record."""
 
     def epoch_summary(self) -> str:
         """Return a text for the line of the epoch that has ended; empty if nothing has changed."""

@@ -116,7 +116,7 @@ def build_run_model(
         num_targets = max(1, round(dataset.target_count * labelled_fraction(dataset.train)))
         length = RunLength.of(config, loader.steps_per_epoch)
         training = build_training(
-            config, methods, dataset, example, dataset.task, num_targets, init_model, deviation, length.steps
+            config, methods, dataset, example, dataset.task, num_targets, init_model, deviation, length.total_steps
         )
         model = _move_to_device(config, training.model, device)
         torch.manual_seed(seed_for(config.seed, "forward", comm.rank))  # dropout differs from rank to rank
@@ -159,7 +159,7 @@ def _build_pruning(config: Config, training: Training, length: RunLength, sample
     """Return the restructuring for a run's pruning method. `samples` returns typical inputs, the same on all ranks."""
     pruner, method = training.pruner, config.pruning
     if isinstance(pruner, StepPruner):
-        return BudgetPruning(pruner, training, None if config.steps else length.steps_per_epoch)
+        return BudgetPruning(pruner, training, None if config.steps else length.steps_per_epoch, config.epochs)
     if isinstance(pruner, Pruner) and isinstance(method, UnitPruning):
         example = samples if method.absorb else None
         return StructuredPruning(pruner, method.every_epochs, example, training, method.until_epoch)

@@ -113,7 +113,7 @@ class SparsityLevels(Restructuring):
             with exchange.consensus():
                 ticket.keep()
 
-    def record(self, record: Record) -> None:
+    def record_level(self, record: Record) -> None:
         """Add the levels that have begun to /sparsity."""
         for number in range(len(record.sparsity), len(self._sparsifier.levels)):
             level = vars(self._sparsifier.levels[number])

@@ -71,7 +71,7 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
     if not state.progress.ended_by:
         _restore_schedule_and_callbacks(state, components, loaded, before)
         _restore_pruning(state, components, loaded)
-        components.loader.load_state_dict(shared.get("stream", {}), state.steps_in_level(state.progress.step))
+        components.loader.load_state_dict(shared.get("stream", {}), state.steps_since_rewind(state.progress.step))
         known = shared.get("sources", {})
         edited = [module for module, checksum in components.sources.items() if known.get(module, checksum) != checksum]
         changed += [ConfigChange(f"code of {module}", "", "changed") for module in edited]
@@ -272,7 +272,7 @@ def continue_with_survivors(engine: Engine, components: Components, agreement: S
     state.rollback = None  # if another rank is lost in this epoch, later steps are kept
     assert state.progress.epoch == agreement.epoch
     epoch_steps, schedule = state.steps_per_epoch * before.exchange.num_workers, state.schedule.state_dict()
-    position = before.loader.state_dict(state.steps_in_level(agreement.steps // before.exchange.num_workers))
+    position = before.loader.state_dict(state.steps_since_rewind(agreement.steps // before.exchange.num_workers))
     components.length.extra_epochs = state.length.extra_epochs
     state.length, state.schedule = components.length, build_schedule(components, state.initial_groups)
     state.schedule.load_state_dict(schedule)
@@ -283,7 +283,7 @@ def continue_with_survivors(engine: Engine, components: Components, agreement: S
     components.exchange.consensus_errors += sorted(consensus_errors.items())
     redistribute_steps(state, components, agreement.steps, epoch_steps)
     components.pruning.follow_length(state.length, state.progress.step)
-    components.loader.load_state_dict(position, state.steps_in_level(state.progress.step))
+    components.loader.load_state_dict(position, state.steps_since_rewind(state.progress.step))
     _record_resize(state, components, before.comm.size)
     now = time.monotonic()
     for rank in agreement.lost:

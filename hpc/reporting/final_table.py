@@ -2,7 +2,6 @@
 
 import json
 import sys
-from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TextIO, cast
 
@@ -14,6 +13,8 @@ from structlearn.hpc.reporting.progress_display import format_duration
 from structlearn.hpc.run_folder import RECORD_FILE
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from rich.table import Table
 
 _END_REASONS: Final = {

@@ -8,6 +8,8 @@ from typing import Any, Final
 from structlearn.hpc.components import Components
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG
 from structlearn.hpc.config.sections.metrics import metric_scores
+from structlearn.hpc.config.sections.pruning import budget_sizes
+from structlearn.hpc.files.record import Record
 from structlearn.hpc.reporting.final_table import build_final_table as build_final_table  # noqa: PLC0414 - offered here, too
 from structlearn.hpc.reporting.learning_failure import detect_learning_failure
 from structlearn.hpc.run_state import RunState
@@ -44,11 +46,13 @@ def summarize_run(components: Components, state: RunState, final_state: str) -> 
         **({"phase": phase} if (phase := state.record.structure.phase) else {}),
         "steps": progress.step,
         "parameters": selected.get("parameters", sum(parameter.numel() for parameter in components.model.parameters())),
+        "flops": _count_or_none(
+            selected["flops"] if selected else state.flop_counter.flops(components.pruning.version)
+        ),
         **({"weights": sum(sparse.weights.values()), "weights_kept": sparse.kept} if len(sparse) else {}),
-        **{key: _finite_or_none(selected.get(key)) for key in _SCORE_KEYS},
-        **{key: _finite_or_none(selected.get(key)) for key in TOP5_KEYS if shows_top5(components.task)},
-        **summarize_metrics(components, selected),
+        **_scores(components, selected),
         **({"answer_epoch": epoch} if (epoch := selected.get("epoch", 0)) < progress.epoch else {}),
+        **({"sizes": _summarize_sizes(components, state.record)} if len(state.record["sizes"]) else {}),
         **({"rank_accuracies": [_finite_or_none(accuracy) for accuracy in single]} if single else {}),
         "seconds": round(progress.seconds, 3),
         "world_size": len(rows["rank"]),
@@ -68,12 +72,38 @@ def summarize_run(components: Components, state: RunState, final_state: str) -> 
     return summary
 
 
+def _scores(components: Components, row: Mapping[str, float]) -> dict[str, Any]:
+    """Return the scores and metrics in a row of /epochs."""
+    keys = (*_SCORE_KEYS, *(TOP5_KEYS if shows_top5(components.task) else ()))
+    return {key: _finite_or_none(row.get(key)) for key in keys} | summarize_metrics(components, row)
+
+
+def _summarize_sizes(components: Components, record: Record) -> list[dict[str, Any]]:
+    """Return the counts and scores of each size that has a model."""
+    pairs = zip(budget_sizes(components.config.pruning), record["sizes"].columns["answer_epoch"], strict=False)
+    rows = [(size, record.epoch_row(epoch)) for size, epoch in pairs if epoch]
+    return [
+        {
+            "size": size.as_option,
+            "parameters": row["parameters"],
+            "flops": _count_or_none(row["flops"]),
+            **{key: value for key, value in _scores(components, row).items() if key != "monitor"},
+            "answer_epoch": row["epoch"],
+        }
+        for size, row in rows
+    ]
+
+
 def summarize_metrics(components: Components, row: Mapping[str, float]) -> dict[str, Any]:
     """Return the run's metrics in a row of /epochs, with the name and value of its monitor; None for missing ones."""
     keys = [f"{part}_{name}" for name in components.metrics.modes for part in ("valid", "test")]
     monitor = components.config.monitor
     keys += [*metric_scores(row), *([monitor.name] if monitor else [])]
     return ({"monitor": monitor.name} if monitor else {}) | {key: _finite_or_none(row.get(key)) for key in keys}
+
+
+def _count_or_none(value: float) -> int | None:
+    return None if math.isnan(value) else int(value)
 
 
 def _finite_or_none(value: float | None) -> float | None:

@@ -70,6 +70,8 @@ class Halving:
             )
         if any(isinstance(config.sparsity, ticket) for config in configs):
             yield "sweep.halving: the runs of sparsity.name: ticket restart at each level; leave halving out"
+        elif any(config.levels > 1 for config in configs):
+            yield "sweep.halving: runs with pruning.sizes train for all epochs at each size; leave one of the two out"
         if any(config.data.validation == 0 for config in configs):
             yield (
                 f"sweep.halving: it compares runs by {metric}, but data.validation is 0; hold some samples out, "

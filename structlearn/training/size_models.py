@@ -56,7 +56,7 @@ class SizeModels:
         if index > len(self._kept):
             raise ValueError(
                 f"pruning to the size {size} begins after step {index * self._pruner.schedule.stage_steps}, and the "
-                f"model has taken {self._pruner.steps}; train longer, or give the number of steps: prepare(..., steps=N)"
+                f"model has taken {self._pruner.steps}; train longer, or give all steps: prepare(..., steps=N)"
             )
         return deep_copy(self._kept[index].model, self._kept[index].model) if index < len(self._kept) else None
 

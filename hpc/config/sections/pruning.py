@@ -1,13 +1,16 @@
 """The sections ``pruning`` (structured) and ``sparsity`` (unstructured). Methods come from ``structlearn.methods``."""
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Literal
 
 from structlearn.hpc.config.sections.named_unions import method_union
 from structlearn.hpc.config.sections.optimizer import OptimizerConfig, Sgd
+from structlearn.methods.budget import budget
 from structlearn.methods.method import Method
 from structlearn.methods.options import Flag, PathText, section
 from structlearn.methods.sparsity import AtStart, Sparsity, ticket
 from structlearn.methods.unit_pruning import UnitPruning
+from structlearn.sizes import Size
 
 
 @section
@@ -44,6 +47,13 @@ if TYPE_CHECKING:
     SparsityConfig = Sparsity
 else:
     SparsityConfig = method_union("sparsity", "snip", MaskFile)
+
+
+def budget_sizes(pruning: Method) -> list[Size]:
+    """Return the sizes that ``budget`` prunes to; none for other methods, and for options that the checks refuse."""
+    with suppress(ValueError):
+        return pruning.target_sizes() if isinstance(pruning, budget) else []
+    return []
 
 
 def count_levels(sparsity: Sparsity | None) -> int:

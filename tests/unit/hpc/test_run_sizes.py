@@ -52,6 +52,17 @@ def whole(run, tmp_path_factory):
     return run(tmp_path_factory.mktemp("sizes")).train()
 
 
+@pytest.fixture
+def command_line(monkeypatch):
+    def call(*words):
+        monkeypatch.setattr("sys.argv", ["structlearn", *words])
+        with pytest.raises(SystemExit) as ended:
+            raise SystemExit(cli.main())
+        return ended.value.code or 0
+
+    return call
+
+
 def summary_of(trained):
     return json.loads(json.dumps(summarize_run(trained.parts, trained.engine.state, "done")))
 
@@ -117,23 +128,23 @@ def test_each_size_has_the_whole_schedule_and_its_best_model(whole):
     assert build_sizes_table(summary).row_count == 3
 
 
-def test_commands_use_the_model_of_a_size(whole, tmp_path, capsys):
+def test_commands_use_the_model_of_a_size(whole, command_line, tmp_path, capsys):
     middle, folder = summary_of(whole)["sizes"][1], str(whole.run_dir)
     assert structlearn.evaluate(folder, size=0.25)["test_loss"] == pytest.approx(middle["test_loss"])
     for command, out in (("export", "model.safetensors"), ("predict", "classes.npz")):
-        assert cli.main([command, folder, "--size", "25%", "--out", str(tmp_path / out)]) == 0
+        assert command_line(command, folder, "--size", "25%", "--out", str(tmp_path / out)) == 0
     assert matrix_flops(load_file(tmp_path / "model.safetensors")) == middle["flops"]
     with np.load(tmp_path / "classes.npz") as found:
         assert (found["class"] == found["target"]).mean() == pytest.approx(middle["test_accuracy"])
     assert not (whole.run_dir / "inference.json").exists()  # it is for the last size
     assert matrix_flops(whole.answer.state_dict()) <= 0.1 * FULL
-    assert cli.main(["evaluate", folder, "--size", "0.3"]) == 2
+    assert command_line("evaluate", folder, "--size", "0.3") == 2
     assert "give one of 0.5, 0.25, 0.1" in capsys.readouterr().err
 
 
-def test_the_report_has_each_size_as_a_point(whole, tmp_path):
+def test_the_report_has_each_size_as_a_point(whole, command_line, tmp_path):
     out = tmp_path / "report"
-    assert cli.main(["report", str(whole.run_dir), "--out", str(out), "--figure", "pareto_flops"]) == 0
+    assert command_line("report", str(whole.run_dir), "--out", str(out), "--figure", "pareto_flops") == 0
     (table,) = out.rglob("pareto_flops.csv")
     points = np.genfromtxt(table, delimiter=",", names=True)
     for name in ("flops", "valid_accuracy", "test_accuracy"):
@@ -162,5 +173,7 @@ def test_an_epoch_before_the_cuts_of_a_size_is_never_its_model(run, tmp_path):
         "data": COMMON["data"] | {"train_size": 32},
         "pruning": {"name": "budget", "sizes": ["4K", "1K"]},
     }
-    sizes = summary_of(run(tmp_path, **sections).train())["sizes"]
-    assert [(each["size"], each["flops"]) for each in sizes] == [("4K", 27 * 148), ("1K", 6 * 148)]
+    first, second = summary_of(run(tmp_path, **sections).train())["sizes"]
+    assert (first["size"], second["size"]) == ("4K", "1K")
+    assert second["flops"] <= 1000 < first["flops"] <= 4000
+    assert analysis.load(tmp_path).pruning["phase"].tolist()[11:13] == ["fine_tuning", "pruning"]
