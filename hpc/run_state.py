@@ -9,11 +9,11 @@ import torch
 from structlearn.hpc.components import Components
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.methods.final_model import selected_plan_of
+from structlearn.hpc.methods.flop_counter import FlopCounter
 from structlearn.hpc.methods.lr_scheduler import LRSchedule, Patience, build_early_stopping, initial_groups
 from structlearn.hpc.methods.optim.gradient_scaler import GradientScaler
 from structlearn.hpc.methods.torch_state import copy_to_host, get_rng_states, split_state_dict
 from structlearn.hpc.methods.weight_averaging import RunSwaAverage, find_weight_average, split_average_state
-from structlearn.hpc.reporting.flop_counter import FlopCounter
 from structlearn.hpc.run_length import RunLength
 from structlearn.hpc.task.loss_buffer import LossBuffer
 from structlearn.hpc.task.recurrent_state import RecurrentState

@@ -15,10 +15,10 @@ from torch import nn
 import structlearn
 from structlearn import analysis
 from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.methods import flop_counter
 from structlearn.hpc.methods.final_model import load_finished_run
-from structlearn.hpc.reporting import flop_counter
+from structlearn.hpc.methods.flop_counter import FlopCounter
 from structlearn.hpc.reporting.final_table import build_sizes_table
-from structlearn.hpc.reporting.flop_counter import FlopCounter
 from structlearn.hpc.reporting.json_summary import summarize_run
 from structlearn.jobs import cli
 
@@ -57,7 +57,7 @@ def command_line(monkeypatch):
     def call(*words):
         monkeypatch.setattr("sys.argv", ["structlearn", *words])
         with pytest.raises(SystemExit) as ended:
-            raise SystemExit(cli.main())
+            cli.main()
         return ended.value.code or 0
 
     return call
