@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from structlearn.hpc.accelerator.narrow_convolutions import NarrowConvolutionGuard
 from structlearn.hpc.callbacks.callback_list import ENDED_BY_CALLBACK
 from structlearn.hpc.checkpoint_schedule import CheckpointSchedule
 from structlearn.hpc.comm.single_process import SingleProcess
@@ -43,6 +44,7 @@ class Engine:
         self._checkpoint_schedule = CheckpointSchedule(components.config.checkpoint)
         self._keep_eval = eval_modules(components.model)
         set_train_mode(components.model, self._keep_eval)
+        self._narrow_convolutions = NarrowConvolutionGuard(components.model)
         self._compiled: ForwardFn = self._compile_model()
         self._divergence = DivergenceRecovery(components, self.state, self.reporter.show_message)
 
@@ -163,6 +165,8 @@ class Engine:
             self.state.start_level(components)
             self._compiled = self._compile_model()
         self.state.schedule_swa(components)
+        if components.config.compute.channels_last:
+            self._narrow_convolutions.update()
         return begins
 
     def _train_until_pause(self, batches: Iterator[Batch]) -> Pause:

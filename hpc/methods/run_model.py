@@ -7,14 +7,13 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from structlearn.budget import StepPruner
 from structlearn.hpc.accelerator import device_setup
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.data import BatchLoader, DataSet
 from structlearn.hpc.data.calibration_batch import FixedBatches, saliency_batch_indices
-from structlearn.hpc.methods.budget_pruning import BudgetPruning
 from structlearn.hpc.methods.build_optimizer import build_checked_optimizer
+from structlearn.hpc.methods.build_pruning import begin_training, build_pruning
 from structlearn.hpc.methods.build_training import as_config_errors, build_training, configured_methods
 from structlearn.hpc.methods.code_change_probe import probe_model
 from structlearn.hpc.methods.model_check import check_model, example_output
@@ -24,7 +23,6 @@ from structlearn.hpc.methods.pretrained import load_weights
 from structlearn.hpc.methods.pretrained.teacher import distillation_methods
 from structlearn.hpc.methods.restructuring import Restructuring
 from structlearn.hpc.methods.sparsity_levels import SparsityLevels
-from structlearn.hpc.methods.structured_pruning import StructuredPruning
 from structlearn.hpc.methods.weight_init import init_weights
 from structlearn.hpc.run_length import RunLength
 from structlearn.hpc.task.batch_notes import batch_notes
@@ -47,8 +45,6 @@ from structlearn.hpc.task.task_setup import (
     needs_trial_batch,
     saliency_criterion,
 )
-from structlearn.methods.unit_pruning import UnitPruning
-from structlearn.pruning import Pruner
 from structlearn.seeding import seed_for
 from structlearn.training import Training
 from structlearn.training.uncut_teacher import declare_trained_outputs
@@ -122,7 +118,7 @@ def build_run_model(
         torch.manual_seed(seed_for(config.seed, "forward", comm.rank))  # dropout differs from rank to rank
         optimizer = build_checked_optimizer(config, training, named.pop(), comm.rank, notify)
         declare_trained_outputs(training.regularizers, plain[0].has_trained_outputs)
-        training.begin(optimizer, typical_inputs, cuts=False)
+        begin_training(config, training, optimizer, typical_inputs if len(dataset.valid) else None, comm)
     (probe, call, output, failed, _), about = plain[0], dataset.metadata()
     data = TaskData(dataset.task, dataset.outputs, deviation, loader.first_batch if tried else None)
     task = build_task(config, data, model, call, training.regularizers, notify)
@@ -139,7 +135,7 @@ def build_run_model(
         about["constant"] = constant_scores(task, config, dataset, about["constant"])
     elif config.task is not None:
         about["constant"] = {}  # the loss is not that of the data's targets
-    pruning = _build_pruning(config, training, length, typical_inputs)
+    pruning = build_pruning(config, training, length, typical_inputs)
     if config.sparsity is not None:
         indices = saliency_batch_indices(dataset, config.data.batch_size, config.seed)
         pruning = SparsityLevels(config, training, FixedBatches(loader, indices, call.inputs), saliency_criterion(task))
@@ -153,14 +149,3 @@ def _move_to_device(config: Config, model: nn.Module, device: torch.device) -> n
     if config.compute.channels_last:
         model = model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
     return model
-
-
-def _build_pruning(config: Config, training: Training, length: RunLength, samples: Callable[[], Any]) -> Restructuring:
-    """Return the restructuring for a run's pruning method. `samples` returns typical inputs, the same on all ranks."""
-    pruner, method = training.pruner, config.pruning
-    if isinstance(pruner, StepPruner):
-        return BudgetPruning(pruner, training, None if config.steps else length.steps_per_epoch, config.epochs)
-    if isinstance(pruner, Pruner) and isinstance(method, UnitPruning):
-        example = samples if method.absorb else None
-        return StructuredPruning(pruner, method.every_epochs, example, training, method.until_epoch)
-    return Restructuring(training)

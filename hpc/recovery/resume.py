@@ -76,7 +76,7 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
         edited = [module for module, checksum in components.sources.items() if known.get(module, checksum) != checksum]
         changed += [ConfigChange(f"code of {module}", "", "changed") for module in edited]
     if state.progress.epoch >= state.length.total_epochs and not state.progress.ended_by:
-        _end_shortened_run(state)
+        _end_shortened_run(state, components)
     for change in changed:
         state.record.changes.append(state.progress.epoch + 1, state.progress.step, *change)
     return changed
@@ -169,9 +169,11 @@ def _reopen_finished_run(state: RunState, components: Components) -> None:
     components.pruning.reopen()
 
 
-def _end_shortened_run(state: RunState) -> None:
+def _end_shortened_run(state: RunState, components: Components) -> None:
     """End a run whose ``epochs`` were lowered to those already trained, with the best model so far."""
     made = state.progress.epoch
+    if components.pruning.next_cut is not None:
+        raise ConfigError(f"epochs: {made} are done, but the model is still above its budget; give {made + 1} or more")
     if not state.record.selected_epoch:
         raise ConfigError(
             f"epochs: {made} are done, but the run has continued since, and none of their networks was kept "

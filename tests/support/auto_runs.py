@@ -32,7 +32,8 @@ class Run(SilentDisplay):
 
     def __init__(self, run_dir, comm=None, **sections):
         self.comm, self.run_dir, self.messages = comm or SingleProcess(), run_dir, []
-        config = validate_config({**SMALL, **sections, "run_dir": str(run_dir)})
+        given = {**SMALL, **sections, "run_dir": str(run_dir)}
+        config = validate_config({key: value for key, value in given.items() if value is not None})
         if self.comm.rank == 0:
             freeze_config(config)
         self.comm.barrier("make the folder")

@@ -1,0 +1,84 @@
+"""Small runs that prune to a number of parameters, on any ranks."""
+
+import itertools
+
+import torch
+from auto_runs import Run
+from torch import nn
+
+SMALL = {
+    "answer": "best",
+    "pruning": {"name": "budget", "parameters": 0.3},
+    "optimizer": {"name": "sgd"},
+    "model": {"name": "mlp", "widths": [32, 24]},
+    "data": {"name": "digits", "train_size": 576, "batch_size": 16},
+    "record": {"noise_every": None},
+}
+"""Two epochs, of 36 steps on one rank."""
+
+
+def small(**sections):
+    """Return SMALL with other sections. One without a name only changes the keys that it gives."""
+    changed = {
+        key: SMALL[key] | each
+        for key, each in sections.items()
+        if isinstance(SMALL.get(key), dict) and "name" not in each
+    }
+    return SMALL | sections | changed
+
+
+def count_parameters(model):
+    return sum(each.numel() for each in model.parameters())
+
+
+class BudgetRun(Run):
+    """A run that notes the steps after which it has cut."""
+
+    def __init__(self, run_dir, comm=None, **sections):
+        super().__init__(run_dir, comm, **small(**sections))
+        self.pruner, self.cuts = self.parts.training.pruner, []
+        cut = self.parts.pruning.cut_after_step
+
+        def noted(step, *arguments):
+            self.cuts.append(step)
+            return cut(step, *arguments)
+
+        self.parts.pruning.cut_after_step = noted
+
+    def assert_within_budget(self):
+        assert self.engine.state.progress.ended_by
+        assert self.pruner.next_cut is None
+        assert count_parameters(self.parts.model) <= self.pruner.limit.limits[-1] < self.pruner.limit.measure.full
+        assert self.engine.state.record.selected_row()["parameters"] <= self.pruner.limit.limits[-1]
+
+
+class Tagger(nn.Module):
+    """A model for the dicts of `tasks:texts`."""
+
+    def __init__(self):
+        super().__init__()
+        self.layers = nn.Sequential(nn.Embedding(11, 4), nn.Linear(4, 40), nn.ReLU(), nn.Linear(40, 11))
+
+    def forward(self, input_ids, attention_mask):
+        return self.layers(input_ids) * attention_mask[..., None]
+
+
+class Shortcut(nn.Module):
+    """A strided 1x1 convolution whose inputs can be pruned."""
+
+    def __init__(self):
+        super().__init__()
+        self.stem, self.down, self.head = nn.Conv2d(1, 7, 3, padding=1), nn.Conv2d(7, 24, 1, 2), nn.Linear(24, 10)
+
+    def forward(self, x):
+        return self.head(self.down(self.stem(x).relu()).relu().mean((2, 3)))
+
+
+def stream():
+    """Return an endless stream of samples."""
+
+    class Endless(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return ((torch.eye(8)[each % 8] + each % 5 / 10, each % 4) for each in itertools.count())
+
+    return Endless()
