@@ -11,6 +11,9 @@ from torch.utils.flop_counter import FlopCounterMode
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.methods.final_model import load_finished_run
+from structlearn.hpc.rank import run_rank
+from structlearn.hpc.stop_signals import StopRequest
 
 SHARE = 0.3
 UNCUT = 64 * 32 + 32 + 32 * 24 + 24 + 24 * 10 + 10
@@ -98,14 +101,15 @@ def test_other_runs_meet_the_budget_and_resume_with_the_same_bits(runs, name, tm
 
 
 def test_flops_are_met_by_torchs_count_and_the_model_can_start_another_run(runs, tmp_path):
-    run = runs.BudgetRun(tmp_path / "first", pruning={"name": "budget", "flops": "2K"}, epochs=1).train()
-    pruned = run.answer
+    first = runs.small(pruning={"name": "budget", "flops": "2K"}, epochs=1, run_dir=str(tmp_path / "first"))
+    assert run_rank(validate_config(first), StopRequest(), progress="none") == 0
+    pruned = load_finished_run(tmp_path / "first").model
     with FlopCounterMode(display=False) as counter:
         pruned(torch.zeros(1, 1, 8, 8))
     assert 1900 <= counter.get_total_flops() <= 2000
-    model = {"weights": str(run.run_dir)}
+    model = {"weights": first["run_dir"]}
     second = runs.BudgetRun(tmp_path / "second", model=model, epochs=1).train()
-    assert runs.count_parameters(second.answer) <= SHARE * runs.count_parameters(run.answer)
+    assert runs.count_parameters(second.answer) <= SHARE * runs.count_parameters(pruned)
 
 
 def test_epochs_above_the_budget_are_neither_selected_nor_counted_by_early_stopping(runs, tmp_path):
