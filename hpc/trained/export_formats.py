@@ -53,6 +53,8 @@ class ExportableModel(NamedTuple):
     """Why the model has no forward pass to export. The reference then holds its weights."""
     transformers_config: str = ""
     """The JSON with which transformers builds the model, if it can."""
+    is_earlier_size: bool = False
+    """Whether it is the model of a size before the run's last one."""
 
     def tensor_module(self) -> nn.Module:
         """Return the model as a module from tensors to tensors. Raises RunError if it has no forward pass."""

@@ -202,7 +202,7 @@ def make_exportable(finished: FinishedRun, run_dir: Path) -> ExportableModel:
     )
     return ExportableModel(
         model, example, metadata, notes, merged, reference, is_plain, signature, axes, uncallable,
-        "" if finished.is_pruned or merged else _transformers_config(model),
+        "" if finished.is_pruned or merged else _transformers_config(model), finished.is_earlier_size,
     )  # fmt: skip
 
 

@@ -32,16 +32,14 @@ def export_command(run_dir: Path, kind: ExportFormat | None, out: Path, size: st
     check_run_and_packages(run_dir, f"export --format {kind}", "export", *REQUIRED_PACKAGES[kind])
     if out.is_dir():
         raise ConfigError(f"--out: {out} is a folder; give the name of a file in it, such as {out / f'network.{kind}'}")
-    from structlearn.hpc.methods.final_model import load_finished_run
-    from structlearn.hpc.trained.export_model import make_exportable, write_export
+    from structlearn.hpc.trained.export_model import load_exportable, write_export
     from structlearn.hpc.trained.latency import record_latency
 
-    finished = load_finished_run(run_dir, plain=False, size=size)
-    model = make_exportable(finished, run_dir)
+    model = load_exportable(run_dir, size)
     done = write_export(model, kind, out)
     lines = [f"structlearn: {text}" for text in done.notes]
     lines.append(f"export: {out} ({kind}, {done.parameters:,} parameters, {done.bytes:,} bytes)")
-    if timed := record_latency(run_dir, lambda: model, again=False, store=not finished.is_earlier_size):
+    if timed := record_latency(run_dir, lambda: model, again=False, store=not model.is_earlier_size):
         lines.append(format_inference_time(timed))
     return "\n".join(lines)
 
