@@ -35,7 +35,7 @@ class Config:
     run_dir: PathText = "runs/example"
     """Folder of the run. To resume a run, start it again with the same folder."""
     epochs: Count = 10
-    """Passes over the training samples; with ``sparsity.name: ticket``, in each level."""
+    """Passes over the training samples; with ``sparsity.name: ticket`` or ``pruning.sizes``, in each level or size."""
     steps: Count | None = None
     """Number of optimizer steps, in place of ``epochs``: fewer or more than a pass over the data. ``epochs`` then
     becomes the number of stretches of ``evaluation.every_steps`` steps.
@@ -66,7 +66,7 @@ class Config:
     """
     early_stopping: EarlyStopping | None = None
     """Rule for ending the run before its last epoch; null: none. If ``pruning`` removes units, it applies only in
-    fine-tuning."""
+    fine-tuning; with ``pruning.sizes``, in that of the last size."""
     answer: Literal["best", "last"] = "best"
     """Which model the run keeps and exports. ``best``: among the evaluated epochs, the best by ``monitor``, or else by
     validation accuracy (ties, and regressions, go by the lowest validation loss). If ``pruning`` has a fine-tuning

@@ -32,7 +32,7 @@ def size_problems(config: Config) -> Iterator[str]:
     except ValueError as error:
         yield f"{section}: {error}"
         return
-    steps = config.steps and config.steps // len(sizes)
+    steps = config.steps
     if steps and target.until_step and target.until_step >= steps and not is_resumable(Path(config.run_dir)):
         each = " for each size" * (len(sizes) > 1)
         yield (
