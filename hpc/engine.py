@@ -57,7 +57,20 @@ class Engine:
     @property
     def _forward(self) -> ForwardFn:
         """The function that runs the model. Compilation waits until the cuts towards a size are over."""
-        return self.components.model if self.components.pruning.cuts_often else self._compiled
+        is_eager = self.components.pruning.cuts_often or self._narrow_convolutions.is_needed
+        return self.components.model if is_eager else self._compiled
+
+    def _guard_narrow_convolutions(self) -> None:
+        compute, guard = self.components.config.compute, self._narrow_convolutions
+        if not (compute.channels_last or compute.compile):
+            return
+        was_needed = guard.is_needed
+        guard.update()
+        if compute.compile and guard.is_needed and not was_needed:
+            self.reporter.show_message(
+                "compute.compile: the model trains uncompiled, because torch's compiled code crashes on the CPU for a "
+                "strided 1x1 convolution with 2 to 7 input channels; wider layers avoid that"
+            )
 
     def replace_components(self, components: Components) -> None:
         """Continue with new components that hold the same model, built for fewer ranks."""
@@ -117,6 +130,7 @@ class Engine:
         while True:
             if self.prepare_to_train():
                 self.reporter.show_level()
+            self._guard_narrow_convolutions()
             callbacks.before_epoch(progress.epoch + 1, self.state.local_steps)
             exchange.pause_schedule.next_cut = self.components.pruning.next_cut
             exchange.resume(progress.epoch, self.state.local_steps)
@@ -165,8 +179,6 @@ class Engine:
             self.state.start_level(components)
             self._compiled = self._compile_model()
         self.state.schedule_swa(components)
-        if components.config.compute.channels_last:
-            self._narrow_convolutions.update()
         return begins
 
     def _train_until_pause(self, batches: Iterator[Batch]) -> Pause:

@@ -2,6 +2,7 @@
 
 In torch 2.13, the backward pass of a strided 1x1 convolution with 2 to 7 input channels writes out of bounds if its
 input or its weight is channels-last. So these layers alone compute in the default memory format.
+torch.compile converts all convolutions on the CPU to channels-last, so a model with such a layer must not be compiled.
 """
 
 from typing import Any, Final
@@ -24,10 +25,14 @@ class NarrowConvolutionGuard:
 
     def __init__(self, model: nn.Module) -> None:
         self._model, self._hooked = model, set[nn.Module]()
+        self.is_needed = False
+        """Whether the last :meth:`update` has found a narrow layer."""
 
     def update(self) -> None:
         """Guard the layers that are narrow now. Call it before training continues."""
-        for layer in filter(is_narrow_convolution, self._model.modules()):
+        layers = list(filter(is_narrow_convolution, self._model.modules()))
+        self.is_needed = bool(layers)
+        for layer in layers:
             for weight in (each for each in layer.parameters() if each.shape[2:] == (1, 1)):
                 weight.data = weight.data.flatten().view(weight.shape)  # the same memory, with the default strides
             if layer not in self._hooked:

@@ -85,7 +85,8 @@ class Config:
     ``label_noise`` and ``label_smoothing``, ``train_loss`` uses the modified targets).
     """
     pruning: PruningConfig = NoPruning()
-    """Structured pruning. Units are removed at the ends of epochs, identically on all ranks. Once neither their number
+    """Structured pruning, identically on all ranks. ``budget``, and a method with a ``target``, remove units between
+    steps until the model has a given size. Otherwise units are removed at the ends of epochs. Once neither their number
     nor the best validation accuracy (in a regression, the loss) has improved for ``patience`` epochs, fine-tuning
     begins, without the method's penalty. After ``patience`` epochs without a better accuracy the learning rate is
     divided by 10, twice; the third time the run ends as ``pruned``, unless ``epochs`` ends it first. The result is the

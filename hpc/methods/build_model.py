@@ -1,8 +1,9 @@
 """Build the configured model: a built-in one, or one from a user's function."""
 
+from collections.abc import Mapping
 from dataclasses import asdict, replace
 from inspect import Parameter, signature
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 import torch
 from torch import nn
@@ -17,6 +18,11 @@ from structlearn.hpc.user_code import call_user_function, load_user_function
 from structlearn.initialisation import STARTS, scale_residuals
 from structlearn.seeding import seed_for
 from structlearn.spellings import released_value
+from structlearn.structure import Plan, Structure
+
+WIDTHS_KEY: Final = "initial_widths"
+"""The entry of a run's metadata with the widths that its model was narrowed to before training, by coupled set. A run
+that prunes to a size has it even if it is empty: only the weights of runs with this entry pass their widths on."""
 
 
 class DataSizes(Protocol):
@@ -167,3 +173,9 @@ def _build_custom(config: CustomModel, data: DataSizes) -> nn.Module:
     if not isinstance(model, nn.Module):
         raise ConfigError(f"model.name: {config.name} returned {type(model).__name__}, but a torch.nn.Module is needed")
     return model
+
+
+def narrow_model(model: nn.Module, inputs: Any, widths: Mapping[str, int]) -> None:
+    """Keep the first units of the coupled sets that are named, so that the weights of a pruned model fit."""
+    if widths:
+        Structure(model, inputs).apply(Plan({name: tuple(range(width)) for name, width in widths.items()}))

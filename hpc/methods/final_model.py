@@ -18,6 +18,7 @@ from structlearn.hpc.data.batch_tree import Batch
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
+from structlearn.hpc.methods.build_model import WIDTHS_KEY, narrow_model
 from structlearn.hpc.methods.build_training import build_training, configured_methods
 from structlearn.hpc.methods.code_change_probe import probe_model, probes_differ
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, read_status
@@ -141,7 +142,8 @@ def load_finished_run(
             rescale_outputs(model, scaler.std, scaler.mean)
     return FinishedRun(
         config, model, example, data, passed_over, shared["samples"], scaler, keep_eval, shared.get("example_batch"),
-        calls[0], training.regularizers, shared.get("task", {}), bool(selected_plan_of(shared)), bool(earlier),
+        calls[0], training.regularizers, shared.get("task", {}), bool(selected_plan_of(shared) or data.get(WIDTHS_KEY)),
+        bool(earlier),
     )  # fmt: skip
 
 
@@ -194,6 +196,7 @@ def _restore_training(config: Config, shared: Mapping[str, Any], on_build: Calla
     def load(model: nn.Module) -> None:
         on_build(model)
         inputs.append(ModelCall.from_signature(model, batch).inputs(batch))
+        narrow_model(model, inputs[0], data.get(WIDTHS_KEY, {}))
 
     sizes = SimpleNamespace(input_shape=tuple(data["input_shape"]), outputs=data["outputs"])
     training = build_training(config, configured_methods(config), sizes, batch, data["task"], num_targets=1, load=load)

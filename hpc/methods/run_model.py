@@ -20,6 +20,7 @@ from structlearn.hpc.methods.model_check import check_model, example_output
 from structlearn.hpc.methods.module_modes import describe_modes
 from structlearn.hpc.methods.optim.parameter_groups import UserParameters
 from structlearn.hpc.methods.pretrained import load_weights
+from structlearn.hpc.methods.pretrained.pruned_widths import inherit_widths
 from structlearn.hpc.methods.pretrained.teacher import distillation_methods
 from structlearn.hpc.methods.restructuring import Restructuring
 from structlearn.hpc.methods.sparsity_levels import SparsityLevels
@@ -91,6 +92,7 @@ def build_run_model(
     tried = needs_trial_batch(config, dataset.task, is_tree=dataset.example_batch is not None)
     plain: list[_PlainModel] = []
     named: list[UserParameters] = []
+    widths: dict[str, Any] = {}
 
     def init_model(network: nn.Module) -> None:
         failed = check_model(config, network, example, dataset.task, dataset.outputs)
@@ -99,6 +101,7 @@ def build_run_model(
             notify(line)
         probe = probe_model(config.model, network, example) if comm.rank == 0 else None
         output = None if config.loss is None or tried else example_output(network, example)
+        widths.update(inherit_widths(config, network, call.inputs(example), pretrained, comm))
         plain.append(_PlainModel(probe, call, output, failed, load(network)))
         init_weights(config, network, dataset, loader, comm)
         named.append(UserParameters(network))
@@ -119,7 +122,7 @@ def build_run_model(
         optimizer = build_checked_optimizer(config, training, named.pop(), comm.rank, notify)
         declare_trained_outputs(training.regularizers, plain[0].has_trained_outputs)
         begin_training(config, training, optimizer, typical_inputs if len(dataset.valid) else None, comm)
-    (probe, call, output, failed, _), about = plain[0], dataset.metadata()
+    (probe, call, output, failed, _), about = plain[0], dataset.metadata() | widths
     data = TaskData(dataset.task, dataset.outputs, deviation, loader.first_batch if tried else None)
     task = build_task(config, data, model, call, training.regularizers, notify)
     # A count may be drawn at random, as that of masked tokens.

@@ -120,6 +120,19 @@ def test_the_mean_of_swa_and_the_smoothness_go_on(ranks, tmp_path):
 @pytest.mark.parallel
 @pytest.mark.slow
 @needs_ulfm
+def test_the_others_meet_a_budget_if_a_rank_is_lost_in_a_cut(ranks, tmp_path):
+    """One rank dies when it has heard of the second cut, and rank 0 while it plans the third."""
+    config, run_dir = tmp_path / "small.yaml", tmp_path / "run"
+    config.write_text(CONFIG + "pruning: {name: budget, parameters: 1000, until_step: 30}\n")
+    kills = ("1@StepPruner.accept:2", "0@StepPruner.propose:3")
+    summary, tables = told(ranks(RANKS, str(MORTAL), str(config), str(run_dir), *kills, tolerant=True), run_dir)
+    assert tables["lost"]["rank"] == [1, 0]
+    assert 900 < summary["parameters"] <= 1000
+
+
+@pytest.mark.parallel
+@pytest.mark.slow
+@needs_ulfm
 def test_auto_recovers_before_and_after_the_loss_of_a_rank(ranks, tmp_path):
     config, run_dir = tmp_path / "small.yaml", tmp_path / "run"
     spoils = ", ".join(f"{{name: 'auto_runs:Spoil', rank: 1, factor: nan, {when}}}" for when in ("step: 1", "epoch: 3"))

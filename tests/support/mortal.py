@@ -36,6 +36,7 @@ def mortal(kind, method, call, *, full):
 
 
 if __name__ == "__main__":
+    from structlearn.budget import StepPruner
     from structlearn.hpc.engine import Engine
     from structlearn.hpc.recovery.fault_tolerance import FaultTolerantRun
     from structlearn.hpc.reporting.reporter import Reporter
@@ -47,7 +48,12 @@ if __name__ == "__main__":
             kind, method = name.split(".")
             if int(who) == RANK:
                 mortal(
-                    {"Engine": Engine, "Reporter": Reporter, "FaultTolerantRun": FaultTolerantRun}[kind],
+                    {
+                        "Engine": Engine,
+                        "Reporter": Reporter,
+                        "FaultTolerantRun": FaultTolerantRun,
+                        "StepPruner": StepPruner,
+                    }[kind],
                     method,
                     int(call),
                     full="!" in word,

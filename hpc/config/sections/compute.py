@@ -26,7 +26,7 @@ class Compute:
     channels_last: Flag = False
     """Use the channels-last memory format for images and convolutions."""
     compile: Flag = False
-    """Compile the model with torch.compile."""
+    """Compile the model with torch.compile. A model that is pruned to a size is compiled once it has that size."""
     deterministic: Flag = False
     """Use deterministic algorithms only (CPU runs are deterministic without it)."""
     threads: Count | None = None

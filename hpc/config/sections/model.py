@@ -37,7 +37,8 @@ class BuiltinModel:
     weights: PathText | None = None
     """Pretrained weights to start from: a finished run's folder, or a safetensors file of ``structlearn export``,
     torchvision or timm. If the classes differ, the output layer is reinitialized. The split, input scaling, columns and
-    class names of an earlier run are kept. null: all weights are initialized at random.
+    class names of an earlier run are kept, and so are the widths of a model that was pruned to a size. null: all
+    weights are initialized at random.
     """
     initialisation: InitScheme = "he"
     """Initialization of hidden linear layers and convolutions. he (Kaiming): the activation preserves the variance;

@@ -2,6 +2,7 @@
 
 import importlib
 import math
+import shutil
 from pathlib import Path
 
 import pytest
@@ -108,6 +109,11 @@ def test_flops_are_met_by_torchs_count_and_the_model_can_start_another_run(runs,
         pruned(torch.zeros(1, 1, 8, 8))
     assert 1900 <= counter.get_total_flops() <= 2000
     model = {"weights": first["run_dir"]}
+    second = runs.BudgetRun(tmp_path / "second", model=model, epochs=1)
+    inputs = torch.randn(4, 1, 8, 8)
+    torch.testing.assert_close(second.parts.model(inputs), pruned(inputs))
+    second.train(stop_after=3)
+    shutil.rmtree(tmp_path / "first")
     second = runs.BudgetRun(tmp_path / "second", model=model, epochs=1).train()
     assert runs.count_parameters(second.answer) <= SHARE * runs.count_parameters(pruned)
 
@@ -167,10 +173,15 @@ def test_the_model_is_compiled_only_at_its_final_size(runs, tmp_path, monkeypatc
     assert sizes == {runs.count_parameters(run.answer)}
 
 
-def test_a_narrow_strided_convolution_does_not_compute_in_channels_last(runs, tmp_path):
+@pytest.mark.parametrize("compiles", [False, True])
+def test_a_narrow_strided_convolution_is_neither_channels_last_nor_compiled(runs, compiles, tmp_path, monkeypatch):
     """The backward pass of torch 2.13 would corrupt the heap."""
-    compute = {"channels_last": True, "threads": 1}
-    run = runs.BudgetRun(tmp_path, model={"name": "budget_runs:Shortcut"}, epochs=1, compute=compute)
+    monkeypatch.setattr(torch, "compile", lambda _: None)
+    monkeypatch.setattr(torch.compiler, "reset", lambda: None)
+    compute = {"channels_last": True, "compile": compiles, "threads": 1}
+    run = runs.BudgetRun(
+        tmp_path, model={"name": "budget_runs:Shortcut"}, pruning={"parameters": 0.9}, epochs=1, compute=compute
+    )
     formats = set()
 
     def note(_layer, inputs, output):
@@ -180,6 +191,7 @@ def test_a_narrow_strided_convolution_does_not_compute_in_channels_last(runs, tm
     run.parts.model.down.register_forward_hook(note)
     run.train().assert_within_budget()
     assert formats == {True}
+    assert len(run.said("the model trains uncompiled")) == compiles
 
 
 @pytest.mark.parametrize(

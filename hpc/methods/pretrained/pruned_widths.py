@@ -1,0 +1,56 @@
+"""Start from a model that was pruned to a size: the new model takes its widths, which no configuration can express."""
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from torch import Tensor, nn
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.config.checks.pruning_checks import size_target_of
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.methods.build_model import WIDTHS_KEY, narrow_model, pretrained_path
+from structlearn.hpc.methods.pretrained.load_weights import PretrainedWeights
+from structlearn.hpc.run_folder import WIDTHS_FILE
+from structlearn.structure import Structure
+
+
+def inherit_widths(
+    config: Config, model: nn.Module, inputs: Any, pretrained: PretrainedWeights | None, comm: Communicator
+) -> dict[str, Any]:
+    """Narrow a new model to the widths of ``model.weights``, and return the entries for the run's metadata. Collective.
+
+    Args:
+        config: the run.
+        model: the model, before weights are loaded and methods change it.
+        inputs: an example of its inputs.
+        pretrained: the weights; None if there are none, or the run resumes from a checkpoint.
+        comm: the ranks.
+    """
+    path, widths = Path(config.run_dir, WIDTHS_FILE), dict[str, int]()
+    if pretrained is not None and WIDTHS_KEY in (pretrained.about or {}):
+        widths = _narrower_widths(Structure(model, inputs), pretrained.tensors[0])
+    elif pretrained is None and pretrained_path(config.model) is not None:
+        saved = json.loads(path.read_bytes()) if comm.rank == 0 and path.exists() else {}
+        widths = comm.all_gather(saved, "hear the widths to start from")[0]
+    if pretrained is not None and comm.rank == 0:
+        path.unlink(missing_ok=True)  # of a start that failed before its first checkpoint
+        if widths:
+            write_atomically(path, json.dumps(widths))
+    narrow_model(model, inputs, widths)
+    return {WIDTHS_KEY: widths} if widths or size_target_of(config.pruning)[1] else {}
+
+
+def _narrower_widths(structure: Structure, trained: Mapping[str, Tensor]) -> dict[str, int]:
+    """Return the width that the trained tensors have for each set, where it is less than the model's."""
+    names, widths, found = list(structure.widths), structure.widths, dict[str, int]()
+    set_of_unit = np.repeat(np.arange(len(names)), list(widths.values()))
+    for axis in structure.axes:
+        tensor, sets = trained.get(axis.tensor), np.unique(set_of_unit[axis.units])
+        if tensor is not None and axis.axis < tensor.dim() and axis.units.min() >= 0 and len(sets) == 1:
+            name = names[sets[0]]
+            found.setdefault(name, widths[name] * tensor.shape[axis.axis] // len(axis.units))
+    return {name: width for name, width in found.items() if 0 < width < widths[name]}
