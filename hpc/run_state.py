@@ -200,7 +200,7 @@ class RunState:
         """Return (the state shared by all ranks, the state of this rank), including that of the components."""
         parameters, buffers = split_state_dict(components.model)
         network = {"parameters": parameters, "optimizer": components.optimizer.state_dict()}
-        shared = {
+        shared: dict[str, Any] = {
             "place": dict(vars(self.progress)),
             "record": self.record.state_dict(),
             "schedule": self.schedule.state_dict(),
