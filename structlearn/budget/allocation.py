@@ -44,20 +44,33 @@ class Allocation:
 
     def fit(self, limit: float) -> Widths:
         """Return widths whose cost is at most the limit and close to it; the smallest ones if there are none."""
-        widths = self._grow(self._shrink(limit)[1], limit, self._multiples[0], coarse=True)
+        before, after = self._shrink(limit)
+        # The last block may have been large. Instead of it, smaller ones of the other sets could go.
+        other = self._shrink(limit, before, before != after)[1]
+        options = [after, other] if self._cost(other) <= limit else [after]
+        grown = [self._grow(each, limit, self._multiples[0], coarse=True) for each in options]
+        widths = min(grown, key=lambda each: self._importance_between(each, self._widths).sum())
         for multiple in self._multiples:
             if self._cost(widths) < (1 - TOLERANCE) * limit:
                 widths = self._grow(widths, limit, multiple, coarse=False)
         return widths
 
-    def _shrink(self, limit: float) -> tuple[Widths, Widths]:
-        """Remove blocks until the cost is at most the limit. Return the widths before and after the last block."""
-        before = widths = self._widths
-        for multiple in self._multiples:
+    def _shrink(
+        self, limit: float, start: Widths | None = None, spared: NDArray[np.bool_] | None = None
+    ) -> tuple[Widths, Widths]:
+        """Remove blocks until the cost is at most the limit. Return the widths before and after the last block.
+
+        Args:
+            limit: The limit.
+            start: The widths to start from; None: the current ones.
+            spared: Sets that keep their widths. The others then go no lower than the preferred multiple.
+        """
+        before = widths = self._widths if start is None else start
+        for multiple in self._multiples if spared is None else self._multiples[:1]:
             while self._cost(widths) > limit:
                 block = _block_size(widths - 1, multiple)
                 narrower = np.minimum(widths, np.maximum(multiple, (widths - 1) // block * block))
-                saved = -self._cost.changes(widths, narrower)
+                saved = -self._cost.changes(widths, narrower if spared is None else np.where(spared, widths, narrower))
                 if not (possible := saved > 0).any():
                     break
                 price = self._importance_between(narrower, widths) / np.where(possible, saved, 1)
