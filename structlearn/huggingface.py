@@ -18,11 +18,12 @@ from torch import Tensor, nn
 from transformers.trainer_utils import get_last_checkpoint
 
 from structlearn.alrao import Alrao
+from structlearn.budget import StepPruner
 from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
 from structlearn.methods.ema import MovingAverage
 from structlearn.methods.method import unwrap_alrao
 from structlearn.methods.schedule_free import ScheduleFreeMethod
-from structlearn.methods.unit_pruning import UnitPruning
+from structlearn.methods.unit_pruning import UnitRemoval
 from structlearn.process_group import Collectives
 from structlearn.regularizers import Shade, Variational
 from structlearn.regularizers.shadow import Shadowed
@@ -58,6 +59,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     The optimizer is the one that `args` describe, unless ``run.optimizer(...)`` was called before, or a method has its
     own. `auto` and `schedule_free` get no schedule, and their averaged weights are evaluated and saved.
     A pruning method takes each evaluation as the end of an epoch, with `metric_for_best_model` or else the loss.
+    One that prunes to a size needs no evaluations, and gets the number of steps from Trainer.
     Only methods that Trainer documents for subclasses are overridden: its callbacks can neither give a loss the model's
     own, nor restore the shape of a pruned model before its weights are loaded.
 
@@ -85,7 +87,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         if self._average is not None and self.lr_scheduler is None:
             self.lr_scheduler = transformers.get_constant_schedule(self.optimizer)
         if run.pruner is not None:
-            self.add_callback(_EndEpoch(run))
+            self.add_callback(_Pruning(run))
 
     def _hooked_optimizer(self) -> Optimizer:
         """Return the optimizer whose steps call the methods."""
@@ -256,25 +258,32 @@ def _check_arguments(trainer: Trainer) -> None:
             "process for each GPU with torchrun"
         )
     _check_optimizer_arguments(trainer)
-    pruning = next((each.name for each in run.methods if isinstance(each, UnitPruning)), None)
+    pruning = next((each for each in run.methods if isinstance(each, UnitRemoval)), None)
     has_levels = run.sparsifier is not None and run.sparsifier.planned > 1
     if args.world_size > 1 and (pruning is not None or has_levels or isinstance(run.model, Alrao)):
         raise ValueError(
             "Trainer cannot wrap the model again for several processes, as alrao, ticket and the methods that remove "
-            "units need; use one process, or a loop of your own"
+            "units need; use one process, or a loop of your own with run.wrap(DistributedDataParallel)"
         )
     feature = "activation_checkpointing" if hasattr(args, "activation_checkpointing") else "gradient_checkpointing"
     hooked = [type(each).__name__ for each in run.regularizers.each if isinstance(each, Shadowed | Variational | Shade)]
     if hooked and (getattr(args, feature) or getattr(trainer.model, f"is_{feature}", False)):
         raise ValueError(f"{feature} computes layers again without {', '.join(hooked)}; leave one of them out")
-    if pruning is None:
+    if pruning is not None:
+        _check_pruning_arguments(trainer, pruning)
+
+
+def _check_pruning_arguments(trainer: Trainer, method: UnitRemoval) -> None:
+    """Raise ValueError for an argument of a Trainer that does not suit a method that removes units."""
+    args, name = trainer.args, method.name
+    if args.load_best_model_at_end:
+        raise ValueError(f"load_best_model_at_end cannot bring back the units that {name} has removed; leave it out")
+    if method.size_target is not None:
         return
     if args.eval_strategy == "no":
-        raise ValueError(f"{pruning} removes units after evaluations, and there are none; set eval_strategy")
+        raise ValueError(f"{name} removes units after evaluations, and there are none; set eval_strategy")
     if isinstance(trainer.eval_dataset, dict) and args.metric_for_best_model is None:
-        raise ValueError(f"{pruning} needs one score, and there are several evaluation sets; set metric_for_best_model")
-    if args.load_best_model_at_end:
-        raise ValueError(f"load_best_model_at_end cannot bring back the units that {pruning} has removed; leave it out")
+        raise ValueError(f"{name} needs one score, and there are several evaluation sets; set metric_for_best_model")
 
 
 def _check_optimizer_arguments(trainer: Trainer) -> None:
@@ -293,11 +302,17 @@ def _check_optimizer_arguments(trainer: Trainer) -> None:
         )
 
 
-class _EndEpoch(transformers.TrainerCallback):  # type: ignore[misc]
-    """Calls ``run.end_epoch`` after each evaluation that follows training steps, and stops once pruning is done."""
+class _Pruning(transformers.TrainerCallback):  # type: ignore[misc]
+    """Starts a pruner, ends its epoch after each evaluation that follows training steps, and stops once it is done."""
 
     def __init__(self, run: Training) -> None:
         self._run, self._is_due = run, False
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Give a method that prunes to a size the number of steps, unless it has that from the user or a checkpoint."""
+        pruner = self._run.pruner
+        if isinstance(pruner, StepPruner) and not pruner.steps and self._run.setting.steps is None:
+            self._run.set_steps(state.max_steps)
 
     def on_step_end(self, *_: Any, **_named: Any) -> None:
         """Note that there is something new to evaluate."""

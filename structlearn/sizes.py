@@ -16,7 +16,10 @@ _UNITS: Final[dict[MeasureName, dict[str, float]]] = {
     "latency": {"s": 1.0, "ms": 1e-3, "us": 1e-6, "μs": 1e-6},
 }
 _EXAMPLES: Final = {"flops": "20M or 1.5G", "parameters": "50K or 7M", "latency": "2ms or 500us"}
-_NUMBER_AND_UNIT: Final = re.compile(r"((?:\d+\.?\d*|\.\d+)(?:e[+-]?\d{1,2})?)(\D*)")
+_NUMBER_AND_UNIT: Final = re.compile(
+    r"([1-9]\d{0,2}(?:,\d{3}){1,6}|(?:\d{1,20}(?:\.\d*)?|\.\d+)(?:e[+-]?\d{1,2})?)([^\d,]*)"
+)
+"""A number, with commas between thousands as messages print it or in any form of Python's, and a unit."""
 
 
 class Size(NamedTuple):
@@ -47,8 +50,8 @@ def parse_size(measure: MeasureName, given: float | str) -> Size:
     Raises:
         ValueError: it is neither a fraction nor a positive amount of the measure.
     """
-    found = _NUMBER_AND_UNIT.fullmatch(re.sub(r"[\s_]", "", str(given)[:100]).casefold())
-    value, unit = (float(found[1]), found[2]) if found else (0.0, "")
+    found = _NUMBER_AND_UNIT.fullmatch(re.sub(r"[\s_]", "", str(given)).casefold())
+    value, unit = (float(found[1].replace(",", "")), found[2]) if found else (0.0, "")
     if unit == "%":
         value, unit = (value / 100 if value <= 100 else 0.0), ""
     if not unit and 0 < value <= 1:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-import time
+import statistics
+from functools import cached_property
 from itertools import combinations
-from typing import TYPE_CHECKING, Any, Final
+from time import perf_counter
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import numpy as np
 import torch
@@ -12,108 +14,137 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
 from structlearn.budget.cost_model import CostModel, Term
-from structlearn.budget.measures import Measure, flop_terms, parameter_terms
+from structlearn.budget.measures import Measure, flop_terms, parameter_terms, widths_of
 from structlearn.structure import Plan
 from structlearn.torch_utils.example_inputs import KeywordArguments, call_with_arguments, example_arguments
 from structlearn.torch_utils.flop_count import batch_size_of
-from structlearn.torch_utils.model_copy import copy_model
-from structlearn.torch_utils.restore_state import preserve_rng_state
+from structlearn.torch_utils.restore_state import preserve_python_rng_state, preserve_rng_state
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from numpy.typing import NDArray
 
+    from structlearn.budget.measures import PrunedCopy
     from structlearn.structure import Structure
     from structlearn.torch_utils.example_inputs import Example
 
-SECONDS_PER_MODEL: Final = 0.1
-MIN_ROUNDS: Final = 7
-"""A model is timed for this long, and at least this often."""
-TRIAL_FRACTIONS: Final = ((0.75, 0.75), (0.5, 0.5), (0.25, 0.25), (0.0, 0.0), (1.0, 0.25), (0.25, 1.0))
+
+class Effort(NamedTuple):
+    """How long models are timed: until both numbers are reached."""
+
+    seconds_per_model: float
+    rounds: int
+
+
+PRECISE: Final = Effort(0.15, 5)
+"""For the measurements that decide whether a budget is met."""
+ROUGH: Final = Effort(0.02, 2)
+"""For those that only plan a cut."""
+BURST_SECONDS: Final = 0.003
+"""In each round, a model is called repeatedly for this long, so that a small one is not timed with cold caches."""
+TRIAL_FRACTIONS: Final = ((1.0, 1.0), (0.75, 0.75), (0.5, 0.5), (0.25, 0.25), (0.0, 0.0), (1.0, 0.25), (0.25, 1.0))
 """The widths of the models to which the estimate is fitted, in the first and in the second half of the sets."""
 
 
 class Latency(Measure):
     """The seconds of a forward pass in evaluation mode.
 
-    The estimate is a weighted sum of FLOPs, activations and parameters, fitted to the times of a few narrower copies.
-    It only ranks the layers: each cut starts from a measurement, and the last one is verified by measurements.
+    A measurement needs the device's memory for one copy of the weights, or for two if the budget is a fraction.
 
     Args:
         structure: The structure of the uncut model.
+        pruned_copy: Makes the models that are timed.
         example: A batch on the model's device, or a tuple or dict of its arguments.
         batch_size: The number of samples in a timed batch; None: that of the example.
         relative: Whether the budget is a fraction. Each model is then timed in turns with a copy of the uncut one, so
             that a device that has become faster or slower, or another device after a resume, does not change the ratio.
+            That copy waits in the host's memory.
     """
 
     margin = 0.02
 
-    def __init__(self, structure: Structure, example: Example, batch_size: int | None, *, relative: bool) -> None:
-        model = structure.model
-        self._arguments = _with_batch_size(example_arguments(model, example), batch_size)
-        self._device = next(model.parameters()).device
-        uncut = copy_model(model)
-        self.full = self._seconds([uncut])[0]
-        self._uncut: nn.Module | None = uncut
-        flops, _ = flop_terms(model, example)
-        tensors = structure.tensors()
-        activations = [
-            Term(each.tensor, each.cost / tensors[each.tensor][0].numel(), outputs_only=True) for each in flops
-        ]
-        self.estimate = self._fit(structure, [flops, activations, parameter_terms(model)])
+    def __init__(
+        self, structure: Structure, pruned_copy: PrunedCopy, example: Example, batch_size: int | None, *, relative: bool
+    ) -> None:
+        super().__init__(pruned_copy)
+        self._structure, self._example = structure, example
+        self._arguments = _with_batch_size(example_arguments(structure.model, example), batch_size)
+        self._device = next(structure.model.parameters()).device
+        uncut = pruned_copy(Plan())
+        (self.full,) = self._seconds([uncut], PRECISE)
         self._uncut = uncut.cpu() if relative else None
 
-    def size(self, model: nn.Module) -> float:
-        """Time the model."""
+    def size(self, model: nn.Module, effort: Effort = PRECISE) -> float:
+        """Time a model, which must be a copy in evaluation mode."""
         if self._uncut is None:
-            return self._seconds([model])[0]
-        seconds, of_uncut = self._seconds([model, copy_model(self._uncut).to(self._device)])
+            return self._seconds([model], effort)[0]
+        try:
+            seconds, of_uncut = self._seconds([model, self._uncut], effort)
+        finally:
+            self._uncut.cpu()
         return self.full * seconds / of_uncut
 
     def current(self, structure: Structure) -> float:
-        """Time a copy of the model."""
-        return self.size(copy_model(structure.model))
+        """Time a copy of the model briefly."""
+        return self.size(self._pruned_copy(Plan()), ROUGH)
 
-    def _fit(self, structure: Structure, parts: Sequence[Sequence[Term]]) -> CostModel:
-        """Return the weighted sum of the parts, and of a constant, that best predicts the times of narrower models."""
-        full = np.array(list(structure.widths.values()))
-        trials, seconds = [full], [self.full]
+    @cached_property
+    def estimate(self) -> CostModel:
+        """A weighted sum of FLOPs, activations, parameters and a constant, fitted to the times of narrower copies.
+
+        It only ranks the layers: each cut starts from a measurement, and the last one is verified by measurements. It
+        is fitted when the first cut is planned, so other ranks and a training resumed after its cuts spend no time.
+        """
+        structure = self._structure
+        flops, _ = flop_terms(structure.model, self._example)
+        tensors, current = structure.tensors(), widths_of(structure)
+        activations = [
+            Term(each.tensor, each.cost / tensors[each.tensor][0].numel(), outputs_only=True) for each in flops
+        ]
+        parts = [flops, activations, parameter_terms(structure.model)]
+        models, rows = [CostModel(structure, terms) for terms in parts], []
         for early, late in TRIAL_FRACTIONS:
-            fractions = np.where(np.arange(len(full)) < len(full) / 2, early, late)
-            widths = np.minimum(full, np.maximum(1, np.round(full * fractions / 8) * 8)).astype(np.int64)
-            trial = structure.of(copy_model(structure.model))
-            trial.apply(Plan({name: tuple(range(width)) for name, width in zip(trial.widths, widths, strict=True)}))
-            trials.append(widths)
-            seconds.append(self.size(trial.model))
-        models = [CostModel(structure, terms) for terms in parts]
-        features = np.array([[*(model(widths) for model in models), 1.0] for widths in trials])
-        *factors, constant = _non_negative_fit(features / np.array(seconds)[:, None])
+            fractions = np.where(np.arange(len(current)) < len(current) / 2, early, late)
+            widths = np.minimum(current, np.maximum(1, np.ceil(current * fractions / 8) * 8)).astype(np.int64)
+            plan = Plan({name: tuple(range(width)) for name, width in zip(structure.widths, widths, strict=True)})
+            seconds = self.size(self._pruned_copy(plan), ROUGH)
+            rows.append(np.array([*(model(widths) for model in models), 1.0]) / seconds)
+        *factors, constant = _non_negative_fit(np.array(rows))
         terms = [
             term._replace(cost=term.cost * factor) for each, factor in zip(parts, factors, strict=True) for term in each
         ]
         return CostModel(structure, terms, constant)
 
     @torch.no_grad()
-    def _seconds(self, models: Sequence[nn.Module]) -> list[float]:
-        """Time models in turns. Return the lower quartile of each one's times: other processes only add time."""
+    def _seconds(self, models: Sequence[nn.Module], effort: Effort) -> list[float]:
+        """Time models in turns. Return the lower quartile of each one's rounds: other processes only add time."""
         rounds: list[list[float]] = []
-        with preserve_rng_state(self._device):
-            for model in models:  # the first call of a new shape selects kernels
-                self._time_call(model)
-            end = time.perf_counter() + SECONDS_PER_MODEL * len(models)
-            while len(rounds) < MIN_ROUNDS or time.perf_counter() < end:
-                rounds.append([self._time_call(model) for model in models])
+        with preserve_rng_state(self._device), preserve_python_rng_state():
+            for model in models:
+                # `to` also puts the copied weights of a recurrent layer in one block, as cuDNN needs them.
+                self._time_call(model.to(self._device))  # the first call of a new shape selects kernels
+            end = perf_counter() + effort.seconds_per_model * len(models)
+            while len(rounds) < effort.rounds or perf_counter() < end:
+                rounds.append([self._time_burst(model) for model in models])
         return [float(each) for each in np.quantile(rounds, 0.25, axis=0)]
 
+    def _time_burst(self, model: nn.Module) -> float:
+        times, end = [self._time_call(model)], perf_counter() + BURST_SECONDS
+        while times[0] < BURST_SECONDS and perf_counter() < end:
+            times.append(self._time_call(model))
+        return statistics.median(times)
+
     def _time_call(self, model: nn.Module) -> float:
-        device_module = torch.get_device_module(self._device)
-        device_module.synchronize()
-        start = time.perf_counter()
+        self._synchronize()
+        start = perf_counter()
         call_with_arguments(model, self._arguments)
-        device_module.synchronize()
-        return time.perf_counter() - start
+        self._synchronize()
+        return perf_counter() - start
+
+    def _synchronize(self) -> None:
+        if self._device.type != "cpu":
+            torch.accelerator.synchronize(self._device)
 
 
 def _non_negative_fit(features: NDArray[np.float64]) -> list[float]:

@@ -4,72 +4,110 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from math import isclose
+from typing import TYPE_CHECKING, TypeAlias
 
 import numpy as np
+from torch import nn
 
 from structlearn.budget.cost_model import CostModel, Term
+from structlearn.structure import Plan
 from structlearn.torch_utils.flop_count import count_flops, flops_by_module
 
 if TYPE_CHECKING:
-    from torch import nn
-
+    from structlearn.budget.cost_model import Widths
     from structlearn.structure import Structure
     from structlearn.torch_utils.example_inputs import Example
 
+PrunedCopy: TypeAlias = Callable[[Plan], nn.Module]
+"""Returns a copy of the model as it would be exported after one more cut, in evaluation mode."""
+WEIGHT_NORM_SCALES = ("_g", ".original0")
+"""Endings of the names of weight normalization's magnitudes, which take no part in a layer's product."""
+
 
 class Measure(ABC):
-    """A way to measure the size of a model. It is created for the uncut model.
+    """A way to measure the size of a model as it is exported. It is created for the uncut model.
 
     Attributes:
         full: The size of the uncut model.
-        estimate: The size for any widths, approximately.
         margin: The fraction of a budget that is left free for errors of measurement.
     """
 
     full: float
-    estimate: CostModel
     margin = 0.0
+
+    def __init__(self, pruned_copy: PrunedCopy) -> None:
+        self._pruned_copy = pruned_copy
+
+    @property
+    @abstractmethod
+    def estimate(self) -> CostModel:
+        """The size for any widths, approximately and up to a factor."""
 
     @abstractmethod
     def size(self, model: nn.Module) -> float:
-        """Return the size of the model or of a pruned copy of it."""
+        """Return the size of an exported model."""
+
+    def size_after(self, plan: Plan) -> float:
+        """Return the size that the model would have after a cut."""
+        return self.size(self._pruned_copy(plan))
+
+    @abstractmethod
+    def current(self, structure: Structure) -> float:
+        """Return the model's size well enough to plan a cut."""
+
+
+class Count(Measure):
+    """A measure that has the same value every time, and whose estimate is exact for most models."""
+
+    def __init__(self, structure: Structure, pruned_copy: PrunedCopy, estimate: CostModel) -> None:
+        super().__init__(pruned_copy)
+        self._estimate, self.full = estimate, self.size_after(Plan())
+        self._is_exported_as_trained = isclose(estimate(widths_of(structure)), self.full, abs_tol=0.5)
+
+    @property
+    def estimate(self) -> CostModel:
+        """The size of the model that is trained, which includes what methods have added to it."""
+        return self._estimate
 
     def current(self, structure: Structure) -> float:
-        """Return the model's size well enough to plan a cut that is not the last."""
-        return self.estimate(np.array(list(structure.widths.values())))
+        """Return the estimate, or count an exported copy if that differs, as it does with Alrao's heads."""
+        return self.estimate(widths_of(structure)) if self._is_exported_as_trained else self.size_after(Plan())
 
 
-class Parameters(Measure):
+class Parameters(Count):
     """The number of parameters."""
 
-    def __init__(self, structure: Structure) -> None:
-        self.full = self.size(structure.model)
-        self.estimate = CostModel(structure, parameter_terms(structure.model))
+    def __init__(self, structure: Structure, pruned_copy: PrunedCopy) -> None:
+        super().__init__(structure, pruned_copy, CostModel(structure, parameter_terms(structure.model)))
 
     def size(self, model: nn.Module) -> float:
         """Count the parameters."""
         return sum(each.numel() for each in model.parameters())
 
 
-class Flops(Measure):
+class Flops(Count):
     """The FLOPs of the forward pass for one sample.
 
     Raises:
         ValueError: torch's counter finds none.
     """
 
-    def __init__(self, structure: Structure, example: Example) -> None:
+    def __init__(self, structure: Structure, pruned_copy: PrunedCopy, example: Example) -> None:
         self._example = example
-        terms, constant = flop_terms(structure.model, example)
-        self.full = round(constant + sum(term.cost for term in terms))
+        super().__init__(structure, pruned_copy, CostModel(structure, *flop_terms(structure.model, example)))
         if not self.full:
             raise ValueError("it has no matrix product or convolution, so no FLOPs are counted; limit its parameters")
-        self.estimate = CostModel(structure, terms, constant)
 
     def size(self, model: nn.Module) -> float:
         """Count the FLOPs."""
         return count_flops(model, self._example)
+
+
+def widths_of(structure: Structure) -> Widths:
+    """Return the current widths."""
+    return np.array(list(structure.widths.values()))
 
 
 def parameter_terms(model: nn.Module) -> list[Term]:
@@ -78,16 +116,36 @@ def parameter_terms(model: nn.Module) -> list[Term]:
 
 
 def flop_terms(model: nn.Module, example: Example) -> tuple[list[Term], float]:
-    """Divide each module's FLOPs among its weights. Return these terms, and the FLOPs of modules without weights."""
+    """Divide each module's FLOPs among its weights. Return these terms, and the FLOPs of modules without weights.
+
+    A module also computes with the weights of submodules that it never calls, such as a ParameterList. If it has no
+    other weights, it takes those of submodules without FLOPs: a parametrization, or an embedding that it multiplies by.
+    """
     flops = flops_by_module(model, example)
     first_name = {each: name for name, each in model.named_parameters()}
-    weights, entries = [], Counter[str]()
-    for name, weight in model.named_parameters(remove_duplicate=False):
-        owner = name.rpartition(".")[0]
-        while owner not in flops:  # a module that is never called, such as a ParameterList
-            owner = owner.rpartition(".")[0]
-        if weight.dim() > 1 and weight.numel() and flops[owner]:
-            weights.append((owner, weight))
-            entries[owner] += weight.numel()
+    weights = [
+        (owner, weight)
+        for owner, module in model.named_modules()
+        for name, weight in module.named_parameters(owner, recurse=False)
+        if weight.dim() > 1 and weight.numel() and not _is_weight_norm_scale(name, weight)
+    ]
+    weights = [(_nearest(owner, flops.__contains__), weight) for owner, weight in weights]
+    busy, have_weights = {name for name, count in flops.items() if count}, {owner for owner, _ in weights}
+    idle = [(_nearest(owner, busy.__contains__), weight) for owner, weight in weights if owner not in busy]
+    weights = [each for each in weights + [each for each in idle if each[0] not in have_weights] if each[0] in busy]
+    entries = Counter[str]()
+    for owner, weight in weights:
+        entries[owner] += weight.numel()
     terms = [Term(first_name[weight], flops[owner] * weight.numel() / entries[owner]) for owner, weight in weights]
     return terms, sum(count for owner, count in flops.items() if owner not in entries)
+
+
+def _is_weight_norm_scale(name: str, weight: nn.Parameter) -> bool:
+    return name.endswith(WEIGHT_NORM_SCALES) and weight.numel() == max(weight.shape)
+
+
+def _nearest(module: str, fits: Callable[[str], bool]) -> str:
+    """Return the name of a module or of its nearest ancestor that fits; at last that of the whole model."""
+    while module and not fits(module):
+        module = module.rpartition(".")[0]
+    return module

@@ -2,29 +2,39 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
+from functools import partial
 from itertools import pairwise
-from typing import TYPE_CHECKING, Final
+from math import inf
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 import numpy as np
 
 from structlearn.budget.allocation import TOLERANCE, Allocation
 from structlearn.budget.latency import Latency
-from structlearn.budget.measures import Flops, Measure, Parameters
+from structlearn.budget.measures import Flops, Measure, Parameters, widths_of
+from structlearn.process_group import Collectives
 from structlearn.sizes import Size, format_size
 from structlearn.structure import Plan
 from structlearn.torch_utils.model_copy import copy_model
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
-    from torch import Tensor
+    from numpy.typing import NDArray
+    from torch import Tensor, nn
 
-    from structlearn.budget.cost_model import Widths
+    from structlearn.budget.cost_model import CostModel, Widths
+    from structlearn.budget.measures import PrunedCopy
     from structlearn.structure import Structure
     from structlearn.torch_utils.example_inputs import Example
 
+Importances: TypeAlias = "Sequence[NDArray[np.float64]]"
+"""For each set, the importance of its units in descending order."""
 MAX_TRIALS: Final = 8
 """The number of pruned copies that the last cut measures at most. It takes one if the estimate is exact."""
+MAX_STEPS: Final = 24
+"""The steps of its search, which include those that arrive at widths that were measured before."""
 
 
 class SizeLimit:
@@ -36,12 +46,14 @@ class SizeLimit:
         sizes: The sizes, all of one measure, from the largest to the smallest.
         multiple: Widths are multiples of this; None: see :class:`~structlearn.budget.allocation.Allocation`.
         batch_size: The batch size at which latency is measured; None: that of the example.
+        pruned_copy: Makes the models that are measured, if the exported model differs from the one that is trained.
 
     Attributes:
         limits: The sizes in the measure's unit.
 
     Raises:
-        ValueError: the sizes do not fall, or the model cannot be made that small.
+        ValueError: the sizes do not fall, or the model cannot be made that small. In a torch.distributed group, rank
+            0's latency decides for all.
     """
 
     def __init__(
@@ -52,18 +64,26 @@ class SizeLimit:
         *,
         multiple: int | None = None,
         batch_size: int | None = None,
+        pruned_copy: PrunedCopy | None = None,
     ) -> None:
         self.structure, self.sizes, self._multiple = structure, list(sizes), multiple
-        last = sizes[-1]
+        last, pruned_copy = sizes[-1], pruned_copy or partial(_pruned_copy, structure)
         self.measure: Measure
         if last.measure == "latency":
-            self.measure = Latency(structure, example, batch_size, relative=last.relative)
+            relative = any(each.relative for each in sizes)
+            self.measure = Latency(structure, pruned_copy, example, batch_size, relative=relative)
+        elif last.measure == "flops":
+            self.measure = Flops(structure, pruned_copy, example)
         else:
-            self.measure = Flops(structure, example) if last.measure == "flops" else Parameters(structure)
+            self.measure = Parameters(structure, pruned_copy)
+        fewest = {name: tuple(range(min(size, multiple or 1))) for name, size in structure.widths.items()}
+        smallest = self.measure.size_after(Plan(fewest))
+        if last.measure == "latency":
+            collectives = Collectives(next(structure.model.parameters()).device)
+            self.measure.full, smallest = collectives.agree([self.measure.full, smallest])
         self.limits = [each.value * (self.measure.full if each.relative else 1) for each in sizes]
         if any(later >= earlier for earlier, later in pairwise(self.limits)):
             raise ValueError(f"the sizes are {'; '.join(map(self.describe, self.limits))}; give them in falling order")
-        smallest = self._size_after(self._smallest_plan())
         if smallest > self.limits[-1]:
             units = "one unit" if (multiple or 1) == 1 else f"{multiple} units"
             raise ValueError(
@@ -85,7 +105,7 @@ class SizeLimit:
         """
         scores = {name: importance[name].detach().double().cpu().numpy() for name in self.structure.widths}
         orders = {name: np.argsort(-each, kind="stable") for name, each in scores.items()}
-        allocation = Allocation(self.measure.estimate, [scores[name][orders[name]] for name in scores], self._multiple)
+        ranked = [scores[name][orders[name]] for name in scores]
 
         def plan_of(widths: Widths) -> Plan:
             pairs = zip(orders.items(), widths, strict=True)
@@ -93,32 +113,69 @@ class SizeLimit:
                 {name: tuple(sorted(order[:width].tolist())) for (name, order), width in pairs if width < len(order)}
             )
 
-        estimated = self.measure.estimate(np.array(list(self.structure.widths.values())))
-        ratio = limit * (1 - self.measure.margin) / self.measure.current(self.structure)
+        estimate = self.measure.estimate
+        aim = limit * (1 - 1.5 * self.measure.margin)  # the middle of the sizes that are accepted, if they vary
+        estimated, ratio = estimate(widths_of(self.structure)), aim / self.measure.current(self.structure)
         if cuts_left > 1:
-            return plan_of(allocation.approach(estimated * ratio ** (1 / cuts_left)))
-        # The estimate may be off, so bisect its limit until a pruned copy is measured within the tolerance.
-        low, guess, high = 0.0, estimated * ratio, estimated
-        best = plan_of(allocation.fit(low))
-        for _ in range(MAX_TRIALS):
-            plan = plan_of(allocation.fit(guess))
-            size = self._size_after(plan)
-            if size > limit * (1 - self.measure.margin):
-                high = min(guess, high)
-            elif not plan or size >= (1 - TOLERANCE) * limit:
-                return plan
-            else:
-                best, low = plan, guess
-            guess = (low + high) / 2 if low else high * 0.8
-        return best
-
-    def _smallest_plan(self) -> Plan:
-        return Plan(
-            {name: tuple(range(min(size, self._multiple or 1))) for name, size in self.structure.widths.items()}
+            return plan_of(Allocation(estimate, ranked, self._multiple).approach(estimated * ratio ** (1 / cuts_left)))
+        return plan_of(
+            self._search(ranked, lambda widths: self.measure.size_after(plan_of(widths)), limit, aim, estimated * ratio)
         )
 
-    def _size_after(self, plan: Plan) -> float:
-        """Measure a copy of the model that is pruned as planned."""
-        trial = self.structure.of(copy_model(self.structure.model))
-        trial.apply(plan)
-        return self.measure.size(trial.model)
+    def _search(
+        self, ranked: Importances, size_of: Callable[[Widths], float], limit: float, aim: float, guess: float
+    ) -> Widths:
+        """Return widths whose measured size meets the limit. The estimate may be off, so search for its limit."""
+        estimate, current, multiple = self.measure.estimate, widths_of(self.structure), self._multiple
+        best, best_size = np.minimum(current, multiple or 1), 0.0  # these are known to meet the limit
+        low, high = 0.0, inf
+        sizes: dict[bytes, float] = {}
+        for _ in range(MAX_STEPS):
+            widths = Allocation(estimate, ranked, multiple).fit(guess)
+            if estimate(widths) < (1 - TOLERANCE) * guess:
+                widths = _trade_units(estimate, ranked, widths, guess, multiple or 1)
+            if (key := widths.tobytes()) in sizes and multiple is None:
+                multiple = 1  # the preferred widths are too far apart
+                continue
+            if key not in sizes:
+                if len(sizes) == MAX_TRIALS:
+                    break
+                sizes[key] = size_of(widths)
+            if sizes[key] > limit * (1 - self.measure.margin):
+                high = min(guess, estimate(widths))
+            elif sizes[key] >= (1 - TOLERANCE) * limit or (widths == current).all():
+                return widths
+            else:
+                low = estimate(widths) if multiple is None else guess
+                if sizes[key] > best_size:
+                    best, best_size = widths, sizes[key]
+            if not low:  # a step that is too long is cheaper than several that are too short
+                guess = high * min(0.98, (aim / sizes[key]) ** 2)
+            else:
+                guess = guess * aim / sizes[key] if high == inf else (low + high) / 2
+        return best
+
+
+def _trade_units(cost: CostModel, ranked: Importances, widths: Widths, limit: float, step: int) -> Widths:
+    """Widen one set by a step and narrow another, if that comes within the tolerance, where no step alone fits."""
+    trades = []
+    for wide in (number for number, each in enumerate(ranked) if widths[number] < len(each)):
+        for narrow in set(range(len(widths))) - {wide}:
+            trial = widths.copy()
+            trial[wide] = min(len(ranked[wide]), trial[wide] + step)
+            options = np.arange(step, widths[narrow], step)
+            fitting = bisect_right(options, limit, key=partial(_cost_with, cost, trial, narrow))
+            if fitting and _cost_with(cost, trial, narrow, options[fitting - 1]) >= (1 - TOLERANCE) * limit:
+                trial[narrow] = options[fitting - 1]
+                trades.append(trial)
+    return max(trades, key=lambda trial: sum(e[:n].sum() for e, n in zip(ranked, trial, strict=True)), default=widths)
+
+
+def _cost_with(cost: CostModel, widths: Widths, index: int, width: int) -> float:
+    return cost(np.where(np.arange(len(widths)) == index, width, widths))
+
+
+def _pruned_copy(structure: Structure, plan: Plan) -> nn.Module:
+    trial = structure.of(copy_model(structure.model))
+    trial.apply(plan)
+    return trial.model

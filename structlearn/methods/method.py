@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from structlearn.regularizers import Regularizer
     from structlearn.sparse.weight_scores import Batches
     from structlearn.step_hook import StepHook
-    from structlearn.structure import Example, Structure
+    from structlearn.structure import Example, Plan, Structure
 
 Task = Literal["classification", "regression", "sequence", "multilabel", "segmentation", "custom"]
 DEFAULT_SHARE: Final = 0.1
@@ -40,6 +40,8 @@ class Setting:
     """Number of optimizer steps in the whole training, or None if it is not known."""
     batch_size: int | None = None
     """Number of samples in one rank's training batch, or None if it is not known."""
+    pruned_copy: "Callable[[Plan], nn.Module] | None" = None
+    """For a pruner: returns a copy of the model as it would be exported after one more cut."""
 
     @property
     def example(self) -> "Example":

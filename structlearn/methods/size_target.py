@@ -87,15 +87,23 @@ class SizeTarget:
     def _earlier_sizes(self) -> tuple[float | str, ...]:
         return ()
 
+    def cut_schedule(self, steps: int | None) -> "CutSchedule":
+        """Return the schedule for a training of this length, if it is known. Raise ValueError for bad options."""
+        from structlearn.budget import CutSchedule
+
+        return CutSchedule.of(steps, self.until_step, len(self.target_sizes()))
+
     def limit_and_schedule(self, structure: "Structure", setting: "Setting") -> "tuple[SizeLimit, CutSchedule]":
         """Return the arguments of a :class:`~structlearn.budget.StepPruner` for the uncut model."""
-        from structlearn.budget import CutSchedule, SizeLimit
+        from structlearn.budget import SizeLimit
         from structlearn.pruning.pruner import check_has_units
         from structlearn.torch_utils.example_inputs import arguments_to_device, example_arguments
 
         check_has_units(structure)
-        sizes, model = self.target_sizes(), structure.model
-        schedule = CutSchedule.of(setting.steps, self.until_step, len(sizes))
+        sizes, schedule, model = self.target_sizes(), self.cut_schedule(setting.steps), structure.model
         example = arguments_to_device(example_arguments(model, setting.example), next(model.parameters()).device)
         batch_size = self.latency_batch_size or setting.batch_size
-        return SizeLimit(structure, example, sizes, multiple=self.multiple_of, batch_size=batch_size), schedule
+        limit = SizeLimit(
+            structure, example, sizes, multiple=self.multiple_of, batch_size=batch_size, pruned_copy=setting.pruned_copy
+        )
+        return limit, schedule

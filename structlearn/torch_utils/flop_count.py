@@ -14,7 +14,7 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import FlopCounterMode
 
 from structlearn.torch_utils.example_inputs import Example, KeywordArguments, call_with_arguments, example_arguments
-from structlearn.torch_utils.restore_state import preserve_rng_state
+from structlearn.torch_utils.restore_state import trial_pass
 from structlearn.torch_utils.train_eval_modes import evaluating
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ def count_flops(model: nn.Module, example: Example) -> int:
     """Return the FLOPs of a model's forward pass for one sample, in evaluation mode.
 
     As in ``torch.utils.flop_counter``, only matrix products, convolutions and attention count, and a multiplication
-    with its addition is two FLOPs.
+    with its addition is two FLOPs. The model's state and all random generators are left as they were.
 
     Args:
         model: The model.
@@ -35,7 +35,6 @@ def count_flops(model: nn.Module, example: Example) -> int:
     return round(sum(flops_by_module(model, example).values()))
 
 
-@torch.no_grad()
 def flops_by_module(model: nn.Module, example: Example) -> dict[str, float]:
     """Return the FLOPs for one sample of each module that is called, without those of the modules that it calls."""
     arguments = example_arguments(model, example)
@@ -57,10 +56,18 @@ def flops_by_module(model: nn.Module, example: Example) -> dict[str, float]:
         add_to_running_module()
         running.pop()
 
-    with ExitStack() as stack, evaluating(model), preserve_rng_state(model), _countable_kernels():
+    def stop_gradients(*_: Any) -> None:
+        torch.set_grad_enabled(False)
+
+    with trial_pass(model), evaluating(model), _countable_kernels(), ExitStack() as stack:
+        # The model's own hooks run with gradients: without, that of `auto` would recompute BatchNorm statistics.
+        if isinstance(model, torch.jit.ScriptModule):  # scripted modules take no hooks
+            stop_gradients()
+        else:
+            stack.callback(model.register_forward_pre_hook(stop_gradients).remove)
         for name, module in model.named_modules():
-            if name and not isinstance(module, torch.jit.ScriptModule):  # scripted modules take no hooks
-                stack.callback(module.register_forward_pre_hook(partial(enter, name)).remove)
+            if name and not isinstance(module, torch.jit.ScriptModule):
+                stack.callback(module.register_forward_pre_hook(partial(enter, name), prepend=True).remove)
                 stack.callback(module.register_forward_hook(leave).remove)
         with counter:
             call_with_arguments(model, arguments)

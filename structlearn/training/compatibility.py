@@ -89,8 +89,13 @@ def check_methods(methods: Sequence[Method], *, criterion: bool) -> None:
 
 
 def check_options(methods: Sequence[Method], model: nn.Module, setting: Setting) -> None:
-    """Raise ValueError if one option of a method overrides another; warn of options that have no effect."""
+    """Raise ValueError if options of a method contradict each other; warn of options that have no effect."""
     for each in methods:
+        if isinstance(each, UnitRemoval) and each.size_target is not None:
+            try:
+                each.size_target.cut_schedule(setting.steps)
+            except ValueError as error:
+                raise ValueError(f"{each.name}: {error}") from None
         for option, reason in each.overridden_options():
             raise ValueError(f"{each.name}: {option}: {reason}")
         for option, reason in each.unused_options(lambda: setting.keeps(model)):

@@ -23,7 +23,7 @@ class Epoch(NamedTuple):
     """Result of :meth:`structlearn.Training.end_epoch`."""
 
     changed: bool
-    """Whether units were removed. Recreate any wrapper (DistributedDataParallel) then, or its next steps fail."""
+    """Whether units were removed. Recreate any wrapper (DistributedDataParallel) then that is not from `run.wrap`."""
     best: bool
     """Whether this was the best epoch so far: keep a copy of the model, by ``run.export_model()``.
 

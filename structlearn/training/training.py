@@ -8,7 +8,9 @@ from __future__ import annotations
 import copy
 import logging
 import warnings
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any
 
@@ -17,7 +19,7 @@ from torch import Tensor, nn
 
 from structlearn.alrao import Alrao
 from structlearn.budget import StepPruner
-from structlearn.methods.method import unwrap_alrao
+from structlearn.checks import check_count
 from structlearn.methods.sparsity import Sparsity
 from structlearn.methods.unit_pruning import UnitPruning, UnitRemoval
 from structlearn.process_group import Collectives, broadcast_value
@@ -26,7 +28,6 @@ from structlearn.pruning.cut_decision import Decision
 from structlearn.schedule_free import ScheduleFreeAdamW, ScheduleFreeAverage
 from structlearn.sparse.sparsifier import reset_optimizer_state
 from structlearn.structure import Plan, Structure, verify
-from structlearn.structure.cut_copies import deep_copy
 from structlearn.structure.plan import plan_between
 from structlearn.torch_utils.example_inputs import Example, arguments_to_device, example_arguments
 from structlearn.training.averaged_evaluation import AveragedEvaluation
@@ -41,17 +42,18 @@ from structlearn.training.epoch_end import Epoch, EpochTracker
 from structlearn.training.method_setup import attach_regularizers, convert_model, create_step_hooks
 from structlearn.training.model_conventions import is_causal_language_model
 from structlearn.training.model_copies import ModelCopies
+from structlearn.training.model_export import ModelExporter
 from structlearn.training.optimizer_factory import create_optimizer
 from structlearn.training.optimizer_hooks import OptimizerHooks
-from structlearn.training.plain import export_or_warn
 from structlearn.training.size_models import SizeModels
 from structlearn.training.state_check import check_state_fits
-from structlearn.training.step_cuts import cut_between_steps, cut_copy_to_budget
+from structlearn.training.step_cuts import StepCuts
 from structlearn.training.training_loss import TrainingLoss
-from structlearn.training.uncut_teacher import copy_teacher_if_due, find_self_distillation
+from structlearn.training.uncut_teacher import find_self_distillation
+from structlearn.training.wrappers import ModelWrappers, WrappedModel
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from torch.optim import Optimizer
 
@@ -74,7 +76,7 @@ class Training:
     Everything else runs in the optimizer's own hooks, right before and right after each step. So gradient accumulation,
     clipping, a GradScaler, and wrappers such as Lightning's work unchanged.
 
-    The ranks of a torch.distributed group are assumed to train one model synchronously (DistributedDataParallel).
+    The ranks of a torch.distributed group are assumed to train one model synchronously (see :meth:`wrap`).
 
     Args:
         model: The model; it is modified in place.
@@ -106,15 +108,16 @@ class Training:
         self.methods = sorted(methods, key=lambda each: each.last - each.first)
         self.setting, self._seed = setting, seed
         self.model = model = convert_model(model, self.methods, setting, seed)
-        self._has_forward = "forward" in vars(unwrap_alrao(model))
         self.regularizers = attach_regularizers(model, self.methods, setting)
         self.acting: list[StepHook] = []
-        self._copies = ModelCopies(model)
+        self._copies, self._wrappers = ModelCopies(model), ModelWrappers(model)
+        self._exporter = ModelExporter(model, self.regularizers, self._copyable)
         self._optimizer: Optimizer | None = None
         self._manual_updates = ManualUpdateDetector(model, "")
         self._tracker = EpochTracker()
         self._evaluation: AveragedEvaluation | None = None
         self._sizes: SizeModels | None = None
+        self._step_cuts: StepCuts | None = None
         self._initial_lrs: list[dict[str, Any]] = []
         for each in (each for each in self.methods if isinstance(each, Sparsity)):
             with attribute_errors_to(each, model):
@@ -166,15 +169,9 @@ class Training:
             raise ValueError("this training has an optimizer already; prepare the model again for another one")
         check_optimizer(optimizer, self.model, self.methods)
         self._samples = samples or self._example_on_device
-        for each in self.methods:
-            if isinstance(each, UnitRemoval):
-                with attribute_errors_to(each, self.model):
-                    self.structure = Structure(self.model, self._example_on_device())
-                    self.pruner = each.prune(self.structure, self.setting, optimizer)
-                    typical = self._samples()
-                    verify(self.model, typical[:2] if isinstance(typical, Tensor) else typical)
-                    if distillation := find_self_distillation(self.regularizers):
-                        distillation.begin()
+        if method := next((each for each in self.methods if isinstance(each, UnitRemoval)), None):
+            with attribute_errors_to(method, self.model):
+                self._create_pruner(method, optimizer)
         collectives = Collectives(self._model_device())
         of_methods, hooks = create_step_hooks(self.model, self.methods, self.setting, self.sparsifier, collectives)
         for hook in of_methods:
@@ -184,20 +181,63 @@ class Training:
         self._initial_lrs = [{"lr": copy.copy(each["lr"])} if "lr" in each else {} for each in optimizer.param_groups]
         OptimizerHooks(optimizer, self.regularizers, self.pruner, hooks)
         optimizer.register_step_post_hook(self._manual_updates.stop)
-        if cuts and isinstance(self.pruner, StepPruner):
+        if cuts and self._step_cuts is not None:
+            assert isinstance(self.pruner, StepPruner)
             self._sizes = SizeModels(self.pruner, self._export)
+            optimizer.register_step_post_hook(self._step_cuts.check_first_step)
             optimizer.register_step_post_hook(self._cut_if_due)
         reserve_for_optimizer(self.model, optimizer)
         return optimizer
 
+    def _create_pruner(self, method: UnitRemoval, optimizer: Optimizer) -> None:
+        self.structure = Structure(self.model, self._example_on_device())
+        setting = replace(self.setting, pruned_copy=partial(self._exporter.pruned_copy, self.structure))
+        if method.size_target is None:
+            self.pruner = method.prune(self.structure, setting, optimizer)
+        typical = self._samples()
+        verify(self.model, typical[:2] if isinstance(typical, Tensor) else typical)
+        if method.size_target is not None:  # it runs pruned copies, which fail less clearly than `verify`
+            self.pruner = method.prune(self.structure, setting, optimizer)
+            assert isinstance(self.pruner, StepPruner)
+            self._step_cuts = StepCuts(self.pruner, method.size_target, setting, self.regularizers, self.acting)
+        if distillation := find_self_distillation(self.regularizers):
+            distillation.begin()
+
     def _cut_if_due(self, *_: Any) -> None:
-        assert isinstance(self.pruner, StepPruner)
+        assert self._step_cuts is not None
         assert self._sizes is not None
         self._sizes.keep_if_due()
-        if self.pruner.steps >= (self.pruner.next_cut or inf):
+        if self._step_cuts.is_due:
             with self._training_weights():
-                copy_teacher_if_due(self.regularizers, self.pruner, self.acting)
-                cut_between_steps(self.pruner, self.follow)
+                self._step_cuts.cut(self.follow)
+
+    def set_steps(self, steps: int) -> None:
+        """Give the number of optimizer steps, if it was not known at :func:`prepare`; call it before the first step."""
+        check_count("steps", steps)
+        if self._step_cuts is not None:
+            self._step_cuts.set_steps(steps)
+        self.setting = replace(self.setting, steps=steps)
+
+    def wrap(self, wrapper: Callable[..., nn.Module], /, *arguments: Any, **options: Any) -> WrappedModel:
+        """Return :attr:`model` in a wrapper that is rebuilt whenever the model is pruned.
+
+        Train with the result::
+
+            model = run.wrap(DistributedDataParallel, device_ids=[rank])
+            model = run.wrap(torch.compile)
+            model = run.wrap(lambda model: torch.compile(DistributedDataParallel(model)))
+
+        On the way to a size, cuts are only a few steps apart, so a compiled model runs eagerly until it has that size.
+
+        Args:
+            wrapper: A class or function that takes the model and returns a module.
+            *arguments: Its arguments after the model.
+            **options: Its arguments by name.
+        """
+        return self._wrappers.add(
+            partial(wrapper, self.model, *arguments, **options),
+            lambda: isinstance(self.pruner, StepPruner) and self.pruner.phase == "pruning",
+        )
 
     @property
     def active_optimizer(self) -> Optimizer | None:
@@ -215,6 +255,11 @@ class Training:
     def _training_weights(self) -> AbstractContextManager[None]:
         """Return a context in which the model never computes with averaged weights, and can be copied."""
         return nullcontext() if self._evaluation is None else self._evaluation.detached()
+
+    @contextmanager
+    def _copyable(self) -> Iterator[None]:
+        with self._manual_updates.detached(), self._training_weights():
+            yield
 
     def _model_device(self) -> torch.device:
         return next(self.model.parameters()).device
@@ -287,7 +332,7 @@ class Training:
         """Prune a lottery ticket further and restart its training. After the last level, do nothing and return False.
 
         Weights, running statistics, averages, the optimizer's state and its learning rate are reset. Recreate any
-        scheduler and wrapper (DistributedDataParallel). In a torch.distributed group, all ranks call this.
+        scheduler, and any wrapper that is not from :meth:`wrap`. In a torch.distributed group, all ranks call this.
 
         Args:
             batches: Batches for scores that need data; :func:`prepare` passes them for the first level.
@@ -332,7 +377,7 @@ class Training:
         """Remove all of Alrao's heads but one, together with their state in the optimizer and the methods.
 
         In a torch.distributed group, all ranks call this, and rank 0 decides for all of them. Recreate any wrapper
-        (DistributedDataParallel) afterwards.
+        that is not from :meth:`wrap` afterwards.
 
         Args:
             best: Index of the head to keep; by default the one with the highest posterior.
@@ -376,6 +421,7 @@ class Training:
         for each in self._cut_followers():
             each.absorb(shifts)
             each.follow(cut)
+        self._wrappers.follow(cut)
 
     def _cut_followers(self) -> list[StepHook]:
         return self.acting if self.sparsifier is None else [*self.acting, self.sparsifier]
@@ -408,21 +454,14 @@ class Training:
                 "structlearn.huggingface.Trainer",
                 stacklevel=2,
             )
-        return self._export(to_budget=True)
+        cut = None if self._step_cuts is None else self._step_cuts.cut_copy_to_budget
+        return self._exporter.export(self._cut_followers(), self._example_if_given(), cut)
 
-    def _export(self, *, to_budget: bool = False) -> nn.Module:
-        with self._manual_updates.detached(), self._training_weights():
-            model, regularizers = deep_copy((self.model, self.regularizers), self.model)
-        if not self._has_forward:  # accelerate has set one on the instance, which would still call the original
-            vars(model).pop("forward", None)
-            vars(unwrap_alrao(model)).pop("forward", None)
-        for each in self._cut_followers():
-            each.answer(model)
-        if to_budget and isinstance(self.pruner, StepPruner):
-            with self._training_weights():
-                cut_copy_to_budget(self.pruner, model)
-        regularizers.remove()
-        return export_or_warn(model, None if self.setting.inputs is None else self._example_on_device())
+    def _export(self) -> nn.Module:
+        return self._exporter.export(self._cut_followers(), self._example_if_given())
+
+    def _example_if_given(self) -> Example | None:
+        return None if self.setting.inputs is None else self._example_on_device()
 
     plain = export_model
 

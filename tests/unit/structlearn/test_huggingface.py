@@ -10,6 +10,7 @@ from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy
 import structlearn
 from structlearn import methods as m
 from structlearn.methods.method import Method
+from structlearn.torch_utils.flop_count import count_flops
 
 transformers = pytest.importorskip("transformers")
 
@@ -23,6 +24,7 @@ METHODS = {
     "auto": m.auto(),
     "bn_lasso": m.bn_lasso(),
     "bn_lasso_penalty": m.bn_lasso_penalty(),
+    "budget": m.budget(parameters=0.9, until_step=1),
     "clip": m.clip(norm=0.01),
     "distill": m.distill(teacher="the model itself, see prepared"),
     "dropconnect": m.dropconnect(),
@@ -175,7 +177,7 @@ def test_trainer_gives_the_weights_of_a_plain_loop_or_the_method_is_refused(kind
     weights = model.state_dict()
     torch.testing.assert_close(weights, train_by_hand(prepared(kind, METHODS[name]), kind).state_dict())
     assert not all(torch.equal(weights[key], each) for key, each in trained_without_methods(kind).items())
-    if name in {"norm", "shrinknets"}:
+    if name in {"budget", "norm", "shrinknets"}:
         assert count_parameters(model) < count_parameters(build(kind))
 
 
@@ -239,6 +241,7 @@ def test_the_best_average_is_evaluated_and_saved_with_its_zeros(kind, names, tmp
     [
         ("norm", {"eval_strategy": "no"}, "set eval_strategy"),
         ("norm", {"load_best_model_at_end": True, "save_strategy": "epoch"}, "cannot bring back the units"),
+        ("budget", {"load_best_model_at_end": True, "save_strategy": "epoch"}, "cannot bring back the units"),
         ("ema", {"label_smoothing_factor": 0.1}, "give methods.label_smoothing"),
         (
             "auto",
@@ -252,6 +255,30 @@ def test_the_best_average_is_evaluated_and_saved_with_its_zeros(kind, names, tmp
 def test_arguments_that_would_bypass_a_method_are_refused(name, options, problem, tmp_path):
     with pytest.raises(ValueError, match=problem):
         trainer_of(prepared("bert", METHODS[name]), "bert", tmp_path, **options)
+
+
+@pytest.mark.parametrize(("kind", "others"), [("bert", [m.auto()]), ("gpt2", [])])
+def test_budget_gets_its_steps_from_trainer_and_resumes_between_two_cuts(kind, others, tmp_path, caplog):
+    options = {"max_steps": 28, "gradient_accumulation_steps": 1, "eval_strategy": "no"}
+    whole, resumed = (prepared(kind, m.budget(flops=0.8), *others) for _ in range(2))
+    trainer = trainer_of(whole, kind, tmp_path, **options)
+    trainer.add_callback(SaveAfterFirstCut(whole))
+    trainer.train()
+    assert whole.pruner.schedule.stage_steps == 28
+    trainer_of(resumed, kind, tmp_path / "again", **options).train(str(next(tmp_path.glob("checkpoint-*"))))
+    torch.testing.assert_close(*(each.export_model().state_dict() for each in (whole, resumed)), rtol=0, atol=0)
+    example = samples(kind)
+    assert count_flops(resumed.export_model(), example) <= 0.8 * count_flops(build(kind), example)
+    assert "are assumed" not in caplog.text
+
+
+class SaveAfterFirstCut(transformers.TrainerCallback):
+    def __init__(self, run):
+        self.run, self.has_saved = run, False
+
+    def on_step_end(self, args, state, control, **_):
+        if self.run.pruner.progress.last_cut and not self.has_saved:
+            control.should_save = self.has_saved = True
 
 
 def test_auto_measures_the_gradient_before_trainer_clips_it_and_resumes(tmp_path):

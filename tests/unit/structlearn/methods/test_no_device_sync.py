@@ -19,7 +19,11 @@ from structlearn.training import training
 ALL = sorted(
     name for name, each in vars(methods).items() if isinstance(each, type) and issubclass(each, Method) and each.name
 )
-NEEDED = {"distill": {"teacher": nn.Sequential(nn.Flatten(), nn.Linear(64, 5))}, "swa": {"steps": 2}}
+NEEDED = {
+    "budget": {"flops": 0.5},
+    "distill": {"teacher": nn.Sequential(nn.Flatten(), nn.Linear(64, 5))},
+    "swa": {"steps": 2},
+}
 """Options without a default."""
 
 

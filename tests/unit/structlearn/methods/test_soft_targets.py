@@ -14,7 +14,7 @@ from structlearn.methods.method import Method
 ALL = sorted(
     name for name, each in vars(methods).items() if isinstance(each, type) and issubclass(each, Method) and each.name
 )
-NEEDED = {"distill": {"teacher": nn.Linear(6, 3)}, "swa": {"steps": 2}}
+NEEDED = {"budget": {"flops": 0.5}, "distill": {"teacher": nn.Linear(6, 3)}, "swa": {"steps": 2}}
 """Options without a default."""
 
 

@@ -1,0 +1,79 @@
+"""Copies of a model in training, without what its methods have added: to export it, or to measure its size."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from structlearn.alrao import Alrao
+from structlearn.methods.method import unwrap_alrao
+from structlearn.scala import Scaled
+from structlearn.shrinknets import Switch
+from structlearn.structure.cut_copies import deep_copy
+from structlearn.training.plain import export_or_warn, plain
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+    from contextlib import AbstractContextManager
+
+    from torch import nn
+
+    from structlearn.regularizers import Regularizers
+    from structlearn.step_hook import StepHook
+    from structlearn.structure import Plan, Structure
+    from structlearn.torch_utils.example_inputs import Example
+
+
+class ModelExporter:
+    """Makes independent copies of a model, which consist of standard torch layers and are in evaluation mode.
+
+    Args:
+        model: The model that is trained.
+        regularizers: Its regularizers.
+        copyable: Returns a context in which the model has its training weights, and no hooks of the training.
+    """
+
+    def __init__(
+        self, model: nn.Module, regularizers: Regularizers, copyable: Callable[[], AbstractContextManager[object]]
+    ) -> None:
+        self._model, self._regularizers, self._copyable = model, regularizers, copyable
+        self._has_forward = "forward" in vars(unwrap_alrao(model))
+
+    def export(
+        self, hooks: Iterable[StepHook], example: Example | None, cut: Callable[[nn.Module], None] | None = None
+    ) -> nn.Module:
+        """Return the trained model.
+
+        Args:
+            hooks: The step hooks, which load their averages and masks into the copy.
+            example: A batch on which folding is verified.
+            cut: Prunes the copy further.
+        """
+        model, regularizers = self._copy()
+        for each in hooks:
+            each.answer(model)
+        if cut is not None:
+            cut(model)
+        regularizers.remove()
+        return export_or_warn(model, example)
+
+    def pruned_copy(self, structure: Structure, plan: Plan) -> nn.Module:
+        """Return a model with the layers and sizes that an export would have after one more cut."""
+        model, regularizers = self._copy()
+        structure.of(model).apply(plan)
+        regularizers.remove()
+        model.eval()
+        if any(isinstance(each, Alrao | Scaled | Switch) for each in model.modules()):  # folding makes more copies
+            with suppress(ValueError):  # then an export keeps them, too
+                model = plain(model)
+        model = model.best() if isinstance(model, Alrao) else model
+        model.eval()
+        return model
+
+    def _copy(self) -> tuple[nn.Module, Regularizers]:
+        with self._copyable():
+            model, regularizers = deep_copy((self._model, self._regularizers), self._model)
+        if not self._has_forward:  # accelerate has set one on the instance, which would still call the original
+            vars(model).pop("forward", None)
+            vars(unwrap_alrao(model)).pop("forward", None)
+        return model, regularizers

@@ -1,0 +1,119 @@
+"""Wrappers that depend on the shapes of a model's parameters: DistributedDataParallel and torch.compile."""
+
+from __future__ import annotations
+
+import weakref
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final
+
+import torch
+from torch import nn
+from torch.nn.modules.module import register_module_module_registration_hook
+from torch.nn.parallel import DistributedDataParallel
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from structlearn.structure import Cut
+
+_DATA_PARALLEL: Final[weakref.WeakSet[nn.Module]] = weakref.WeakSet()
+_COMPILED: Final[weakref.WeakSet[nn.Module]] = weakref.WeakSet()
+"""All wrappers that were created since the first model was prepared. A module does not know what wraps it."""
+_STALE: Final[weakref.WeakSet[nn.Module]] = weakref.WeakSet()
+
+
+class WrappedModel(nn.Module):
+    """A model in a wrapper that is rebuilt after each cut. :meth:`structlearn.Training.wrap` creates one.
+
+    It has the attributes of the current wrapper, such as `no_sync` and `module`.
+
+    Args:
+        build: Returns a new wrapper around the model.
+        is_cut_soon: Returns whether more cuts follow within a few steps, so that compiling is not worth its time.
+    """
+
+    def __init__(self, build: Callable[[], nn.Module], is_cut_soon: Callable[[], bool]) -> None:
+        super().__init__()
+        self._build, self._is_cut_soon = build, is_cut_soon
+        self.rebuild()
+
+    def rebuild(self) -> None:
+        """Replace the wrapper. For DistributedDataParallel this is a collective operation."""
+        self._modules.pop("wrapper", None)  # so that the old one's buckets are freed first
+        with torch.enable_grad():
+            wrapper = self._build()
+        if not isinstance(wrapper, nn.Module):
+            raise TypeError(f"a wrapper takes the model and returns a module, got a {type(wrapper).__name__}")
+        self.wrapper = wrapper
+        self._is_compiled = any(each in _COMPILED for each in wrapper.modules())
+
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        """Call the wrapper."""
+        if self._is_compiled and not torch.compiler.is_compiling() and self._is_cut_soon():
+            with torch.compiler.set_stance("force_eager"):
+                return self.wrapper(*args, **kwargs)
+        return self.wrapper(*args, **kwargs)
+
+    def __getattr__(self, name: str) -> Any:
+        try:
+            return super().__getattr__(name)
+        except AttributeError:
+            if name == "wrapper" or name.startswith("_"):
+                raise
+            return getattr(self.wrapper, name)
+
+
+class ModelWrappers:
+    """Keeps the wrappers of a model valid across cuts, or makes their use an error."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        self._wrapped: list[WrappedModel] = []
+        """Strong references: ranks must rebuild the same wrappers, whenever their garbage collectors run."""
+        _watch_new_wrappers()
+
+    def add(self, build: Callable[[], nn.Module], is_cut_soon: Callable[[], bool]) -> WrappedModel:
+        """Return a new :class:`WrappedModel`."""
+        self._wrapped.append(WrappedModel(build, is_cut_soon))
+        return self._wrapped[-1]
+
+    def follow(self, cut: Cut) -> None:
+        """Invalidate all wrappers around parameters that were cut, and rebuild those of :meth:`add`."""
+        names = set(cut.names)
+        changed = {id(parameter) for parameter, name in cut.name_of.items() if name in names}
+        if not changed:
+            return
+        for wrapper in [each for each in _DATA_PARALLEL if each not in _STALE and _holds_any(each, changed)]:
+            _STALE.add(wrapper)
+            wrapper.register_forward_pre_hook(_refuse_training)
+        # torch compiles again for new shapes, but only eight times: then it runs eagerly, or fails with `fullgraph`.
+        in_place = any(getattr(each, "_compiled_call_impl", None) for each in self._model.modules())
+        if in_place or any(_holds_any(each, changed) for each in _COMPILED):
+            torch.compiler.reset()
+        for each in self._wrapped:
+            each.rebuild()
+
+
+@cache
+def _watch_new_wrappers() -> None:
+    register_module_module_registration_hook(_note_wrapper)
+
+
+def _note_wrapper(module: nn.Module, name: str, _submodule: nn.Module | None) -> None:
+    if isinstance(module, DistributedDataParallel):
+        _DATA_PARALLEL.add(module)
+    elif name == "_orig_mod":  # the class of a compiled module is private
+        _COMPILED.add(module)
+
+
+def _holds_any(wrapper: nn.Module, parameters: set[int]) -> bool:
+    return any(id(each) in parameters for each in wrapper.parameters())
+
+
+def _refuse_training(*_: Any) -> None:
+    if torch.is_grad_enabled():
+        raise RuntimeError(
+            "the model was pruned after this DistributedDataParallel wrapper was created, so the wrapper would not "
+            "average its gradients; create it with model = run.wrap(DistributedDataParallel, ...), which rebuilds it "
+            "after each cut"
+        )

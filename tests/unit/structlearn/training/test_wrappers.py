@@ -1,0 +1,108 @@
+"""DistributedDataParallel and torch.compile around a model that is cut."""
+
+import subprocess
+import sys
+
+import pytest
+import torch
+from budget_loops import prepared, problem, train
+from torch import nn
+
+from structlearn import methods as m
+
+PROGRAM = """
+import sys
+from contextlib import nullcontext
+import torch
+from torch import distributed, nn
+from torch.nn.parallel import DistributedDataParallel
+import structlearn
+from structlearn import methods as m
+
+def start(*methods):
+    torch.manual_seed(0)
+    net = nn.Sequential(nn.Linear(4, 64), nn.ReLU(), nn.Linear(64, 48), nn.ReLU(), nn.Linear(48, 3)).double()
+    run = structlearn.prepare(net, *methods, example=torch.ones(2, 4).double(), steps=12, seed=0, trained=False)
+    return run, run.optimizer()
+
+def train(run, optimizer, model, rank=0, ranks=1):
+    for step in range(12):
+        batch = torch.randn(16, 4, generator=torch.Generator().manual_seed(step)).double()
+        for part, inputs in enumerate(batch.chunk(ranks)[rank].chunk(2)):
+            with model.no_sync() if ranks > 1 and not part else nullcontext():
+                (run.loss(model(inputs), inputs[:, :3].argmax(1)) / 2).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if step % 4 == 3:
+            run.end_epoch(step)
+    assert run.structure.plan
+    return run.export_model().state_dict()
+
+METHODS = [m.budget(flops=0.3, until_step=10), m.norm(strength=1e-3, threshold=0.5)]
+alone = [train(run, optimizer, run.model) for run, optimizer in map(start, METHODS)]
+rank = int(sys.argv[2])
+distributed.init_process_group("gloo", init_method=f"file://{sys.argv[1]}/store", rank=rank, world_size=2)
+for method, expected in zip(METHODS, alone):
+    for options in ({}, {"gradient_as_bucket_view": True, "find_unused_parameters": True}):
+        run, optimizer = start(method)
+        model = run.wrap(DistributedDataParallel, **options)
+        torch.testing.assert_close(train(run, optimizer, model, rank, 2), expected)
+    run, optimizer = start(method)
+    try:
+        train(run, optimizer, DistributedDataParallel(run.model), rank, 2)
+    except RuntimeError as error:
+        assert "run.wrap(DistributedDataParallel" in str(error), error
+    else:
+        raise AssertionError("a stale wrapper was used")
+distributed.barrier()
+distributed.destroy_process_group()
+"""
+
+
+def test_two_ranks_equal_one_across_cuts_and_a_stale_wrapper_is_an_error(tmp_path, environment):
+    (tmp_path / "body.py").write_text(PROGRAM)
+    command = [sys.executable, str(tmp_path / "body.py"), str(tmp_path)]
+    ranks = [subprocess.Popen([*command, str(rank)], env=environment) for rank in range(2)]
+    try:
+        assert [each.wait(timeout=300) for each in ranks] == [0, 0]
+    finally:
+        for each in ranks:
+            each.kill()
+
+
+@pytest.mark.parametrize("way", ["wrap", "torch.compile", "in place"])
+def test_a_compiled_model_is_compiled_for_its_last_shape_and_trains_the_same(way):
+    """With `wrap` only for that one. Otherwise for each, of which torch allows only a few."""
+    task, shapes = problem(), []
+
+    class Model(nn.Sequential):  # torch does not compile its own modules in place
+        def forward(self, x):
+            return super().forward(x)
+
+    def backend(graph, inputs):
+        shapes.append({each.shape for each in inputs})
+        return graph.forward
+
+    task = task._replace(model=Model(*task.model))
+    run, eager = (prepared(task, m.budget(flops=0.2, until_step=10)) for _ in range(2))
+    optimizer, options = run.optimizer(), {"backend": backend, "fullgraph": True}
+    torch.compiler.reset()
+    if way == "in place":
+        model = run.model.compile(**options)
+    else:
+        model = run.wrap(torch.compile, **options) if way == "wrap" else torch.compile(run.model, **options)
+    with torch._dynamo.config.patch(cache_size_limit=1):
+        train(run, optimizer, task, model=model)
+    assert len(shapes) == (1 if way == "wrap" else 1 + run.structure.version)
+    assert run.model[2].weight.shape in shapes[-1]
+    train(eager, eager.optimizer(), task)
+    torch.testing.assert_close(run.export_model().state_dict(), eager.export_model().state_dict())
+
+
+def test_a_wrapped_model_switches_modes_and_needs_a_module():
+    run = prepared(problem())
+    model = run.wrap(nn.Sequential)
+    assert not model.eval().training
+    assert not run.model.training
+    with pytest.raises(TypeError, match="returns a module, got a list"):
+        run.wrap(lambda model: [model])
