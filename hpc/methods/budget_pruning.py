@@ -15,6 +15,7 @@ from structlearn.hpc.files.record import Record
 from structlearn.hpc.methods.structured_pruning import UnitCuts
 from structlearn.hpc.run_length import RunLength
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
+from structlearn.structure import Plan
 from structlearn.training import Training
 
 MAX_SHOWN_WIDTHS: Final = 12
@@ -93,7 +94,7 @@ class BudgetPruning(UnitCuts[StepPruner]):
         """Return the model's size and widths. A latency is not measured again: the last cut has just done that."""
         sizes, widths = self._pruner.limit, list(self._pruner.structure.widths.values())
         timed = sizes.sizes[0].measure == "latency"
-        size = f"at most {sizes.describe(limit)}" if timed else sizes.describe(sizes.measure.size(self._model))
+        size = f"at most {sizes.describe(limit)}" if timed else sizes.describe(sizes.measure.size_after(Plan()))
         if len(widths) <= MAX_SHOWN_WIDTHS:
             return f"{size}; widths {', '.join(map(str, widths))}"
         return f"{size}; {self._remaining_units:,} of {self._units:,} units"
