@@ -72,6 +72,14 @@ EXCHANGES = {  # and what is trained under them
     "sync, ScaLP, regularised": ("--exchange.name", "sync", *SCALP, *REGULARISED),
     "persyn, ScaLP, regularised": ("--exchange.name", "persyn", "--exchange.tau", "7", *SCALP, *REGULARISED),
     "sync, snip, regularised": ("--exchange.name", "sync", "--sparsity", "{name: snip, share: 0.9}", *REGULARISED),
+    "persyn, budget": (
+        "--exchange.name",
+        "persyn",
+        "--exchange.tau",
+        "7",
+        "--pruning",
+        "{name: budget, flops: 0.25, until_step: 50}",
+    ),
     "easgd, ScaLP": ("--exchange.name", "easgd", "--exchange.tau", "3", "--exchange.mode", "sync", *SCALP),
 }
 

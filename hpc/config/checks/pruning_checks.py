@@ -19,7 +19,7 @@ from structlearn.methods.unit_pruning import MIN_LR, UnitPruning, UnitRemoval
 def size_target_of(pruning: Method) -> tuple[str, SizeTarget | None]:
     """Return the section that names the size to prune to, and that size; None if the method has none."""
     target = pruning.size_target if isinstance(pruning, UnitRemoval) else None
-    return "pruning" if target is pruning else "pruning.target", target
+    return "pruning" if isinstance(pruning, SizeTarget) else "pruning.target", target
 
 
 def size_problems(config: Config) -> Iterator[str]:
