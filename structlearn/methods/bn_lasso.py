@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from torch import nn
     from torch.optim import Optimizer
 
-    from structlearn.pruning import Pruner
+    from structlearn.pruning.penalty_pruner import StrengthPruner
     from structlearn.structure import Structure
 
 
@@ -42,8 +42,7 @@ class bn_lasso(UnitPruning):
         """Add scalings and BatchNorms, if ``scaling`` says so."""
         return model if self.scaling is None else add_scaling(model, self.scaling, setting, batch_norm=True)
 
-    def prune(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "Pruner":
-        """Return the pruner for the model."""
+    def _pruner(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "StrengthPruner":
         from structlearn.pruning import BnLasso
 
         return BnLasso(

@@ -10,7 +10,7 @@ from structlearn.methods.unit_pruning import UnitPruning
 if TYPE_CHECKING:
     from torch.optim import Optimizer
 
-    from structlearn.pruning import Pruner
+    from structlearn.pruning.penalty_pruner import StrengthPruner
     from structlearn.structure import Structure
 
 
@@ -44,8 +44,7 @@ class norm(UnitPruning):
         """Return whether the method takes proximal steps: by default, whenever the optimizer allows them."""
         return sgd and self.penalty != "l2" if self.proximal is None else self.proximal
 
-    def prune(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "Pruner":
-        """Return the pruner for the model."""
+    def _pruner(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "StrengthPruner":
         from structlearn.pruning import Norm
 
         if self.mix is not None and self.penalty != "sparse_group_lasso":

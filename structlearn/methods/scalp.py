@@ -11,7 +11,7 @@ from structlearn.methods.unit_pruning import UnitPruning
 if TYPE_CHECKING:
     from torch.optim import Optimizer
 
-    from structlearn.pruning import Pruner
+    from structlearn.pruning.penalty_pruner import StrengthPruner
     from structlearn.structure import Structure
 
 
@@ -40,8 +40,7 @@ class scalp(UnitPruning, Scaled):
         """Return whether the method takes proximal steps."""
         return self.proximal
 
-    def prune(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "Pruner":
-        """Return the pruner for the model."""
+    def _pruner(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "StrengthPruner":
         from structlearn.pruning import ScaLP
 
         return ScaLP(

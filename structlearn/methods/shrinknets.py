@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from torch import nn
     from torch.optim import Optimizer
 
-    from structlearn.pruning import Pruner
+    from structlearn.pruning.penalty_pruner import StrengthPruner
     from structlearn.structure import Structure
 
 
@@ -57,8 +57,7 @@ class shrinknets(UnitPruning):
                 each.theta.data.fill_(1.0)
         return model
 
-    def prune(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "Pruner":
-        """Return the pruner for the model."""
+    def _pruner(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "StrengthPruner":
         from structlearn.shrinknets import ShrinkNets
 
         for option, value, rule in (("threshold", self.threshold, "threshold"), ("gamma", self.gamma, "sign_variance")):

@@ -1,18 +1,25 @@
 """Base classes of the structured pruning methods, with their common options."""
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from structlearn import method_defaults as defaults
-from structlearn.methods.method import Method
+from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Count, Flag, Positive, section
+from structlearn.methods.size_target import SizeTarget
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from torch.optim import Optimizer
 
-    from structlearn.methods.size_target import SizeTarget
+    from structlearn.pruning.penalty_pruner import StrengthPruner
+    from structlearn.pruning.pruner import BasePruner
+    from structlearn.structure import Structure
 
 MIN_LR = 1e-7
 """Learning rate below which pruning without fine-tuning ends by default (ShrinkNets draft, section 4.1.1)."""
+EPOCH_OPTIONS: Final = ("patience", "fine_tuning", "min_lr", "every_epochs", "until_epoch")
+"""The options that schedule pruning by epochs, which a `target` does by steps."""
 
 
 class UnitRemoval(Method):
@@ -55,6 +62,43 @@ class UnitPruning(UnitRemoval):
     """Last epoch of pruning, if `patience` has not ended it earlier; fine-tuning follows. null: only `patience` ends
     it. A run of three epochs or more that sets neither key prunes for 70 % of its initial `epochs`.
     """
+    target: SizeTarget | None = None
+    """A size to reach, such as ``{parameters: 0.1}``. `strength` is then only the initial value: a controller raises
+    and lowers it, and units are removed between steps. Fine-tuning without the penalty begins at the size, by default
+    after half of the steps at the latest. null: the size follows from `strength`."""
+
+    @property
+    def size_target(self) -> SizeTarget | None:
+        """The size to prune to, if any."""
+        return self.target
+
+    def overridden_options(self) -> "Iterator[tuple[str, str]]":
+        """Yield the options that were set and that `target` overrides."""
+        if self.target is None:
+            return
+        for option in EPOCH_OPTIONS:
+            if (value := getattr(self, option)) != getattr(UnitPruning, option):
+                reason = "which prunes by steps and then fine-tunes; leave it out (target.until_step ends pruning)"
+                yield option, f"got {str(value).lower()} beside target, {reason}"
+        if getattr(self, "strength", None) == 0:
+            yield "strength", "got 0 beside target, whose controller multiplies it; give more, or leave it out"
+
+    def prune(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "BasePruner":
+        """Return the pruner for the model."""
+        pruner = self._pruner(structure, setting, optimizer)
+        if self.target is None:
+            return pruner
+        from structlearn.budget.strength_control import PENALTY_SHARE
+        from structlearn.budget.target_pruner import TargetPruner
+
+        limit, schedule = self.target.limit_and_schedule(structure, setting)
+        if self.target.until_step is None:
+            schedule = type(schedule)(schedule.stage_steps, max(1, round(PENALTY_SHARE * schedule.stage_steps)))
+        return TargetPruner(pruner, limit, schedule, multiple=self.target.multiple_of, absorb=self.absorb)
+
+    def _pruner(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "StrengthPruner":
+        """Return the method's pruner, with a constant strength."""
+        raise NotImplementedError
 
     def _phase_options(self, optimizer: "Optimizer") -> dict[str, Any]:
         """Return the pruner's arguments that determine when its phases end."""

@@ -1,4 +1,4 @@
-"""Base class of the methods that push weights towards zero by a penalty."""
+"""Base classes of the methods that push weights towards zero by a penalty."""
 
 from __future__ import annotations
 
@@ -17,7 +17,18 @@ if TYPE_CHECKING:
     from structlearn.structure import Structure
 
 
-class PenaltyPruner(Pruner):
+class StrengthPruner(Pruner):
+    """A pruning method that removes the more units, the higher the strength of its penalty is."""
+
+    strength: float
+    """The factor of :meth:`unit_penalty` in the loss. It may be changed between steps."""
+
+    @abstractmethod
+    def unit_penalty(self) -> Penalty:
+        """Return the penalty that drives units to zero, without the strength, for the model's current shape."""
+
+
+class PenaltyPruner(StrengthPruner):
     """A pruning method with a penalty on some of the parameters.
 
     Args:
@@ -56,19 +67,20 @@ class PenaltyPruner(Pruner):
     def _build_penalty(self) -> Penalty:
         """Return the penalty for the model's current shape; called again after each cut."""
 
-    def _current_penalty(self) -> Penalty:
+    def unit_penalty(self) -> Penalty:
+        """Return the penalty without the strength, for the model's current shape."""
         version = self.structure.version
         if self._built is None or self._built[0] != version:
             self._built = version, self._build_penalty()
         return self._built[1]
 
     def _penalty(self) -> Tensor:
-        return self.strength * self._current_penalty().value()
+        return self.strength * self.unit_penalty().value()
 
     def _regularise(self) -> None:
         if not self.proximal:
-            self._current_penalty().add_gradient(self.strength)
+            self.unit_penalty().add_gradient(self.strength)
 
     def _after_step(self, optimizer: Optimizer) -> None:
         if self.proximal:
-            apply_proximal_step(optimizer, self._current_penalty(), self.strength * self.share)
+            apply_proximal_step(optimizer, self.unit_penalty(), self.strength * self.share)

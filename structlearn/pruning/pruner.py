@@ -225,6 +225,11 @@ class Pruner(BasePruner):
                 keep[name] = units
         return Judgement(Plan(keep), self._collapsed_sets(verdicts))
 
+    @torch.no_grad()
+    def verdicts(self) -> dict[str, Verdict]:
+        """Return the method's scores and decisions for the current weights, by set, on the CPU."""
+        return self._judge_sets()
+
     def plan(self) -> Plan:
         """Return the plan of :meth:`judge`."""
         return self.judge().plan

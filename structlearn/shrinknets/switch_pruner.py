@@ -9,7 +9,8 @@ import torch
 from structlearn import method_defaults as defaults
 from structlearn.checks import check_positive
 from structlearn.penalties import L1, L2, Penalty
-from structlearn.pruning import Pruner, Verdict
+from structlearn.pruning import Verdict
+from structlearn.pruning.penalty_pruner import StrengthPruner
 from structlearn.shrinknets.kill_rules import rule as make_rule
 from structlearn.shrinknets.switch_layer import Switch
 from structlearn.torch_utils.reductions import accumulation_dtype
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 RuleName = Literal["threshold", "sign_change", "sign_variance"]
 
 
-class ShrinkNets(Pruner):
+class ShrinkNets(StrengthPruner):
     """Pruning by switches: a penalty pushes them to zero, a rule kills channels, and dead units are cut.
 
     The penalty is `strength` times the sum of |theta| over all switches, plus `weight_strength` times ||W||_p^p over
@@ -97,9 +98,17 @@ class ShrinkNets(Pruner):
             # a deviation of variational inference is no weight: shrinking its logarithm would draw it to 1
             if id(each) not in theta_ids and each.requires_grad and name.rpartition(".")[2] != "log_deviation"
         ]
-        self._penalties: list[tuple[float, Penalty]] = [(self.strength, L1(thetas))]
-        if others:  # else only the switches are trained
-            self._penalties.append((self.weight_strength, (L1 if p == 1 else L2)(others)))
+        self._on_switches = L1(thetas)
+        self._on_weights = (L1 if p == 1 else L2)(others) if others else None  # else only the switches are trained
+
+    def unit_penalty(self) -> Penalty:
+        """Return the penalty on the switches, without the strength."""
+        return self._on_switches
+
+    @property
+    def _penalties(self) -> list[tuple[float, Penalty]]:
+        on_weights = [] if self._on_weights is None else [(self.weight_strength, self._on_weights)]
+        return [(self.strength, self._on_switches), *on_weights]
 
     def _collapsed_sets(self, verdicts: dict[str, Verdict]) -> tuple[str, ...]:
         """Return the sets with one living unit, which lives only because a switch keeps its last channel."""

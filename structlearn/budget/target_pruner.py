@@ -1,0 +1,215 @@
+"""`TargetPruner`: takes a method with a penalty to a given size, by steering the penalty's strength."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from math import inf
+from typing import TYPE_CHECKING, Any, Final
+
+import numpy as np
+import torch
+
+from structlearn.budget.allocation import PREFERRED_MULTIPLE
+from structlearn.budget.step_pruner import StepPruner
+from structlearn.budget.strength_control import MAX_PRESSURE, Reading, SteeringSchedule, allowed_excess, strength_factor
+from structlearn.penalties.penalty import existing_gradients
+from structlearn.pruning.cut_decision import Decision, absorption_shifts
+from structlearn.structure import Plan
+from structlearn.torch_utils.reductions import upcast
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping
+
+    from torch import Tensor
+    from torch.optim import Optimizer
+
+    from structlearn.budget.cut_schedule import CutSchedule
+    from structlearn.budget.size_limit import SizeLimit
+    from structlearn.pruning import Verdict
+    from structlearn.pruning.penalty_pruner import StrengthPruner
+    from structlearn.torch_utils.example_inputs import Example
+
+NEGLIGIBLE: Final = 0.1
+"""A unit is negligible if its score is below this fraction of the mean of the others in its set. With subgradients,
+and so with Adam, scores hover above a method's threshold."""
+MEASURE_EVERY: Final = 2
+"""Steps between two measurements of the gradient's norm."""
+
+
+class TargetPruner(StepPruner):
+    """Runs a method's penalty until the model has a given size, and steers its strength to get there in time.
+
+    At each step of the schedule, the units that the penalty has made negligible are removed, and the strength is
+    updated (:mod:`structlearn.budget.strength_control`). Once the other units fit the size, or time is up, a last cut
+    meets the size by the method's scores. Fine-tuning follows, without the penalty.
+
+    Args:
+        method: The method's pruner; its strength is the initial one. It stays in its phase "pruning".
+        limit: One size, for the method's structure.
+        schedule: Its `until_step` is the step of the last cut, at the latest.
+        multiple: Widths before the last cut are multiples of this; None: of 8.
+        absorb: Whether biases absorb the constant contribution of removed units on :attr:`samples`.
+    """
+
+    samples: Callable[[], Example] | None = None
+    """Returns typical inputs, for `absorb`."""
+
+    def __init__(
+        self,
+        method: StrengthPruner,
+        limit: SizeLimit,
+        schedule: CutSchedule,
+        *,
+        multiple: int | None = None,
+        absorb: bool = False,
+    ) -> None:
+        super().__init__(limit, SteeringSchedule(**asdict(schedule)))
+        self.method, self._multiple, self._absorb = method, multiple or PREFERRED_MULTIPLE, absorb
+        self.reading: Reading | None = None
+        """What the last update has seen."""
+        self.forced = 1.0
+        """The factor by which the size fell through the removal of units that were not negligible."""
+        self._penalized = list(self._penalty_gradients())
+        self._gathered = torch.zeros(2, device=next(self.structure.model.parameters()).device)
+        """This rank's sum of the norms of the loss's gradient since the last update, and their number."""
+
+    @property
+    def strength(self) -> float:
+        """The strength of the penalty in the coming step; 0 in fine-tuning."""
+        return self.method.strength if self.is_approaching else 0.0
+
+    def regularise(self) -> None:
+        """Measure the loss's gradient, and add the penalty's."""
+        if not self.is_approaching:
+            return
+        if self.steps % MEASURE_EVERY == 0 and (gradients := existing_gradients(self._penalized)):
+            norm = _norm(gradients).to(self._gathered)
+            self._gathered += torch.stack([norm, norm.isfinite()]).nan_to_num_(0.0, 0.0)
+        self.method.regularise()
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Let the method take its proximal step or update its statistics, and count the step."""
+        if self.is_approaching:
+            self.method.share = self.share
+            self.method.after_step(optimizer)
+        super().after_step(optimizer)
+
+    def statistics(self) -> Tensor:
+        """Return the sum of the gradient norms that this rank has measured since the last update, and their number."""
+        return self._gathered
+
+    def importance(self, statistics: Tensor) -> dict[str, Tensor]:
+        """Return each unit's share of the squared scores of its set."""
+        return self._importance(self.method.verdicts())
+
+    def _importance(self, verdicts: Mapping[str, Verdict]) -> dict[str, Tensor]:
+        found = {}
+        for name, (score, goes) in verdicts.items():
+            if not (score > 0).any() and not goes.any():  # the method does not judge this set: it has no BatchNorm, say
+                score = (self.structure.norms("out")[name] * self.structure.norms("in")[name]).cpu()  # noqa: PLW2901
+            squares = torch.where(score < 0, score.max(), score).double().square()
+            found[name] = (squares / squares.sum()).nan_to_num(0.0)
+        return found
+
+    def propose(self, step: int, statistics: Tensor) -> dict[str, Any]:
+        """Decide on the cut and the next strength, without changing anything. Return them as plain data."""
+        verdicts, limit = self.method.verdicts(), self.limit.limits[0]
+        importance, left = self._importance(verdicts), len(self.schedule.cuts_after(0, step))
+        widths = np.array(list(self.structure.widths.values()))
+        needed = np.array([_count_needed(each) for each in verdicts.values()])
+        measure = self.limit.measure
+        scale = measure.current(self.structure) / measure.estimate(widths) / limit
+        excess = scale * measure.estimate(needed)
+        reading = Reading(step, excess, [float(each.score.clamp_min(0).sum()) for each in verdicts.values()])
+        reached, strength = excess <= 1 or not left, self.method.strength
+        if reached:
+            plan, remaining = self.limit.plan(importance, limit), min(1.0, excess)
+        else:
+            if self.reading is not None:
+                strength *= strength_factor(self.reading, reading, self.schedule)
+            strength = min(strength, self._highest_strength(statistics))
+            plan = _keep_best(importance, np.minimum(widths, -(-needed // self._multiple) * self._multiple))
+            if excess > (allowed := allowed_excess(measure.full / limit, step, self.schedule)):
+                plan = self.limit.plan(importance, limit * allowed**2 / (scale * measure.estimate(widths)), 2)
+            kept = [len(plan.keep.get(name, each)) for name, each in importance.items()]
+            remaining = scale * measure.estimate(np.minimum(needed, kept))
+        return {
+            "decision": self._decision(plan, importance).as_dict(),
+            "step": step,
+            "reached": int(reached),
+            "strength": strength,
+            "reading": list(reading._replace(excess=remaining)),
+            "forced": self.forced * excess / remaining,
+        }
+
+    def _decision(self, plan: Plan, importance: Mapping[str, Tensor]) -> Decision:
+        """Add the method's order of the units, and the shifts of the biases."""
+        if self.method.sorts:
+            orders = {name: each.argsort(descending=True, stable=True).tolist() for name, each in importance.items()}
+            kept = {name: tuple(order[: len(plan.keep.get(name, order))]) for name, order in orders.items()}
+            plan = Plan({name: units for name, units in kept.items() if units != tuple(range(len(orders[name])))})
+        if plan and self._absorb and self.samples is not None:
+            return Decision(plan, absorption_shifts(self.structure, plan, self.samples()))
+        return Decision(plan)
+
+    def _highest_strength(self, statistics: Tensor) -> float:
+        total, count = statistics.tolist()
+        pull = float(_norm(self._penalty_gradients().values())) if total else 0.0
+        return MAX_PRESSURE * total / count / pull if pull else inf
+
+    @torch.enable_grad()
+    def _penalty_gradients(self) -> dict[Tensor, Tensor]:
+        """Return the gradient of the penalty at the strength 1, for each parameter that it depends on."""
+        value = self.method.unit_penalty().value()
+        trained = [each for each in self.structure.model.parameters() if each.requires_grad]
+        if not value.requires_grad:
+            raise ValueError("the parameters that its penalty acts on are frozen; let them be trained, or use budget")
+        gradients = torch.autograd.grad(value, trained, allow_unused=True)
+        return {each: gradient for each, gradient in zip(trained, gradients, strict=True) if gradient is not None}
+
+    def accept(self, proposal: dict[str, Any]) -> Decision:
+        """Take rank 0's strength, advance the schedule, and return the cut."""
+        self.method.strength, self.reading = proposal["strength"], Reading(*proposal["reading"])
+        self.forced = proposal["forced"]
+        self._gathered.zero_()
+        return super().accept(proposal)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state, with the strength and this rank's measurements."""
+        state = super().state_dict()
+        state["local"]["gradient_norms"] = self._gathered.clone()
+        return {**state, "strength": self.method.strength, "reading": list(self.reading or ()), "forced": self.forced}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load the result of :meth:`state_dict`; the model must already have the shape that it had then."""
+        super().load_state_dict(state)
+        self.schedule = SteeringSchedule(**state["schedule"])
+        self.method.strength, self.reading = state["strength"], Reading(*state["reading"]) if state["reading"] else None
+        self.forced = state["forced"]
+        self._gathered.copy_(state["local"]["gradient_norms"])
+
+
+def _count_needed(verdict: Verdict) -> int:
+    """Return the number of a set's units that the method does not remove and that are not negligible; at least 1."""
+    scores = verdict.score[~verdict.goes].double()
+    unjudged, scores = int((scores < 0).sum()), scores[scores >= 0]
+    while (negligible := scores < NEGLIGIBLE * scores.mean()).any():
+        scores = scores[~negligible]
+    return max(1, unjudged + len(scores))
+
+
+def _keep_best(importance: Mapping[str, Tensor], widths: Iterable[int]) -> Plan:
+    pairs = [(name, each, width) for (name, each), width in zip(importance.items(), widths, strict=True)]
+    return Plan(
+        {
+            name: tuple(sorted(each.argsort(descending=True, stable=True)[:width].tolist()))
+            for name, each, width in pairs
+            if width < len(each)
+        }
+    )
+
+
+def _norm(tensors: Iterable[Tensor]) -> Tensor:
+    norms = [torch.linalg.vector_norm(upcast(each.to_dense())) for each in tensors]
+    norm: Tensor = torch.linalg.vector_norm(torch.stack(norms))
+    return norm
