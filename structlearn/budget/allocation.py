@@ -51,8 +51,7 @@ class Allocation:
         grown = [self._grow(each, limit, self._multiples[0], coarse=True) for each in options]
         widths = min(grown, key=lambda each: self._importance_between(each, self._widths).sum())
         for multiple in self._multiples:
-            if self._cost(widths) < (1 - TOLERANCE) * limit:
-                widths = self._grow(widths, limit, multiple, coarse=False)
+            widths = self._grow(widths, limit, multiple, coarse=False)
         return widths
 
     def _shrink(
@@ -78,15 +77,19 @@ class Allocation:
         return before, widths
 
     def _grow(self, widths: Widths, limit: float, multiple: int, *, coarse: bool) -> Widths:
-        """Put back the blocks with the most importance for their cost, as long as one fits under the limit."""
-        while True:
+        """Put back the blocks with the most importance for their cost, as long as one fits under the limit.
+
+        Unless the blocks are `coarse`, stop as soon as the cost is within the tolerance.
+        """
+        while coarse or self._cost(widths) < (1 - TOLERANCE) * limit:
             block = _block_size(widths, multiple) if coarse else multiple
             wider = np.minimum(self._widths, (widths // block + 1) * block)
             added = self._cost.changes(widths, wider)
             if not (possible := (added > 0) & (self._cost(widths) + added <= limit)).any():
-                return widths
+                break
             value = self._importance_between(widths, wider) / np.where(possible, added, 1)
             widths = _with_width(widths, wider, int(np.where(possible, value, -np.inf).argmax()))
+        return widths
 
     def _importance_between(self, narrow: Widths, wide: Widths) -> NDArray[np.float64]:
         return np.array([kept[high] - kept[low] for kept, low, high in zip(self._kept, narrow, wide, strict=True)])
