@@ -30,7 +30,7 @@ run = structlearn.prepare(
 )
 optimizer = run.optimizer()
 scaler = torch.amp.GradScaler(device)
-model = torch.compile(run.model) if "--compile" in sys.argv else run.model  # compiled again after each cut
+model = run.wrap(torch.compile) if "--compile" in sys.argv else run.model  # compiled again after each cut
 
 for epoch in range(1, 11):
     model.train()

@@ -2,8 +2,8 @@
 
     torchrun --nproc-per-node 2 examples/loop_ddp.py
 
-The first process decides which units go. After a cut the wrapper must be made again, or torch stops with "Expected to
-have finished reduction in the prior iteration".
+The first process decides which units go. A cut invalidates the wrapper, so `run.wrap` creates it, and rebuilds it
+after each cut.
 """
 
 import torch
@@ -27,7 +27,7 @@ run = structlearn.prepare(
     example=training.tensors[0][:2],
 )
 optimizer = run.optimizer()
-model = DistributedDataParallel(run.model)
+model = run.wrap(DistributedDataParallel)
 sampler = DistributedSampler(training)  # each process has its share of the samples
 
 for epoch in range(1, 11):
@@ -36,8 +36,7 @@ for epoch in range(1, 11):
         run.loss(model(images), labels).backward()
         optimizer.step()
         optimizer.zero_grad()
-    if run.end_epoch(tell(f"epoch {epoch}", run.model, test)).changed:
-        model = DistributedDataParallel(run.model)
+    run.end_epoch(tell(f"epoch {epoch}", run.model, test))
 
 tell("plain network", run.export_model(), test)
 distributed.destroy_process_group()

@@ -1,6 +1,6 @@
 """`Training`, which `prepare` returns: the interface of all methods to a training loop.
 
-It holds the state and the public methods; the other modules of this package do the work.
+It has the optimizer, the steps, the epochs and the saved state; the other modules of this package do the work.
 """
 
 from __future__ import annotations
@@ -8,19 +8,16 @@ from __future__ import annotations
 import copy
 import logging
 import warnings
-from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any
 
-import torch
 from torch import Tensor, nn
 
 from structlearn.alrao import Alrao
 from structlearn.budget import StepPruner
 from structlearn.checks import check_count
-from structlearn.methods.sparsity import Sparsity
 from structlearn.methods.unit_pruning import UnitPruning, UnitRemoval
 from structlearn.process_group import Collectives, broadcast_value
 from structlearn.pruning import Pruner
@@ -29,7 +26,6 @@ from structlearn.schedule_free import ScheduleFreeAdamW, ScheduleFreeAverage
 from structlearn.sparse.sparsifier import reset_optimizer_state
 from structlearn.structure import Plan, Structure, verify
 from structlearn.structure.plan import plan_between
-from structlearn.torch_utils.example_inputs import Example, arguments_to_device, example_arguments
 from structlearn.training.averaged_evaluation import AveragedEvaluation
 from structlearn.training.bypass_guard import ManualUpdateDetector, reserve_for_optimizer, reserve_until_optimizer
 from structlearn.training.compatibility import (
@@ -39,35 +35,30 @@ from structlearn.training.compatibility import (
     methods_needing_optimizer,
 )
 from structlearn.training.epoch_end import Epoch, EpochTracker
-from structlearn.training.method_setup import attach_regularizers, convert_model, create_step_hooks
+from structlearn.training.method_setup import create_step_hooks
 from structlearn.training.model_conventions import is_causal_language_model
-from structlearn.training.model_copies import ModelCopies
-from structlearn.training.model_export import ModelExporter
 from structlearn.training.optimizer_factory import create_optimizer
 from structlearn.training.optimizer_hooks import OptimizerHooks
+from structlearn.training.prepared_model import PreparedModel
 from structlearn.training.size_models import SizeModels
 from structlearn.training.state_check import check_state_fits
 from structlearn.training.step_cuts import StepCuts
 from structlearn.training.training_loss import TrainingLoss
 from structlearn.training.uncut_teacher import find_self_distillation
-from structlearn.training.wrappers import ModelWrappers, WrappedModel
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Sequence
 
     from torch.optim import Optimizer
 
     from structlearn.methods.method import Method, Setting
-    from structlearn.pruning.pruner import BasePruner
-    from structlearn.sparse import Sparsifier
     from structlearn.sparse.weight_scores import Batches
-    from structlearn.step_hook import StepHook
-    from structlearn.structure import Cut
+    from structlearn.torch_utils.example_inputs import Example
     from structlearn.training.task_losses import Criterion
     from structlearn.weight_decay import Decay
 
 
-class Training:
+class Training(PreparedModel):
     """A model with its methods, and their hooks on its optimizer. :func:`prepare` creates one.
 
     Layers are converted and regularizers attached immediately. The structure, pruners and penalties are created with
@@ -86,14 +77,6 @@ class Training:
         seed: Seed for the methods' random numbers; None: use torch's global generator.
     """
 
-    model: nn.Module
-    """The model to train; it takes the same arguments as the one that was given."""
-    structure: Structure | None = None
-    """The model's dependency groups, if a method prunes; for a pruner, available once there is an optimizer."""
-    pruner: BasePruner | None = None
-    sparsifier: Sparsifier | None = None
-    """The masks, and what each level has kept, if a method prunes single weights."""
-
     def __init__(
         self,
         model: nn.Module,
@@ -105,24 +88,11 @@ class Training:
     ) -> None:
         self._loss = TrainingLoss(setting.task, criterion, causal=is_causal_language_model(model))
         check_methods(methods, criterion=self._loss.is_custom)
-        self.methods = sorted(methods, key=lambda each: each.last - each.first)
-        self.setting, self._seed = setting, seed
-        self.model = model = convert_model(model, self.methods, setting, seed)
-        self.regularizers = attach_regularizers(model, self.methods, setting)
-        self.acting: list[StepHook] = []
-        self._copies, self._wrappers = ModelCopies(model), ModelWrappers(model)
-        self._exporter = ModelExporter(model, self.regularizers, self._copyable)
-        self._optimizer: Optimizer | None = None
-        self._manual_updates = ManualUpdateDetector(model, "")
+        super().__init__(model, methods, setting, seed)
         self._tracker = EpochTracker()
-        self._evaluation: AveragedEvaluation | None = None
         self._sizes: SizeModels | None = None
         self._step_cuts: StepCuts | None = None
         self._initial_lrs: list[dict[str, Any]] = []
-        for each in (each for each in self.methods if isinstance(each, Sparsity)):
-            with attribute_errors_to(each, model):
-                self.structure = Structure(model, self._example_on_device())
-                self.sparsifier = each.sparsifier(self.structure, setting, seed)
 
     # --- the optimizer ---------------------------------------------------------------------------------
 
@@ -218,27 +188,6 @@ class Training:
             self._step_cuts.set_steps(steps)
         self.setting = replace(self.setting, steps=steps)
 
-    def wrap(self, wrapper: Callable[..., nn.Module], /, *arguments: Any, **options: Any) -> WrappedModel:
-        """Return :attr:`model` in a wrapper that is rebuilt whenever the model is pruned.
-
-        Train with the result::
-
-            model = run.wrap(DistributedDataParallel, device_ids=[rank])
-            model = run.wrap(torch.compile)
-            model = run.wrap(lambda model: torch.compile(DistributedDataParallel(model)))
-
-        On the way to a size, cuts are only a few steps apart, so a compiled model runs eagerly until it has that size.
-
-        Args:
-            wrapper: A class or function that takes the model and returns a module.
-            *arguments: Its arguments after the model.
-            **options: Its arguments by name.
-        """
-        return self._wrappers.add(
-            partial(wrapper, self.model, *arguments, **options),
-            lambda: isinstance(self.pruner, StepPruner) and self.pruner.phase == "pruning",
-        )
-
     @property
     def active_optimizer(self) -> Optimizer | None:
         """The optimizer of :meth:`optimizer` or :meth:`begin`; None before."""
@@ -251,24 +200,6 @@ class Training:
             raise RuntimeError("there is no optimizer yet; call run.optimizer() first")
         scale = self._optimizer.scale if isinstance(self._optimizer, ScheduleFreeAdamW) else 1.0
         return float(self._optimizer.param_groups[0]["lr"] * scale)
-
-    def _training_weights(self) -> AbstractContextManager[None]:
-        """Return a context in which the model never computes with averaged weights, and can be copied."""
-        return nullcontext() if self._evaluation is None else self._evaluation.detached()
-
-    @contextmanager
-    def _copyable(self) -> Iterator[None]:
-        with self._manual_updates.detached(), self._training_weights():
-            yield
-
-    def _model_device(self) -> torch.device:
-        return next(self.model.parameters()).device
-
-    def _example_on_device(self) -> Example:
-        given, device = self.setting.example, self._model_device()
-        if isinstance(given, Tensor):
-            return given.to(device)
-        return arguments_to_device(example_arguments(self.model, given), device)
 
     # --- one step --------------------------------------------------------------------------------------
 
@@ -365,14 +296,6 @@ class Training:
             each.start_again()
         self._tracker.best_score = -inf
 
-    def add_copy(self, other: nn.Module) -> None:
-        """Register a copy of :attr:`model`, such as torch's AveragedModel, to be pruned whenever the model is.
-
-        Raises:
-            ValueError: it is not a copy of the model in its current shape.
-        """
-        self._copies.add(other)
-
     def drop_heads(self, best: int | None = None) -> None:
         """Remove all of Alrao's heads but one, together with their state in the optimizer and the methods.
 
@@ -391,40 +314,6 @@ class Training:
         if self.model.only is None:
             chosen = int(self.model.switch.posterior().argmax()) if best is None else best
             self.follow(Decision(head=broadcast_value(chosen, self._model_device())))
-
-    @property
-    def head(self) -> int | None:
-        """Index of Alrao's only remaining head; None while all are present, and without Alrao."""
-        return self.model.only if isinstance(self.model, Alrao) else None
-
-    @torch.no_grad()
-    def follow(self, decision: Decision) -> Cut:
-        """Apply a pruning decision to the model, the optimizer's state, and all methods."""
-        if decision.head is not None:
-            assert isinstance(self.model, Alrao)
-            cut = self.model.keep(decision.head, self._optimizer)
-            if self.structure is not None:
-                self.structure.version += 1  # so that a pruner's penalty is rebuilt
-            self._copies.keep(decision.head)
-            self.followed(cut, {})
-            return cut
-        assert self.structure is not None
-        shifts = decision.shift(self.structure)
-        cut = (self.structure.apply if self.pruner is None else self.pruner.cut)(decision.plan, self._optimizer)
-        self._copies.follow(cut, shifts)
-        self.followed(cut, shifts)
-        return cut
-
-    def followed(self, cut: Cut, shifts: Mapping[str, Tensor]) -> None:
-        """Notify all methods except the pruner that the model was pruned, and of the bias shifts made before."""
-        self.regularizers.restructured()
-        for each in self._cut_followers():
-            each.absorb(shifts)
-            each.follow(cut)
-        self._wrappers.follow(cut)
-
-    def _cut_followers(self) -> list[StepHook]:
-        return self.acting if self.sparsifier is None else [*self.acting, self.sparsifier]
 
     # --- results and state -----------------------------------------------------------------------------
 
@@ -456,12 +345,6 @@ class Training:
             )
         cut = None if self._step_cuts is None else self._step_cuts.cut_copy_to_budget
         return self._exporter.export(self._cut_followers(), self._example_if_given(), cut)
-
-    def _export(self) -> nn.Module:
-        return self._exporter.export(self._cut_followers(), self._example_if_given())
-
-    def _example_if_given(self) -> Example | None:
-        return None if self.setting.inputs is None else self._example_on_device()
 
     plain = export_model
 

@@ -1,0 +1,159 @@
+"""`PreparedModel`: a model with its methods, and everything that must follow when it is pruned."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.alrao import Alrao
+from structlearn.budget import StepPruner
+from structlearn.methods.sparsity import Sparsity
+from structlearn.structure import Structure
+from structlearn.torch_utils.example_inputs import Example, arguments_to_device, example_arguments
+from structlearn.training.bypass_guard import ManualUpdateDetector
+from structlearn.training.compatibility import (
+    attribute_errors_to,
+)
+from structlearn.training.method_setup import attach_regularizers, convert_model
+from structlearn.training.model_copies import ModelCopies
+from structlearn.training.model_export import ModelExporter
+from structlearn.training.wrappers import ModelWrappers, WrappedModel
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+
+    from torch.optim import Optimizer
+
+    from structlearn.methods.method import Method, Setting
+    from structlearn.pruning.cut_decision import Decision
+    from structlearn.pruning.pruner import BasePruner
+    from structlearn.sparse import Sparsifier
+    from structlearn.step_hook import StepHook
+    from structlearn.structure import Cut
+    from structlearn.training.averaged_evaluation import AveragedEvaluation
+
+
+class PreparedModel:
+    """The part of a :class:`~structlearn.Training` that does not depend on the course of a loop.
+
+    It applies the methods to the model, and passes each cut on to the optimizer, the methods, copies and wrappers.
+    """
+
+    model: nn.Module
+    """The model to train; it takes the same arguments as the one that was given."""
+    structure: Structure | None = None
+    """The model's dependency groups, if a method prunes; for a pruner, available once there is an optimizer."""
+    pruner: BasePruner | None = None
+    sparsifier: Sparsifier | None = None
+    """The masks, and what each level has kept, if a method prunes single weights."""
+
+    def __init__(self, model: nn.Module, methods: Sequence[Method], setting: Setting, seed: int | None) -> None:
+        self.methods = sorted(methods, key=lambda each: each.last - each.first)
+        self.setting, self._seed = setting, seed
+        self.model = model = convert_model(model, self.methods, setting, seed)
+        self.regularizers = attach_regularizers(model, self.methods, setting)
+        self.acting: list[StepHook] = []
+        self._copies, self._wrappers = ModelCopies(model), ModelWrappers(model)
+        self._exporter = ModelExporter(model, self.regularizers, self._copyable)
+        self._optimizer: Optimizer | None = None
+        self._manual_updates = ManualUpdateDetector(model, "")
+        self._evaluation: AveragedEvaluation | None = None
+        for each in (each for each in self.methods if isinstance(each, Sparsity)):
+            with attribute_errors_to(each, model):
+                self.structure = Structure(model, self._example_on_device())
+                self.sparsifier = each.sparsifier(self.structure, setting, seed)
+
+    # --- cuts ------------------------------------------------------------------------------------------
+
+    def wrap(self, wrapper: Callable[..., nn.Module], /, *arguments: Any, **options: Any) -> WrappedModel:
+        """Return :attr:`model` in a wrapper that is rebuilt whenever the model is pruned.
+
+        Train with the result::
+
+            model = run.wrap(DistributedDataParallel, device_ids=[rank])
+            model = run.wrap(torch.compile)
+            model = run.wrap(lambda model: torch.compile(DistributedDataParallel(model)))
+
+        On the way to a size, cuts are only a few steps apart, so a compiled model runs eagerly until it has that size.
+
+        Args:
+            wrapper: A class or function that takes the model and returns a module.
+            *arguments: Its arguments after the model.
+            **options: Its arguments by name.
+        """
+        return self._wrappers.add(
+            partial(wrapper, self.model, *arguments, **options),
+            lambda: isinstance(self.pruner, StepPruner) and self.pruner.phase == "pruning",
+        )
+
+    def add_copy(self, other: nn.Module) -> None:
+        """Register a copy of :attr:`model`, such as torch's AveragedModel, to be pruned whenever the model is.
+
+        Raises:
+            ValueError: it is not a copy of the model in its current shape.
+        """
+        self._copies.add(other)
+
+    @property
+    def head(self) -> int | None:
+        """Index of Alrao's only remaining head; None while all are present, and without Alrao."""
+        return self.model.only if isinstance(self.model, Alrao) else None
+
+    @torch.no_grad()
+    def follow(self, decision: Decision) -> Cut:
+        """Apply a pruning decision to the model, the optimizer's state, and all methods."""
+        if decision.head is not None:
+            assert isinstance(self.model, Alrao)
+            cut = self.model.keep(decision.head, self._optimizer)
+            if self.structure is not None:
+                self.structure.version += 1  # so that a pruner's penalty is rebuilt
+            self._copies.keep(decision.head)
+            self.followed(cut, {})
+            return cut
+        assert self.structure is not None
+        shifts = decision.shift(self.structure)
+        cut = (self.structure.apply if self.pruner is None else self.pruner.cut)(decision.plan, self._optimizer)
+        self._copies.follow(cut, shifts)
+        self.followed(cut, shifts)
+        return cut
+
+    def followed(self, cut: Cut, shifts: Mapping[str, Tensor]) -> None:
+        """Notify all methods except the pruner that the model was pruned, and of the bias shifts made before."""
+        self.regularizers.restructured()
+        for each in self._cut_followers():
+            each.absorb(shifts)
+            each.follow(cut)
+        self._wrappers.follow(cut)
+
+    def _cut_followers(self) -> list[StepHook]:
+        return self.acting if self.sparsifier is None else [*self.acting, self.sparsifier]
+
+    # --- copies and examples ---------------------------------------------------------------------------
+
+    def _export(self) -> nn.Module:
+        return self._exporter.export(self._cut_followers(), self._example_if_given())
+
+    def _example_if_given(self) -> Example | None:
+        return None if self.setting.inputs is None else self._example_on_device()
+
+    def _training_weights(self) -> AbstractContextManager[None]:
+        """Return a context in which the model never computes with averaged weights, and can be copied."""
+        return nullcontext() if self._evaluation is None else self._evaluation.detached()
+
+    @contextmanager
+    def _copyable(self) -> Iterator[None]:
+        with self._manual_updates.detached(), self._training_weights():
+            yield
+
+    def _model_device(self) -> torch.device:
+        return next(self.model.parameters()).device
+
+    def _example_on_device(self) -> Example:
+        given, device = self.setting.example, self._model_device()
+        if isinstance(given, Tensor):
+            return given.to(device)
+        return arguments_to_device(example_arguments(self.model, given), device)
