@@ -85,9 +85,9 @@ class Latency(Measure):
             self._uncut.cpu()
         return self.full * seconds / of_uncut
 
-    def current(self, structure: Structure) -> float:
-        """Time a copy of the model briefly."""
-        return self.size(self._pruned_copy(Plan()), ROUGH)
+    def rough_size_after(self, plan: Plan) -> float:
+        """Time a pruned copy briefly."""
+        return self.size(self._pruned_copy(plan), ROUGH)
 
     @cached_property
     def estimate(self) -> CostModel:
@@ -108,7 +108,7 @@ class Latency(Measure):
             fractions = np.where(np.arange(len(current)) < len(current) / 2, early, late)
             widths = np.minimum(current, np.maximum(1, np.ceil(current * fractions / 8) * 8)).astype(np.int64)
             plan = Plan({name: tuple(range(width)) for name, width in zip(structure.widths, widths, strict=True)})
-            seconds = self.size(self._pruned_copy(plan), ROUGH)
+            seconds = self.rough_size_after(plan)
             rows.append(np.array([*(model(widths) for model in models), 1.0]) / seconds)
         *factors, constant = _non_negative_fit(np.array(rows))
         terms = [
@@ -127,7 +127,7 @@ class Latency(Measure):
             end = perf_counter() + effort.seconds_per_model * len(models)
             while len(rounds) < effort.rounds or perf_counter() < end:
                 rounds.append([self._time_burst(model) for model in models])
-        return [float(each) for each in np.quantile(rounds, 0.25, axis=0)]
+        return [float(each) for each in np.quantile(rounds, 0.25, axis=0, method="lower")]
 
     def _time_burst(self, model: nn.Module) -> float:
         times, end = [self._time_call(model)], perf_counter() + BURST_SECONDS

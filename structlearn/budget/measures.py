@@ -54,26 +54,41 @@ class Measure(ABC):
         return self.size(self._pruned_copy(plan))
 
     @abstractmethod
+    def rough_size_after(self, plan: Plan) -> float:
+        """Return that size more quickly, and well enough to plan a cut."""
+
     def current(self, structure: Structure) -> float:
         """Return the model's size well enough to plan a cut."""
+        return self.rough_size_after(Plan())
 
 
 class Count(Measure):
-    """A measure that has the same value every time, and whose estimate is exact for most models."""
+    """A measure that has the same value every time, and whose estimate is exact for most models.
+
+    It is not where methods have added to the model, as Alrao's heads, or where activations are multiplied together.
+    """
 
     def __init__(self, structure: Structure, pruned_copy: PrunedCopy, estimate: CostModel) -> None:
         super().__init__(pruned_copy)
-        self._estimate, self.full = estimate, self.size_after(Plan())
-        self._is_exported_as_trained = isclose(estimate(widths_of(structure)), self.full, abs_tol=0.5)
+        self._structure, self._estimate, self.full = structure, estimate, self.size_after(Plan())
+        half = Plan({name: tuple(range(-(-width // 2))) for name, width in structure.widths.items()})
+        self._is_exact = all(
+            isclose(self._estimate_after(plan), size, abs_tol=0.5)
+            for plan, size in ((Plan(), self.full), (half, self.size_after(half)))
+        )
 
     @property
     def estimate(self) -> CostModel:
         """The size of the model that is trained, which includes what methods have added to it."""
         return self._estimate
 
-    def current(self, structure: Structure) -> float:
-        """Return the estimate, or count an exported copy if that differs, as it does with Alrao's heads."""
-        return self.estimate(widths_of(structure)) if self._is_exported_as_trained else self.size_after(Plan())
+    def rough_size_after(self, plan: Plan) -> float:
+        """Return the estimate if that is exact, and count otherwise."""
+        return self._estimate_after(plan) if self._is_exact else self.size_after(plan)
+
+    def _estimate_after(self, plan: Plan) -> float:
+        widths = self._structure.widths | {name: len(kept) for name, kept in plan.keep.items()}
+        return self._estimate(np.array(list(widths.values())))
 
 
 class Parameters(Count):

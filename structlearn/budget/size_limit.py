@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 
 Importances: TypeAlias = "Sequence[NDArray[np.float64]]"
 """For each set, the importance of its units in descending order."""
+SHORTER_CUTS: Final = (1.0, 0.3, 0.1)
+"""The fractions of its planned step that an earlier cut tries, until one stays above the limit."""
 MAX_TRIALS: Final = 8
 """The number of pruned copies that the last cut measures at most. It takes one if the estimate is exact."""
 MAX_STEPS: Final = 24
@@ -117,7 +119,12 @@ class SizeLimit:
         aim = limit * (1 - 1.5 * self.measure.margin)  # the middle of the sizes that are accepted, if they vary
         estimated, ratio = estimate(widths_of(self.structure)), aim / self.measure.current(self.structure)
         if cuts_left > 1:
-            return plan_of(Allocation(estimate, ranked, self._multiple).approach(estimated * ratio ** (1 / cuts_left)))
+            # No later cut can undo one that goes below the limit, after a wrong estimate or a disturbed measurement.
+            for share in SHORTER_CUTS:
+                widths = Allocation(estimate, ranked, self._multiple).approach(estimated * ratio ** (share / cuts_left))
+                if not (plan := plan_of(widths)) or self.measure.rough_size_after(plan) >= (1 - TOLERANCE) * limit:
+                    return plan
+            return Plan()
         return plan_of(
             self._search(ranked, lambda widths: self.measure.size_after(plan_of(widths)), limit, aim, estimated * ratio)
         )

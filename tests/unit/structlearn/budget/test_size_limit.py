@@ -78,9 +78,10 @@ class Similarities(nn.Module):
         return self.head(self.mixing @ self.hidden(x).relu())
 
 
-@pytest.mark.parametrize("size", [0.1, 0.5, 0.9])
-def test_measurements_correct_a_wrong_estimate(size):
+@pytest.mark.parametrize(("size", "cuts"), [(0.1, 1), (0.1, 5), (0.5, 2), (0.9, 1)])
+def test_measurements_correct_a_wrong_estimate(size, cuts):
     model, inputs = Similarities(), torch.ones(1, 24, 8)
     full, limit = count("flops", model, inputs), limit_of(model, inputs, "flops", size)
-    limit.structure.apply(limit.plan({"hidden": torch.arange(128.0)}, limit.limits[0]))
+    for left in range(cuts, 0, -1):
+        limit.structure.apply(limit.plan({"hidden": torch.ones(model.head.in_features)}, limit.limits[0], left))
     assert 0.9 * size * full <= count("flops", model, inputs) <= size * full
