@@ -137,6 +137,8 @@ def end_pruning_before_fine_tuning(config: Config, given: Collection[str]) -> Ma
     """Reserve the last epochs for fine-tuning, unless a patience is given."""
     if not isinstance(config.pruning, UnitPruning) or not config.pruning.fine_tuning or "pruning.patience" in given:
         return {}
+    if config.pruning.target is not None:
+        return {}
     last = max(PRUNING_PERCENT * config.epochs // 100, config.pruning.every_epochs)
     return {UNTIL_EPOCH_KEY: last} if 1 < last < config.epochs else {}
 

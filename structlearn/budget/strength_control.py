@@ -16,16 +16,13 @@ RANGE: Final = 1e3
 """The factor by which half of the updates together can raise the strength."""
 MAX_DECREASE: Final = 4.0
 """One update divides the strength by at most this, or by the factor by which it can raise it."""
-MAX_FADING: Final = 12.0
+MAX_FADING: Final = 4.0
 """The summed scores of a set may fall as fast as this power of the remaining steps. Scores fall long before any unit is
 negligible, so this keeps all of them from collapsing at once."""
 LEAD: Final = 1.5
 """The controller asks for this times the rate that would just suffice, because the last units are the hardest."""
 FORCED_SHARE: Final = 0.5
 """In this last fraction of the pruning steps, a model that is far behind is cut whatever its scores are."""
-MAX_PRESSURE: Final = 1.0
-"""The norm of the penalty's gradient is at most this times that of the loss. Beyond that nothing balances it: all
-weights shrink alike, needed or not, and with Adam not even faster."""
 
 
 class SteeringSchedule(CutSchedule):
@@ -59,6 +56,8 @@ def strength_factor(before: Reading, now: Reading, schedule: CutSchedule) -> flo
         now: The present one, before the last step of the schedule and with an excess above 1.
         schedule: The updates.
     """
+    if now.step <= before.step:  # a resumed run has fewer steps in an epoch
+        return 1.0
     elapsed = (now.step - before.step) / (schedule.until_step - now.step)
     shrinking = log(before.excess / now.excess) / (LEAD * elapsed * log(now.excess))
     totals = zip(before.totals, now.totals, strict=True)

@@ -11,7 +11,7 @@ import torch
 
 from structlearn.budget.allocation import PREFERRED_MULTIPLE
 from structlearn.budget.step_pruner import StepPruner
-from structlearn.budget.strength_control import MAX_PRESSURE, Reading, SteeringSchedule, allowed_excess, strength_factor
+from structlearn.budget.strength_control import Reading, SteeringSchedule, allowed_excess, strength_factor
 from structlearn.penalties.penalty import existing_gradients
 from structlearn.pruning.cut_decision import Decision, absorption_shifts
 from structlearn.structure import Plan
@@ -99,7 +99,10 @@ class TargetPruner(StepPruner):
         return self._gathered
 
     def importance(self, statistics: Tensor) -> dict[str, Tensor]:
-        """Return each unit's share of the squared scores of its set."""
+        """Return each unit's squared score, as a share of its own and all higher ones in its set.
+
+        So the narrower a set becomes, the more its units count, and a cut empties no set whose scores are all alike.
+        """
         return self._importance(self.method.verdicts())
 
     def _importance(self, verdicts: Mapping[str, Verdict]) -> dict[str, Tensor]:
@@ -107,8 +110,10 @@ class TargetPruner(StepPruner):
         for name, (score, goes) in verdicts.items():
             if not (score > 0).any() and not goes.any():  # the method does not judge this set: it has no BatchNorm, say
                 score = (self.structure.norms("out")[name] * self.structure.norms("in")[name]).cpu()  # noqa: PLW2901
-            squares = torch.where(score < 0, score.max(), score).double().square()
-            found[name] = (squares / squares.sum()).nan_to_num(0.0)
+            squares, order = (
+                torch.where(score < 0, score.max(), score).double().square().sort(descending=True, stable=True)
+            )
+            found[name] = (squares / squares.cumsum(0)).nan_to_num(0.0)[order.argsort()]
         return found
 
     def propose(self, step: int, statistics: Tensor) -> dict[str, Any]:
@@ -120,7 +125,9 @@ class TargetPruner(StepPruner):
         measure = self.limit.measure
         scale = measure.current(self.structure) / measure.estimate(widths) / limit
         excess = scale * measure.estimate(needed)
-        reading = Reading(step, excess, [float(each.score.clamp_min(0).sum()) for each in verdicts.values()])
+        reading = Reading(
+            step, excess, [float(each.score.clamp_min(0).sum().nan_to_num()) for each in verdicts.values()]
+        )
         reached, strength = excess <= 1 or not left, self.method.strength
         if reached:
             plan, remaining = self.limit.plan(importance, limit), min(1.0, excess)
@@ -155,7 +162,7 @@ class TargetPruner(StepPruner):
     def _highest_strength(self, statistics: Tensor) -> float:
         total, count = statistics.tolist()
         pull = float(_norm(self._penalty_gradients().values())) if total else 0.0
-        return MAX_PRESSURE * total / count / pull if pull else inf
+        return self.method.max_pressure * total / count / pull if pull else inf
 
     @torch.enable_grad()
     def _penalty_gradients(self) -> dict[Tensor, Tensor]:

@@ -8,6 +8,7 @@ from structlearn import method_defaults as defaults
 from structlearn.checks import check_choice
 from structlearn.penalties import L1, L2, GroupLasso, Penalty, SparseGroupLasso
 from structlearn.penalties.layer_factors import FACTOR_RULES, Rule, group_norm_factors, l1_factor, l2_factor
+from structlearn.penalties.penalized_layers import batch_norm_scales
 from structlearn.penalties.proximal_step import check_proximal
 from structlearn.pruning.penalty_pruner import PenaltyPruner
 from structlearn.pruning.pruner import Verdict
@@ -20,6 +21,9 @@ if TYPE_CHECKING:
 
 NormPenalty = Literal["l2", "l1", "group_lasso", "sparse_group_lasso", "reversed_group_lasso"]
 PENALTIES: Final = ("l2", "l1", "group_lasso", "sparse_group_lasso", "reversed_group_lasso")
+NORMALIZED_PRESSURE: Final = 0.03
+"""A BatchNorm undoes the shrinking of the weights before it. A strong subgradient then acts like a learning rate that
+is too high, and makes no unit small."""
 
 
 class Norm(PenaltyPruner):
@@ -99,6 +103,12 @@ class Norm(PenaltyPruner):
     def side(self) -> Side:
         """Weights that a unit is judged by: "out" for the incoming ones, "in" for the outgoing ones."""
         return "in" if self.penalty_name == "reversed_group_lasso" else "out"
+
+    @property
+    def max_pressure(self) -> float:
+        """The largest useful ratio between the norms of the penalty's gradient and the loss's."""
+        is_normalized = bool(batch_norm_scales(self.structure.model))
+        return NORMALIZED_PRESSURE if is_normalized and not self.proximal else super().max_pressure
 
     def _build_penalty(self) -> Penalty:
         weights = penalized_weights(self.structure)

@@ -23,6 +23,14 @@ class StrengthPruner(Pruner):
     strength: float
     """The factor of :meth:`unit_penalty` in the loss. It may be changed between steps."""
 
+    @property
+    def max_pressure(self) -> float:
+        """The largest useful ratio between the norms of the penalty's gradient and the loss's.
+
+        Beyond 1 nothing balances the penalty: all weights shrink alike, needed or not, and with Adam not even faster.
+        """
+        return 1.0
+
     @abstractmethod
     def unit_penalty(self) -> Penalty:
         """Return the penalty that drives units to zero, without the strength, for the model's current shape."""
