@@ -1,23 +1,14 @@
-"""A guard against a crash of torch's CPU kernels in layers that pruning can produce.
+"""A guard against a crash of torch's CPU kernels (see :mod:`structlearn.torch_utils.narrow_convolutions`).
 
-In torch 2.13, the backward pass of a strided 1x1 convolution with 2 to 7 input channels writes out of bounds if its
-input or its weight is channels-last. So these layers alone compute in the default memory format.
-torch.compile converts all convolutions on the CPU to channels-last, so a model with such a layer must not be compiled.
+Narrow layers alone compute in the default memory format. A model with such a layer must not be compiled.
 """
 
-from typing import Any, Final
+from typing import Any
 
 import torch
 from torch import nn
 
-UNSAFE_CHANNELS: Final = range(2, 8)
-
-
-def is_narrow_convolution(module: nn.Module) -> bool:
-    """Return whether a module is a convolution on the CPU that is not safe in the channels-last format."""
-    if not isinstance(module, nn.Conv2d) or module.kernel_size != (1, 1) or max(module.stride) == 1:
-        return False
-    return module.in_channels // module.groups in UNSAFE_CHANNELS and all(each.is_cpu for each in module.parameters())
+from structlearn.torch_utils.narrow_convolutions import is_narrow_convolution
 
 
 class NarrowConvolutionGuard:

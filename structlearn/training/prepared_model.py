@@ -119,6 +119,8 @@ class PreparedModel:
         cut = (self.structure.apply if self.pruner is None else self.pruner.cut)(decision.plan, self._optimizer)
         self._copies.follow(cut, shifts)
         self.followed(cut, shifts)
+        if isinstance(self.pruner, StepPruner):
+            self._wrappers.warn_of_narrow_convolutions()
         return cut
 
     def followed(self, cut: Cut, shifts: Mapping[str, Tensor]) -> None:

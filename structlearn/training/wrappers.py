@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 import weakref
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
@@ -10,6 +11,8 @@ import torch
 from torch import nn
 from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
+
+from structlearn.torch_utils.narrow_convolutions import is_narrow_convolution
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -87,11 +90,27 @@ class ModelWrappers:
             _STALE.add(wrapper)
             wrapper.register_forward_pre_hook(_refuse_training)
         # torch compiles again for new shapes, but only eight times: then it runs eagerly, or fails with `fullgraph`.
-        in_place = any(getattr(each, "_compiled_call_impl", None) for each in self._model.modules())
-        if in_place or any(_holds_any(each, changed) for each in _COMPILED):
+        if self._is_compiled():
             torch.compiler.reset()
         for each in self._wrapped:
             each.rebuild()
+
+    def warn_of_narrow_convolutions(self) -> None:
+        """Warn if a cut has left a layer whose backward pass is not safe in the way that the model is run."""
+        narrow = [name for name, each in self._model.named_modules() if is_narrow_convolution(each)]
+        is_channels_last = any(each.dim() == 4 and not each.is_contiguous() for each in self._model.parameters())
+        if narrow and (is_channels_last or self._is_compiled()):
+            warnings.warn(
+                f"pruning has left the strided 1x1 convolution {narrow[0]} with 2 to 7 input channels, whose backward "
+                f"pass can crash torch on a CPU under channels_last or torch.compile; train without these, or give "
+                f"multiple_of=8",
+                stacklevel=2,
+            )
+
+    def _is_compiled(self) -> bool:
+        in_place = any(getattr(each, "_compiled_call_impl", None) for each in self._model.modules())
+        parameters = {id(each) for each in self._model.parameters()}
+        return in_place or any(_holds_any(each, parameters) for each in _COMPILED)
 
 
 @cache

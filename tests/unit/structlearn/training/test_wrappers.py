@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -9,6 +10,8 @@ from budget_loops import prepared, problem, train
 from torch import nn
 
 from structlearn import methods as m
+from structlearn.pruning.cut_decision import Decision
+from structlearn.structure import Plan
 
 PROGRAM = """
 import sys
@@ -97,6 +100,18 @@ def test_a_compiled_model_is_compiled_for_its_last_shape_and_trains_the_same(way
     assert run.model[2].weight.shape in shapes[-1]
     train(eager, eager.optimizer(), task)
     torch.testing.assert_close(run.export_model().state_dict(), eager.export_model().state_dict())
+
+
+@pytest.mark.parametrize("form", ["plain", "channels_last", "compiled"])
+def test_a_cut_warns_of_a_convolution_that_would_crash(form):
+    model = nn.Sequential(nn.Conv2d(2, 16, 3), nn.ReLU(), nn.Conv2d(16, 3, 1, stride=2), nn.Flatten())
+    model.to(memory_format=torch.channels_last if form == "channels_last" else torch.contiguous_format)
+    run = prepared(problem("cnn")._replace(model=model), m.budget(flops=0.25))
+    run.optimizer()
+    if form == "compiled":
+        run.wrap(torch.compile, backend="eager")
+    with nullcontext() if form == "plain" else pytest.warns(UserWarning, match=r"convolution 2 .* multiple_of=8"):
+        run.follow(Decision(Plan({"0": (0, 1, 2, 3)})))
 
 
 def test_a_wrapped_model_switches_modes_and_needs_a_module():
