@@ -20,7 +20,7 @@ from structlearn.hpc.config.sections.optimizer import AlraoAdam
 from structlearn.hpc.config.sections.pruning import uses_proximal_steps
 from structlearn.methods.penalties import KinkedPenalty
 from structlearn.methods.scala import Scaled
-from structlearn.methods.unit_pruning import UnitPruning
+from structlearn.methods.unit_pruning import UnitPruning, prunes_by_epochs
 
 STANDARDIZE_KEY: Final = "data.standardize_targets"
 UNTIL_EPOCH_KEY: Final = "pruning.until_epoch"
@@ -135,9 +135,7 @@ def clip_proximal_steps(config: Config, _given: Collection[str]) -> Mapping[str,
 @_rule
 def end_pruning_before_fine_tuning(config: Config, given: Collection[str]) -> Mapping[str, Any]:
     """Reserve the last epochs for fine-tuning, unless a patience is given."""
-    if not isinstance(config.pruning, UnitPruning) or not config.pruning.fine_tuning or "pruning.patience" in given:
-        return {}
-    if config.pruning.target is not None:
+    if not prunes_by_epochs(config.pruning) or not config.pruning.fine_tuning or "pruning.patience" in given:
         return {}
     last = max(PRUNING_PERCENT * config.epochs // 100, config.pruning.every_epochs)
     return {UNTIL_EPOCH_KEY: last} if 1 < last < config.epochs else {}

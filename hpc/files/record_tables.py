@@ -75,6 +75,7 @@ class StructureTable:
         self._phases: list[str] = []
         self._digests: list[str] = []
         self._floors: list[int] = []
+        self._strengths: list[float] = []
         self._width_array = IncrementalArray(int)
 
     def __len__(self) -> int:
@@ -85,7 +86,9 @@ class StructureTable:
         """Phase of the last epoch; empty if there is none."""
         return self._phases[-1] if self._phases else ""
 
-    def append(self, widths: Mapping[str, int], phase: str, digest: str, floor: int) -> None:
+    def append(
+        self, widths: Mapping[str, int], phase: str, digest: str, floor: int, strength: float | None = None
+    ) -> None:
         """Add an epoch.
 
         Args:
@@ -93,12 +96,15 @@ class StructureTable:
             phase: the epoch's phase.
             digest: checksum of all pruning steps so far.
             floor: number of groups that would have lost all their units, but kept one.
+            strength: that of a steered penalty at the end of the epoch; None if the run has none.
         """
         self.layers = tuple(widths)
         self._widths.append(list(widths.values()))
         self._phases.append(phase)
         self._digests.append(digest)
         self._floors.append(floor)
+        if strength is not None:
+            self._strengths.append(strength)
 
     def arrays(self) -> "dict[str, np.ndarray[Any, Any]]":
         """Return every dataset of the group by its name."""
@@ -108,6 +114,7 @@ class StructureTable:
             "phase": np.array([phase.encode() for phase in self._phases]),
             "digest": np.array([digest.encode() for digest in self._digests]),
             "floor": np.array(self._floors, np.int64),
+            **({"strength": np.array(self._strengths)} if self._strengths else {}),
         }
 
     def state_dict(self) -> dict[str, Any]:
@@ -120,6 +127,7 @@ class StructureTable:
             "phase": list(self._phases),
             "digest": list(self._digests),
             "floor": list(self._floors),
+            **({"strength": list(self._strengths)} if self._strengths else {}),
         }
 
     def load(self, state: Mapping[str, Any]) -> None:
@@ -129,6 +137,7 @@ class StructureTable:
         self._phases, self._digests, self._floors = (
             list(state[key]) if state else [] for key in ("phase", "digest", "floor")
         )
+        self._strengths = list(state.get("strength", ()))
 
 
 class ChangesTable:

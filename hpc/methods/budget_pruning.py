@@ -7,7 +7,7 @@ from typing import Any, Final
 import torch
 from torch.optim import Optimizer
 
-from structlearn.budget import StepPruner
+from structlearn.budget import StepPruner, TargetPruner
 from structlearn.budget.cut_schedule import PRUNING_SHARE
 from structlearn.budget.step_pruner import Progress
 from structlearn.hpc.exchange import Exchange
@@ -44,6 +44,10 @@ class BudgetPruning(UnitCuts[StepPruner]):
     def _has_size(self) -> bool:
         """Whether the model has reached the size of the current level."""
         return self._pruner.progress.reached >= self._levels
+
+    @property
+    def _strength(self) -> float | None:
+        return self._pruner.strength
 
     @property
     def next_cut(self) -> int | None:  # type: ignore[override]
@@ -88,7 +92,8 @@ class BudgetPruning(UnitCuts[StepPruner]):
         if pruner.progress.reached == reached or comm.rank > 0:
             return []
         limit = pruner.limit.limits[reached]
-        return [f"after step {step} the model is within its budget: {self._describe_size(limit)}"]
+        within = f"after step {step} the model is within its budget: {self._describe_size(limit)}"
+        return [within, *filter(None, [pruner.size_warning()])]
 
     def _describe_size(self, limit: float) -> str:
         """Return the model's size and widths. A latency is not measured again: the last cut has just done that."""
@@ -125,6 +130,11 @@ class BudgetPruning(UnitCuts[StepPruner]):
                 f"below 1, or a smaller amount"
             )
         ]
+
+    def epoch_summary(self) -> str:
+        """Return what is left of the model if that has changed, and the strength of a penalty that is steered."""
+        strength = f"strength {self._strength:.2g}" if self._strength else ""
+        return "  ".join(filter(None, [super().epoch_summary(), strength]))
 
     def epoch_messages(self, ended_by: str) -> list[str]:
         """Warn if the run ends before it has reached its size."""
@@ -166,19 +176,21 @@ class BudgetPruning(UnitCuts[StepPruner]):
         self._pruner.load_state_dict(self._pruner.state_dict() | {"local": state})
 
     @property
-    def cuts_made(self) -> tuple[int, int]:
-        """The number of sizes reached, and the step of the last cut."""
-        return self._pruner.progress.reached, self._pruner.progress.last_cut
+    def cuts_made(self) -> tuple[int, int, float]:
+        """The number of sizes reached, the step of the last cut, and the strength that was chosen there."""
+        return self._pruner.progress.reached, self._pruner.progress.last_cut, self._strength or 0.0
 
-    def catch_up(self, cuts_made: tuple[int, int]) -> None:
+    def catch_up(self, cuts_made: tuple[int, int, float]) -> None:
         """Advance the schedule past a cut that only other ranks have heard of."""
         if cuts_made != self.cuts_made:
-            self._pruner.progress = Progress(*cuts_made)
+            self._pruner.progress = Progress(*cuts_made[:2])
+            if isinstance(self._pruner, TargetPruner):
+                self._pruner.method.strength = cuts_made[2]
 
     def follow_length(self, length: RunLength, step: int) -> None:
         """Move the cuts if an epoch has other steps now, or if the run has become too short for them."""
         pruner = self._pruner
-        schedule, reached, last_cut, phase = pruner.schedule, *self.cuts_made, pruner.phase
+        schedule, reached, last_cut, phase = pruner.schedule, *self.cuts_made[:2], pruner.phase
         if self._steps_per_epoch not in {None, length.steps_per_epoch}:
             ratio = length.steps_per_epoch / (self._steps_per_epoch or 1)
             stage_steps, until_step = (

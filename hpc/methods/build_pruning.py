@@ -20,6 +20,8 @@ from structlearn.hpc.run_length import RunLength
 from structlearn.methods.size_target import SizeTarget
 from structlearn.methods.unit_pruning import UnitPruning
 from structlearn.pruning import Pruner
+from structlearn.pruning.cut_forecast import CutForecast
+from structlearn.pruning.penalty_pruner import StrengthPruner
 from structlearn.training import IncompatibleMethodError, Training
 
 
@@ -70,5 +72,7 @@ def build_pruning(config: Config, training: Training, length: RunLength, samples
         return BudgetPruning(pruner, training, None if config.steps else length.steps_per_epoch, config.epochs)
     if isinstance(pruner, Pruner) and isinstance(method, UnitPruning):
         example = samples if method.absorb else None
-        return StructuredPruning(pruner, method.every_epochs, example, training, method.until_epoch)
+        last = min(length.total_epochs, method.until_epoch or length.total_epochs)
+        forecast = CutForecast(pruner, last, prefix="pruning.") if isinstance(pruner, StrengthPruner) else None
+        return StructuredPruning(pruner, method.every_epochs, example, training, method.until_epoch, forecast)
     return Restructuring(training)

@@ -125,11 +125,11 @@ class Restructuring:
         """Restore what :meth:`rank_state` returned, on this or another rank, after :meth:`restore`."""
 
     @property
-    def cuts_made(self) -> tuple[int, int]:
+    def cuts_made(self) -> tuple[int, int, float]:
         """How far the cuts between steps have come; a later position is larger."""
-        return 0, 0
+        return 0, 0, 0.0
 
-    def catch_up(self, cuts_made: tuple[int, int]) -> None:
+    def catch_up(self, cuts_made: tuple[int, int, float]) -> None:
         """Adopt the largest :attr:`cuts_made` of the ranks that remain after a loss."""
 
     def follow_length(self, length: RunLength, step: int) -> None:

@@ -15,6 +15,7 @@ from structlearn.hpc.methods.restructuring import Restructuring
 from structlearn.hpc.task.score import Score
 from structlearn.pruning import Pruner
 from structlearn.pruning.cut_decision import Decision, decide_cut
+from structlearn.pruning.cut_forecast import CutForecast
 from structlearn.pruning.pruner import BasePruner
 from structlearn.structure import Plan
 from structlearn.training import Training
@@ -44,6 +45,11 @@ class UnitCuts(Restructuring, Generic[PrunerT]):
     @property
     def _remaining_units(self) -> int:
         return sum(self._pruner.structure.widths.values())
+
+    @property
+    def _strength(self) -> float | None:
+        """The strength of the penalty, if a controller changes it."""
+        return None
 
     @property
     def factor(self) -> float:  # type: ignore[override]
@@ -81,7 +87,7 @@ class UnitCuts(Restructuring, Generic[PrunerT]):
     def record(self, record: Record) -> None:
         """Add a row to /structure."""
         structure = self._pruner.structure
-        record.structure.append(structure.widths, self.phase, structure.plan.digest, self._floor)
+        record.structure.append(structure.widths, self.phase, structure.plan.digest, self._floor, self._strength)
         self._changed, self._recorded_units = self._remaining_units < self._recorded_units, self._remaining_units
 
     def epoch_summary(self) -> str:
@@ -126,6 +132,7 @@ class StructuredPruning(UnitCuts[Pruner]):
             biases can absorb it. None: that contribution is lost.
         training: the run's model and methods, which are updated after each cut.
         until: the last epoch of pruning; None: only the pruner's patience ends it.
+        forecast: warns if the method will remove nothing.
     """
 
     def __init__(
@@ -135,11 +142,13 @@ class StructuredPruning(UnitCuts[Pruner]):
         example: Callable[[], torch.Tensor] | None = None,
         training: Training | None = None,
         until: int | None = None,
+        forecast: CutForecast | None = None,
     ) -> None:
         super().__init__(pruner, training)
         self._every, self._example = every, example
         self._until, self._epoch = until, 0
         self._warned_last_unit = False
+        self._forecast, self._warning = forecast, ""
 
     @property
     def done(self) -> bool:  # type: ignore[override]
@@ -155,7 +164,7 @@ class StructuredPruning(UnitCuts[Pruner]):
             RunError: on every rank, where ranks hold different structures after it.
         """
         self.phase, self._floor = str(self._pruner.phase), 0
-        self._epoch = epoch
+        self._epoch, self._warning = epoch, ""
         if self.phase != "pruning" or epoch % self._every:
             return False
         with exchange.consensus():
@@ -169,6 +178,7 @@ class StructuredPruning(UnitCuts[Pruner]):
 
     def _decide_cut(self) -> list[Any]:
         """Plan a cut of the consensus model. Biases absorb the outputs of its units, not those of a single rank's."""
+        self._warning = "" if self._forecast is None else self._forecast.observe(self._epoch)
         decision, floor = decide_cut(self._pruner, self._example() if self._example else None)
         return [decision.as_dict(), floor]
 
@@ -195,8 +205,8 @@ class StructuredPruning(UnitCuts[Pruner]):
         return [f"{first}: it will prune to its end, unless you raise epochs or lower pruning.patience ({patience})"]
 
     def epoch_messages(self, ended_by: str) -> list[str]:
-        """Report the end of a phase and, once, that layers were kept from losing their last unit."""
-        messages = self._last_unit_messages()
+        """Report the end of a phase and, once, that nothing will be cut, or that layers would lose their last unit."""
+        messages = [self._warning] if self._warning else self._last_unit_messages()
         if ended_by in {"epochs", "steps"} and self.phase == "pruning" and self._pruner.fine_tunes:
             advice = f"raise {ended_by} or lower pruning.patience ({self._pruner.patience})"
             return [*messages, f"the run ended while it was still pruning: {advice}"]

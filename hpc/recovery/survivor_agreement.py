@@ -27,7 +27,7 @@ class SurvivorAgreement:
     """Consensus errors not yet recorded, as (step, error)."""
     cut: Decision = field(default_factory=Decision)
     """The cut that other ranks have made and this rank has not, if any."""
-    cuts_made: tuple[int, int] = (0, 0)
+    cuts_made: tuple[int, int, float] = (0, 0, 0.0)
     """How far the cuts between steps have come on the rank that is furthest."""
 
 

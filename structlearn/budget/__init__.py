@@ -8,13 +8,16 @@
 | ``measures.py``, ``latency.py`` | how large is it really? |
 | ``allocation.py`` | which widths keep the most importance at a given size? |
 | ``size_limit.py`` | which units stay, so that the measured size meets the budget? |
+| ``strength_control.py`` | how strong must a penalty be, for the model to shrink in time? |
 
 :class:`StepPruner` ties these together for any criterion, and :class:`BudgetPruner` uses the importance.
+:class:`TargetPruner` uses the penalty and the scores of another method.
 """
 
 from structlearn.budget.cut_schedule import CutSchedule
 from structlearn.budget.importance import BudgetPruner
 from structlearn.budget.size_limit import SizeLimit
 from structlearn.budget.step_pruner import StepPruner
+from structlearn.budget.target_pruner import TargetPruner
 
-__all__ = ["BudgetPruner", "CutSchedule", "SizeLimit", "StepPruner"]
+__all__ = ["BudgetPruner", "CutSchedule", "SizeLimit", "StepPruner", "TargetPruner"]

@@ -82,6 +82,15 @@ class StepPruner(BasePruner):
         """Whether the last epoch was the best of those that have the size reached last."""
         return self.progress.best
 
+    @property
+    def strength(self) -> float | None:
+        """The strength of the penalty in the coming step; None if the pruner has none."""
+        return None
+
+    def size_warning(self) -> str:
+        """Return what the user should know about how the last size was reached; mostly nothing."""
+        return ""
+
     def after_step(self, optimizer: Optimizer) -> None:
         """Count the step."""
         self.steps += 1

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 
 from structlearn.budget.allocation import PREFERRED_MULTIPLE
+from structlearn.budget.measures import widths_of
 from structlearn.budget.step_pruner import StepPruner
 from structlearn.budget.strength_control import Reading, SteeringSchedule, allowed_excess, strength_factor
 from structlearn.penalties.penalty import existing_gradients
@@ -34,25 +35,26 @@ NEGLIGIBLE: Final = 0.1
 and so with Adam, scores hover above a method's threshold."""
 MEASURE_EVERY: Final = 2
 """Steps between two measurements of the gradient's norm."""
+NOTABLY_FORCED: Final = 1.5
+"""The user is told if forced cuts have divided the size by more than this."""
 
 
 class TargetPruner(StepPruner):
     """Runs a method's penalty until the model has a given size, and steers its strength to get there in time.
 
     At each step of the schedule, the units that the penalty has made negligible are removed, and the strength is
-    updated (:mod:`structlearn.budget.strength_control`). Once the other units fit the size, or time is up, a last cut
-    meets the size by the method's scores. Fine-tuning follows, without the penalty.
+    updated (:mod:`structlearn.budget.strength_control`). A model that is far behind also loses its units with the
+    lowest scores. Once the units that are not negligible fit the size, or time is up, a last cut meets it. Fine-tuning
+    follows, without the penalty.
 
     Args:
         method: The method's pruner; its strength is the initial one. It stays in its phase "pruning".
         limit: One size, for the method's structure.
         schedule: Its `until_step` is the step of the last cut, at the latest.
         multiple: Widths before the last cut are multiples of this; None: of 8.
-        absorb: Whether biases absorb the constant contribution of removed units on :attr:`samples`.
+        samples: Returns typical inputs, on which biases absorb the constant contribution of removed units. None: that
+            contribution is lost.
     """
-
-    samples: Callable[[], Example] | None = None
-    """Returns typical inputs, for `absorb`."""
 
     def __init__(
         self,
@@ -61,10 +63,10 @@ class TargetPruner(StepPruner):
         schedule: CutSchedule,
         *,
         multiple: int | None = None,
-        absorb: bool = False,
+        samples: Callable[[], Example] | None = None,
     ) -> None:
         super().__init__(limit, SteeringSchedule(**asdict(schedule)))
-        self.method, self._multiple, self._absorb = method, multiple or PREFERRED_MULTIPLE, absorb
+        self.method, self._multiple, self._samples = method, multiple or PREFERRED_MULTIPLE, samples
         self.reading: Reading | None = None
         """What the last update has seen."""
         self.forced = 1.0
@@ -77,6 +79,16 @@ class TargetPruner(StepPruner):
     def strength(self) -> float:
         """The strength of the penalty in the coming step; 0 in fine-tuning."""
         return self.method.strength if self.is_approaching else 0.0
+
+    def size_warning(self) -> str:
+        """Say so if much of the way to the size was not the penalty's work."""
+        if self.forced <= NOTABLY_FORCED:
+            return ""
+        return (
+            f"the penalty was too slow for the target: the units that it left were {self.forced:.2g} times the size, "
+            f"and those with the lowest scores were removed; give it more steps (target.until_step), or use the "
+            f"method budget"
+        )
 
     def regularise(self) -> None:
         """Measure the loss's gradient, and add the penalty's."""
@@ -120,7 +132,7 @@ class TargetPruner(StepPruner):
         """Decide on the cut and the next strength, without changing anything. Return them as plain data."""
         verdicts, limit = self.method.verdicts(), self.limit.limits[0]
         importance, left = self._importance(verdicts), len(self.schedule.cuts_after(0, step))
-        widths = np.array(list(self.structure.widths.values()))
+        widths = widths_of(self.structure)
         needed = np.array([_count_needed(each) for each in verdicts.values()])
         measure = self.limit.measure
         scale = measure.current(self.structure) / measure.estimate(widths) / limit
@@ -137,6 +149,7 @@ class TargetPruner(StepPruner):
             strength = min(strength, self._highest_strength(statistics))
             plan = _keep_best(importance, np.minimum(widths, -(-needed // self._multiple) * self._multiple))
             if excess > (allowed := allowed_excess(measure.full / limit, step, self.schedule)):
+                # A cut that is not the last keeps the preferred widths. The first of two goes half of the way.
                 plan = self.limit.plan(importance, limit * allowed**2 / (scale * measure.estimate(widths)), 2)
             kept = [len(plan.keep.get(name, each)) for name, each in importance.items()]
             remaining = scale * measure.estimate(np.minimum(needed, kept))
@@ -155,8 +168,8 @@ class TargetPruner(StepPruner):
             orders = {name: each.argsort(descending=True, stable=True).tolist() for name, each in importance.items()}
             kept = {name: tuple(order[: len(plan.keep.get(name, order))]) for name, order in orders.items()}
             plan = Plan({name: units for name, units in kept.items() if units != tuple(range(len(orders[name])))})
-        if plan and self._absorb and self.samples is not None:
-            return Decision(plan, absorption_shifts(self.structure, plan, self.samples()))
+        if plan and self._samples is not None:
+            return Decision(plan, absorption_shifts(self.structure, plan, self._samples()))
         return Decision(plan)
 
     def _highest_strength(self, statistics: Tensor) -> float:

@@ -42,6 +42,8 @@ class Setting:
     """Number of samples in one rank's training batch, or None if it is not known."""
     pruned_copy: "Callable[[Plan], nn.Module] | None" = None
     """For a pruner: returns a copy of the model as it would be exported after one more cut."""
+    typical_inputs: "Callable[[], Example] | None" = None
+    """For a pruner: returns inputs on the model's device, the same on all ranks."""
 
     @property
     def example(self) -> "Example":

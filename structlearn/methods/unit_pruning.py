@@ -1,6 +1,7 @@
 """Base classes of the structured pruning methods, with their common options."""
 
-from typing import TYPE_CHECKING, Any, Final
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final, TypeGuard
 
 from structlearn import method_defaults as defaults
 from structlearn.methods.method import Method, Setting
@@ -84,7 +85,7 @@ class UnitPruning(UnitRemoval):
             yield "strength", "got 0 beside target, whose controller multiplies it; give more, or leave it out"
 
     def prune(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "BasePruner":
-        """Return the pruner for the model."""
+        """Return the pruner for the model; with a `target`, one that steers the method's own."""
         pruner = self._pruner(structure, setting, optimizer)
         if self.target is None:
             return pruner
@@ -93,8 +94,9 @@ class UnitPruning(UnitRemoval):
 
         limit, schedule = self.target.limit_and_schedule(structure, setting)
         if self.target.until_step is None:
-            schedule = type(schedule)(schedule.stage_steps, max(1, round(PENALTY_SHARE * schedule.stage_steps)))
-        return TargetPruner(pruner, limit, schedule, multiple=self.target.multiple_of, absorb=self.absorb)
+            schedule = replace(schedule, until_step=max(1, round(PENALTY_SHARE * schedule.stage_steps)))
+        samples = setting.typical_inputs if self.absorb else None
+        return TargetPruner(pruner, limit, schedule, multiple=self.target.multiple_of, samples=samples)
 
     def _pruner(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "StrengthPruner":
         """Return the method's pruner, with a constant strength."""
@@ -118,3 +120,8 @@ class UnitPruning(UnitRemoval):
         if first <= least:
             raise ValueError(f"the learning rate is {first:g} at first, and min_lr {least:g}; give a smaller min_lr")
         return {"patience": self.patience, "min_factor": least / first}
+
+
+def prunes_by_epochs(method: object) -> TypeGuard[UnitPruning]:
+    """Return whether a method cuts at the ends of epochs, in phases that depend on the validation score."""
+    return isinstance(method, UnitPruning) and method.target is None

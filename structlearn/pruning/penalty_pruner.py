@@ -35,6 +35,10 @@ class StrengthPruner(Pruner):
     def unit_penalty(self) -> Penalty:
         """Return the penalty that drives units to zero, without the strength, for the model's current shape."""
 
+    @abstractmethod
+    def cut_level(self, name: str) -> float:
+        """Return about the score at which a unit of the set `name` is removed."""
+
 
 class PenaltyPruner(StrengthPruner):
     """A pruning method with a penalty on some of the parameters.
@@ -81,6 +85,10 @@ class PenaltyPruner(StrengthPruner):
         if self._built is None or self._built[0] != version:
             self._built = version, self._build_penalty()
         return self._built[1]
+
+    def cut_level(self, name: str) -> float:
+        """Return the threshold."""
+        return self.threshold
 
     def _penalty(self) -> Tensor:
         return self.strength * self.unit_penalty().value()

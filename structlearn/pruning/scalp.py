@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import sqrt
 from typing import TYPE_CHECKING, Final, Literal
 
 import torch
@@ -10,6 +11,7 @@ from structlearn import method_defaults as defaults
 from structlearn.checks import check_choice
 from structlearn.penalties import L1, L2, GroupLasso, Penalty
 from structlearn.penalties.proximal_step import check_proximal
+from structlearn.pruning.connection_strengths import JudgedSets
 from structlearn.pruning.penalty_pruner import PenaltyPruner
 from structlearn.pruning.pruner import Verdict
 from structlearn.pruning.rescale_after_cut import scaled_layers
@@ -19,7 +21,6 @@ from structlearn.torch_utils.reductions import upcast
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from structlearn.pruning.connection_strengths import JudgedSets
     from structlearn.structure import Structure
 
 ScaledPenalty = Literal["l2", "l1", "group_lasso"]
@@ -111,6 +112,12 @@ class ScaLP(PenaltyPruner):
         if self.penalty_name == "group_lasso":
             return GroupLasso(tensors, group_by_unit(self.structure, weights, "in"))
         return L1(tensors) if self.penalty_name == "l1" else L2(tensors)
+
+    @torch.no_grad()
+    def cut_level(self, name: str) -> float:
+        """Return the norm of a unit's outgoing weights whose average is the threshold."""
+        count = int(JudgedSets(self.structure).strengths(name, "in", self._effective_magnitude).counts.max())
+        return self.threshold * (count if self.penalty_name == "l1" else sqrt(count))
 
     def _verdict(self, name: str, judged: JudgedSets) -> Verdict:
         sums, counts = judged.strengths(name, "in", self._effective_magnitude)

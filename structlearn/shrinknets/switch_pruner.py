@@ -11,6 +11,7 @@ from structlearn.checks import check_positive
 from structlearn.penalties import L1, L2, Penalty
 from structlearn.pruning import Verdict
 from structlearn.pruning.penalty_pruner import StrengthPruner
+from structlearn.shrinknets.kill_rules import Threshold
 from structlearn.shrinknets.kill_rules import rule as make_rule
 from structlearn.shrinknets.switch_layer import Switch
 from structlearn.torch_utils.reductions import accumulation_dtype
@@ -104,6 +105,10 @@ class ShrinkNets(StrengthPruner):
     def unit_penalty(self) -> Penalty:
         """Return the penalty on the switches, without the strength."""
         return self._on_switches
+
+    def cut_level(self, name: str) -> float:
+        """Return the level of the rule threshold. For the rules that watch signs, return one that is close to 0."""
+        return self.rule.level if isinstance(self.rule, Threshold) else defaults.PRUNING_THRESHOLD
 
     @property
     def _penalties(self) -> list[tuple[float, Penalty]]:

@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass
 from math import inf
 from typing import TYPE_CHECKING, NamedTuple
 
-from structlearn.process_group import broadcast_value
+from structlearn.methods.unit_pruning import UnitPruning
+from structlearn.process_group import broadcast_value, is_first_rank
 from structlearn.pruning.cut_decision import Decision, decide_cut
+from structlearn.pruning.cut_forecast import CutForecast
+from structlearn.pruning.penalty_pruner import StrengthPruner
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     import torch
+    from torch.optim import Optimizer
 
-    from structlearn.methods.unit_pruning import UnitPruning
+    from structlearn.methods.method import Method
     from structlearn.pruning import Pruner
+    from structlearn.pruning.pruner import BasePruner
     from structlearn.torch_utils.example_inputs import Example
 
 
@@ -41,6 +47,13 @@ class EpochTracker:
     """Number of completed epochs; counted only with a pruner."""
     best_score: float = -inf
     """The best score so far; a pruner keeps its own."""
+    forecast: CutForecast | None = None
+
+    def watch(self, pruner: BasePruner | None, method: Method, steps: int | None, optimizer: Optimizer) -> None:
+        """Warn in time if the pruner will remove nothing in a training of `steps` steps."""
+        if isinstance(pruner, StrengthPruner) and isinstance(method, UnitPruning):
+            self.forecast = CutForecast(pruner, method.until_epoch, steps)
+            optimizer.register_step_post_hook(self.forecast.count_step)
 
     def end_epoch(self, score: float, device: torch.device) -> Epoch:
         """End an epoch of a training without a pruner."""
@@ -69,6 +82,8 @@ class EpochTracker:
             apply: Applies a decision to the model, the optimizer and all methods.
         """
         self.epochs += 1
+        if self.forecast is not None and is_first_rank() and (warning := self.forecast.observe(self.epochs)):
+            logging.getLogger("structlearn").warning("%s: %s", method.name, warning)
         decision = Decision()
         if pruner.phase == "pruning" and self.epochs % method.every_epochs == 0:
             decision, _ = decide_cut(pruner, samples() if method.absorb else None)

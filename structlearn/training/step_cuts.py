@@ -97,9 +97,13 @@ class StepCuts:
         proposal = collectives.agree(pruner.propose(pruner.steps, statistics) if is_first_rank() else None)
         if decision := pruner.accept(proposal):
             apply(decision)
+        if pruner.strength and is_first_rank():
+            _LOG.debug("after step %d the strength is %.3g", pruner.steps, pruner.strength)
         if pruner.progress.reached > reached and is_first_rank():
             size = pruner.limit.describe(pruner.limit.limits[reached])
             _LOG.info("after step %d the model is within its budget of %s", pruner.steps, size)
+            if warning := pruner.size_warning():
+                _LOG.warning("%s", warning)
 
     def cut_copy_to_budget(self, model: nn.Module) -> None:
         """Prune a copy of the model that is still above its budget to that size, in one cut and with a warning."""

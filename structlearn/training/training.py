@@ -161,9 +161,11 @@ class Training(PreparedModel):
 
     def _create_pruner(self, method: UnitRemoval, optimizer: Optimizer) -> None:
         self.structure = Structure(self.model, self._example_on_device())
-        setting = replace(self.setting, pruned_copy=partial(self._exporter.pruned_copy, self.structure))
+        pruned_copy = partial(self._exporter.pruned_copy, self.structure)
+        setting = replace(self.setting, pruned_copy=pruned_copy, typical_inputs=self._samples)
         if method.size_target is None:
             self.pruner = method.prune(self.structure, setting, optimizer)
+            self._tracker.watch(self.pruner, method, setting.steps, optimizer)
         typical = self._samples()
         verify(self.model, typical[:2] if isinstance(typical, Tensor) else typical)
         if method.size_target is not None:  # it runs pruned copies, which fail less clearly than `verify`
@@ -186,6 +188,8 @@ class Training(PreparedModel):
         check_count("steps", steps)
         if self._step_cuts is not None:
             self._step_cuts.set_steps(steps)
+        if self._tracker.forecast is not None:
+            self._tracker.forecast.steps = steps
         self.setting = replace(self.setting, steps=steps)
 
     @property
@@ -396,4 +400,4 @@ class Training(PreparedModel):
             self.sparsifier.load_state_dict(state["sparsity"])
         for each, hook_state in zip(self.acting, state["acting"], strict=True):
             each.load_state_dict(hook_state)
-        self._tracker = EpochTracker(int(state["epochs"]), float(state.get("best", -inf)))
+        self._tracker.epochs, self._tracker.best_score = int(state["epochs"]), float(state.get("best", -inf))

@@ -46,12 +46,12 @@ def unit_pruning_problems(config: Config, world_size: int) -> Iterator[str]:
     pruning = config.pruning
     if not isinstance(pruning, UnitPruning):
         return
-    if config.data.validation == 0:
+    if config.data.validation == 0 and pruning.target is None:
         yield (
             f"pruning.name: {pruning.name} watches the validation accuracy, but data.validation is 0; hold some "
             f"samples out, for example data.validation: 0.1"
         )
-    if pruning.every_epochs > config.epochs:
+    if pruning.every_epochs > config.epochs and pruning.target is None:
         yield (
             f"pruning.every_epochs: got {pruning.every_epochs}, but the run has {config.epochs} epoch(s), and nothing "
             f"would be cut; make it smaller"
@@ -61,7 +61,8 @@ def unit_pruning_problems(config: Config, world_size: int) -> Iterator[str]:
             f"pruning.name: {pruning.name} would cut {world_size} networks alike that never meet (exchange.name: "
             f"none), by norms of a mean that no rank holds; use another exchange, such as sync, or a run for each rank"
         )
-    yield from _pruning_phase_problems(config, pruning)
+    if pruning.target is None:
+        yield from _pruning_phase_problems(config, pruning)
     yield from _pruning_option_problems(config, pruning)
 
 

@@ -6,7 +6,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Sync, count_workers
 from structlearn.hpc.config.sections.lr_schedule import WARMUP_KEYS, PlateauSchedule, StepSchedule, WsdSchedule
 from structlearn.hpc.config.sections.optimizer import Alrao, AlraoAdam, Auto, PerUnit, Prodigy, Sgd
-from structlearn.methods.unit_pruning import UnitPruning
+from structlearn.methods.unit_pruning import prunes_by_epochs
 
 
 def combination_problems(config: Config) -> Iterator[str]:
@@ -102,7 +102,7 @@ def evaluation_problems(config: Config) -> Iterator[str]:
         yield f"schedule.name: plateau watches the validation loss {needs}, or take another schedule"
     if config.early_stopping is not None:
         yield f"early_stopping: it watches the validation loss {needs}, or leave early_stopping out"
-    if isinstance(config.pruning, UnitPruning):
+    if prunes_by_epochs(config.pruning):
         yield f"pruning.name: {config.pruning.name} is judged by an evaluation {needs}"
 
 

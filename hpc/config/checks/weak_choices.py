@@ -12,7 +12,7 @@ from structlearn.hpc.config.sections.lr_schedule import WARMUP_KEYS, CustomSched
 from structlearn.hpc.config.sections.model import AlexNet, Cnn, Mlp, effective_norm, uses_small_stem
 from structlearn.hpc.config.sections.optimizer import AlraoAdam, Auto, CustomOptimizer, Sgd
 from structlearn.methods.scala import Scaled
-from structlearn.methods.unit_pruning import UnitPruning
+from structlearn.methods.unit_pruning import UnitPruning, prunes_by_epochs
 
 ALRAO_ADAM_HIGH_LR: Final = 10.0
 """The published upper end of Alrao-Adam's rates, at which it trains worse than Alrao (``experiments/defaults``)."""
@@ -46,7 +46,7 @@ def weak_choice_warnings(config: Config, ranks: int, steps: int) -> Iterator[str
             f"penalties add to the one that pruning.name: {config.pruning.name} has itself, which often costs "
             f"accuracy; leave them out, or lower the strengths"
         )
-    if isinstance(config.pruning, UnitPruning) and config.swa is not None:
+    if prunes_by_epochs(config.pruning) and config.swa is not None:
         yield (
             f"pruning.name: {config.pruning.name} may end the run before the mean of swa begins, after "
             f"{config.swa.start * config.epochs:g} epochs; ema averages from the first step on"
