@@ -59,6 +59,19 @@ def other_ranks(comm, folder):
         assert alone.cuts[-1] == 2 * one.cuts[-1]
 
 
+def steered_penalty(comm, folder):
+    """Ranks whose models differ follow rank 0's strength, and resume with the same bits."""
+    from budget_runs import BudgetRun
+
+    pruning = {"name": "norm", "target": {"parameters": 0.3}}
+    sections = {"pruning": pruning, "exchange": SYNCHRONOUS["persyn"], "data": DATA, "epochs": 1}
+    stopped = BudgetRun(folder / "steered", comm, **sections).train(stop_after=11)
+    assert len({1e-3, *comm.all_gather(stopped.pruner.strength, "compare")}) == 2
+    resumed = BudgetRun(folder / "steered", comm, **sections).train()
+    resumed.assert_within_budget()
+    resumed.assert_same_bits(BudgetRun(folder / "steered, whole", comm, **sections).train())
+
+
 def refusal_of_one_rank(comm, folder):
     """A size that only one rank finds impossible, as a latency may be, is refused by all."""
     from budget_runs import BudgetRun
@@ -81,7 +94,7 @@ if __name__ == "__main__":
 
     world = connect_ranks(60.0)
     try:
-        for check in (every_strategy, other_ranks, refusal_of_one_rank):
+        for check in (every_strategy, other_ranks, steered_penalty, refusal_of_one_rank):
             check(world, Path(sys.argv[1]))
     except BaseException:  # noqa: BLE001 - the other rank must not wait
         traceback.print_exc()

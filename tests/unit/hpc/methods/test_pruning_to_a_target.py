@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from structlearn.hpc.config.checks.all_checks import check_config
-from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.errors import ConfigError
 
 PRUNING = {"name": "scalp", "target": {"parameters": 0.3}, "absorb": True}
@@ -37,11 +37,11 @@ def test_a_run_records_its_strength_and_resumes_with_the_same_bits(runs, tmp_pat
 
 def test_options_of_pruning_by_epochs_are_neither_derived_nor_accepted(tmp_path):
     given = {"run_dir": str(tmp_path), "epochs": 10, "evaluation": {"every_epochs": 2}}
-    config = validate_config(given | {"pruning": PRUNING})
+    config = resolve_config(given | {"pruning": PRUNING})
     assert config.pruning.until_epoch is None
-    check_config(config, 1)
+    check_config(config, 1, 1)
     with pytest.raises(ConfigError, match=r"pruning\.until_epoch: got 4 beside target"):
-        check_config(validate_config(given | {"pruning": PRUNING | {"until_epoch": 4}}), 1)
+        check_config(resolve_config(given | {"pruning": PRUNING | {"until_epoch": 4}}), 1, 1)
 
 
 def test_a_run_that_will_cut_nothing_says_so_once(runs, tmp_path):
@@ -50,7 +50,7 @@ def test_a_run_that_will_cut_nothing_says_so_once(runs, tmp_path):
     run = Run(tmp_path, None, **runs.small(pruning={"name": "norm"}, epochs=6, data={"batch_size": 64})).train()
     assert run.said("no unit") == [
         (
-            "no unit has been removed in 2 epochs, and at the present rate none will be by epoch 4. Name a size, as in "
+            "no unit has been removed in 2 epochs, and at the present rate none will be by epoch 6. Name a size, as in "
             "pruning.target: {parameters: 0.25}, raise pruning.strength (now 0.001), or use the method budget"
         )
     ]

@@ -107,7 +107,9 @@ def test_the_first_step_is_the_methods_own_and_fine_tuning_has_no_penalty():
 
 def test_the_controller_raises_a_strength_that_does_nothing_and_lowers_one_that_does_too_much():
     schedule, before = SteeringSchedule(2000, 1000), Reading(475, 4.0, [10.0])
-    assert strength_factor(before, Reading(500, 4.0, [10.0]), schedule) ** (len(schedule.cuts) / 2) == pytest.approx(1e3)
+    assert strength_factor(before, Reading(500, 4.0, [10.0]), schedule) ** (len(schedule.cuts) / 2) == pytest.approx(
+        1e3
+    )
     assert strength_factor(before, Reading(500, 2.0, [10.0]), schedule) < 1
     assert strength_factor(before, Reading(500, 4.0, [1.0]), schedule) == 1 / 4
     for last in (1, 2, 7, 8, 161, 10**6):
@@ -118,7 +120,14 @@ def test_the_controller_raises_a_strength_that_does_nothing_and_lowers_one_that_
 
 @pytest.mark.parametrize(
     "option",
-    [{"patience": 3}, {"until_epoch": 3}, {"every_epochs": 2}, {"fine_tuning": False}, {"min_lr": 0.1}, {"strength": 0}],
+    [
+        {"patience": 3},
+        {"until_epoch": 3},
+        {"every_epochs": 2},
+        {"fine_tuning": False},
+        {"min_lr": 0.1},
+        {"strength": 0},
+    ],
 )
 def test_an_option_that_a_target_overrides_is_refused(option):
     with pytest.raises(ValueError, match=rf"^norm: {next(iter(option))}: got \S+ beside target"):

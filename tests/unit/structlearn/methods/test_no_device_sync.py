@@ -54,6 +54,15 @@ def test_a_step_waits_for_nothing(name):
         optimizer.zero_grad()
 
 
+def test_a_step_towards_a_target_waits_for_nothing():
+    run = structlearn.prepare(network(), methods.norm(target={"flops": 0.5}), example=torch.randn(2, 1, 8, 8))
+    optimizer = run.begin(torch.optim.AdamW(run.model.to("meta").parameters()), cuts=False)
+    for _ in range(3):
+        run.model(torch.empty(4, 1, 8, 8, device="meta")).sum().backward()
+        optimizer.step()
+    assert run.pruner.steps == 3
+
+
 def test_auto_reads_only_earlier_measurements_through_a_snapshot_and_a_recovery(monkeypatch):
     every, norms, delays = auto_rate.PROBE_EVERY, iter([1.0, 1.0, torch.nan]), []
 
