@@ -3,12 +3,12 @@
 import ast
 import inspect
 from collections.abc import Iterator
-from dataclasses import MISSING, fields
+from dataclasses import MISSING, fields, is_dataclass
 from difflib import get_close_matches
 from functools import wraps
 from itertools import pairwise
 from textwrap import dedent
-from typing import Annotated, Any, Final, Literal, TypeVar, dataclass_transform
+from typing import Annotated, Any, Final, Literal, TypeVar, dataclass_transform, get_args
 
 from pydantic import BeforeValidator, ConfigDict, Field, Strict, ValidationError
 from pydantic.dataclasses import dataclass
@@ -109,6 +109,9 @@ def _explain_errors(cls: Any, error: ValidationError) -> Iterator[str]:
     for problem in error.errors(include_url=False):
         option, given = str(problem["loc"][0]), problem["input"]
         match problem["type"]:
+            case "unexpected_keyword_argument" if len(problem["loc"]) > 1 and (inner := _nested_section(cls, option)):
+                keys = ", ".join(field.name for field in fields(inner))
+                yield f"{name}: {option} has no key {problem['loc'][-1]}; it has: {keys}"
             case "unexpected_keyword_argument":
                 near = get_close_matches(option, known, n=1)
                 hint = f" (did you mean {near[0]}?)" if near else ""
@@ -119,3 +122,9 @@ def _explain_errors(cls: Any, error: ValidationError) -> Iterator[str]:
                 yield f"{name} takes its options by name, got {given!r}; it has: {', '.join(known)}"
             case _:
                 yield f"{name}: {option}: got {given!r}; {problem['msg'][0].lower()}{problem['msg'][1:]}"
+
+
+def _nested_section(cls: Any, option: str) -> Any:
+    """Return the section that an option holds; None if it holds none."""
+    kind = next(field.type for field in fields(cls) if field.name == option)
+    return next((each for each in (kind, *get_args(kind)) if is_dataclass(each)), None)

@@ -134,6 +134,11 @@ def test_an_option_that_a_target_overrides_is_refused(option):
         start(m.norm(target=TARGET, **option))
 
 
+def test_a_misspelled_key_of_a_target_is_named():
+    with pytest.raises(ValueError, match=r"^norm: target has no key flop; it has: flops, parameters, "):
+        m.norm(target={"flop": 0.1})
+
+
 @pytest.mark.parametrize(("strength", "warned"), [(1e-5, [2]), (1e-2, [])])
 def test_without_a_target_only_a_method_that_will_cut_nothing_warns_early_and_once(strength, warned, caplog):
     run, epochs = start(m.norm(strength=strength), optimizer=ADAMW | {"make": SGD, "lr": 0.1}, steps=192), []
