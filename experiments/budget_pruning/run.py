@@ -1,0 +1,182 @@
+"""Train every task on every side, at three budgets and with three seeds. It resumes, and skips what is done."""
+
+from __future__ import annotations
+
+import argparse
+import time
+from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
+from multiprocessing import get_context
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import sides
+import torch
+from tasks import TASKS, Task, accuracy, example, load
+
+from structlearn import methods
+from structlearn.analysis.resumable_csv import ResumableCsv
+from structlearn.structure import Structure
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from torch import nn
+
+SEEDS: Final = (0, 1, 2)
+BUDGETS: Final = (0.1, 0.25, 0.05)
+"""Fractions of the uncut model's FLOPs. The first one, with the first seed, is also for tuning."""
+RATES: Final = [float(f"{digit}e{power}") for power in range(-4, 1) for digit in (1, 3)]
+SOURCES: Final = ("norm", "bn_lasso", "shrinknets", "scalp")
+SIDES: Final = ("narrow", "budget", "torch_pruning", "narrow_equal_flops", "uncut", *SOURCES)
+FINE_TUNING_STEPS: Final = 125
+FINE_TUNING_LR: Final = 1e-3
+"""How the pretrained model is adapted to its task once, before any side gets it."""
+RESULTS: Final = Path(__file__).parent / "results"
+
+
+class Run(NamedTuple):
+    """One training."""
+
+    task: str
+    side: str
+    recipe: str
+    budget: float
+    lr: float
+    steps: int
+    seed: int
+
+    @property
+    def is_for_tuning(self) -> bool:
+        """Whether it is also evaluated on the validation samples."""
+        return (self.budget, self.seed) == (BUDGETS[0], SEEDS[0])
+
+
+COLUMNS: Final = (*Run._fields, "valid_accuracy", "accuracy", "flops", "training_flops", "widths", "cpu_seconds")
+
+
+def uncut_model(task: Task, folder: Path, seed: int) -> nn.Module:
+    """Return the model that a run starts from. The adapted pretrained one is kept in a file beside the data."""
+    torch.manual_seed(seed)
+    model, file = task.model(), folder / f"{task.dataset}-fine-tuned.pt"
+    if task.pretrained:
+        if not file.exists():
+            training = sides.Training(task, load(task, folder, "train"), model, 1, FINE_TUNING_STEPS, FINE_TUNING_LR, 0)
+            torch.save(sides.train_static(training, model).model.state_dict(), file)
+        model.load_state_dict(torch.load(file, weights_only=True))
+    return model
+
+
+def train_side(run: Run, training: sides.Training) -> sides.Trained:
+    """Train as the run's side does."""
+    if run.side == "uncut":
+        return sides.train_static(training, training.uncut)
+    if run.side.startswith("narrow"):
+        return sides.train_static(training, sides.narrow_model(training))
+    if run.side == "torch_pruning":
+        return sides.train_with_torch_pruning(training, *run.recipe.split())
+    if run.side == "budget":
+        return sides.train_with_method(training, methods.budget(flops=run.budget))
+    return sides.train_with_target(training, run.side)
+
+
+def train(run: Run, folder: Path) -> dict[str, Any]:
+    """Train and test one model, and return its row. FLOPs are fractions of the uncut model's."""
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
+    task = TASKS[run.task]
+    samples, uncut = load(task, folder, "train"), uncut_model(task, folder, run.seed)
+    training = sides.Training(task, samples, uncut, run.budget, run.steps, run.lr, run.seed)
+    full, start = training.flops(uncut), time.process_time()
+    model, training_flops = train_side(run, training)
+    return {
+        **run._asdict(),
+        "cpu_seconds": round(time.process_time() - start, 1),
+        "valid_accuracy": round(accuracy(task, model, load(task, folder, "valid")), 2) if run.is_for_tuning else None,
+        "accuracy": round(accuracy(task, model, load(task, folder, "test")), 2),
+        "flops": round(training.flops(model) / full, 5),
+        "training_flops": round(training_flops / (3 * full * task.steps), 5),
+        "widths": " ".join(map(str, Structure(model, example(task, samples)).widths.values())),
+    }
+
+
+def _best(runs: list[Run], table: ResumableCsv) -> Run | None:
+    """Return the run with the highest validation accuracy; None while one is missing."""
+    scores = {tuple(row[name] for name in Run._fields): row["valid_accuracy"] for row in table}
+    found = {run: scores.get(tuple(map(str, run))) for run in runs}
+    return max(runs, key=lambda run: float(found[run] or 0)) if all(found.values()) else None
+
+
+def tune_rate(name: str, table: ResumableCsv) -> tuple[list[Run], Run | None]:
+    """Return the narrow model's runs at three rates, and more while the best is at an edge; and the best, if known."""
+    task = TASKS[name]
+    low, high = RATES.index(task.middle_lr) - 1, RATES.index(task.middle_lr) + 1
+    while True:
+        runs = [Run(name, "narrow", "", BUDGETS[0], lr, task.steps, SEEDS[0]) for lr in RATES[low : high + 1]]
+        if (best := _best(runs, table)) not in (runs[0], runs[-1]):
+            return runs, best
+        low, high = low - (best == runs[0]), high + (best == runs[-1])
+
+
+def tune_torch_pruning(base: Run, table: ResumableCsv) -> tuple[list[Run], Run | None]:
+    """Return the runs of every ranking, then of the best one with every timing; and the best, if known."""
+    runs = [base._replace(side="torch_pruning", recipe=f"{ranking} once") for ranking in sides.RANKINGS]
+    if (best := _best(runs, table)) is not None:
+        timings = [each for each in sides.TIMINGS if each != "once"][TASKS[base.task].pretrained :]
+        runs += [best._replace(recipe=best.recipe.replace("once", timing)) for timing in timings]
+    return runs, _best(runs, table)
+
+
+def compared_runs(name: str, table: ResumableCsv) -> Iterator[Run]:
+    """Yield the runs of a task's comparison, as far as their settings are known."""
+    if (base := tune_rate(name, table)[1]) is None:
+        return
+    peer = tune_torch_pruning(base, table)[1]
+    for run in (base._replace(budget=budget, seed=seed) for budget in BUDGETS for seed in SEEDS):
+        yield from (run._replace(side=side) for side in ("narrow", "budget", *SOURCES) if sides.applies(side, name))
+        if peer is not None:
+            yield run._replace(side=peer.side, recipe=peer.recipe)
+        cost = {
+            row["side"]: float(row["training_flops"])
+            for row in table
+            if all(row[key] == str(getattr(run, key)) for key in ("task", "budget", "lr", "steps", "seed"))
+        }
+        if {"narrow", "budget"} <= cost.keys():
+            yield run._replace(side="narrow_equal_flops", steps=round(run.steps * cost["budget"] / cost["narrow"]))
+    yield base._replace(side="uncut", budget=1.0, lr=FINE_TUNING_LR if TASKS[name].pretrained else base.lr)
+
+
+def missing_runs(names: list[str], wanted: list[str], table: ResumableCsv) -> list[Run]:
+    """Return the runs that can start now, side by side; those of the sources' methods budget by budget."""
+    runs: list[Run] = []
+    for name in names:
+        rates, base = tune_rate(name, table)
+        runs += [*rates, *(tune_torch_pruning(base, table)[0] if base else ()), *compared_runs(name, table)]
+    runs = [run for run in dict.fromkeys(runs) if run.side in wanted and not table.has(*run)]
+    return sorted(runs, key=lambda run: (1, BUDGETS.index(run.budget)) if run.side in SOURCES else (0, run.seed))
+
+
+def main() -> None:
+    """Run what is missing."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("data", type=Path, help="the folder with the data sets")
+    parser.add_argument("--results", type=Path, default=RESULTS)
+    parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
+    parser.add_argument("--sides", nargs="+", choices=SIDES, default=list(SIDES))
+    parser.add_argument("--processes", type=int, default=2)
+    options = parser.parse_args()
+    for task in (TASKS[name] for name in options.tasks):  # write the files that the processes share
+        load(task, options.data, "train"), load(task, options.data, "test"), uncut_model(task, options.data, 0)
+    table = ResumableCsv(options.results / "runs.csv", COLUMNS, Run._fields)
+    running: dict[Future[dict[str, Any]], Run] = {}
+    with ProcessPoolExecutor(options.processes, get_context("spawn")) as pool:
+        while missing := missing_runs(options.tasks, options.sides, table):
+            waiting = [run for run in missing if run not in running.values()]
+            for run in waiting[: options.processes - len(running)]:
+                running[pool.submit(train, run, options.data)] = run
+            for future in wait(running, timeout=3600, return_when=FIRST_COMPLETED).done:
+                table.append(future.result())
+                print(running.pop(future), flush=True)
+
+
+if __name__ == "__main__":
+    main()
