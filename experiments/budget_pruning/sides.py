@@ -17,7 +17,6 @@ from structlearn.torch_utils.flop_count import count_flops
 if TYPE_CHECKING:
     from structlearn.methods.method import Method
 
-WEIGHT_DECAY: Final = 0.05
 RANKINGS: Final = ("uniform", "global", "lamp", "taylor", "sparsity")
 """Torch-Pruning's recipes: group magnitude with one ratio for all layers, or ranked globally; LAMP; Taylor importance;
 and the recipe of its paper, group magnitude after training with its group sparsity penalty."""
@@ -50,13 +49,13 @@ class Trained(NamedTuple):
     """The FLOPs of all steps for one sample each; a backward pass counts as two forward passes."""
 
 
-def _adamw(model: nn.Module) -> torch.optim.Optimizer:
-    return torch.optim.AdamW(model.parameters(), weight_decay=WEIGHT_DECAY, fused=True)
+def _adamw(task: Task, model: nn.Module) -> torch.optim.Optimizer:
+    return torch.optim.AdamW(model.parameters(), weight_decay=task.weight_decay, fused=True)
 
 
 def train_static(training: Training, model: nn.Module) -> Trained:
     """Train a model without pruning it."""
-    optimizer = _adamw(model.train())
+    optimizer = _adamw(training.task, model.train())
     for step, (images, classes) in enumerate(batches(training.task, training.samples, training.steps, training.seed)):
         set_rate(optimizer, training.lr, step, training.steps)
         cross_entropy(model(images), classes).backward()
@@ -88,21 +87,22 @@ def narrow_model(training: Training) -> nn.Module:
     return at_width(low)
 
 
-def train_with_method(training: Training, method: Method, *, weight_decay: float = WEIGHT_DECAY) -> Trained:
-    """Train with one of our methods. A teacher's forward passes count as training FLOPs."""
+def train_with_method(training: Training, method: Method) -> Trained:
+    """Train with one of our methods. A teacher's forward passes count as training FLOPs. ShrinkNets takes no decay."""
     task, samples, steps = training.task, training.samples, training.steps
     run = structlearn.prepare(
         training.uncut, method, example=example(task, samples), task="classification", samples=len(samples.classes),
         steps=steps, trained=task.pretrained, seed=training.seed,
     )  # fmt: skip
-    optimizer = run.optimizer(torch.optim.AdamW, weight_decay=weight_decay, fused=True)
+    optimizer = run.optimizer(torch.optim.AdamW, weight_decay=0 if method.undecayed else task.weight_decay, fused=True)
     assert run.structure is not None
     full, flops_of_version, total = training.flops(training.uncut), dict[int, int](), 0
+    teachers = sum(getattr(each, "teacher", None) is not None for each in run.regularizers.each)
     run.model.train()
     for step, (images, classes) in enumerate(batches(task, samples, steps, training.seed)):
         if run.structure.version not in flops_of_version:
             flops_of_version[run.structure.version] = training.flops(run.model)
-        total += 3 * flops_of_version[run.structure.version] + full * len(run.regularizers.each)
+        total += 3 * flops_of_version[run.structure.version] + full * teachers
         set_rate(optimizer, training.lr, step, steps)
         run.loss(run.model(images), classes).backward()
         optimizer.step()
@@ -111,10 +111,10 @@ def train_with_method(training: Training, method: Method, *, weight_decay: float
 
 
 def train_with_target(training: Training, name: str) -> Trained:
-    """Train with one of the methods that have a penalty. Weight decay must not act on the switches of ShrinkNets."""
+    """Train with one of the methods that have a penalty."""
     options = {"init_std": 0.1} if name == "scalp" and not training.task.pretrained else {}
     method = getattr(structlearn.methods, name)(target={"flops": training.budget}, **options)
-    return train_with_method(training, method, weight_decay=0 if name == "shrinknets" else WEIGHT_DECAY)
+    return train_with_method(training, method)
 
 
 def _torch_pruner(model: nn.Module, inputs: Tensor, ranking: str) -> Any:
@@ -137,7 +137,7 @@ def train_with_torch_pruning(training: Training, ranking: str, timing: str) -> T
     shares = [each - task.pretrained * (ranking != "sparsity") * TIMINGS[timing][0] for each in TIMINGS[timing]]
     full = flops = training.flops(model)
     limits = {round(share * steps): full * training.budget ** ((n + 1) / len(shares)) for n, share in enumerate(shares)}
-    pruner, optimizer, total = _torch_pruner(model, example(task, samples), ranking), _adamw(model), 0
+    pruner, optimizer, total = _torch_pruner(model, example(task, samples), ranking), _adamw(task, model), 0
     model.train()
     for step, (images, classes) in enumerate(batches(task, samples, steps, training.seed)):
         if step in limits:
@@ -146,7 +146,7 @@ def train_with_torch_pruning(training: Training, ranking: str, timing: str) -> T
             while (flops := training.flops(model)) > limits[step]:
                 pruner.step()
             model.zero_grad()
-            optimizer = _adamw(model)
+            optimizer = _adamw(task, model)
             if ranking == "sparsity":
                 pruner.update_regularizer()
         set_rate(optimizer, training.lr, step, steps)

@@ -42,6 +42,7 @@ class Task(NamedTuple):
     steps: int
     middle_lr: float
     """Where the grid of learning rates is centered."""
+    weight_decay: float = 0.3
     pretrained: bool = False
 
 
@@ -143,10 +144,20 @@ def pretrained_resnet18() -> nn.Module:
 
 
 TASKS: Final = {
-    "mlp": Task("MLP, Fashion-MNIST", mlp, "fashion-mnist", 30_000, 256, 2500, 3e-3),
+    "mlp": Task("MLP, Fashion-MNIST", mlp, "fashion-mnist", 30_000, 256, 2500, 1e-2),
     "vgg": Task("VGG, CIFAR-10", vgg, "cifar10", 4000, 64, 1250, 1e-2),
     "resnet": Task("ResNet-8, CIFAR-10", resnet, "cifar10", 4000, 64, 1250, 1e-2),
-    "resnet18": Task("Pretrained ResNet-18, Imagenette", pretrained_resnet18, "imagenette", 2000, 32, 200, 1e-2, True),
+    "resnet18": Task(
+        "Pretrained ResNet-18, Imagenette",
+        pretrained_resnet18,
+        "imagenette",
+        2000,
+        32,
+        200,
+        1e-2,
+        0.05,
+        pretrained=True,
+    ),
 }
 
 
