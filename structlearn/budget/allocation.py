@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
+from functools import partial
+from itertools import permutations
 from typing import TYPE_CHECKING, Final
 
 import numpy as np
@@ -49,10 +52,10 @@ class Allocation:
         other = self._shrink(limit, before, before != after)[1]
         options = [after, other] if self._cost(other) <= limit else [after]
         grown = [self._grow(each, limit, self._multiples[0], coarse=True) for each in options]
-        widths = min(grown, key=lambda each: self._importance_between(each, self._widths).sum())
+        widths = min(grown, key=self._lost_importance)
         for multiple in self._multiples:
             widths = self._grow(widths, limit, multiple, coarse=False)
-        return widths
+        return self._trade(widths, limit) if self._cost(widths) < (1 - TOLERANCE) * limit else widths
 
     def _shrink(
         self, limit: float, start: Widths | None = None, spared: NDArray[np.bool_] | None = None
@@ -91,6 +94,22 @@ class Allocation:
             widths = _with_width(widths, wider, int(np.where(possible, value, -np.inf).argmax()))
         return widths
 
+    def _trade(self, widths: Widths, limit: float) -> Widths:
+        """Widen one set by a step and narrow another, if that comes within the tolerance, where no step alone fits."""
+        step, trades = self._multiples[-1], []
+        for wide, narrow in permutations(range(len(widths)), 2):
+            if widths[wide] == self._widths[wide]:
+                continue
+            wider = _with_width(widths, np.minimum(self._widths, widths + step), wide)
+            trial, options = partial(_with_width, wider, index=narrow), range(step, widths[narrow], step)
+            if fitting := bisect_right(options, limit, key=lambda width: self._cost(trial(width))):
+                trades.append(trial(options[fitting - 1]))
+        close = [each for each in trades if self._cost(each) >= (1 - TOLERANCE) * limit]
+        return min(close, key=self._lost_importance, default=widths)
+
+    def _lost_importance(self, widths: Widths) -> float:
+        return float(self._importance_between(widths, self._widths).sum())
+
     def _importance_between(self, narrow: Widths, wide: Widths) -> NDArray[np.float64]:
         return np.array([kept[high] - kept[low] for kept, low, high in zip(self._kept, narrow, wide, strict=True)])
 
@@ -101,5 +120,5 @@ def _block_size(widths: Widths, multiple: int) -> Widths:
     return multiple << doublings
 
 
-def _with_width(widths: Widths, others: Widths, index: int) -> Widths:
+def _with_width(widths: Widths, others: Widths | int, index: int) -> Widths:
     return np.where(np.arange(len(widths)) == index, others, widths)

@@ -16,6 +16,11 @@ Widths: TypeAlias = NDArray[np.int64]
 """The number of units in each coupled set, [sets]."""
 
 
+def widths_of(structure: Structure) -> Widths:
+    """Return the current widths."""
+    return np.array(list(structure.widths.values()))
+
+
 class Term(NamedTuple):
     """A part of the cost that is proportional to the size of one tensor."""
 
@@ -38,7 +43,7 @@ class CostModel:
     """
 
     def __init__(self, structure: Structure, terms: Sequence[Term], constant: float = 0.0) -> None:
-        widths = np.array(list(structure.widths.values()))
+        widths = widths_of(structure)
         set_of_unit = np.repeat(np.arange(len(widths)), widths)
         shares: dict[str, list[tuple[bool, NDArray[np.float64]]]] = {}
         for axis in structure.axes:

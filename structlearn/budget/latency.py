@@ -13,8 +13,9 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
-from structlearn.budget.cost_model import CostModel, Term
-from structlearn.budget.measures import Measure, flop_terms, parameter_terms, widths_of
+from structlearn.budget.allocation import PREFERRED_MULTIPLE
+from structlearn.budget.cost_model import CostModel, Term, widths_of
+from structlearn.budget.measures import Measure, flop_terms, parameter_terms
 from structlearn.structure import Plan
 from structlearn.torch_utils.example_inputs import KeywordArguments, call_with_arguments, example_arguments
 from structlearn.torch_utils.flop_count import batch_size_of
@@ -106,7 +107,8 @@ class Latency(Measure):
         models, rows = [CostModel(structure, terms) for terms in parts], []
         for early, late in TRIAL_FRACTIONS:
             fractions = np.where(np.arange(len(current)) < len(current) / 2, early, late)
-            widths = np.minimum(current, np.maximum(1, np.ceil(current * fractions / 8) * 8)).astype(np.int64)
+            blocks = np.ceil(current * fractions / PREFERRED_MULTIPLE).astype(np.int64)
+            widths = np.clip(blocks * PREFERRED_MULTIPLE, 1, current)
             plan = Plan({name: tuple(range(width)) for name, width in zip(structure.widths, widths, strict=True)})
             seconds = self.rough_size_after(plan)
             rows.append(np.array([*(model(widths) for model in models), 1.0]) / seconds)

@@ -16,7 +16,6 @@ from structlearn.structure import Plan
 from structlearn.torch_utils.flop_count import count_flops, flops_by_module
 
 if TYPE_CHECKING:
-    from structlearn.budget.cost_model import Widths
     from structlearn.structure import Structure
     from structlearn.torch_utils.example_inputs import Example
 
@@ -56,10 +55,6 @@ class Measure(ABC):
     @abstractmethod
     def rough_size_after(self, plan: Plan) -> float:
         """Return that size more quickly, and well enough to plan a cut."""
-
-    def current(self, structure: Structure) -> float:
-        """Return the model's size well enough to plan a cut."""
-        return self.rough_size_after(Plan())
 
 
 class Count(Measure):
@@ -118,11 +113,6 @@ class Flops(Count):
     def size(self, model: nn.Module) -> float:
         """Count the FLOPs."""
         return count_flops(model, self._example)
-
-
-def widths_of(structure: Structure) -> Widths:
-    """Return the current widths."""
-    return np.array(list(structure.widths.values()))
 
 
 def parameter_terms(model: nn.Module) -> list[Term]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from functools import partial
 from itertools import pairwise
 from math import inf
@@ -11,11 +10,13 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 import numpy as np
 
 from structlearn.budget.allocation import TOLERANCE, Allocation
+from structlearn.budget.cost_model import widths_of
 from structlearn.budget.latency import Latency
-from structlearn.budget.measures import Flops, Measure, Parameters, widths_of
+from structlearn.budget.measures import Flops, Measure, Parameters
 from structlearn.process_group import Collectives
 from structlearn.sizes import Size, format_size
 from structlearn.structure import Plan
+from structlearn.structure.channel_tracing import OUTPUT_REASON
 from structlearn.torch_utils.model_copy import copy_model
 
 if TYPE_CHECKING:
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
     from torch import Tensor, nn
 
-    from structlearn.budget.cost_model import CostModel, Widths
+    from structlearn.budget.cost_model import Widths
     from structlearn.budget.measures import PrunedCopy
     from structlearn.structure import Structure
     from structlearn.torch_utils.example_inputs import Example
@@ -90,12 +91,21 @@ class SizeLimit:
             units = "one unit" if (multiple or 1) == 1 else f"{multiple} units"
             raise ValueError(
                 f"{last.measure}: {last} cannot be reached: with {units} left in every layer that can be pruned, the "
-                f"model has {self.describe(smallest)}; give a budget above that"
+                f"model has {self.describe(smallest)}; give a budget above that{_fixed_layer_note(structure)}"
             )
 
     def describe(self, amount: float) -> str:
         """Return a size with its unit, and as a fraction of the uncut model."""
         return f"{format_size(self.sizes[0].measure, amount)}, {amount / self.measure.full:.3g} of the uncut model"
+
+    def no_cut_warning(self) -> str:
+        """Say so if the uncut model meets every limit."""
+        if self.limits[-1] < self.measure.full:
+            return ""
+        return (
+            f"the budget is {self.describe(self.limits[-1])}, so nothing is cut for it; give a fraction below 1, or a "
+            f"smaller amount"
+        )
 
     def plan(self, importance: Mapping[str, Tensor], limit: float, cuts_left: int = 1) -> Plan:
         """Return the next cut on the way to a limit. Each cut divides the size by about the same factor.
@@ -105,19 +115,12 @@ class SizeLimit:
             limit: One of :attr:`limits`.
             cuts_left: The number of cuts that remain, including this one. The last one meets the limit.
         """
-        scores = {name: importance[name].detach().double().cpu().numpy() for name in self.structure.widths}
-        orders = {name: np.argsort(-each, kind="stable") for name, each in scores.items()}
-        ranked = [scores[name][orders[name]] for name in scores]
-
-        def plan_of(widths: Widths) -> Plan:
-            pairs = zip(orders.items(), widths, strict=True)
-            return Plan(
-                {name: tuple(sorted(order[:width].tolist())) for (name, order), width in pairs if width < len(order)}
-            )
-
+        scores = {name: importance[name].detach().double().cpu() for name in self.structure.widths}
+        ranked = [each.sort(descending=True).values.numpy() for each in scores.values()]
+        plan_of = partial(keep_best, scores)
         estimate = self.measure.estimate
         aim = limit * (1 - 1.5 * self.measure.margin)  # the middle of the sizes that are accepted, if they vary
-        estimated, ratio = estimate(widths_of(self.structure)), aim / self.measure.current(self.structure)
+        estimated, ratio = estimate(widths_of(self.structure)), aim / self.measure.rough_size_after(Plan())
         if cuts_left > 1:
             # No later cut can undo one that goes below the limit, after a wrong estimate or a disturbed measurement.
             for share in SHORTER_CUTS:
@@ -139,8 +142,6 @@ class SizeLimit:
         sizes: dict[bytes, float] = {}
         for _ in range(MAX_STEPS):
             widths = Allocation(estimate, ranked, multiple).fit(guess)
-            if estimate(widths) < (1 - TOLERANCE) * guess:
-                widths = _trade_units(estimate, ranked, widths, guess, multiple or 1)
             if (key := widths.tobytes()) in sizes and multiple is None:
                 multiple = 1  # the preferred widths are too far apart
                 continue
@@ -163,23 +164,25 @@ class SizeLimit:
         return best
 
 
-def _trade_units(cost: CostModel, ranked: Importances, widths: Widths, limit: float, step: int) -> Widths:
-    """Widen one set by a step and narrow another, if that comes within the tolerance, where no step alone fits."""
-    trades = []
-    for wide in (number for number, each in enumerate(ranked) if widths[number] < len(each)):
-        for narrow in set(range(len(widths))) - {wide}:
-            trial = widths.copy()
-            trial[wide] = min(len(ranked[wide]), trial[wide] + step)
-            options = np.arange(step, widths[narrow], step)
-            fitting = bisect_right(options, limit, key=partial(_cost_with, cost, trial, narrow))
-            if fitting and _cost_with(cost, trial, narrow, options[fitting - 1]) >= (1 - TOLERANCE) * limit:
-                trial[narrow] = options[fitting - 1]
-                trades.append(trial)
-    return max(trades, key=lambda trial: sum(e[:n].sum() for e, n in zip(ranked, trial, strict=True)), default=widths)
+def keep_best(importance: Mapping[str, Tensor], widths: Widths) -> Plan:
+    """Return the plan that leaves each set its width of the most important units, in their present order."""
+    return Plan(
+        {
+            name: tuple(sorted(each.argsort(descending=True, stable=True)[:width].tolist()))
+            for (name, each), width in zip(importance.items(), widths, strict=True)
+            if width < len(each)
+        }
+    )
 
 
-def _cost_with(cost: CostModel, widths: Widths, index: int, width: int) -> float:
-    return cost(np.where(np.arange(len(widths)) == index, width, widths))
+def _fixed_layer_note(structure: Structure) -> str:
+    """Name the largest layer that cannot be pruned, other than an output layer, and say why; empty if there is none."""
+    sizes = {name: sum(each.numel() for each in layer.parameters()) for name, layer in structure.model.named_modules()}
+    fixed = [name for name, reason in structure.fixed.items() if reason != OUTPUT_REASON]
+    if not fixed:
+        return ""
+    largest = max(fixed, key=lambda name: sizes.get(name, 0))
+    return f". The largest layer whose units cannot be removed is {largest}: {structure.fixed[largest]}"
 
 
 def _pruned_copy(structure: Structure, plan: Plan) -> nn.Module:

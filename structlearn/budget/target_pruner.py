@@ -10,7 +10,8 @@ import numpy as np
 import torch
 
 from structlearn.budget.allocation import PREFERRED_MULTIPLE
-from structlearn.budget.measures import widths_of
+from structlearn.budget.cost_model import widths_of
+from structlearn.budget.size_limit import keep_best
 from structlearn.budget.step_pruner import StepPruner
 from structlearn.budget.strength_control import Reading, SteeringSchedule, allowed_excess, strength_factor
 from structlearn.penalties.penalty import existing_gradients
@@ -135,7 +136,7 @@ class TargetPruner(StepPruner):
         widths = widths_of(self.structure)
         needed = np.array([_count_needed(each) for each in verdicts.values()])
         measure = self.limit.measure
-        scale = measure.current(self.structure) / measure.estimate(widths) / limit
+        scale = measure.rough_size_after(Plan()) / measure.estimate(widths) / limit
         excess = scale * measure.estimate(needed)
         reading = Reading(
             step, excess, [float(each.score.clamp_min(0).sum().nan_to_num()) for each in verdicts.values()]
@@ -147,7 +148,7 @@ class TargetPruner(StepPruner):
             if self.reading is not None:
                 strength *= strength_factor(self.reading, reading, self.schedule)
             strength = min(strength, self._highest_strength(statistics))
-            plan = _keep_best(importance, np.minimum(widths, -(-needed // self._multiple) * self._multiple))
+            plan = keep_best(importance, np.minimum(widths, -(-needed // self._multiple) * self._multiple))
             if excess > (allowed := allowed_excess(measure.full / limit, step, self.schedule)):
                 # A cut that is not the last keeps the preferred widths. The first of two goes half of the way.
                 plan = self.limit.plan(importance, limit * allowed**2 / (scale * measure.estimate(widths)), 2)
@@ -216,17 +217,6 @@ def _count_needed(verdict: Verdict) -> int:
     while (negligible := scores < NEGLIGIBLE * scores.mean()).any():
         scores = scores[~negligible]
     return max(1, unjudged + len(scores))
-
-
-def _keep_best(importance: Mapping[str, Tensor], widths: Iterable[int]) -> Plan:
-    pairs = [(name, each, width) for (name, each), width in zip(importance.items(), widths, strict=True)]
-    return Plan(
-        {
-            name: tuple(sorted(each.argsort(descending=True, stable=True)[:width].tolist()))
-            for name, each, width in pairs
-            if width < len(each)
-        }
-    )
 
 
 def _norm(tensors: Iterable[Tensor]) -> Tensor:

@@ -52,9 +52,9 @@ class budget(UnitRemoval, SizeTarget):
             try:
                 distillation.check_teacher(setting.inputs)
             except ValueError:  # the model returns no logits
-                if optional:
-                    return None
-                raise
+                if not optional:
+                    raise
+                distillation.enabled = False
         return distillation
 
     def prune(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "BudgetPruner":

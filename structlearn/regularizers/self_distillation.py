@@ -6,6 +6,7 @@ import warnings
 from typing import TYPE_CHECKING, Any
 
 from structlearn.is_pretrained import has_learned_structure
+from structlearn.process_group import Collectives
 from structlearn.regularizers.distillation import Distillation, FrozenTeacher, has_teacher
 from structlearn.regularizers.output_layer import find_output_layer
 
@@ -41,15 +42,31 @@ class SelfDistillation(Distillation):
         self.waits_for_cut = False
 
     def begin(self) -> None:
-        """Make the teacher of the initial weights, unless the model has another one, or a new output layer."""
-        if not self.enabled or (self.optional and has_teacher(self.model)):
+        """Make the teacher of the initial weights, unless the model has another one, or a new output layer.
+
+        In a torch.distributed group, all ranks call this, and rank 0 decides: only it may have loaded the weights.
+        """
+        enabled = self.enabled and not (self.optional and has_teacher(self.model))
+        if enabled and self.has_trained_outputs is None:
+            self.has_trained_outputs = _has_trained_output_layer(self.model)
+        enabled, self.has_trained_outputs = self._collectives().agree([enabled, self.has_trained_outputs])
+        if not enabled:
             return
         self._register_hooks()
-        if self.has_trained_outputs is None:
-            self.has_trained_outputs = _has_trained_output_layer(self.model)
         self.waits_for_cut = not self.has_trained_outputs
         if self.has_trained_outputs:
             self.set_teacher(self.model)
+
+    def set_teacher(self, teacher: nn.Module) -> None:
+        """Learn from a frozen copy of this model; in a torch.distributed group, of rank 0's. All ranks call this."""
+        super().set_teacher(teacher)
+        assert self.teacher is not None
+        collectives = self._collectives()
+        for tensor in (*self.teacher.parameters(), *self.teacher.buffers()):
+            tensor.data = collectives.first(tensor.data)
+
+    def _collectives(self) -> Collectives:
+        return Collectives(next(self.model.parameters()).device)
 
     def copy_of(self, teacher: nn.Module) -> nn.Module:
         """Return a copy of the model that computes with its own weights."""

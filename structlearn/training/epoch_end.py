@@ -29,7 +29,10 @@ class Epoch(NamedTuple):
     """Result of :meth:`structlearn.Training.end_epoch`."""
 
     changed: bool
-    """Whether units were removed. Recreate any wrapper (DistributedDataParallel) then that is not from `run.wrap`."""
+    """Whether this call has removed units; on the way to a size, optimizer steps do that instead.
+
+    Recreate any wrapper (DistributedDataParallel) then that is not from `run.wrap`.
+    """
     best: bool
     """Whether this was the best epoch so far: keep a copy of the model, by ``run.export_model()``.
 

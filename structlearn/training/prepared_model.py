@@ -15,9 +15,7 @@ from structlearn.methods.sparsity import Sparsity
 from structlearn.structure import Structure
 from structlearn.torch_utils.example_inputs import Example, arguments_to_device, example_arguments
 from structlearn.training.bypass_guard import ManualUpdateDetector
-from structlearn.training.compatibility import (
-    attribute_errors_to,
-)
+from structlearn.training.compatibility import attribute_errors_to
 from structlearn.training.method_setup import attach_regularizers, convert_model
 from structlearn.training.model_copies import ModelCopies
 from structlearn.training.model_export import ModelExporter

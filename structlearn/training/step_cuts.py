@@ -10,6 +10,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
 from structlearn.process_group import Collectives, is_first_rank
+from structlearn.sizes import find_size
 from structlearn.structure.surgery import collect_optimizer_state
 from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics, tracking_batch_norms
 from structlearn.torch_utils.train_eval_modes import eval_modules
@@ -73,7 +74,11 @@ class StepCuts:
         if self._pruner.steps != 1:
             return
         collect_optimizer_state(optimizer, dict(self._model.named_parameters()))  # there is no state before a step
-        if self._is_length_assumed and is_first_rank():
+        if not is_first_rank():
+            return
+        if warning := self._pruner.limit.no_cut_warning():
+            _LOG.warning("%s", warning)
+        elif self._is_length_assumed:
             schedule = self._pruner.schedule
             _LOG.warning(
                 "the length of the training is not known, so %d steps are assumed, and the model reaches its %s at "
@@ -105,10 +110,19 @@ class StepCuts:
             if warning := pruner.size_warning():
                 _LOG.warning("%s", warning)
 
-    def cut_copy_to_budget(self, model: nn.Module) -> None:
-        """Prune a copy of the model that is still above its budget to that size, in one cut and with a warning."""
+    def cut_copy_to_budget(self, model: nn.Module, size: float | str | None) -> None:
+        """Prune a copy of the model that is still above its budget to that size, in one cut and with a warning.
+
+        Args:
+            model: The copy.
+            size: The size whose turn it is. With None, the size before it counts until the first cut towards it.
+        """
         pruner = self._pruner
-        if pruner.phase != "pruning" or not (plan := pruner.final_plan()):
+        if size is None:
+            is_above = pruner.phase == "pruning"
+        else:
+            is_above = find_size(pruner.limit.sizes, size) >= pruner.progress.reached
+        if not is_above or not (plan := pruner.final_plan()):
             return
         pruner.structure.of(model).apply(plan)
         last = pruner.progress.reached * pruner.schedule.stage_steps + pruner.schedule.until_step

@@ -347,7 +347,7 @@ class Training(PreparedModel):
                 "structlearn.huggingface.Trainer",
                 stacklevel=2,
             )
-        cut = None if self._step_cuts is None else self._step_cuts.cut_copy_to_budget
+        cut = None if self._step_cuts is None else partial(self._step_cuts.cut_copy_to_budget, size=size)
         return self._exporter.export(self._cut_followers(), self._example_if_given(), cut)
 
     plain = export_model

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from structlearn.process_group import Collectives
 from structlearn.regularizers.self_distillation import SelfDistillation
 from structlearn.schedule_free import ScheduleFreeAverage
 from structlearn.training.averaged_evaluation import AveragedEvaluation
@@ -48,8 +47,4 @@ def copy_teacher_if_due(regularizers: Regularizers, pruner: StepPruner, hooks: S
     for each in hooks:
         if isinstance(each, ScheduleFreeAverage | AveragedEvaluation):
             each.answer(teacher)
-    collectives = Collectives(next(teacher.parameters()).device)
-    for tensor in (*teacher.parameters(), *teacher.buffers()):
-        if (first := collectives.first(tensor)) is not tensor:
-            tensor.data = first
     distillation.set_teacher(teacher)

@@ -55,12 +55,13 @@ def test_widths_are_multiples(option, multiple):
     assert fraction("flops", model, task) <= 0.2
 
 
-def test_a_budget_that_the_model_meets_changes_nothing():
+def test_a_budget_that_the_model_meets_changes_nothing_and_says_so(caplog):
     task = problem()
     runs = [prepared(task, *methods) for methods in ([m.budget(flops=1.0)], [m.budget(parameters="1M")], [])]
     *models, without = (train(run, run.optimizer(), task).export_model().state_dict() for run in runs)
     for each in models:
         torch.testing.assert_close(each, without, rtol=0, atol=0)
+    assert caplog.text.count("so nothing is cut for it") == 2
 
 
 @pytest.mark.parametrize("trains", [True, False])
@@ -284,6 +285,16 @@ def test_an_impossible_budget_is_refused_with_the_smallest_size_which_is_possibl
     assert smallest == f"{count('parameters', mlp(left, left), None):,} parameters"
     run = prepared(task, m.budget(parameters=smallest, multiple_of=multiple))
     assert hidden_widths(train(run, run.optimizer(), task).export_model()) == [left, left]
+    assert "largest layer" not in str(caught.value)
+
+
+def test_the_refusal_of_a_budget_names_the_largest_layer_that_cannot_be_pruned():
+    fixed = [nn.Linear(8, 16), nn.Softmax(1), nn.Linear(16, 64), nn.Softmax(1)]
+    run = structlearn.prepare(
+        nn.Sequential(*fixed, nn.Linear(64, 4), nn.Linear(4, 3)), m.budget(flops=0.5), example=torch.ones(2, 8)
+    )
+    with pytest.raises(ValueError, match=r"largest layer whose units cannot be removed is 2: .*softmax"):
+        run.optimizer()
 
 
 @pytest.mark.parametrize(

@@ -68,10 +68,11 @@ def test_a_fraction_holds_when_the_device_changes_its_speed_or_the_training_resu
 def test_one_disturbed_measurement_does_not_cut_too_much(device, task, monkeypatch):
     run = prepared(task, m.budget(latency=0.4, until_step=UNTIL))
     optimizer, measure = run.optimizer(), run.pruner.limit.measure
-    current, factors = measure.current, iter([30.0])
-    monkeypatch.setattr(measure, "current", lambda structure: next(factors, 1.0) * current(structure))
+    timed, factors = measure.rough_size_after, iter([30.0])  # for the current model, whose plan is empty
+    monkeypatch.setattr(measure, "rough_size_after", lambda plan: (1.0 if plan else next(factors, 1.0)) * timed(plan))
     model = train(run, optimizer, task).export_model()
     assert 0.93 * 0.4 <= device.seconds(model) / device.seconds(task.model) <= 0.4
+    assert next(factors, None) is None
 
 
 def test_a_slow_model_is_called_few_times_and_not_at_all_in_fine_tuning(device, task):

@@ -9,6 +9,7 @@ from torch.nn.functional import cross_entropy
 
 import structlearn
 from structlearn import methods as m
+from structlearn.process_group import Collectives
 from structlearn.training.uncut_teacher import find_self_distillation
 
 X = torch.randn(32, 12, generator=torch.Generator().manual_seed(0))
@@ -81,6 +82,15 @@ def test_a_training_built_with_random_weights_resumes_with_its_teacher(trained_h
     assert "regularizers" not in resumed.state_dict()
     resumed.load_state_dict(copy.deepcopy(whole.state_dict()))
     assert_equal(train(resumed, STEPS - steps), train(whole, STEPS - steps))
+
+
+def test_a_rank_that_has_not_loaded_the_weights_gets_the_teacher_of_rank_0(monkeypatch):
+    sent, first = [], network()
+    tensors = (each.detach() for each in (*first.parameters(), *first.buffers()))
+    monkeypatch.setattr(Collectives, "agree", lambda _, value: sent.append(value) or sent[0])
+    prepared(first)
+    monkeypatch.setattr(Collectives, "first", lambda *_: next(tensors))
+    assert_equal(teacher_of(prepared(network(trained_head=False), trained=None)).state_dict(), first.state_dict())
 
 
 def test_a_new_model_is_distilled_only_on_request():

@@ -56,6 +56,14 @@ def test_each_size_is_the_export_after_its_last_step_also_in_a_resumed_loop(othe
         assert_same(resumed.export_model(size=size), model)
 
 
+def test_a_size_that_is_exported_before_its_first_cut_is_cut_at_once():
+    run = prepared()
+    train(run, range(20))
+    assert 0.25 * FULL < count_flops(run.export_model(), X[0]) <= 0.5 * FULL
+    with pytest.warns(UserWarning, match="is cut at once"):
+        assert count_flops(run.export_model(size=0.25), X[0]) <= 0.25 * FULL
+
+
 def test_a_size_must_be_one_whose_turn_has_come():
     with pytest.raises(ValueError, match=r"give one of 0\.5, 0\.25, 0\.1"):
         prepared().export_model(size=0.3)

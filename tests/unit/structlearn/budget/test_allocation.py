@@ -1,0 +1,46 @@
+"""The choice of widths, on costs and importances for which the best one is known."""
+
+import numpy as np
+import pytest
+
+from structlearn.budget.allocation import Allocation
+
+
+class CostPerUnit:
+    """A cost model in which each unit of a set has a fixed price."""
+
+    def __init__(self, *prices):
+        self.prices = np.array(prices, dtype=float)
+
+    def __call__(self, widths):
+        return float(self.prices @ widths)
+
+    def changes(self, widths, others):
+        return self.prices * (others - widths)
+
+
+def allocation(prices, *importances, multiple=None):
+    return Allocation(CostPerUnit(*prices), [np.array(each, dtype=float) for each in importances], multiple)
+
+
+@pytest.mark.parametrize(("prices", "expected"), [((1, 1), [64, 32]), ((4, 1), [8, 64])])
+def test_the_units_with_the_least_importance_for_their_cost_are_removed(prices, expected):
+    assert allocation(prices, [2] * 64, [1] * 64).fit(96).tolist() == expected
+
+
+def test_an_earlier_cut_stops_above_its_limit_and_the_last_one_below():
+    chosen = allocation([1], [1] * 128)
+    assert (chosen.approach(98).tolist(), chosen.fit(98).tolist()) == ([104], [96])
+
+
+@pytest.mark.parametrize(
+    ("limit", "multiple", "width"),
+    [(1000, None, 992), (511, None, 496), (255, None, 248), (29, None, 28), (3, None, 3), (29, 8, 24), (3, 8, 8)],
+)
+def test_widths_are_as_round_as_the_tolerance_allows(limit, multiple, width):
+    assert allocation([1], [1] * 1024, multiple=multiple).fit(limit).tolist() == [width]
+
+
+def test_one_set_gives_up_units_for_another_where_no_single_unit_fits():
+    """Greedy removal ends at 1 * 10 + 3 * 3 = 19, with the second set at its full width."""
+    assert allocation([10, 3], [1] * 3, [1] * 3, multiple=1).fit(24).tolist() == [2, 1]
