@@ -75,8 +75,8 @@ Some defaults depend on other keys (`--print-config` shows them):
 {scaled}.
   With `sgd`, `adam` and `auto`, `pruning.init_std` is then 0.1.
 - `optimizer.lr` of `sgd` is {activation:g} with `model.activation` `maxmin`, `selu` or `identity`, {sigmoid:g} with
-  `sigmoid` (without `pruning`, `penalties` and `variational`), and else {dropout:g} with the regularisers
-  `dropout` and `dropconnect`.
+  `sigmoid` (without `penalties`, `variational`, and any `pruning` but `budget`), and else {dropout:g} with the
+  regularisers `dropout` and `dropconnect`.
 
 Some keys are checked together, before a rank starts:
 

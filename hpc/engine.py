@@ -325,9 +325,8 @@ class Engine:
             step=progress.step,
             seconds=progress.seconds,
             train_loss=train_loss,
-            parameters=sum(parameter.numel() for parameter in components.model.parameters()),
-            flops=state.flop_counter.flops(components.pruning.version),
             lr=lr,
+            **state.size_counter.size(components.pruning.version),
             **valid.by_name("valid_"),
             **test.by_name("test_"),
         )

@@ -9,9 +9,9 @@ import torch
 from structlearn.hpc.components import Components
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.methods.final_model import selected_plan_of
-from structlearn.hpc.methods.flop_counter import FlopCounter
 from structlearn.hpc.methods.lr_scheduler import LRSchedule, Patience, build_early_stopping, initial_groups
 from structlearn.hpc.methods.optim.gradient_scaler import GradientScaler
+from structlearn.hpc.methods.size_counter import SizeCounter
 from structlearn.hpc.methods.torch_state import copy_to_host, get_rng_states, split_state_dict
 from structlearn.hpc.methods.weight_averaging import RunSwaAverage, find_weight_average, split_average_state
 from structlearn.hpc.run_length import RunLength
@@ -58,7 +58,7 @@ class RunState:
     scaler: GradientScaler
     keeps_selected: bool
     """Whether this rank keeps ``selected_weights``: rank 0, which writes them, or all ranks under fault tolerance."""
-    flop_counter: FlopCounter
+    size_counter: SizeCounter
     record: Record = field(default_factory=Record)
     progress: RunProgress = field(default_factory=RunProgress)
     local_steps: int = 0
@@ -90,7 +90,7 @@ class RunState:
         losses = LossBuffer(min(length.steps_per_epoch, length.steps), components.device)
         keeps_answer = components.comm.rank == 0 or config.compute.fault_tolerance == "shrink"
         scaler = GradientScaler(components.optimizer, components.device, enabled=config.compute.scales_loss)
-        counter = FlopCounter(components.model, components.training.setting.inputs)
+        counter = SizeCounter(components.model, components.training.setting.inputs, components.pruning.counted_copy)
         recurrent = RecurrentState(components.model)
         return cls(length, groups, schedule, patience, losses, recurrent, scaler, keeps_answer, counter)
 

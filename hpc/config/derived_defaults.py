@@ -101,7 +101,8 @@ def sgd_lr_for_input_scale(config: Config, _given: Collection[str]) -> Mapping[s
     if config.optimizer.name != "sgd" or isinstance(config.pruning, Scaled):
         return {}
     activation = getattr(config.model, "activation", "")
-    if activation == "sigmoid" and not (config.penalties or _has_variational(config) or config.pruning.name != "none"):
+    has_penalty = config.penalties or _has_variational(config) or config.pruning.name not in {"none", "budget"}
+    if activation == "sigmoid" and not has_penalty:
         return {"optimizer.lr": SIGMOID_LR}
     if activation in HIGH_GAIN_ACTIVATIONS:
         return {"optimizer.lr": REDUCED_LR["activation"]}

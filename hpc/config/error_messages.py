@@ -18,8 +18,11 @@ from structlearn.hpc.config.sections.named_unions import (
     union_members,
 )
 from structlearn.hpc.config.sections.optimizer import Auto
+from structlearn.hpc.config.sections.pruning import NoPruning
 from structlearn.hpc.config.user_input import RejectedValue
 from structlearn.hpc.config.yaml_limits import decimal_comma_advice
+from structlearn.methods.size_target import MEASURES
+from structlearn.methods.unit_pruning import UnitPruning
 
 SWEEP_SECTIONS: Final = ("sweep", "resources")
 """Sections that a sweep file has in addition to those of a run."""
@@ -89,6 +92,10 @@ def _unknown_key_advice(owner: Any, leaf: str, known: list[str]) -> str:
         return "; it belongs to a sweep, which structlearn submit takes"
     if owner is Auto and leaf == "lr":
         return "; auto chooses the learning rate itself, so leave lr out, or take optimizer.name: schedule_free"
+    if owner is NoPruning and leaf in {*MEASURES, "sizes"}:
+        return "; to prune to a size, add pruning.name: budget"
+    if isinstance(owner, type) and issubclass(owner, UnitPruning) and leaf in MEASURES:
+        return f"; this method takes its size as target: {{{leaf}: ...}}"
     return _suggest_names(leaf, known)
 
 

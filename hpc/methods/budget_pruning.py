@@ -1,7 +1,10 @@
 """Pruning to a size across ranks: at pauses between steps, rank 0 decides on a cut, and every rank applies it."""
 
 import math
+from contextlib import nullcontext
 from dataclasses import replace
+from fractions import Fraction
+from functools import partial
 from typing import Any, Final
 
 import torch
@@ -17,6 +20,8 @@ from structlearn.hpc.run_length import RunLength
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
 from structlearn.structure import Plan
 from structlearn.training import Training
+from structlearn.training.model_export import ModelExporter
+from structlearn.training.uncut_teacher import find_self_distillation
 
 MAX_SHOWN_WIDTHS: Final = 12
 
@@ -39,6 +44,10 @@ class BudgetPruning(UnitCuts[StepPruner]):
         self._steps_per_epoch, self._epochs = steps_per_epoch, epochs
         self._levels = int(pruner.schedule.stages == 1)
         """The number of levels that have begun. A run with one size has no start of a level."""
+        # As in the budget, Alrao's other heads, switches and the like do not count.
+        exporter = ModelExporter(training.model, training.regularizers, nullcontext)
+        self.counted_copy = partial(exporter.pruned_copy, pruner.structure, Plan())
+        self._distillation = find_self_distillation(training.regularizers)
 
     @property
     def _has_size(self) -> bool:
@@ -118,6 +127,13 @@ class BudgetPruning(UnitCuts[StepPruner]):
     # --- messages --------------------------------------------------------------------------------------
 
     def start_messages(self, epochs: int) -> list[str]:
+        """Say so if the uncut model is the teacher, and what there is to say about the size."""
+        found = self._distillation
+        if self._levels > 1 or found is None or (found.teacher is None and not found.waits_for_cut):
+            return self._size_messages()
+        return ["the uncut model is the teacher; pruning.distill: false saves its forward pass", *self._size_messages()]
+
+    def _size_messages(self) -> list[str]:
         """Name the level's size if there are several, or say that the uncut model is within the budget already."""
         sizes = self._pruner.limit
         if len(sizes.limits) > 1:
@@ -137,8 +153,8 @@ class BudgetPruning(UnitCuts[StepPruner]):
         return "  ".join(filter(None, [super().epoch_summary(), strength]))
 
     def epoch_messages(self, ended_by: str) -> list[str]:
-        """Warn if the run ends before it has reached its size."""
-        return self.pause_messages() if ended_by else []
+        """Warn if the run ends before it has reached its size. More steps would not help one that has diverged."""
+        return [] if ended_by in {"", "diverged"} else self.pause_messages()
 
     def pause_messages(self) -> list[str]:
         """Warn if the model has not reached its size."""
@@ -191,8 +207,8 @@ class BudgetPruning(UnitCuts[StepPruner]):
         """Move the cuts if an epoch has other steps now, or if the run has become too short for them."""
         pruner = self._pruner
         schedule, reached, last_cut, phase = pruner.schedule, *self.cuts_made[:2], pruner.phase
-        if self._steps_per_epoch not in {None, length.steps_per_epoch}:
-            ratio = length.steps_per_epoch / (self._steps_per_epoch or 1)
+        if self._steps_per_epoch and self._steps_per_epoch != length.steps_per_epoch:
+            ratio = Fraction(length.steps_per_epoch, self._steps_per_epoch)  # exact: a stage must end with its level
             stage_steps, until_step = (
                 max(1, int(ratio * each)) for each in (schedule.stage_steps, schedule.until_step)
             )

@@ -23,6 +23,7 @@ from structlearn.pruning import Pruner
 from structlearn.pruning.cut_forecast import CutForecast
 from structlearn.pruning.penalty_pruner import StrengthPruner
 from structlearn.training import IncompatibleMethodError, Training
+from structlearn.training.uncut_teacher import find_self_distillation
 
 
 def begin_training(
@@ -55,6 +56,8 @@ def begin_training(
     fits = pruner.schedule.stages == 1 and pruner.limit.limits[0] >= pruner.limit.measure.full
     if comm.all_gather(fits, "ask whether the model is within its budget")[0]:
         pruner.progress.reached = 1  # so the run trains as it would without pruning
+        if distillation := find_self_distillation(training.regularizers):
+            distillation.remove()
 
 
 def _with_key(section: str, error: IncompatibleMethodError) -> str:

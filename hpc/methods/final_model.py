@@ -10,6 +10,7 @@ from torch import nn
 
 from structlearn.alrao import Alrao
 from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.checks.pruning_checks import size_target_of
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.run_config import Config
@@ -63,6 +64,8 @@ class FinishedRun(NamedTuple):
     """Whether units were removed from the model."""
     is_earlier_size: bool = False
     """Whether it is the model of a size before the run's last one."""
+    is_above_budget: bool = False
+    """Whether the run has ended before it reached the size that was asked for."""
 
     @property
     def has_trial_batch(self) -> bool:
@@ -143,8 +146,13 @@ def load_finished_run(
     return FinishedRun(
         config, model, example, data, passed_over, shared["samples"], scaler, keep_eval, shared.get("example_batch"),
         calls[0], training.regularizers, shared.get("task", {}), bool(selected_plan_of(shared) or data.get(WIDTHS_KEY)),
-        bool(earlier),
+        bool(earlier), size is None and _is_above_budget(config, shared),
     )  # fmt: skip
+
+
+def _is_above_budget(config: Config, shared: Mapping[str, Any]) -> bool:
+    has_target = size_target_of(config.pruning)[1] is not None
+    return has_target and shared["pruning"]["pruner"]["progress"]["reached"] < config.levels
 
 
 def _earlier_size(config: Config, shared: Mapping[str, Any], size: float | str, run_dir: Path) -> dict[str, Any]:

@@ -1,7 +1,9 @@
 """The interface of methods that change a model's structure during training, with its default behavior."""
 
+from collections.abc import Callable
 from typing import Any
 
+from torch import nn
 from torch.optim import Optimizer
 
 from structlearn.hpc.exchange import Exchange
@@ -39,6 +41,8 @@ class Restructuring:
     """The step after which :meth:`cut_after_step` is due; None if no further cut is made between steps."""
     cuts_often = False
     """Whether the next cuts follow each other too closely for compiling the model in between."""
+    counted_copy: Callable[[], nn.Module] | None = None
+    """Returns the model whose parameters and FLOPs are recorded; None: it is the one that is trained."""
 
     def __init__(self, training: Training | None = None) -> None:
         self._training = training

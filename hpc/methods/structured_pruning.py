@@ -38,7 +38,7 @@ class UnitCuts(Restructuring, Generic[PrunerT]):
 
     def __init__(self, pruner: PrunerT, training: Training | None) -> None:
         super().__init__(training)
-        self._pruner, self._model = pruner, pruner.structure.model
+        self._pruner, self._parameters = pruner, 0
         self._units = self._recorded_units = self._remaining_units
         self.phase, self._floor, self._changed = str(pruner.phase), 0, False
 
@@ -88,14 +88,14 @@ class UnitCuts(Restructuring, Generic[PrunerT]):
         """Add a row to /structure."""
         structure = self._pruner.structure
         record.structure.append(structure.widths, self.phase, structure.plan.digest, self._floor, self._strength)
+        self._parameters = record["epochs"].last()["parameters"]
         self._changed, self._recorded_units = self._remaining_units < self._recorded_units, self._remaining_units
 
     def epoch_summary(self) -> str:
         """Return how many units and parameters are left, if that has changed."""
         if not self._changed:
             return ""
-        parameters = sum(parameter.numel() for parameter in self._model.parameters())
-        return f"{self._remaining_units:,} of {self._units:,} units are left ({parameters:,} parameters)"
+        return f"{self._remaining_units:,} of {self._units:,} units are left ({self._parameters:,} parameters)"
 
     def state_dict(self) -> dict[str, Any]:
         """Return all cuts as one plan, and the method's state."""

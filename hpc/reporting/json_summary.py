@@ -37,6 +37,7 @@ def summarize_run(components: Components, state: RunState, final_state: str) -> 
         if final_state == "done"
         else ""
     )
+    size = selected or state.size_counter.size(components.pruning.version)
     summary = {
         "run_dir": components.config.run_dir,
         "state": final_state,
@@ -45,10 +46,8 @@ def summarize_run(components: Components, state: RunState, final_state: str) -> 
         "epochs": progress.epoch,
         **({"phase": phase} if (phase := state.record.structure.phase) else {}),
         "steps": progress.step,
-        "parameters": selected.get("parameters", sum(parameter.numel() for parameter in components.model.parameters())),
-        "flops": _count_or_none(
-            selected["flops"] if selected else state.flop_counter.flops(components.pruning.version)
-        ),
+        "parameters": size["parameters"],
+        "flops": _count_or_none(size["flops"]),
         **({"weights": sum(sparse.weights.values()), "weights_kept": sparse.kept} if len(sparse) else {}),
         **_scores(components, selected),
         **({"answer_epoch": epoch} if (epoch := selected.get("epoch", 0)) < progress.epoch else {}),

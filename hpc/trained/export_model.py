@@ -209,6 +209,8 @@ def make_exportable(finished: FinishedRun, run_dir: Path) -> ExportableModel:
 def _single_model(finished: FinishedRun) -> tuple[nn.Module, tuple[str, ...]]:
     """Return a run's model on the CPU, for Alrao with its best head, and the notes for the user so far."""
     trained, notes = finished.model.cpu(), finished.skipped_checkpoints
+    if finished.is_above_budget:
+        notes += ("the model is above its budget, because the run has ended before its last cut",)
     if not isinstance(trained, Alrao):
         return trained, notes
     if (posterior := float(trained.switch.posterior().max().exp())) < _DOMINANT_HEAD_POSTERIOR:

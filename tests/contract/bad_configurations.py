@@ -198,6 +198,22 @@ COMBINATIONS: Final = [
         "pruning.name: scalp",
         "data.validation: 0.1",
     ),
+    config("a size without a method", "pruning: {flops: 0.25}", "pruning.flops", "pruning.name: budget"),
+    config("a size beside a strength", "pruning: {name: norm, flops: 0.25}", "pruning.flops", "target: {flops: ...}"),
+    config("a budget without a size", "pruning: {name: budget}", "no size is given", "flops: 0.25"),
+    config(
+        "a budget below the smallest model",
+        "data: {name: digits}\npruning: {name: budget, parameters: 50}",
+        "pruning.parameters: 50 parameters cannot be reached",
+        "87 parameters",
+        late=True,
+    ),
+    config(
+        "two teachers",
+        "pruning: {name: budget, flops: 0.25, distill: true}\nregularizers: [{name: distill, teacher: 'json:dumps'}]",
+        "pruning.distill: true",
+        "regularizers.0.teacher",
+    ),
     config(
         "a cut that never comes",
         "epochs: 3\npruning: {name: norm, every_epochs: 4}",

@@ -44,6 +44,8 @@ def teacher_problems(config: Config) -> Iterator[str]:
         if not isinstance(each, methods.distill):
             continue
         key, given = f"regularizers.{number}.teacher", str(each.teacher)
+        if isinstance(config.pruning, methods.budget) and config.pruning.distill:
+            yield f"pruning.distill: true makes the uncut model the teacher, but {key} is {given}; leave one out"
         if Path(given).resolve() == Path(config.run_dir).resolve():
             yield f"{key}: {given} is this run's own run_dir; give another run_dir"
         else:

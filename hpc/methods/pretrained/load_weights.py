@@ -165,7 +165,7 @@ def load_matching_layers(
     current, trained, merged = map(_without_extra_state, (state, *weights))
     if name in MODELS:
         trained = _weights_for_norms(model, given, (trained, merged))
-    forms = (trained, merged, _without_norms(current, merged), from_published(name, model, trained))
+    forms = (trained, merged, without_added_norms(current, merged), from_published(name, model, trained))
     matched = (matcher.match(form) if matcher else (form, "") for form in forms)
     best, note = max(
         ((_match_layers(current, form, outputs), note) for form, note in matched),
@@ -313,7 +313,7 @@ def _read_file_weights(given: str) -> PretrainedWeights:
     return PretrainedWeights(given, (trained, tensors), data, None, scaler)
 
 
-def _without_norms(current: Iterable[str], merged: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def without_added_norms(current: Iterable[str], merged: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return the weights for a model without the BatchNorms that ScaLa had added.
 
     ScaLa puts a layer and its BatchNorm into an nn.Sequential, in which the layer is named 0.

@@ -13,7 +13,7 @@ from structlearn.hpc.config.checks.pruning_checks import size_target_of
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.methods.build_model import WIDTHS_KEY, narrow_model, pretrained_path
-from structlearn.hpc.methods.pretrained.load_weights import PretrainedWeights
+from structlearn.hpc.methods.pretrained.load_weights import PretrainedWeights, without_added_norms
 from structlearn.hpc.run_folder import WIDTHS_FILE
 from structlearn.structure import Structure
 
@@ -32,7 +32,8 @@ def inherit_widths(
     """
     path, widths = Path(config.run_dir, WIDTHS_FILE), dict[str, int]()
     if pretrained is not None and WIDTHS_KEY in (pretrained.about or {}):
-        widths = _narrower_widths(Structure(model, inputs), pretrained.tensors[0])
+        trained = without_added_norms(model.state_dict(), pretrained.tensors[0])
+        widths = _narrower_widths(Structure(model, inputs), trained)
     elif pretrained is None and pretrained_path(config.model) is not None:
         saved = json.loads(path.read_bytes()) if comm.rank == 0 and path.exists() else {}
         widths = comm.all_gather(saved, "hear the widths to start from")[0]

@@ -15,9 +15,9 @@ from torch import nn
 import structlearn
 from structlearn import analysis
 from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.methods import flop_counter
+from structlearn.hpc.methods import size_counter
 from structlearn.hpc.methods.final_model import load_finished_run
-from structlearn.hpc.methods.flop_counter import FlopCounter
+from structlearn.hpc.methods.size_counter import SizeCounter
 from structlearn.hpc.reporting.final_table import build_sizes_table
 from structlearn.hpc.reporting.json_summary import summarize_run
 from structlearn.jobs import cli
@@ -72,8 +72,8 @@ def matrix_flops(state):
 
 
 def test_a_run_without_pruning_counts_once_and_records_its_flops(run, tmp_path, monkeypatch):
-    counts, count = [], flop_counter.count_flops
-    monkeypatch.setattr(flop_counter, "count_flops", lambda *given: counts.append(1) or count(*given))
+    counts, count = [], size_counter.count_flops
+    monkeypatch.setattr(size_counter, "count_flops", lambda *given: counts.append(1) or count(*given))
     trained = run(tmp_path, pruning={"name": "none"}).train()
     summary, records = summary_of(trained), analysis.load(tmp_path)
     assert (summary["flops"], len(counts), "sizes" in summary) == (FULL, 1, False)
@@ -96,7 +96,7 @@ class Restless(nn.Linear):
 
 @pytest.mark.parametrize("limit", [0, 10**9], ids=["meta", "copy"])
 def test_counting_changes_neither_the_model_its_hooks_the_example_nor_a_generator(limit, monkeypatch):
-    monkeypatch.setattr(flop_counter, "MAX_COPIED_PARAMETERS", limit)
+    monkeypatch.setattr(size_counter, "MAX_COPIED_PARAMETERS", limit)
     model, example, heard = nn.Sequential(Restless(3, 5), nn.BatchNorm1d(5)), torch.zeros(2, 3), []
     model[0].register_forward_hook(lambda *_: heard.append(1))
 
@@ -104,14 +104,14 @@ def test_counting_changes_neither_the_model_its_hooks_the_example_nor_a_generato
         tensors = (*model.state_dict().values(), example, torch.get_rng_state())
         return [each.tolist() for each in tensors], random.getstate(), np.random.get_state()[2]  # noqa: NPY002
 
-    before, counter = state(), FlopCounter(model, example)
-    assert (counter.flops(0), counter.flops(1)) == (30, 30)
+    before, counter = state(), SizeCounter(model, example)
+    assert counter.size(0) == counter.size(1) == {"parameters": 30, "flops": 30}
     assert (state(), heard, model[0].calls, model.training) == (before, [], 0, True)
 
 
 def test_flops_that_cannot_be_counted_are_unknown():
-    assert math.isnan(FlopCounter(nn.Linear(3, 5), torch.zeros(2, 4)).flops(0))
-    assert math.isnan(FlopCounter(nn.LazyLinear(5), None).flops(0))
+    assert math.isnan(SizeCounter(nn.Linear(3, 5), torch.zeros(2, 4)).flops(0))
+    assert math.isnan(SizeCounter(nn.LazyLinear(5), None).flops(0))
 
 
 def test_each_size_has_the_whole_schedule_and_its_best_model(whole):

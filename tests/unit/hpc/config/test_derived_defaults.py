@@ -70,6 +70,7 @@ def test_large_inputs_have_a_lower_rate() -> None:
 def test_sigmoids_have_a_higher_rate_unless_weights_are_penalised_or_scaled() -> None:
     sigmoid = {"model": {"activation": "sigmoid"}}
     assert resolve_config(sigmoid).optimizer.lr == 0.1
+    assert resolve_config(sigmoid | {"pruning": {"name": "budget", "flops": 0.5}}).optimizer.lr == 0.1
     for more in (
         {"penalties": [{"name": "l2"}]},
         {"regularizers": [{"name": "variational"}]},

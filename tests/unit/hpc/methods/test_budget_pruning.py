@@ -15,6 +15,7 @@ from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.trained.export_model import load_exportable
 
 SHARE = 0.3
 UNCUT = 64 * 32 + 32 + 32 * 24 + 24 + 24 * 10 + 10
@@ -153,6 +154,35 @@ def test_a_run_that_ends_or_waits_above_its_budget_says_so(runs, tmp_path):
     paused.parts.rung = 1
     assert paused.engine.run(paused) == "stopped"
     assert paused.said("before its last cut, after step 50")
+    assert "above its budget" in load_exportable(stopped.run_dir).notes[0]
+
+
+@pytest.mark.parametrize(
+    "sections",
+    [
+        {"optimizer": {"name": "alrao"}},
+        {"pruning": {"name": "shrinknets", "target": {"parameters": SHARE}}},
+        {"regularizers": [{"name": "variational"}]},
+    ],
+    ids=["heads", "switches", "deviations"],
+)
+def test_the_recorded_size_is_that_of_the_export(runs, sections, tmp_path):
+    run = runs.BudgetRun(tmp_path, epochs=1, **sections).train()
+    exported = load_exportable(tmp_path)
+    with FlopCounterMode(display=False) as counter:
+        exported.model(torch.zeros(1, 1, 8, 8))
+    assert run.epochs["flops"] == [counter.get_total_flops()]
+    assert run.epochs["parameters"] == [runs.count_parameters(exported.model)]
+    assert not any("budget" in note for note in exported.notes)
+
+
+def test_a_model_to_which_scalp_has_added_batch_norms_passes_its_widths_on(runs, tmp_path):
+    pruning, threads = {"name": "scalp", "target": {"parameters": SHARE}}, {"threads": 1}
+    first = runs.small(pruning=pruning, epochs=1, compute=threads, run_dir=str(tmp_path / "first"))
+    assert run_rank(validate_config(first), StopRequest(), progress="none") == 0
+    second = runs.BudgetRun(tmp_path / "second", model={"weights": first["run_dir"]}, epochs=1)
+    inputs = torch.randn(4, 1, 8, 8)
+    torch.testing.assert_close(second.parts.model(inputs), load_finished_run(tmp_path / "first").model(inputs))
 
 
 def test_a_budget_above_the_uncut_model_cuts_nothing_and_says_so(runs, tmp_path):

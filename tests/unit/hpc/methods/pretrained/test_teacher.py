@@ -198,6 +198,13 @@ def test_budget_keeps_the_pretrained_weights_as_its_teacher_and_resumes_without_
     torch.testing.assert_close(trained(tmp_path / "broken", **sections), whole, rtol=0, atol=0)
 
 
+@pytest.mark.parametrize(("flops", "distills"), [(0.5, True), ("1G", False)])
+def test_a_run_names_its_teacher_and_has_none_if_nothing_is_cut(flops, distills, big, tmp_path):
+    engine = engine_of(tmp_path / "run", model={**BIG, "weights": str(big)}, pruning={"name": "budget", "flops": flops})
+    assert (uncut_teacher_of(engine) is not None) == distills
+    assert ("is the teacher" in engine.components.pruning.start_messages(1)[0]) == distills
+
+
 @pytest.mark.parametrize("optimizer", ["sgd", "auto"])
 def test_with_new_classes_the_teacher_is_what_would_be_evaluated_at_the_first_cut(optimizer, big, tmp_path):
     (tmp_path / "own_samples.py").write_text(THREE_CLASSES)

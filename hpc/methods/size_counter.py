@@ -1,4 +1,4 @@
-"""The FLOPs of a run's model, for its record. Counting never changes a run, and never makes it fail."""
+"""The parameters and FLOPs of a run's model, for its record. Counting never changes a run, and never makes it fail."""
 
 import math
 import random
@@ -21,8 +21,8 @@ MAX_COPIED_PARAMETERS: Final = 20_000_000
 """A larger model is first tried on the meta device, which needs no memory but is slow for small layers."""
 
 
-class FlopCounter:
-    """Counts the FLOPs of a forward pass for one sample on a copy of the model, once for each structure.
+class SizeCounter:
+    """Counts the parameters, and on a copy the FLOPs of a forward pass for one sample, once for each structure.
 
     Create it before the loaders' threads start. They share the generators of Python and numpy, so afterwards these
     are restored only for a model that draws from them itself.
@@ -30,38 +30,55 @@ class FlopCounter:
     Args:
         model: the model, on its device.
         example: its inputs for a few samples; None: the FLOPs are unknown.
+        export: returns the model that is counted in its place, if any.
     """
 
-    def __init__(self, model: nn.Module, example: Example | None) -> None:
-        self._model, self._example, self._version = model, example, 0
+    def __init__(
+        self, model: nn.Module, example: Example | None, export: Callable[[], nn.Module] | None = None
+    ) -> None:
+        self._model, self._example, self._export, self._version = model, example, export, 0
         with preserve_python_rng_state():
             before = _python_rng_position()
-            self._flops = self._count()
+            self._count()
             self._draws = _python_rng_position() != before
+
+    def size(self, version: int) -> dict[str, float]:
+        """Return the model's `flops` and `parameters` after `version` cuts."""
+        return {"flops": self.flops(version), "parameters": self._exported_parameters or _count_parameters(self._model)}
 
     def flops(self, version: int) -> float:
         """Return the FLOPs of the model after `version` cuts; nan if they cannot be counted."""
         if version != self._version:
             with preserve_python_rng_state() if self._draws else nullcontext():
-                self._flops, self._version = self._count(), version
+                self._count()
+            self._version = version
         return self._flops
 
-    def _count(self) -> float:
+    def _count(self) -> None:
+        model = self._model if self._export is None else self._export()
+        self._flops = self._count_flops(model)
+        self._exported_parameters = None if self._export is None else _count_parameters(model)
+
+    def _count_flops(self, model: nn.Module) -> float:
         with suppress(Exception):  # a custom model may raise anything
-            if sum(each.numel() for each in self._model.parameters()) > MAX_COPIED_PARAMETERS:
+            if _count_parameters(model) > MAX_COPIED_PARAMETERS:
                 with suppress(Exception):  # it may need the values of its tensors
-                    return self._count_on_copy("meta")
-            return self._count_on_copy(None)
+                    return self._count_on_copy(model, "meta")
+            return self._count_on_copy(model, None)
         return math.nan
 
-    def _count_on_copy(self, device: str | None) -> int:
+    def _count_on_copy(self, model: nn.Module, device: str | None) -> int:
         # A function in the copy may still refer to the original.
         with warnings.catch_warnings(action="ignore"), use_buffer_copies(self._model):
-            copy = copy_model(self._model, device)
+            copy = copy_model(model, device)
             _drop_custom_hooks(copy)
             place = next(copy.parameters()).device
             with torch.compiler.set_stance("force_eager"):
                 return count_flops(copy, map_tensors(lambda each: each.to(place, copy=True), self._example))
+
+
+def _count_parameters(model: nn.Module) -> int:
+    return sum(each.numel() for each in model.parameters())
 
 
 def _drop_custom_hooks(model: nn.Module) -> None:
