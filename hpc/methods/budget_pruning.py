@@ -138,14 +138,7 @@ class BudgetPruning(UnitCuts[StepPruner]):
         sizes = self._pruner.limit
         if len(sizes.limits) > 1:
             return [f"size {self._levels} of {len(sizes.limits)}: {sizes.describe(sizes.limits[self._levels - 1])}"]
-        if sizes.limits[0] < sizes.measure.full:
-            return []
-        return [
-            (
-                f"pruning: the budget is {sizes.describe(sizes.limits[0])}, so nothing is cut for it; give a fraction "
-                f"below 1, or a smaller amount"
-            )
-        ]
+        return [f"pruning: {warning}"] if (warning := sizes.no_cut_warning()) else []
 
     def epoch_summary(self) -> str:
         """Return what is left of the model if that has changed, and the strength of a penalty that is steered."""
