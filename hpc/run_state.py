@@ -77,7 +77,10 @@ class RunState:
     selected_plan: Plan = field(default_factory=Plan)
     """Channels of the selected model; more may have been pruned since."""
     earlier_sizes: tuple[dict[str, Any], ...] = ()
-    """The selected model of each finished size but the last, under the checkpoint's keys for the run's own."""
+    """The selected model of each finished size but the last, under the checkpoint's keys for the run's own.
+
+    It is empty for a size whose last epoch a callback has ended before the last cut.
+    """
     rollback: tuple[dict[str, Any], dict[str, Any], list[tuple[int, float]]] | None = None
     """Under fault tolerance: the state before the last epoch's end, and consensus errors not yet recorded."""
 
@@ -184,17 +187,19 @@ class RunState:
         if best:
             self.record.selected_epoch = self.progress.epoch
         sizes = self.record["sizes"]
-        ends = bool(self.progress.ended_by) or (len(sizes) > 0 and self.progress.epoch >= self.level_end)
+        ends_size = len(sizes) > 0 and self.progress.epoch >= self.level_end
+        ends = bool(self.progress.ended_by) or ends_size
         if self.keeps_selected and (best or (ends and not self.record.selected_epoch)):
             self.selected_weights = None  # first, so that there are never two copies
             self.selected_weights, self.selected_plan = (
                 copy_to_host(components.model.state_dict()),
                 components.pruning.plan,
             )
-        if len(sizes) and components.pruning.phase == "fine_tuning":
+        if has_size := len(sizes) > 0 and components.pruning.phase == "fine_tuning":
             sizes.columns["answer_epoch"][-1] = self.record.selected_epoch or self.progress.epoch * ends
-        if ends and not self.progress.ended_by and self.keeps_selected:
-            self.earlier_sizes += ({"answer": self.selected_weights, "answer_plan": self.selected_plan.as_dict()},)
+        if ends_size and not self.is_last_level and self.keeps_selected:  # also if the run ends: it may be resumed
+            model = {"answer": self.selected_weights, "answer_plan": self.selected_plan.as_dict()}
+            self.earlier_sizes += (model if has_size else {},)
 
     def checkpoint_state(self, components: Components) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return (the state shared by all ranks, the state of this rank), including that of the components."""

@@ -147,18 +147,22 @@ class BudgetPruning(UnitCuts[StepPruner]):
 
     def epoch_messages(self, ended_by: str) -> list[str]:
         """Warn if the run ends before it has reached its size. More steps would not help one that has diverged."""
-        return [] if ended_by in {"", "diverged"} else self.pause_messages()
+        return [] if ended_by in {"", "diverged"} else self._above_budget("train longer")
 
     def pause_messages(self) -> list[str]:
-        """Warn if the model has not reached its size."""
+        """Warn if halving compares the model before it has reached its size."""
+        return self._above_budget("to compare pruned models, raise sweep.halving.from_epochs")
+
+    def _above_budget(self, advice: str) -> list[str]:
         if self._pruner.next_cut is None:
             return []
         sizes, schedule = self._pruner.limit, self._pruner.schedule
+        key = "pruning.target.until_step" if isinstance(self._pruner, TargetPruner) else "pruning.until_step"
         last_cut = (schedule.stages - 1) * schedule.stage_steps + schedule.until_step
         return [
             (
                 f"the model is above its budget of {sizes.describe(sizes.limits[-1])}: the run has stopped before "
-                f"its last cut, after step {last_cut}; train longer, or lower pruning.until_step"
+                f"its last cut, after step {last_cut}; {advice}, or lower {key}"
             )
         ]
 

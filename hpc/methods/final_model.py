@@ -163,12 +163,10 @@ def _earlier_size(config: Config, shared: Mapping[str, Any], size: float | str, 
         index = find_size(sizes, size)
     except ValueError as error:
         raise ConfigError(f"{run_dir}: {error}") from None
-    if index < len(kept := shared.get("sizes", [])):
+    if index < len(kept := shared.get("sizes", [])) and kept[index]:
         return dict(kept[index])
-    if index >= shared["pruning"]["pruner"]["progress"]["reached"]:
-        raise RunError(
-            f"{run_dir}: the run has ended ({shared['place']['ended_by']}) before it reached the size {size}"
-        )
+    if index < len(kept) or index >= shared["pruning"]["pruner"]["progress"]["reached"]:
+        raise RunError(f"{run_dir}: the run was stopped before it reached the size {size}, and has no such model")
     return {}
 
 

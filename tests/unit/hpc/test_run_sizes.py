@@ -14,7 +14,7 @@ from torch import nn
 
 import structlearn
 from structlearn import analysis
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.methods import size_counter
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.methods.size_counter import SizeCounter
@@ -158,6 +158,19 @@ def test_stops_within_and_between_sizes_change_no_bit(whole, run, tmp_path):
     for size in SIZES:
         models = [load_finished_run(each, size=size).model.state_dict() for each in (tmp_path, whole.run_dir)]
         torch.testing.assert_close(*models, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(("step", "has_model"), [(15, True), (2, False)])
+def test_a_run_that_a_callback_ends_in_the_last_epoch_of_a_size_resumes(run, step, has_model, tmp_path):
+    run(tmp_path, epochs=1, callbacks=[{"name": "counting:Stop", "step": step}]).train()
+    sizes = summary_of(run(tmp_path, epochs=1).train())["sizes"]
+    assert [each["size"] for each in sizes] == SIZES[0 if has_model else 1 :]
+    for each in sizes:
+        exported = load_finished_run(tmp_path, size=each["size"]).model
+        assert matrix_flops(exported.state_dict()) == each["flops"] <= each["size"] * FULL
+    if not has_model:
+        with pytest.raises(RunError, match=r"before it reached the size 0\.5"):
+            load_finished_run(tmp_path, size=0.5)
 
 
 def test_early_stopping_skips_no_size_and_the_last_models_can_be_kept(run, tmp_path):
