@@ -32,6 +32,7 @@ BASELINES: Final = {
 }
 SOURCES: Final = {name: name for name in ("norm", "bn_lasso", "shrinknets", "scalp")}
 SIDES: Final = {"budget": "budget", **BASELINES, **SOURCES}
+COLUMNS: Final = SIDES | {"budget_without_teacher": "budget, no teacher"}
 MARKERS: Final = dict(zip(SIDES, "osD^vPX*", strict=True))
 AXES: Final = {
     "flops": "FLOPs, as a fraction of the uncut model's",
@@ -42,7 +43,7 @@ AXES: Final = {
 def read(results: Path) -> pd.DataFrame:
     """Return the runs with their latencies. Of the settings that were tried, the best on validation samples is kept."""
     runs = pd.read_csv(results / "runs.csv").fillna({"recipe": ""})
-    tuned = runs[runs.side.isin(["narrow", "torch_pruning"])].dropna(subset="valid_accuracy")
+    tuned = runs[runs.side.isin(["narrow", "budget", "torch_pruning"])].dropna(subset="valid_accuracy")
     chosen = tuned.loc[tuned.groupby(["task", "side"]).valid_accuracy.idxmax(), ["task", "side", "recipe", "lr"]]
     runs = pd.concat([runs.merge(chosen), runs[~runs.side.isin(chosen.side)]])
     return runs.merge(pd.read_csv(results / "latency.csv"), how="left")
@@ -69,11 +70,11 @@ def settings(runs: pd.DataFrame) -> list[tuple[dict[str, str], pd.DataFrame]]:
 def accuracy_table(runs: pd.DataFrame) -> pd.DataFrame:
     """Return the test accuracy of each side, and in the last row how far `budget` is ahead on average."""
     rows = [
-        labels | {title: format_seeds(found.accuracy[found.side == side]) for side, title in SIDES.items()}
+        labels | {title: format_seeds(found.accuracy[found.side == side]) for side, title in COLUMNS.items()}
         for labels, found in settings(runs)
     ]
     means = runs.pivot_table("accuracy", ["task", "budget"], "side")
-    leads = {SIDES[side]: f"{(means.budget - means[side]).mean():+.1f}" for side in SIDES if side in means}
+    leads = {COLUMNS[side]: f"{(means.budget - means[side]).mean():+.1f}" for side in COLUMNS if side in means}
     return pd.DataFrame([*rows, leads | {"task": "mean lead of budget", "budget": ""}]).fillna("")
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import time
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
+from itertools import product
 from multiprocessing import get_context
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -27,7 +28,8 @@ BUDGETS: Final = (0.1, 0.25, 0.05)
 """Fractions of the uncut model's FLOPs. The first one, with the first seed, is also for tuning."""
 RATES: Final = [float(f"{digit}e{power}") for power in range(-4, 1) for digit in (1, 3)]
 SOURCES: Final = ("norm", "bn_lasso", "shrinknets", "scalp")
-SIDES: Final = ("narrow", "budget", "torch_pruning", "narrow_equal_flops", "uncut", *SOURCES)
+MAIN_SIDES: Final = ("narrow", "budget", "torch_pruning", "narrow_equal_flops")
+SIDES: Final = (*MAIN_SIDES, "uncut", "budget_without_teacher", *SOURCES)
 FINE_TUNING_STEPS: Final = 125
 FINE_TUNING_LR: Final = 1e-3
 """How the pretrained model is adapted to its task once, before any side gets it."""
@@ -74,8 +76,9 @@ def train_side(run: Run, training: sides.Training) -> sides.Trained:
         return sides.train_static(training, sides.narrow_model(training))
     if run.side == "torch_pruning":
         return sides.train_with_torch_pruning(training, *run.recipe.split())
-    if run.side == "budget":
-        return sides.train_with_method(training, methods.budget(flops=run.budget))
+    if run.side.startswith("budget"):
+        distill = None if run.side == "budget" else False
+        return sides.train_with_method(training, methods.budget(flops=run.budget, distill=distill))
     return sides.train_with_target(training, run.side)
 
 
@@ -106,53 +109,64 @@ def _best(runs: list[Run], table: ResumableCsv) -> Run | None:
     return max(runs, key=lambda run: float(found[run] or 0)) if all(found.values()) else None
 
 
-def tune_rate(name: str, table: ResumableCsv) -> tuple[list[Run], Run | None]:
-    """Return the narrow model's runs at three rates, and more while the best is at an edge; and the best, if known."""
-    task = TASKS[name]
-    low, high = RATES.index(task.middle_lr) - 1, RATES.index(task.middle_lr) + 1
+class Tuning(NamedTuple):
+    """The runs that tune a side, as far as they are known, and the best once all are done."""
+
+    runs: list[Run]
+    best: Run | None
+
+
+def tune_rate(first: Run, table: ResumableCsv) -> Tuning:
+    """Try a run's rate and its two neighbors, and more while the best is at an edge."""
+    low, high = RATES.index(first.lr) - 1, RATES.index(first.lr) + 1
     while True:
-        runs = [Run(name, "narrow", "", BUDGETS[0], lr, task.steps, SEEDS[0]) for lr in RATES[low : high + 1]]
+        runs = [first._replace(lr=lr) for lr in RATES[low : high + 1]]
         if (best := _best(runs, table)) not in (runs[0], runs[-1]):
-            return runs, best
+            return Tuning(runs, best)
         low, high = low - (best == runs[0]), high + (best == runs[-1])
 
 
-def tune_torch_pruning(base: Run, table: ResumableCsv) -> tuple[list[Run], Run | None]:
-    """Return the runs of every ranking, then of the best one with every timing; and the best, if known."""
-    runs = [base._replace(side="torch_pruning", recipe=f"{ranking} once") for ranking in sides.RANKINGS]
+def tune_torch_pruning(narrow: Run, table: ResumableCsv) -> Tuning:
+    """Try every ranking at the narrow model's rate, then the best one with every timing, and then other rates."""
+    runs = [narrow._replace(side="torch_pruning", recipe=f"{ranking} once") for ranking in sides.RANKINGS]
     if (best := _best(runs, table)) is not None:
-        timings = [each for each in sides.TIMINGS if each != "once"][TASKS[base.task].pretrained :]
+        timings = ["gradual"] if TASKS[narrow.task].pretrained else ["early", "gradual"]
         runs += [best._replace(recipe=best.recipe.replace("once", timing)) for timing in timings]
-    return runs, _best(runs, table)
+    if (best := _best(runs, table)) is None:
+        return Tuning(runs, None)
+    rates = tune_rate(best, table)
+    return Tuning(runs + rates.runs, rates.best)
 
 
-def compared_runs(name: str, table: ResumableCsv) -> Iterator[Run]:
-    """Yield the runs of a task's comparison, as far as their settings are known."""
-    if (base := tune_rate(name, table)[1]) is None:
+def runs_of_task(name: str, table: ResumableCsv) -> Iterator[Run]:
+    """Yield the runs of a task, as far as their settings are known."""
+    task = TASKS[name]
+    first = Run(name, "narrow", "", BUDGETS[0], task.middle_lr, task.steps, SEEDS[0])
+    runs, narrow = tune_rate(first, table)
+    yield from runs
+    if narrow is None:
         return
-    peer = tune_torch_pruning(base, table)[1]
-    for run in (base._replace(budget=budget, seed=seed) for budget in BUDGETS for seed in SEEDS):
-        yield from (run._replace(side=side) for side in ("narrow", "budget", *SOURCES) if sides.applies(side, name))
-        if peer is not None:
-            yield run._replace(side=peer.side, recipe=peer.recipe)
-        cost = {
-            row["side"]: float(row["training_flops"])
-            for row in table
-            if all(row[key] == str(getattr(run, key)) for key in ("task", "budget", "lr", "steps", "seed"))
-        }
-        if {"narrow", "budget"} <= cost.keys():
-            yield run._replace(side="narrow_equal_flops", steps=round(run.steps * cost["budget"] / cost["narrow"]))
-    yield base._replace(side="uncut", budget=1.0, lr=FINE_TUNING_LR if TASKS[name].pretrained else base.lr)
+    ours, peer = tune_rate(narrow._replace(side="budget"), table), tune_torch_pruning(narrow, table)
+    yield from (*ours.runs, *peer.runs)
+    tuned = [each for each in (narrow, ours.best, peer.best) if each is not None]
+    sources = [first._replace(side=side) for side in SOURCES if sides.applies(side, name)]
+    costs = {tuple(row[key] for key in Run._fields): float(row["training_flops"]) for row in table}
+    for budget, seed in product(BUDGETS, SEEDS):
+        compared = {each.side: each._replace(budget=budget, seed=seed) for each in (*tuned, *sources)}
+        yield from compared.values()
+        spent = [costs.get(tuple(map(str, compared.get(side, ())))) for side in ("budget", "narrow")]
+        if spent[0] and spent[1]:
+            yield compared["narrow"]._replace(side="narrow_equal_flops", steps=round(task.steps * spent[0] / spent[1]))
+        if task.pretrained and "budget" in compared:
+            yield compared["budget"]._replace(side="budget_without_teacher")
+    yield narrow._replace(side="uncut", budget=1.0, lr=FINE_TUNING_LR if task.pretrained else narrow.lr)
 
 
 def missing_runs(names: list[str], wanted: list[str], table: ResumableCsv) -> list[Run]:
-    """Return the runs that can start now, side by side; those of the sources' methods budget by budget."""
-    runs: list[Run] = []
-    for name in names:
-        rates, base = tune_rate(name, table)
-        runs += [*rates, *(tune_torch_pruning(base, table)[0] if base else ()), *compared_runs(name, table)]
-    runs = [run for run in dict.fromkeys(runs) if run.side in wanted and not table.has(*run)]
-    return sorted(runs, key=lambda run: (1, BUDGETS.index(run.budget)) if run.side in SOURCES else (0, run.seed))
+    """Return the runs that can start now: those of the main comparison first, and seed by seed."""
+    runs = dict.fromkeys(run for name in names for run in runs_of_task(name, table))
+    missing = [run for run in runs if run.side in wanted and not table.has(*run)]
+    return sorted(missing, key=lambda run: (run.side not in MAIN_SIDES, run.seed, BUDGETS[0] != run.budget))
 
 
 def main() -> None:

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 PREFERRED_MULTIPLE: Final = 8
 """Vector units of CPUs and tensor cores of GPUs work on blocks of eight channels, or on multiples of that."""
+NARROW_PREMIUM: Final = 4
+"""A set gets narrower than that only if this is so many times the better choice: it saves hardly any time."""
 TOLERANCE: Final = 0.05
 """The result should be at most this fraction below the budget."""
 
@@ -25,8 +27,11 @@ TOLERANCE: Final = 0.05
 class Allocation:
     """A greedy search: it removes the block of units with the least importance for the cost that it saves.
 
+    A set with the total importance T that keeps the share p of it has the value T log p. For a few units, the loss of
+    value is their importance. For many it is more, because importances were measured with all other units in place.
+
     Widths are multiples of 8, from 256 on of 16, from 512 on of 32, and so on; a set that is not cut keeps its width.
-    Finer widths are used only where the budget, or its tolerance, cannot be met otherwise.
+    Finer widths are used to meet the tolerance, and for a set in which even 8 units cost too much.
 
     Args:
         cost: The cost for any widths.
@@ -36,14 +41,15 @@ class Allocation:
 
     def __init__(self, cost: CostModel, importances: Sequence[NDArray[np.float64]], multiple: int | None) -> None:
         self._cost = cost
-        self._kept = [np.concatenate([[0.0], np.cumsum(each)]) for each in importances]
-        """For each set, the importance that each width keeps."""
+        kept = [np.cumsum(each) + np.finfo(float).tiny for each in importances]
+        self._values = [each[-1] * np.log(each / each[-1]) for each in kept]
+        """For each set, the value of the widths 1, 2, ..."""
         self._widths = np.array([len(each) for each in importances])
         self._multiples = [multiple] if multiple else [PREFERRED_MULTIPLE, 4, 2, 1]
 
-    def approach(self, limit: float) -> Widths:
-        """Return the last widths on the way down whose cost is not below the limit, so later cuts keep their choice."""
-        return self._shrink(limit)[0]
+    def approach(self, cost: float, limit: float) -> Widths:
+        """Return the last widths on the way to a limit that are not below a cost, nor below its own widths."""
+        return np.maximum(self._shrink(cost)[0], self.fit(limit))
 
     def fit(self, limit: float) -> Widths:
         """Return widths whose cost is at most the limit and close to it; the smallest ones if there are none."""
@@ -52,7 +58,7 @@ class Allocation:
         other = self._shrink(limit, before, before != after)[1]
         options = [after, other] if self._cost(other) <= limit else [after]
         grown = [self._grow(each, limit, self._multiples[0], coarse=True) for each in options]
-        widths = min(grown, key=self._lost_importance)
+        widths = min(grown, key=self._lost_value)
         for multiple in self._multiples:
             widths = self._grow(widths, limit, multiple, coarse=False)
         return self._trade(widths, limit) if self._cost(widths) < (1 - TOLERANCE) * limit else widths
@@ -68,15 +74,16 @@ class Allocation:
             spared: Sets that keep their widths. The others then go no lower than the preferred multiple.
         """
         before = widths = self._widths if start is None else start
-        for multiple in self._multiples if spared is None else self._multiples[:1]:
-            while self._cost(widths) > limit:
-                block = _block_size(widths - 1, multiple)
-                narrower = np.minimum(widths, np.maximum(multiple, (widths - 1) // block * block))
-                saved = -self._cost.changes(widths, narrower if spared is None else np.where(spared, widths, narrower))
-                if not (possible := saved > 0).any():
-                    break
-                price = self._importance_between(narrower, widths) / np.where(possible, saved, 1)
-                before, widths = widths, _with_width(widths, narrower, int(np.where(possible, price, np.inf).argmin()))
+        multiple, finest = self._multiples[0], self._multiples[0 if spared is not None else -1]
+        while self._cost(widths) > limit:
+            block = np.where(widths > multiple, _block_size(widths - 1, multiple), finest)
+            narrower = np.minimum(widths, np.maximum(finest, (widths - 1) // block * block))
+            saved = -self._cost.changes(widths, narrower if spared is None else np.where(spared, widths, narrower))
+            if not (possible := saved > 0).any():
+                break
+            price = self._value_between(narrower, widths) / np.where(possible, saved, 1)
+            price *= np.where(narrower < multiple, NARROW_PREMIUM, 1)
+            before, widths = widths, _with_width(widths, narrower, int(np.where(possible, price, np.inf).argmin()))
         return before, widths
 
     def _grow(self, widths: Widths, limit: float, multiple: int, *, coarse: bool) -> Widths:
@@ -90,28 +97,32 @@ class Allocation:
             added = self._cost.changes(widths, wider)
             if not (possible := (added > 0) & (self._cost(widths) + added <= limit)).any():
                 break
-            value = self._importance_between(widths, wider) / np.where(possible, added, 1)
+            value = self._value_between(widths, wider) / np.where(possible, added, 1)
             widths = _with_width(widths, wider, int(np.where(possible, value, -np.inf).argmax()))
         return widths
 
     def _trade(self, widths: Widths, limit: float) -> Widths:
-        """Widen one set by a step and narrow another, if that comes within the tolerance, where no step alone fits."""
+        """Widen one set by a step and narrow another, if that comes within the tolerance, where no step alone fits.
+
+        The other keeps at least half of its units: a smaller model is better than one with a bottleneck.
+        """
         step, trades = self._multiples[-1], []
         for wide, narrow in permutations(range(len(widths)), 2):
             if widths[wide] == self._widths[wide]:
                 continue
             wider = _with_width(widths, np.minimum(self._widths, widths + step), wide)
             trial, options = partial(_with_width, wider, index=narrow), range(step, widths[narrow], step)
+            options = options[len(options) // 2 :]
             if fitting := bisect_right(options, limit, key=lambda width: self._cost(trial(width))):
                 trades.append(trial(options[fitting - 1]))
         close = [each for each in trades if self._cost(each) >= (1 - TOLERANCE) * limit]
-        return min(close, key=self._lost_importance, default=widths)
+        return min(close, key=self._lost_value, default=widths)
 
-    def _lost_importance(self, widths: Widths) -> float:
-        return float(self._importance_between(widths, self._widths).sum())
+    def _lost_value(self, widths: Widths) -> float:
+        return float(self._value_between(widths, self._widths).sum())
 
-    def _importance_between(self, narrow: Widths, wide: Widths) -> NDArray[np.float64]:
-        return np.array([kept[high] - kept[low] for kept, low, high in zip(self._kept, narrow, wide, strict=True)])
+    def _value_between(self, narrow: Widths, wide: Widths) -> NDArray[np.float64]:
+        return np.array([each[b - 1] - each[a - 1] for each, a, b in zip(self._values, narrow, wide, strict=True)])
 
 
 def _block_size(widths: Widths, multiple: int) -> Widths:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import statistics
 from functools import cached_property
 from itertools import combinations
 from time import perf_counter
@@ -135,7 +134,7 @@ class Latency(Measure):
         times, end = [self._time_call(model)], perf_counter() + BURST_SECONDS
         while times[0] < BURST_SECONDS and perf_counter() < end:
             times.append(self._time_call(model))
-        return statistics.median(times)
+        return min(times)
 
     def _time_call(self, model: nn.Module) -> float:
         self._synchronize()

@@ -107,30 +107,30 @@ class SizeLimit:
             f"smaller amount"
         )
 
-    def plan(self, importance: Mapping[str, Tensor], limit: float, cuts_left: int = 1) -> Plan:
-        """Return the next cut on the way to a limit. Each cut divides the size by about the same factor.
+    def plan(self, importance: Mapping[str, Tensor], limit: float, via: float | None = None) -> Plan:
+        """Return the cut that meets a limit, or an earlier one on the way to it.
 
         Args:
             importance: For each set, a non-negative number for each unit, comparable across sets.
             limit: One of :attr:`limits`.
-            cuts_left: The number of cuts that remain, including this one. The last one meets the limit.
+            via: For an earlier cut, the size that it approaches from above.
         """
         scores = {name: importance[name].detach().double().cpu() for name in self.structure.widths}
         ranked = [each.sort(descending=True).values.numpy() for each in scores.values()]
         plan_of = partial(keep_best, scores)
         estimate = self.measure.estimate
         aim = limit * (1 - 1.5 * self.measure.margin)  # the middle of the sizes that are accepted, if they vary
-        estimated, ratio = estimate(widths_of(self.structure)), aim / self.measure.rough_size_after(Plan())
-        if cuts_left > 1:
+        estimated, size = estimate(widths_of(self.structure)), self.measure.rough_size_after(Plan())
+        guess = estimated * aim / size
+        if via is not None:
+            allocation = Allocation(estimate, ranked, self._multiple)
             # No later cut can undo one that goes below the limit, after a wrong estimate or a disturbed measurement.
             for share in SHORTER_CUTS:
-                widths = Allocation(estimate, ranked, self._multiple).approach(estimated * ratio ** (share / cuts_left))
+                widths = allocation.approach(estimated * (via / size) ** share, guess)
                 if not (plan := plan_of(widths)) or self.measure.rough_size_after(plan) >= (1 - TOLERANCE) * limit:
                     return plan
             return Plan()
-        return plan_of(
-            self._search(ranked, lambda widths: self.measure.size_after(plan_of(widths)), limit, aim, estimated * ratio)
-        )
+        return plan_of(self._search(ranked, lambda widths: self.measure.size_after(plan_of(widths)), limit, aim, guess))
 
     def _search(
         self, ranked: Importances, size_of: Callable[[Widths], float], limit: float, aim: float, guess: float

@@ -114,7 +114,9 @@ class StepPruner(BasePruner):
         """Decide on the cut that is due after a step, without changing anything. Return it as plain data."""
         reached = self.progress.reached
         cuts_left = 1 + len(self.schedule.cuts_after(reached, step))
-        plan = self.limit.plan(self.importance(statistics), self.limit.limits[reached], cuts_left)
+        start, limit = [self.limit.measure.full, *self.limit.limits][reached : reached + 2]
+        via = limit * (start / limit) ** ((cuts_left - 1) / len(self.schedule.cuts))  # it falls geometrically
+        plan = self.limit.plan(self.importance(statistics), limit, via if cuts_left > 1 else None)
         return {"decision": Decision(plan).as_dict(), "step": step, "reached": reached + (cuts_left == 1)}
 
     def accept(self, proposal: dict[str, Any]) -> Decision:

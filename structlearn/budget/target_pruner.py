@@ -150,8 +150,7 @@ class TargetPruner(StepPruner):
             strength = min(strength, self._highest_strength(statistics))
             plan = keep_best(importance, np.minimum(widths, -(-needed // self._multiple) * self._multiple))
             if excess > (allowed := allowed_excess(measure.full / limit, step, self.schedule)):
-                # A cut that is not the last keeps the preferred widths. The first of two goes half of the way.
-                plan = self.limit.plan(importance, limit * allowed**2 / (scale * measure.estimate(widths)), 2)
+                plan = self.limit.plan(importance, limit, via=limit * allowed)
             kept = [len(plan.keep.get(name, each)) for name, each in importance.items()]
             remaining = scale * measure.estimate(np.minimum(needed, kept))
         return {

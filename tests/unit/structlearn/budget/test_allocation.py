@@ -23,14 +23,15 @@ def allocation(prices, *importances, multiple=None):
     return Allocation(CostPerUnit(*prices), [np.array(each, dtype=float) for each in importances], multiple)
 
 
-@pytest.mark.parametrize(("prices", "expected"), [((1, 1), [64, 32]), ((4, 1), [8, 64])])
+@pytest.mark.parametrize(("prices", "expected"), [((1, 1), [64, 32]), ((4, 1), [16, 32])])
 def test_the_units_with_the_least_importance_for_their_cost_are_removed(prices, expected):
+    """The maximum of 128 log a + 64 log b spends two thirds of the cost on the first set."""
     assert allocation(prices, [2] * 64, [1] * 64).fit(96).tolist() == expected
 
 
 def test_an_earlier_cut_stops_above_its_limit_and_the_last_one_below():
     chosen = allocation([1], [1] * 128)
-    assert (chosen.approach(98).tolist(), chosen.fit(98).tolist()) == ([104], [96])
+    assert (chosen.approach(98, 50).tolist(), chosen.fit(98).tolist()) == ([104], [96])
 
 
 @pytest.mark.parametrize(
@@ -42,5 +43,21 @@ def test_widths_are_as_round_as_the_tolerance_allows(limit, multiple, width):
 
 
 def test_one_set_gives_up_units_for_another_where_no_single_unit_fits():
-    """Greedy removal ends at 1 * 10 + 3 * 3 = 19, with the second set at its full width."""
-    assert allocation([10, 3], [1] * 3, [1] * 3, multiple=1).fit(24).tolist() == [2, 1]
+    """Greedy removal ends at 1 * 10 + 5 * 3 = 25, with the second set at its full width."""
+    assert allocation([10, 3], [1] * 3, [9] * 5, multiple=1).fit(30).tolist() == [2, 3]
+
+
+def test_no_bottleneck_is_made_to_use_up_the_budget():
+    assert allocation([10, 3], [1] * 3, [9] * 3, multiple=1).fit(24).tolist() == [1, 3]
+
+
+def test_an_expensive_set_goes_below_eight_units_before_cheap_ones_are_emptied():
+    expensive, cheap = allocation([1000, 1], [1] * 16, [1] * 128).fit(4100).tolist()
+    assert expensive <= 4
+    assert cheap >= 96
+
+
+def test_an_earlier_cut_keeps_the_units_for_which_the_limit_has_room():
+    chosen = allocation([100, 1], [1] * 16, [1e-6] * 64)
+    assert chosen.approach(1000, 870).tolist() == [16, 64]
+    assert chosen.fit(870).tolist() == [8, 64]

@@ -16,6 +16,11 @@ from structlearn.structure import Structure
 from structlearn.structure.verify import random_plan
 
 
+def via(limit, left, cuts):
+    """The size on a geometric path when `left` cuts remain; None for the last one."""
+    return limit.limits[0] * (limit.measure.full / limit.limits[0]) ** ((left - 1) / cuts) if left > 1 else None
+
+
 def limit_of(model, inputs, measure, size, **options):
     return SizeLimit(Structure(model, inputs), inputs, [Size(measure, size, relative=True)], **options)
 
@@ -53,7 +58,7 @@ def test_cuts_end_below_the_budget_and_near_it_if_widths_allow(widths, size, mul
     limit = limit_of(model, torch.ones(1, 8), "parameters", size, multiple=multiple)
     for left in range(cuts, 0, -1):
         importance = {name: torch.rand(n, generator=generator) ** 4 for name, n in limit.structure.widths.items()}
-        plan = limit.plan(importance, limit.limits[0], left)
+        plan = limit.plan(importance, limit.limits[0], via(limit, left, cuts))
         for name, kept in plan.keep.items():
             assert set(kept) == set(importance[name].topk(len(kept)).indices.tolist())
             assert len(kept) % step == 0
@@ -83,5 +88,6 @@ def test_measurements_correct_a_wrong_estimate(size, cuts):
     model, inputs = Similarities(), torch.ones(1, 24, 8)
     full, limit = count("flops", model, inputs), limit_of(model, inputs, "flops", size)
     for left in range(cuts, 0, -1):
-        limit.structure.apply(limit.plan({"hidden": torch.ones(model.head.in_features)}, limit.limits[0], left))
+        importance = {"hidden": torch.ones(model.head.in_features)}
+        limit.structure.apply(limit.plan(importance, limit.limits[0], via(limit, left, cuts)))
     assert 0.9 * size * full <= count("flops", model, inputs) <= size * full
