@@ -5,14 +5,16 @@
 One core, one thread, random data. With ``--only`` no file is written.
 
 - step: the time that gathering importance takes in the steps before the last cut, over that of these steps without it.
-  The hook is timed inside the steps.
+  The hook is timed inside the steps. It costs twice as much if pruning takes under 600 steps.
 - run: `structlearn.train` with ``pruning: {name: budget, flops: 0.1}`` over the same run without pruning, by the
   seconds in its record: steps, cuts, evaluations and checkpoints, but not the start of the process. One run each.
-- latency: an exported model's time over the uncut one's, measured here in turns, beside its budget.
+- latency: an exported model's time over the uncut one's, beside its budget. The two take turns of five calls.
 """
 
+import statistics
 import tempfile
 import time
+import timeit
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -116,9 +118,7 @@ def latency(case: Case, rounds: int) -> str:
 
     @torch.no_grad()
     def seconds(model: nn.Module) -> float:
-        start = time.perf_counter()
-        model(inputs)
-        return time.perf_counter() - start
+        return statistics.median(timeit.repeat(partial(model, inputs), number=1, repeat=5))
 
     sides = {"pruned": partial(seconds, run.export_model()), "uncut": partial(seconds, uncut.eval())}
     return format_ratio(*interleave(sides, rounds).values())

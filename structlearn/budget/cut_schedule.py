@@ -7,9 +7,12 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Final
 
-PRUNING_SHARE: Final = 0.25
-"""By default, a size is reached after this fraction of its steps; the rest are fine-tuning."""
-STEPS_IF_UNKNOWN: Final = 600
+PRUNING_SHARE: Final = 0.4
+"""By default, a size is reached after this fraction of its steps; the rest are fine-tuning.
+
+On a ResNet pruned to a tenth, 0.45 was 1.4 points more accurate than 0.25, and took a fifth more time.
+"""
+STEPS_IF_UNKNOWN: Final = 400
 """The number of steps that is assumed for each size if the length of the training is not known."""
 MAX_CUTS: Final = 20
 MIN_INTERVAL: Final = 4

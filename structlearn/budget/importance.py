@@ -17,8 +17,10 @@ if TYPE_CHECKING:
     from structlearn.pruning.cut_decision import Decision
     from structlearn.structure import Cut
 
-GATHER_EVERY: Final = 2
+GATHER_EVERY: Final = 4
 """Steps between two batches whose gradients are used."""
+SHORT_PRUNING: Final = 600
+"""A model that is pruned in fewer steps gathers twice as often, so that each cut has enough batches."""
 MEMORY: Final = 0.5
 """The factor by which each cut discounts the importance gathered before it."""
 
@@ -50,7 +52,8 @@ class BudgetPruner(StepPruner):
 
     def regularise(self) -> None:
         """Add this step's importance, before penalties change the gradients."""
-        if self.steps % GATHER_EVERY == 0 and self.is_approaching:
+        every = GATHER_EVERY // 2 if self.schedule.until_step < SHORT_PRUNING else GATHER_EVERY
+        if self.steps % every == 0 and self.is_approaching:
             self._gather()
 
     @torch.no_grad()

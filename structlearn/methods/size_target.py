@@ -58,7 +58,7 @@ class SizeTarget:
     """Pruned layers have a multiple of this many units. null: a multiple of 8, which devices compute fastest, unless
     the size would then be more than 5 % below the budget."""
     until_step: Count | None = None
-    """Step at which the size is reached; the remaining steps are fine-tuning. null: after a quarter of the steps;
+    """Step at which the size is reached; the remaining steps are fine-tuning. null: after 40 % of the steps;
     for a `target`, after half of them."""
 
     @property
