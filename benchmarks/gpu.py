@@ -130,12 +130,17 @@ def steps(chosen: list[Method], device: torch.device) -> list[float]:
 
 def of_methods(device: torch.device) -> Iterator[Row]:
     """Try each method of the package."""
+    needed: dict[str, dict[str, Any]] = {
+        "budget": {"flops": 0.5, "until_step": 5},  # it cuts after the first and the fifth step, which may wait
+        "distill": {"teacher": network()},
+        "swa": {"steps": 4},
+    }
     for name, kind in vars(methods).items():
         if not isinstance(kind, type) or not issubclass(kind, Method):
             continue
 
         def look(name: str = name, kind: type[Method] = kind) -> str:
-            chosen = [kind(**({"steps": 4} if name == "swa" else {}))]
+            chosen = [kind(**needed.get(name, {}))]
             found = steps(chosen, device)
             return "runs" if name in RANDOM else apart(found, steps(chosen, torch.device("cpu")))
 

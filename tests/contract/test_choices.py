@@ -164,10 +164,11 @@ def test_every_regularizer_can_be_built_with_the_defaults_of_its_method(name: st
     network = torch.nn.Sequential(
         torch.nn.Linear(3, 8), torch.nn.BatchNorm1d(8), torch.nn.ReLU(), torch.nn.Linear(8, 2)
     )
-    (config,) = validate_config({"regularizers": [{"name": name}]}).regularizers
+    needed = {"teacher": torch.nn.Linear(3, 2)} if name == "distill" else {}
+    (config,) = validate_config({"regularizers": [{"name": name, **needed}]}).regularizers
     training = prepare(network, config, example=torch.rand(4, 3), samples=50)
     (made,) = training.regularizers.each
-    assert type(made).__name__.lower() == name.replace("_", "")
+    assert type(made).__name__.lower() == {"distill": "distillation"}.get(name, name.replace("_", ""))
     given = inspect.signature(type(made)).parameters
     defaults = {each.name: each.default for each in given.values() if each.default is not each.empty}
     for field in fields(config):

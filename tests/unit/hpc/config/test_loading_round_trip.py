@@ -22,6 +22,7 @@ from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.config.sections.data_common import MeanStd
 from structlearn.hpc.config.sections.model import CustomModel
 from structlearn.hpc.errors import ConfigError
+from structlearn.methods.size_target import AnySize, FlopsSize, LatencySize, ParametersSize
 
 PLAIN = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text()
 JSON = st.recursive(
@@ -29,12 +30,20 @@ JSON = st.recursive(
 )
 WORDS = st.text(ascii_lowercase, min_size=1, max_size=8)
 CUSTOM_NAMES = st.builds("{}.{}:{}".format, *[st.text(ascii_lowercase, min_size=1, max_size=5)] * 3)
+SIZES = {
+    FlopsSize: ("25%", "1.5 GFLOPs"),
+    ParametersSize: ("0.5", "50K"),
+    LatencySize: ("2ms", "500 us"),
+    AnySize: ("20M", "2ms"),
+}
 
 
 def values_of(hint: Any, limits: tuple[Any, ...] = ()) -> st.SearchStrategy[Any]:
     """Every value that a field of the configuration may take, from its type."""
     origin, inner = get_origin(hint), get_args(hint)
-    if origin is Annotated:
+    if hint in list(SIZES):
+        made = st.floats(1e-9, 1) | st.sampled_from(SIZES[hint])
+    elif origin is Annotated:
         made = values_of(inner[0], (*limits, *inner[1:]))
     elif origin is Literal:
         made = st.sampled_from(inner)
@@ -77,7 +86,8 @@ def scalar(kind: Any, limits: list[Any]) -> st.SearchStrategy[Any]:
         )
     if kind is str:
         pattern = next((limit.pattern for limit in limits if hasattr(limit, "pattern")), None)
-        return st.text() if not pattern else CUSTOM_NAMES if ":" in pattern else WORDS
+        least = sum(limit.min_length for limit in limits if isinstance(limit, annotated_types.MinLen))
+        return st.text(min_size=least) if not pattern else CUSTOM_NAMES if ":" in pattern else WORDS
     return {bool: st.booleans(), NoneType: st.none()}[kind]
 
 
