@@ -36,7 +36,9 @@ def test_a_run_has_the_options_and_defaults_of_prepare(name):
     section = {"name": method.name, **NEEDED.get(name, {})}
     # Without a patience, a run derives until_epoch from its number of epochs, which prepare does not know.
     section |= {"patience": method.patience} if hasattr(method, "patience") else {}
-    found = getattr(resolve_config({method.key: [section] if in_list else section}), method.key)
+    # A run that chooses the learning rate derives init_std with it; prepare does not know the rate.
+    rate = {"optimizer": {"lr": 1.0}} if hasattr(method, "init_std") else {}
+    found = getattr(resolve_config({method.key: [section] if in_list else section, **rate}), method.key)
     found = found[0] if in_list else found
     assert isinstance(found, type(method))
     assert {key: getattr(found, key) for key in options(method)} == options(method)
