@@ -174,10 +174,10 @@ def test_a_run_that_a_callback_ends_in_the_last_epoch_of_a_size_resumes(run, ste
 
 
 def test_early_stopping_skips_no_size_and_the_last_models_can_be_kept(run, tmp_path):
-    trained = run(tmp_path, answer="last", early_stopping={"patience": 1, "min_delta": 100.0}).train()
+    trained = run(tmp_path, epochs=4, answer="last", early_stopping={"patience": 1, "min_delta": 100.0}).train()
     summary = summary_of(trained)
-    assert (summary["ended_by"], [each["answer_epoch"] for each in summary["sizes"]]) == ("early_stopping", [3, 6, 8])
-    assert structlearn.evaluate(tmp_path, size=0.5)["test_loss"] == pytest.approx(trained.epochs["test_loss"][2])
+    assert (summary["ended_by"], [each["answer_epoch"] for each in summary["sizes"]]) == ("early_stopping", [4, 8, 11])
+    assert structlearn.evaluate(tmp_path, size=0.5)["test_loss"] == pytest.approx(trained.epochs["test_loss"][3])
 
 
 def test_an_epoch_before_the_cuts_of_a_size_is_never_its_model(run, tmp_path):

@@ -268,7 +268,7 @@ def test_budget_gets_its_steps_from_trainer_and_resumes_between_two_cuts(kind, o
     trainer_of(resumed, kind, tmp_path / "again", **options).train(str(next(tmp_path.glob("checkpoint-*"))))
     torch.testing.assert_close(*(each.export_model().state_dict() for each in (whole, resumed)), rtol=0, atol=0)
     example = samples(kind)
-    assert count_flops(resumed.export_model(), example) <= 0.8 * count_flops(build(kind), example)
+    assert count_flops(resumed.export_model(), example) <= 0.8 * count_flops(copy.deepcopy(build(kind)), example)
     assert "are assumed" not in caplog.text
 
 

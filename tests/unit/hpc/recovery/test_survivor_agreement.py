@@ -57,18 +57,18 @@ def test_masses_of_those_who_are_left_are_the_whole_again(held):
 
 def test_they_go_on_where_the_slowest_ended_an_epoch_and_the_best_informed_is():
     everyone = [
-        [2, 40, state([push_sum.INITIAL_WEIGHT // 2]), [[40, 1.5]], 3, CUT.as_dict()],
-        [1, 41, state([push_sum.INITIAL_WEIGHT]), [], 2, Decision().as_dict()],
-        [2, 39, state([push_sum.INITIAL_WEIGHT]), [[40, 1.5], [50, 2.0]], 3, CUT.as_dict()],
+        [2, 40, state([push_sum.INITIAL_WEIGHT // 2]), [[40, 1.5]], 3, CUT.as_dict(), [0, 36]],
+        [1, 41, state([push_sum.INITIAL_WEIGHT]), [], 2, Decision().as_dict(), [0, 30]],
+        [2, 39, state([push_sum.INITIAL_WEIGHT]), [[40, 1.5], [50, 2.0]], 3, CUT.as_dict(), [0, 36]],
     ]
     before = SimpleNamespace(size=4, original_ranks=(0, 1, 2, 3))
     for rank in range(3):
         comm = SimpleNamespace(original_ranks=(1, 2, 3), rank=rank, all_gather=lambda *_: everyone)
         exchange = gossip()
         exchange.consensus_errors, exchange.state_dict = [], dict
-        shrunk = agree_among_survivors(
-            before, comm, 0, 0, exchange, SimpleNamespace(version=everyone[rank][4], last_decision=Decision())
-        )
+        pruning = SimpleNamespace(version=everyone[rank][4], last_decision=Decision(), cuts_made=everyone[rank][6])
+        shrunk = agree_among_survivors(before, comm, 0, 0, exchange, pruning)
+        assert shrunk.cuts_made == (0, 36)
         assert shrunk.cut == (CUT if rank == 1 else Decision())
         assert (shrunk.lost, shrunk.epoch, shrunk.steps) == ((0,), 1, 4 * 41)
         assert shrunk.mass == 1.5 / 4

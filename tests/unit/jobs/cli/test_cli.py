@@ -515,6 +515,6 @@ def test_home_is_replaced_in_paths_where_a_shell_leaves_it(structlearn: Called, 
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(cli.run_commands, "export_command", lambda *given: " ".join(map(str, given)))
     told = structlearn("export", "$HOME/run", "--out=~/net", "--format", "ONNX")
-    assert told == (0, f"{tmp_path}/run onnx {tmp_path}/net\n", "")
+    assert told == (0, f"{tmp_path}/run onnx {tmp_path}/net None\n", "")
     (tmp_path / "~" / "run").mkdir(parents=True)  # a run that lies there is still found
-    assert structlearn("export", "~/run", "--out", "a")[1] == "~/run None a\n"
+    assert structlearn("export", "~/run", "--out", "a")[1] == "~/run None a None\n"
