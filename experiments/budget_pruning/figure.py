@@ -89,6 +89,7 @@ def cost_table(runs: pd.DataFrame) -> pd.DataFrame:
             for side in shown
         }
         for labels, found in settings(runs)
+        if len(found)
     )
 
 
@@ -130,10 +131,9 @@ def main() -> None:
     """Write the tables and figures."""
     results, out = parse_figure_folders(__doc__, Path(__file__).parent)
     runs = read(results)
-    figures = {
-        "figure": figure(runs, ["budget", *BASELINES]),
-        "figure-penalties": figure(runs, ["budget", "narrow", *SOURCES]),
-    }
+    figures = {"figure": figure(runs, ["budget", *BASELINES])}
+    if runs.side.isin(SOURCES).any():
+        figures["figure-penalties"] = figure(runs, ["budget", "narrow", *SOURCES])
     publish_results({"table": accuracy_table(runs), "table-costs": cost_table(runs)}, figures, out)
 
 

@@ -41,6 +41,8 @@ def main() -> None:
         images, uncut = example(task, load(task, options.data, "train"), BATCH_SIZES[name]), task.model().eval()
         structure, models = Structure(uncut, images[:2]), {}
         for widths in runs[runs.task == name].widths.unique():
+            if len(widths.split()) < len(structure.widths):  # a layer was cut to one unit, which is no set any more
+                continue
             pruned = structure.of(copy.deepcopy(uncut))
             pairs = zip(pruned.widths, map(int, widths.split()), strict=True)
             pruned.apply(Plan({layer: tuple(range(width)) for layer, width in pairs}))
