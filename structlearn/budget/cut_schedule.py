@@ -8,7 +8,7 @@ from functools import cached_property
 from typing import Final
 
 PRUNING_SHARE: Final = 0.4
-"""By default, a size is reached after this fraction of its steps; the rest are fine-tuning.
+"""The fraction of its steps after which a size is reached by default; the rest are fine-tuning.
 
 On a ResNet pruned to a tenth, 0.45 was 1.4 points more accurate than 0.25, and took a fifth more time.
 """

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from structlearn.budget.cut_schedule import MIN_INTERVAL, CutSchedule
 
 PENALTY_SHARE: Final = 0.5
-"""By default, the size is reached after this fraction of the steps. A penalty needs time to take effect."""
+"""The fraction of the steps after which the size is reached by default. A penalty needs time to take effect."""
 EVEN_UPDATES: Final = 40
 """The number of evenly spaced updates, if there are enough steps."""
 RANGE: Final = 1e3
@@ -49,7 +49,7 @@ class Reading(NamedTuple):
 def strength_factor(before: Reading, now: Reading, schedule: CutSchedule) -> float:
     """Return the factor on the strength: above 1 if the model shrinks too slowly to reach its size, else below.
 
-    The controller compares rates and not sizes, because units go on fading for a while after the strength has fallen.
+    The controller compares rates and not sizes, because units keep shrinking for a while after the strength has fallen.
 
     Args:
         before: The reading of the last update.

@@ -25,10 +25,10 @@ class SelfDistillation(Distillation):
     Args:
         model: The model.
         task: What its outputs mean.
-        optional: Nobody has asked for distillation, so where it fails, training goes on without it, after a warning.
+        optional: Whether training continues without distillation, after a warning, if that fails.
 
     Attributes:
-        enabled: Whether :meth:`begin` starts to distill. A loaded state decides anew, since a resumed training may be
+        enabled: Whether :meth:`begin` starts to distill. A loaded state overrides it, since a resumed training may be
             built with random weights.
         has_trained_outputs: Whether all outputs were trained for this task; None: detect it from the weights.
         waits_for_cut: Whether the teacher is copied right before the first cut.
@@ -86,7 +86,7 @@ class SelfDistillation(Distillation):
             return None
 
     def missed(self) -> None:
-        """Go on without a teacher."""
+        """Continue without a teacher."""
         if self.teacher is not None or self.waits_for_cut:
             self._give_up("the loss did not come from run.loss(outputs, targets)")
 
