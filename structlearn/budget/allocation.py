@@ -18,8 +18,11 @@ if TYPE_CHECKING:
 
 PREFERRED_MULTIPLE: Final = 8
 """Vector units of CPUs and tensor cores of GPUs work on blocks of eight channels, or on multiples of that."""
+NARROW_WIDTH: Final = 32
+NARROW_MULTIPLE: Final = 4
+"""The multiple below `NARROW_WIDTH`. There a block of eight is so much of a layer that it would cost accuracy."""
 NARROW_PREMIUM: Final = 4
-"""A set gets narrower than that only if this is so many times the better choice: it saves hardly any time."""
+"""A set gets narrower than one block only if this is so many times the better choice: it saves hardly any time."""
 TOLERANCE: Final = 0.05
 """The result should be at most this fraction below the budget."""
 
@@ -31,16 +34,23 @@ class Allocation:
     value is their importance. For many it is more, because importances were measured with all other units in place.
 
     Widths are multiples of 8, from 256 on of 16, from 512 on of 32, and so on; a set that is not cut keeps its width.
-    Finer widths are used to meet the tolerance, and for a set in which even 8 units cost too much.
+    Finer widths are used to meet the tolerance, and for a set in which even one block costs too much.
 
     Args:
         cost: The cost for any widths.
         importances: For each set, the importance of its units in descending order.
         multiple: If given, widths are always multiples of this, and not finer.
+        narrow_multiple: Otherwise, the multiple of widths below 32.
     """
 
-    def __init__(self, cost: CostModel, importances: Sequence[NDArray[np.float64]], multiple: int | None) -> None:
-        self._cost = cost
+    def __init__(
+        self,
+        cost: CostModel,
+        importances: Sequence[NDArray[np.float64]],
+        multiple: int | None,
+        narrow_multiple: int = PREFERRED_MULTIPLE,
+    ) -> None:
+        self._cost, self._narrow_multiple = cost, multiple or narrow_multiple
         kept = [np.cumsum(each) + np.finfo(float).tiny for each in importances]
         self._values = [each[-1] * np.log(each / each[-1]) for each in kept]
         """For each set, the value of the widths 1, 2, ..."""
@@ -57,10 +67,10 @@ class Allocation:
         # The last block may have been large. Instead of it, smaller ones of the other sets could go.
         other = self._shrink(limit, before, before != after)[1]
         options = [after, other] if self._cost(other) <= limit else [after]
-        grown = [self._grow(each, limit, self._multiples[0], coarse=True) for each in options]
+        grown = [self._grow(each, limit) for each in options]
         widths = min(grown, key=self._lost_value)
         for multiple in self._multiples:
-            widths = self._grow(widths, limit, multiple, coarse=False)
+            widths = self._grow(widths, limit, multiple)
         return self._trade(widths, limit) if self._cost(widths) < (1 - TOLERANCE) * limit else widths
 
     def _shrink(
@@ -71,12 +81,13 @@ class Allocation:
         Args:
             limit: The limit.
             start: The widths to start from; None: the current ones.
-            spared: Sets that keep their widths. The others then go no lower than the preferred multiple.
+            spared: Sets that keep their widths. The others then go no lower than one block.
         """
         before = widths = self._widths if start is None else start
-        multiple, finest = self._multiples[0], self._multiples[0 if spared is not None else -1]
+        multiple = self._narrow_multiple
+        finest = multiple if spared is not None else self._multiples[-1]
         while self._cost(widths) > limit:
-            block = np.where(widths > multiple, _block_size(widths - 1, multiple), finest)
+            block = np.where(widths > multiple, self._block_size(widths - 1), finest)
             narrower = np.minimum(widths, np.maximum(finest, (widths - 1) // block * block))
             saved = -self._cost.changes(widths, narrower if spared is None else np.where(spared, widths, narrower))
             if not (possible := saved > 0).any():
@@ -86,13 +97,13 @@ class Allocation:
             before, widths = widths, _with_width(widths, narrower, int(np.where(possible, price, np.inf).argmin()))
         return before, widths
 
-    def _grow(self, widths: Widths, limit: float, multiple: int, *, coarse: bool) -> Widths:
+    def _grow(self, widths: Widths, limit: float, multiple: int | None = None) -> Widths:
         """Put back the blocks with the most importance for their cost, as long as one fits under the limit.
 
-        Unless the blocks are `coarse`, stop as soon as the cost is within the tolerance.
+        With a `multiple` in place of the usual blocks, stop as soon as the cost is within the tolerance.
         """
-        while coarse or self._cost(widths) < (1 - TOLERANCE) * limit:
-            block = _block_size(widths, multiple) if coarse else multiple
+        while multiple is None or self._cost(widths) < (1 - TOLERANCE) * limit:
+            block = multiple or self._block_size(widths)
             wider = np.minimum(self._widths, (widths // block + 1) * block)
             added = self._cost.changes(widths, wider)
             if not (possible := (added > 0) & (self._cost(widths) + added <= limit)).any():
@@ -118,17 +129,17 @@ class Allocation:
         close = [each for each in trades if self._cost(each) >= (1 - TOLERANCE) * limit]
         return min(close, key=self._lost_value, default=widths)
 
+    def _block_size(self, widths: Widths) -> Widths:
+        """Return the multiple for each width. That of a wide set is doubled until it has fewer than 32 blocks."""
+        multiple = self._multiples[0]
+        doublings = np.log2(np.maximum(1, widths // (16 * multiple))).astype(np.int64)
+        return np.where(widths < NARROW_WIDTH, self._narrow_multiple, multiple << doublings)
+
     def _lost_value(self, widths: Widths) -> float:
         return float(self._value_between(widths, self._widths).sum())
 
     def _value_between(self, narrow: Widths, wide: Widths) -> NDArray[np.float64]:
         return np.array([each[b - 1] - each[a - 1] for each, a, b in zip(self._values, narrow, wide, strict=True)])
-
-
-def _block_size(widths: Widths, multiple: int) -> Widths:
-    """Return the multiple, doubled until each set has fewer than 32 blocks."""
-    doublings = np.log2(np.maximum(1, widths // (16 * multiple))).astype(np.int64)
-    return multiple << doublings
 
 
 def _with_width(widths: Widths, others: Widths | int, index: int) -> Widths:

@@ -63,6 +63,7 @@ class Latency(Measure):
     """
 
     margin = 0.02
+    narrow_multiple = PREFERRED_MULTIPLE  # a part of a block takes as long as the whole
 
     def __init__(
         self, structure: Structure, pruned_copy: PrunedCopy, example: Example, batch_size: int | None, *, relative: bool

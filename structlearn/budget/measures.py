@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, TypeAlias
 import numpy as np
 from torch import nn
 
+from structlearn.budget.allocation import NARROW_MULTIPLE
 from structlearn.budget.cost_model import CostModel, Term
 from structlearn.structure import Plan
 from structlearn.torch_utils.flop_count import count_flops, flops_by_module
@@ -31,10 +32,12 @@ class Measure(ABC):
     Attributes:
         full: The size of the uncut model.
         margin: The fraction of a budget that is left free for errors of measurement.
+        narrow_multiple: The widths of narrow layers are multiples of this.
     """
 
     full: float
     margin = 0.0
+    narrow_multiple = NARROW_MULTIPLE
 
     def __init__(self, pruned_copy: PrunedCopy) -> None:
         self._pruned_copy = pruned_copy

@@ -123,7 +123,7 @@ class SizeLimit:
         estimated, size = estimate(widths_of(self.structure)), self.measure.rough_size_after(Plan())
         guess = estimated * aim / size
         if via is not None:
-            allocation = Allocation(estimate, ranked, self._multiple)
+            allocation = Allocation(estimate, ranked, self._multiple, self.measure.narrow_multiple)
             # No later cut can undo one that goes below the limit, after a wrong estimate or a disturbed measurement.
             for share in SHORTER_CUTS:
                 widths = allocation.approach(estimated * (via / size) ** share, guess)
@@ -141,7 +141,7 @@ class SizeLimit:
         low, high = 0.0, inf
         sizes: dict[bytes, float] = {}
         for _ in range(MAX_STEPS):
-            widths = Allocation(estimate, ranked, multiple).fit(guess)
+            widths = Allocation(estimate, ranked, multiple, self.measure.narrow_multiple).fit(guess)
             if (key := widths.tobytes()) in sizes and multiple is None:
                 multiple = 1  # the preferred widths are too far apart
                 continue

@@ -112,10 +112,7 @@ class TargetPruner(StepPruner):
         return self._gathered
 
     def importance(self, statistics: Tensor) -> dict[str, Tensor]:
-        """Return each unit's squared score, as a share of its own and all higher ones in its set.
-
-        So the narrower a set becomes, the more its units count, and a cut empties no set whose scores are all alike.
-        """
+        """Return each unit's share of its set's squared scores; the scores of two sets cannot be compared."""
         return self._importance(self.method.verdicts())
 
     def _importance(self, verdicts: Mapping[str, Verdict]) -> dict[str, Tensor]:
@@ -123,10 +120,8 @@ class TargetPruner(StepPruner):
         for name, (score, goes) in verdicts.items():
             if not (score > 0).any() and not goes.any():  # the method does not judge this set: it has no BatchNorm, say
                 score = (self.structure.norms("out")[name] * self.structure.norms("in")[name]).cpu()  # noqa: PLW2901
-            squares, order = (
-                torch.where(score < 0, score.max(), score).double().square().sort(descending=True, stable=True)
-            )
-            found[name] = (squares / squares.cumsum(0)).nan_to_num(0.0)[order.argsort()]
+            squares = torch.where(score < 0, score.max(), score).double().square()
+            found[name] = (squares / squares.sum()).nan_to_num(0.0)
         return found
 
     def propose(self, step: int, statistics: Tensor) -> dict[str, Any]:
