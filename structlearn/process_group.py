@@ -49,6 +49,11 @@ class Collectives:
         only_cuda = device.type == "cpu" and is_distributed() and distributed.get_backend() == "nccl"
         self._device = torch.device("cuda", torch.cuda.current_device()) if only_cuda else device
 
+    @property
+    def is_first(self) -> bool:
+        """Whether this process is rank 0."""
+        return is_first_rank()
+
     def agree(self, value: Any) -> Any:
         """Broadcast a JSON-serializable value from rank 0, and return it."""
         return broadcast_value(value, self._device)

@@ -21,6 +21,11 @@ class RankProcesses(Collectives):
         super().__init__(torch.device("cpu"))
         self._comm, self._label = comm, what
 
+    @property
+    def is_first(self) -> bool:
+        """Whether this is rank 0."""
+        return self._comm.rank == 0
+
     def agree(self, value: Any) -> Any:
         """Return rank 0's plain value."""
         return self._comm.all_gather(value if self._comm.rank == 0 else None, self._label)[0]

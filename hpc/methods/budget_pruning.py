@@ -1,24 +1,27 @@
 """Pruning to a size across ranks: at pauses between steps, rank 0 decides on a cut, and every rank applies it."""
 
 import math
+from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from dataclasses import replace
 from fractions import Fraction
 from functools import partial
 from typing import Any, Final
 
-import torch
 from torch.optim import Optimizer
 
 from structlearn.budget import StepPruner, TargetPruner
 from structlearn.budget.cut_schedule import PRUNING_SHARE
 from structlearn.budget.step_pruner import Progress
+from structlearn.hpc.comm.processes_adapter import RankProcesses
 from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.methods.structured_pruning import UnitCuts
 from structlearn.hpc.run_length import RunLength
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
+from structlearn.pruning.cut_decision import Decision
 from structlearn.structure import Plan
+from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
 from structlearn.training import Training
 from structlearn.training.model_export import ModelExporter
 from structlearn.training.uncut_teacher import find_self_distillation
@@ -37,11 +40,19 @@ class BudgetPruning(UnitCuts[StepPruner]):
         steps_per_epoch: that of the run's length; None if the length is given in steps. With other ranks or batches an
             epoch has other steps, and the cuts keep their places in the epochs.
         epochs: epochs for each size, if there are several.
+        batches: returns the training inputs on which removed units are merged into the others.
     """
 
-    def __init__(self, pruner: StepPruner, training: Training, steps_per_epoch: int | None, epochs: int) -> None:
+    def __init__(
+        self,
+        pruner: StepPruner,
+        training: Training,
+        steps_per_epoch: int | None,
+        epochs: int,
+        batches: Callable[[], Iterable[Example]],
+    ) -> None:
         super().__init__(pruner, training)
-        self._steps_per_epoch, self._epochs = steps_per_epoch, epochs
+        self._steps_per_epoch, self._epochs, self._batches = steps_per_epoch, epochs, batches
         self._levels = int(pruner.schedule.stages == 1)
         """The number of levels that have begun. A run with one size has no start of a level."""
         # As in the budget, Alrao's other heads, switches and the like do not count.
@@ -89,20 +100,22 @@ class BudgetPruning(UnitCuts[StepPruner]):
             RunError: on every rank, where ranks hold different structures after it.
         """
         pruner, comm, reached = self._pruner, exchange.comm, self._pruner.progress.reached
-        statistics = pruner.statistics().detach().to("cpu", torch.float64, copy=True)
-        comm.all_reduce_(statistics, "sum the importance of the units")
-        with exchange.consensus():
-            proposal = pruner.propose(step, statistics.to(pruner.statistics())) if comm.rank == 0 else None
-        decision = pruner.accept(comm.all_gather(proposal, "hear what is cut")[0] or {})
+        decision = pruner.decide(step, RankProcesses(comm, "hear what is cut"), self._run_model, exchange.consensus)
         pruner.steps = step  # an asynchronous rank has its own count, and a loss scaler skips steps
         if decision:
             self.apply_decision(decision, exchange, optimizer)
         self._check_structures_equal(f"step {step}", exchange)
+        self.last_decision = Decision()  # all ranks have applied it, and its shifts may be as large as the model
         if pruner.progress.reached == reached or comm.rank > 0:
             return []
         limit = pruner.limit.limits[reached]
         within = f"after step {step} the model is within its budget: {self._describe_size(limit)}"
         return [within, *filter(None, [pruner.size_warning()])]
+
+    def _run_model(self) -> None:
+        model = self._pruner.structure.model
+        for inputs in self._batches():
+            call_with_arguments(model, example_arguments(model, inputs))
 
     def _describe_size(self, limit: float) -> str:
         """Return the model's size and widths. A latency is not measured again: the last cut has just done that."""

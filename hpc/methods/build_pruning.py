@@ -1,6 +1,6 @@
 """Create a run's pruner, and the restructuring that makes its cuts on all ranks."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
@@ -68,11 +68,20 @@ def _with_key(section: str, error: IncompatibleMethodError) -> str:
     return f"pruning.name: {error}"
 
 
-def build_pruning(config: Config, training: Training, length: RunLength, samples: Callable[[], Any]) -> Restructuring:
-    """Return the restructuring for a run's pruning method. `samples` returns typical inputs, the same on all ranks."""
+def build_pruning(
+    config: Config,
+    training: Training,
+    length: RunLength,
+    samples: Callable[[], Any],
+    batches: Callable[[], Iterable[Any]],
+) -> Restructuring:
+    """Return the restructuring for a run's pruning method.
+
+    `samples` returns typical inputs, and `batches` those of the first training batches; both are the same on all ranks.
+    """
     pruner, method = training.pruner, config.pruning
     if isinstance(pruner, StepPruner):
-        return BudgetPruning(pruner, training, None if config.steps else length.steps_per_epoch, config.epochs)
+        return BudgetPruning(pruner, training, None if config.steps else length.steps_per_epoch, config.epochs, batches)
     if isinstance(pruner, Pruner) and isinstance(method, UnitPruning):
         example = samples if method.absorb else None
         last = min(length.total_epochs, method.until_epoch or length.total_epochs)

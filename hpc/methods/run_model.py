@@ -1,6 +1,8 @@
 """Assemble what a run trains: the model with its methods, the optimizer, the task and the pruning."""
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import Any, NamedTuple
 
 import torch
@@ -47,6 +49,7 @@ from structlearn.hpc.task.task_setup import (
     saliency_criterion,
 )
 from structlearn.seeding import seed_for
+from structlearn.structure.unit_merging import MERGING_SAMPLES
 from structlearn.training import Training
 from structlearn.training.uncut_teacher import declare_trained_outputs
 
@@ -109,6 +112,10 @@ def build_run_model(
     def typical_inputs() -> Any:
         return plain[0].call.inputs((loader.example_inputs(), None))
 
+    def first_inputs() -> Iterator[Any]:
+        count = math.ceil(MERGING_SAMPLES / config.data.batch_size)
+        return map(plain[0].call.inputs, islice(loader.for_rank(0, 1).epoch_batches(0), count))
+
     with as_config_errors(methods):
         load = load_weights.make_weight_loader(config, comm, pretrained, dataset, notify)
         deviation = None if dataset.scaler is None else dataset.scaler.std
@@ -138,7 +145,7 @@ def build_run_model(
         about["constant"] = constant_scores(task, config, dataset, about["constant"])
     elif config.task is not None:
         about["constant"] = {}  # the loss is not that of the data's targets
-    pruning = build_pruning(config, training, length, typical_inputs)
+    pruning = build_pruning(config, training, length, typical_inputs, first_inputs)
     if config.sparsity is not None:
         indices = saliency_batch_indices(dataset, config.data.batch_size, config.seed)
         pruning = SparsityLevels(config, training, FixedBatches(loader, indices, call.inputs), saliency_criterion(task))

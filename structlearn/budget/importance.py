@@ -31,10 +31,17 @@ class BudgetPruner(StepPruner):
     That gradient is the sum of weight times gradient over the unit's outgoing weights, so it needs no hook in the model
     and no BatchNorm. Each batch's values are normalized to the sum 1. So neither clipping, a loss scale nor one huge
     gradient changes their weight.
+
+    Args:
+        limit: The sizes, for the model's structure.
+        schedule: When to cut.
+        merges: Whether removed units are merged into the remaining ones. That helps a pretrained model; one that is
+            trained from scratch ends no better for it.
     """
 
-    def __init__(self, limit: SizeLimit, schedule: CutSchedule) -> None:
+    def __init__(self, limit: SizeLimit, schedule: CutSchedule, *, merges: bool = False) -> None:
         super().__init__(limit, schedule)
+        self.merges = merges
         self._device = next(self.structure.model.parameters()).device
         self._gathered = torch.zeros(sum(self.structure.widths.values()), device=self._device)
         """This rank's sum over batches, for all units."""
@@ -97,9 +104,10 @@ class BudgetPruner(StepPruner):
         """Return the state, with this rank's importance."""
         state = super().state_dict()
         state["local"]["importance"] = self._gathered.clone()
-        return state
+        return {**state, "merges": self.merges}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`; the model must already have the shape that it had then."""
         super().load_state_dict(state)
         self._gathered.copy_(state["local"]["importance"])
+        self.merges = bool(state.get("merges"))  # a resumed training may be built with random weights

@@ -3,21 +3,29 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from dataclasses import asdict, dataclass
+from contextlib import nullcontext
+from dataclasses import asdict, dataclass, replace
 from math import inf
 from typing import TYPE_CHECKING, Any
+
+import torch
 
 from structlearn.budget.cut_schedule import CutSchedule
 from structlearn.pruning.cut_decision import Decision
 from structlearn.pruning.pruner import BasePruner
+from structlearn.structure import Plan
+from structlearn.structure.unit_merging import merging_shifts
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+    from contextlib import AbstractContextManager
+
     from torch import Tensor
     from torch.optim import Optimizer
 
     from structlearn.budget.size_limit import SizeLimit
+    from structlearn.process_group import Collectives
     from structlearn.pruning import Phase
-    from structlearn.structure import Plan
 
 
 @dataclass
@@ -38,9 +46,8 @@ class StepPruner(BasePruner):
 
     Whoever runs the loop does this on all ranks when a step is at or past :attr:`next_cut`::
 
-        statistics = all_reduce(pruner.statistics())
-        proposal = broadcast(pruner.propose(step, statistics) if rank == 0 else None)
-        decision = pruner.accept(proposal)
+        decision = pruner.decide(step, collectives, run_model)
+        decision.shift(pruner.structure)
         pruner.cut(decision.plan, optimizer)
 
     Args:
@@ -49,7 +56,10 @@ class StepPruner(BasePruner):
 
     Attributes:
         steps: The number of optimizer steps that this rank has taken.
+        merges: Whether removed units are merged into the remaining ones (:mod:`structlearn.structure.unit_merging`).
     """
+
+    merges = False
 
     def __init__(self, limit: SizeLimit, schedule: CutSchedule) -> None:
         super().__init__(limit.structure)
@@ -109,6 +119,35 @@ class StepPruner(BasePruner):
     @abstractmethod
     def importance(self, statistics: Tensor) -> dict[str, Tensor]:
         """Return a non-negative number for each unit of each set, comparable across sets."""
+
+    def decide(
+        self,
+        step: int,
+        collectives: Collectives,
+        run_model: Callable[[], object],
+        weights: Callable[[], AbstractContextManager[object]] = nullcontext,
+    ) -> Decision:
+        """Sum the ranks' statistics, and return the cut that rank 0 proposes, which the caller applies. Collective.
+
+        Args:
+            step: The step after which the cut is due.
+            collectives: Connects the ranks.
+            run_model: Calls the model on typical inputs, if units are merged.
+            weights: Returns a context in which the model has the weights that represent all ranks.
+        """
+        local = self.statistics()
+        statistics = collectives.total(local.to("cpu", torch.float64, copy=True)).to(local)
+        proposal, shifts = None, dict[str, "Tensor"]()
+        with weights():
+            if collectives.is_first:
+                proposal = self.propose(step, statistics)
+                if self.merges:
+                    shifts = merging_shifts(self.structure, Plan.from_dict(proposal["decision"]["plan"]), run_model)
+        proposal, names = collectives.agree([proposal, list(shifts)])
+        tensors = self.structure.tensors()  # shifts of weights are too large for JSON
+        shifts = {name: collectives.first(shifts.get(name, tensors[name].detach())) for name in names}
+        decision = self.accept(proposal or {})
+        return replace(decision, shifts={**decision.shifts, **shifts})
 
     def propose(self, step: int, statistics: Tensor) -> dict[str, Any]:
         """Decide on the cut that is due after a step, without changing anything. Return it as plain data."""

@@ -61,4 +61,4 @@ class budget(UnitRemoval, SizeTarget):
         """Return the pruner for the model."""
         from structlearn.budget import BudgetPruner
 
-        return BudgetPruner(*self.limit_and_schedule(structure, setting))
+        return BudgetPruner(*self.limit_and_schedule(structure, setting), merges=setting.keeps(structure.model))

@@ -9,14 +9,13 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import torch
+from torch import Tensor
 
 from structlearn.structure import Plan
 from structlearn.structure.bias_absorption import absorb_into_biases
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
-
-    from torch import Tensor
 
     from structlearn.pruning.pruner import Pruner
     from structlearn.structure import Structure
@@ -25,12 +24,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Decision:
-    """A pruning plan together with the bias shifts that precede it, as plain data."""
+    """A pruning plan together with the shifts that precede it."""
 
     plan: Plan = field(default_factory=Plan)
     """The units to keep."""
-    shifts: Mapping[str, tuple[float, ...]] = field(default_factory=dict)
-    """Values added to biases and running means before the cut: the absorbed contribution of the removed units."""
+    shifts: Mapping[str, tuple[Any, ...] | Tensor] = field(default_factory=dict)
+    """Values added to weights, biases and running means before the cut, in place of the removed units."""
     head: int | None = None
     """Index of the only Alrao head to keep; None leaves the heads unchanged."""
 
@@ -41,14 +40,17 @@ class Decision:
     def shift(self, structure: Structure) -> dict[str, Tensor]:
         """Add the shifts to a model's tensors, right before the cut, and return them as tensors."""
         tensors = structure.tensors()
-        shifts = {name: tensors[name].new_tensor(values) for name, values in self.shifts.items()}
+        shifts = {
+            name: torch.as_tensor(values, dtype=tensors[name].dtype, device=tensors[name].device)
+            for name, values in self.shifts.items()
+        }
         for name, shift in shifts.items():
             tensors[name].add_(shift)
         return shifts
 
     def as_dict(self) -> dict[str, Any]:
         """Return the decision as plain values for JSON."""
-        shifts = {name: list(values) for name, values in self.shifts.items()}
+        shifts = {name: each.tolist() if isinstance(each, Tensor) else list(each) for name, each in self.shifts.items()}
         return {"plan": self.plan.as_dict(), "shifts": shifts, "head": self.head}
 
     @staticmethod

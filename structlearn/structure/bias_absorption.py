@@ -13,6 +13,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
 from structlearn.torch_utils.train_eval_modes import evaluating
+from structlearn.torch_utils.transposed_linear import TransposedLinear
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -61,7 +62,7 @@ def absorb_into_biases(structure: Structure, plan: Plan, example: Example) -> Ab
     """
     structure.check(plan)
     modules = dict(structure.model.named_modules())
-    leaving = _removed_inputs(structure, plan)
+    leaving = removed_inputs(structure, plan)
     seen = _observe_inputs(structure.model, {name: modules[name] for name in leaving}, example)
     report = AbsorptionReport()
     for name, removed in leaving.items():
@@ -92,7 +93,7 @@ def absorb_into_biases(structure: Structure, plan: Plan, example: Example) -> Ab
     return report
 
 
-def _removed_inputs(structure: Structure, plan: Plan) -> dict[str, Tensor]:
+def removed_inputs(structure: Structure, plan: Plan) -> dict[str, Tensor]:
     """Return, for each layer that uses removed units, which of its inputs are removed: [inputs], bool."""
     modules = dict(structure.model.named_modules())
     found: dict[str, Tensor] = {}
@@ -124,7 +125,7 @@ class _InputRanges:
     ) -> None:
         """Record the input range and the output of a layer (a forward hook)."""
         axis = -1 - len(layer.kernel_size) if isinstance(layer, CONVOLUTIONS) else -1  # with or without a batch
-        flat = _layer_input(inputs, kwargs).movedim(axis, -1).flatten(0, -2)
+        flat = layer_input(inputs, kwargs).movedim(axis, -1).flatten(0, -2)
         low, high = flat.amin(0), flat.amax(0)
         self.low[name] = torch.minimum(self.low.get(name, low), low)
         self.high[name] = torch.maximum(self.high.get(name, high), high)
@@ -132,11 +133,11 @@ class _InputRanges:
 
     def record_norm(self, norm: str, _layer: nn.Module, inputs: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Record which layers' output this BatchNorm receives (a forward pre-hook)."""
-        given = _layer_input(inputs, kwargs)
+        given = layer_input(inputs, kwargs)
         self.norms.update({name: norm for name, output in self._outputs if output is given})
 
 
-def _layer_input(inputs: tuple[Any, ...], kwargs: dict[str, Any]) -> Tensor:
+def layer_input(inputs: tuple[Any, ...], kwargs: dict[str, Any]) -> Tensor:
     """Return the input of a torch layer, whether passed by position or by keyword."""
     given: Tensor = inputs[0] if inputs else kwargs["input"]
     return given
@@ -158,10 +159,10 @@ def _observe_inputs(model: nn.Module, layers: dict[str, nn.Module], example: Exa
 
 
 def _weight_name(layer: nn.Module) -> str:
-    """Return the name of the parameter whose columns are a layer's inputs, or "" if that is not known."""
+    """Return the name of the parameter that multiplies a layer's inputs, or "" if that is not known."""
     if isinstance(layer, nn.RNNBase):
         return "weight_ih_l0" if layer.num_layers == 1 and not layer.bidirectional else ""
-    return "weight" if isinstance(layer, (nn.Linear, *CONVOLUTIONS)) else ""
+    return "weight" if isinstance(layer, (nn.Linear, TransposedLinear, *CONVOLUTIONS)) else ""
 
 
 def _bias_name(layer: nn.Module) -> str:

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from structlearn.step_hook import StepHook
     from structlearn.structure import Cut
     from structlearn.training.averaged_evaluation import AveragedEvaluation
+    from structlearn.training.step_cuts import StepCuts
 
 
 class PreparedModel:
@@ -60,6 +61,7 @@ class PreparedModel:
         self._optimizer: Optimizer | None = None
         self._manual_updates = ManualUpdateDetector(model, "")
         self._evaluation: AveragedEvaluation | None = None
+        self._step_cuts: StepCuts | None = None
         for each in (each for each in self.methods if isinstance(each, Sparsity)):
             with attribute_errors_to(each, model):
                 self.structure = Structure(model, self._example_on_device())
@@ -146,7 +148,8 @@ class PreparedModel:
 
     @contextmanager
     def _copyable(self) -> Iterator[None]:
-        with self._manual_updates.detached(), self._training_weights():
+        without_input_hook = nullcontext() if self._step_cuts is None else self._step_cuts.detached()
+        with self._manual_updates.detached(), self._training_weights(), without_input_hook:
             yield
 
     def _model_device(self) -> torch.device:

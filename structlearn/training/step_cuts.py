@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import logging
 import warnings
+from contextlib import contextmanager
 from dataclasses import replace
 from itertools import islice
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
+import torch
+
 from structlearn.process_group import Collectives, is_first_rank
 from structlearn.sizes import find_size
 from structlearn.structure.surgery import collect_optimizer_state
+from structlearn.structure.unit_merging import MERGING_SAMPLES
 from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics, tracking_batch_norms
 from structlearn.torch_utils.train_eval_modes import eval_modules
 from structlearn.training.averaged_evaluation import AveragedEvaluation
+from structlearn.training.recent_inputs import EagerHook, RecentInputs
 from structlearn.training.uncut_teacher import copy_teacher_if_due
 
 if TYPE_CHECKING:
@@ -22,6 +27,7 @@ if TYPE_CHECKING:
 
     from torch import nn
     from torch.optim import Optimizer
+    from torch.utils.hooks import RemovableHandle
 
     from structlearn.budget import StepPruner
     from structlearn.methods.method import Setting
@@ -59,6 +65,46 @@ class StepCuts:
         self._pruner, self._target, self._regularizers, self._hooks = pruner, target, regularizers, hooks
         self._model, self._batches = pruner.structure.model, setting.batches
         self._is_length_assumed = setting.steps is None and (target.until_step is None or pruner.schedule.stages > 1)
+        self._inputs = RecentInputs(self._model, MERGING_SAMPLES)
+        self._input_hook: RemovableHandle | None = None
+
+    def keep_inputs(self) -> None:
+        """Keep the latest training inputs if the pruner will merge units on them, and otherwise stop keeping them."""
+        self._remove_hook()
+        if self._pruner.merges and self._pruner.next_cut is not None:
+            hook = EagerHook(self._inputs.keep, torch.is_grad_enabled)
+            self._input_hook = self._model.register_forward_pre_hook(hook, with_kwargs=True, prepend=True)
+        else:
+            self._inputs.clear()
+
+    def _remove_hook(self) -> None:
+        if self._input_hook is not None:
+            self._input_hook.remove()
+        self._input_hook = None
+
+    @contextmanager
+    def detached(self) -> Iterator[None]:
+        """Remove the hook on the model within the block, so that copies do not get it."""
+        has_hook = self._input_hook is not None
+        self._remove_hook()
+        try:
+            yield
+        finally:
+            if has_hook:
+                self.keep_inputs()
+
+    def _run_model(self) -> None:
+        for call in self._inputs.calls():
+            self._inputs.replay(self._model, call)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the latest training inputs."""
+        return self._inputs.state_dict()
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load the result of :meth:`state_dict`, after the pruner's state."""
+        self._inputs.load_state_dict(state)
+        self.keep_inputs()
 
     def set_steps(self, steps: int) -> None:
         """Fit the schedule to a training of this length. Pruning keeps its share, unless `until_step` was given."""
@@ -98,10 +144,9 @@ class StepCuts:
         pruner, reached = self._pruner, self._pruner.progress.reached
         copy_teacher_if_due(self._regularizers, pruner, self._hooks)
         collectives = Collectives(next(self._model.parameters()).device)
-        statistics = collectives.total(pruner.statistics())
-        proposal = collectives.agree(pruner.propose(pruner.steps, statistics) if is_first_rank() else None)
-        if decision := pruner.accept(proposal):
+        if decision := pruner.decide(pruner.steps, collectives, self._run_model):
             apply(decision)
+        self.keep_inputs()
         if pruner.strength and is_first_rank():
             _LOG.debug("after step %d the strength is %.3g", pruner.steps, pruner.strength)
         if pruner.progress.reached > reached and is_first_rank():

@@ -91,7 +91,6 @@ class Training(PreparedModel):
         super().__init__(model, methods, setting, seed)
         self._tracker = EpochTracker()
         self._sizes: SizeModels | None = None
-        self._step_cuts: StepCuts | None = None
         self._initial_lrs: list[dict[str, Any]] = []
 
     # --- the optimizer ---------------------------------------------------------------------------------
@@ -154,6 +153,7 @@ class Training(PreparedModel):
         if cuts and self._step_cuts is not None:
             assert isinstance(self.pruner, StepPruner)
             self._sizes = SizeModels(self.pruner, self._export)
+            self._step_cuts.keep_inputs()
             optimizer.register_step_post_hook(self._step_cuts.check_first_step)
             optimizer.register_step_post_hook(self._cut_if_due)
         reserve_for_optimizer(self.model, optimizer)
@@ -364,6 +364,7 @@ class Training(PreparedModel):
             **({} if self.sparsifier is None else {"sparsity": self.sparsifier.state_dict()}),
             **({"regularizers": state} if (state := self.regularizers.state_dict()) else {}),
             **({"sizes": sizes} if self._sizes and (sizes := self._sizes.state_dict()) else {}),
+            **({} if self._step_cuts is None else {"step_cuts": self._step_cuts.state_dict()}),
             "acting": [each.state_dict() for each in self.acting],
             "epochs": self._tracker.epochs,
             "best": self._tracker.best_score,
@@ -396,6 +397,8 @@ class Training(PreparedModel):
             self._optimizer.load_state_dict(state["optimizer"])
         if self.pruner is not None:
             self.pruner.load_state_dict(state["pruner"])
+        if self._step_cuts is not None and "step_cuts" in state:
+            self._step_cuts.load_state_dict(state["step_cuts"])
         if self.sparsifier is not None:
             self.sparsifier.load_state_dict(state["sparsity"])
         for each, hook_state in zip(self.acting, state["acting"], strict=True):

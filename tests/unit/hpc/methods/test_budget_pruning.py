@@ -16,6 +16,7 @@ from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.hpc.trained.export_model import load_exportable
+from structlearn.methods.method import Setting
 
 SHARE = 0.3
 UNCUT = 64 * 32 + 32 + 32 * 24 + 24 + 24 * 10 + 10
@@ -90,13 +91,20 @@ def test_a_run_that_stops_before_at_and_between_cuts_ends_with_the_same_bits(run
     runs.BudgetRun(tmp_path).train().assert_same_bits(whole)
 
 
-@pytest.mark.parametrize("name", CASES)
-def test_other_runs_meet_the_budget_and_resume_with_the_same_bits(runs, name, tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("name", "pretrained"),
+    [(name, False) for name in CASES]
+    + [(name, True) for name in ("auto, BatchNorm", "a stream, by steps", "dicts", "carried state")],
+)
+def test_other_runs_meet_the_budget_and_resume_with_the_same_bits(runs, name, pretrained, tmp_path, monkeypatch):
+    if pretrained:
+        monkeypatch.setattr(Setting, "keeps", lambda *_: True)
     monkeypatch.chdir(tmp_path)
     for part in ("train", "valid", "test"):
         Path(f"{part}.txt").write_text(TEXT, encoding="utf-8")
     whole = runs.BudgetRun(tmp_path / "whole", **CASES[name]).train()
     whole.assert_within_budget()
+    assert whole.pruner.merges == pretrained
     assert all(map(math.isfinite, whole.epochs["train_loss"]))
     runs.BudgetRun(tmp_path / "broken", **CASES[name]).train(stop_after=whole.cuts[-1] - 2)
     runs.BudgetRun(tmp_path / "broken", **CASES[name]).train().assert_same_bits(whole)

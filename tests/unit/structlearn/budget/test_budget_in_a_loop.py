@@ -217,6 +217,43 @@ def test_a_training_resumed_after_any_step_ends_with_the_same_bits(others):
         torch.testing.assert_close(model.state_dict(), whole.export_model().state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.parametrize("kind", MODELS)
+def test_any_pretrained_model_meets_the_budget_and_is_exported_without_hooks(kind):
+    task = problem(kind)
+    run = prepared(task, m.budget(flops=0.4, until_step=6, distill=False), steps=7, trained=True)
+    train(run, optimizer := run.optimizer(), task, range(3))
+    with pytest.warns(UserWarning, match="cut at once"):
+        assert not run.export_model()._forward_pre_hooks
+    model = train(run, optimizer, task, range(3, 7)).export_model()
+    assert_within(0.4, fraction("flops", model, task))
+    assert all(each.isfinite().all() for each in model.parameters())
+    assert not run.state_dict()["step_cuts"]["inputs"]
+
+
+def test_merging_keeps_the_function_of_a_pretrained_model():
+    """Without a learning rate, only the cuts change the model."""
+    task = problem()._replace(model=mlp(96), inputs=torch.randn(256, 8), targets=torch.arange(256) % 3)
+    errors = []
+    for trained in (True, False):
+        run = prepared(task, m.budget(flops=0.5, until_step=UNTIL, distill=False), trained=trained)
+        model = train(run, run.optimizer(torch.optim.SGD, lr=0.0), task).export_model()
+        errors.append((model(task.inputs) - task.model(task.inputs)).square().mean())
+    assert errors[0] < errors[1] / 3
+
+
+@pytest.mark.parametrize("others", ["auto", "ema"])
+def test_a_pretrained_model_resumes_with_the_same_bits_from_random_weights(others):
+    task = problem("normalized mlp")
+    whole = prepared(task, THIRD, *OTHERS[others], trained=True)
+    state = copy.deepcopy(train(whole, optimizer := whole.optimizer(), task, range(4)).state_dict())
+    train(whole, optimizer, task, range(4, STEPS))
+    run = prepared(task, THIRD, *OTHERS[others], trained=False)
+    optimizer = run.optimizer()
+    run.load_state_dict(state)
+    model = train(run, optimizer, task, range(4, STEPS)).export_model()
+    torch.testing.assert_close(model.state_dict(), whole.export_model().state_dict(), rtol=0, atol=0)
+
+
 def test_only_epochs_within_the_budget_can_be_the_best():
     task = problem()
     run = prepared(task, THIRD)

@@ -1,0 +1,140 @@
+"""Merge pruned units into the remaining ones: the next layers replace them by their least-squares prediction."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.structure.bias_absorption import CONVOLUTIONS, layer_input, removed_inputs
+from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
+from structlearn.torch_utils.reductions import upcast
+from structlearn.torch_utils.restore_state import override_attribute, trial_pass
+from structlearn.torch_utils.train_eval_modes import evaluating
+from structlearn.torch_utils.transposed_linear import TransposedLinear
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from structlearn.structure.plan import Plan
+    from structlearn.structure.structure import Structure
+
+MERGING_SAMPLES: Final = 128
+"""The training samples on which removed units are merged into the others."""
+MAX_INPUTS: Final = 8192
+"""A layer with more inputs is left as it is: their covariance would take over 256 MiB."""
+MAX_ROWS: Final = 8192
+"""The positions that are used of each call of a layer."""
+RIDGE: Final = 0.3
+"""The ridge, relative to each input's variance, if there are as many observations as remaining inputs."""
+MIN_RIDGE: Final = 1e-3
+
+
+def merging_shifts(structure: Structure, plan: Plan, run_model: Callable[[], object]) -> dict[str, Tensor]:
+    """Return what to add to weights and biases right before a cut, so that their layers' outputs change least.
+
+    For each linear or convolutional layer, a ridge regression predicts the removed inputs from the remaining ones at
+    the same position. The weights of the removed inputs are then spread over these, and the intercept goes into the
+    bias. Frozen, shared and reparametrized weights are left as they are, and so are grouped convolutions.
+
+    Args:
+        structure: The model's structure. The model is not changed.
+        plan: The cut.
+        run_model: Calls the model on typical inputs. Dropout is off meanwhile, and BatchNorm keeps its mode, since
+            its running statistics may be from before the last cut.
+
+    Returns:
+        The shifts, by parameter name.
+    """
+    model = structure.model
+    uses: dict[Tensor, int] = {}
+    for _, parameter in model.named_parameters(remove_duplicate=False):
+        uses[parameter] = uses.get(parameter, 0) + 1
+    regressions = {
+        name: _Regression(layer, removed)
+        for name, removed in removed_inputs(structure, plan).items()
+        if _can_merge(layer := model.get_submodule(name)) and uses.get(layer.weight) == 1  # type: ignore[arg-type]
+    }
+    if not regressions:
+        return {}
+    training = [each for each in tracking_batch_norms(model).values() if each.training]
+    with trial_pass(model), evaluating(model), ExitStack() as stack:
+        for each in regressions.values():
+            stack.enter_context(each.layer.register_forward_hook(each.observe, with_kwargs=True))
+        for norm in training:
+            stack.enter_context(override_attribute(norm, "training", True))
+        with torch.no_grad():
+            run_model()
+    found = {f"{name}.{key}": shift for name, each in regressions.items() for key, shift in each.shifts().items()}
+    return {name: shift for name, shift in found.items() if shift.isfinite().all()}
+
+
+def _can_merge(layer: Any) -> bool:
+    """Return whether a layer's output is its weight times its input, and that weight is trained."""
+    is_plain = isinstance(layer, TransposedLinear) or any(
+        type(layer).forward is each.forward for each in (nn.Linear, *CONVOLUTIONS)
+    )
+    return (
+        is_plain
+        and getattr(layer, "groups", 1) == 1
+        and layer.weight.requires_grad
+        and layer.weight.is_floating_point()
+        and layer.weight.shape[_input_axis(layer)] <= MAX_INPUTS
+    )
+
+
+def _input_axis(layer: nn.Module) -> int:
+    return int(not isinstance(layer, TransposedLinear))
+
+
+class _Regression:
+    """The moments of one layer's inputs, and the shifts that follow from them."""
+
+    def __init__(self, layer: Any, removed: Tensor) -> None:
+        self.layer, self._removed = layer, removed
+        self._has_intercept = layer.bias is not None and layer.bias.requires_grad
+        self._rows = 0
+        self._origin = upcast(layer.weight).new_zeros(len(removed))
+        """Subtracted from the inputs, so that a large mean does not swamp their variance."""
+        self._sums, self._products = torch.zeros_like(self._origin), torch.diag(self._origin)
+
+    def observe(self, layer: Any, args: tuple[Any, ...], kwargs: dict[str, Any], _output: Any) -> None:
+        axis = -1 - len(layer.kernel_size) if isinstance(layer, CONVOLUTIONS) else -1
+        if (given := layer_input(args, kwargs)).is_nested or not given.numel():
+            return
+        rows = given.movedim(axis, -1).reshape(-1, len(self._removed))
+        if len(rows) > MAX_ROWS:
+            rows = rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))[:MAX_ROWS]]
+        rows = rows.to(self._origin)
+        if self._has_intercept and not self._rows:
+            self._origin = rows.mean(0)
+        rows = rows - self._origin
+        self._rows += len(rows)
+        self._sums += rows.sum(0)
+        self._products.addmm_(rows.T, rows)  # autocast leaves in-place operators alone
+
+    @torch.no_grad()
+    def shifts(self) -> dict[str, Tensor]:
+        if not self._rows:
+            return {}
+        gone, kept, axis = self._removed, ~self._removed, _input_axis(self.layer)
+        mean = self._sums / self._rows * self._has_intercept
+        covariance = (self._products / self._rows - torch.outer(mean, mean))[kept]
+        gram = covariance[:, kept]
+        variances = gram.diagonal()
+        ridge = (MIN_RIDGE + RIDGE * len(gram) / self._rows) * variances + MIN_RIDGE / 10 * variances.mean()
+        factor, failed = torch.linalg.cholesky_ex(gram + torch.diag(ridge))
+        if failed:
+            return {}
+        slopes = torch.cholesky_solve(covariance[:, gone], factor)  # [kept, gone]
+        weight = upcast(self.layer.weight).movedim(axis, -1)
+        shift, leaving = torch.zeros_like(weight), weight[..., gone]
+        shift[..., kept] = leaving @ slopes.T
+        found = {"weight": shift.movedim(-1, axis).to(self.layer.weight)}
+        if self._has_intercept:
+            mean += self._origin
+            response = leaving @ (mean[gone] - mean[kept] @ slopes)
+            found["bias"] = response.reshape(len(response), -1).sum(1).to(self.layer.bias)
+        return found

@@ -1,0 +1,116 @@
+"""Copies of a model's latest training inputs, for methods that run it again in a loop that they do not control."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Any, Final
+
+import torch
+from torch import Tensor, nn
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+MAX_KEPT_BYTES: Final = 2**27
+"""Limit on the memory of the inputs that are kept; the latest batch is always kept."""
+ASSUMED_BATCH_SIZE: Final = 64
+"""Stands in for the number of samples in inputs that show no tensor, such as an object of the user's class."""
+
+
+class RecentInputs:
+    """The arguments of the latest calls of a model.
+
+    Args:
+        model: The model.
+        samples: Older calls are dropped while the others have this many samples.
+    """
+
+    def __init__(self, model: nn.Module, samples: int) -> None:
+        self._samples, self._dtype = samples, next(model.parameters()).dtype
+        self._calls: deque[tuple[Any, int, int]] = deque()
+        """The positional and keyword arguments of each call, with their number of samples and bytes."""
+
+    def keep(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        """Add a copy of a call's arguments."""
+        copies = _map_tensors([list(args), kwargs], lambda each: each.detach().clone())
+        tensors = [each for each in _leaves(copies) if isinstance(each, Tensor)]
+        samples = next((len(each) for each in tensors if each.dim()), ASSUMED_BATCH_SIZE)
+        self._calls.append((copies, samples, sum(each.numel() * each.element_size() for each in tensors)))
+        while len(self._calls) > 1 and (
+            sum(each[1] for each in self._calls) - self._calls[0][1] >= self._samples
+            or sum(each[2] for each in self._calls) > MAX_KEPT_BYTES
+        ):
+            self._calls.popleft()
+
+    def calls(self) -> list[Any]:
+        """Return the calls for :meth:`replay`, without those that have infinite or NaN inputs.
+
+        A bad batch would spoil statistics long after training has recovered from it, or has skipped it.
+        """
+        calls = [each[0] for each in self._calls]
+        return [each for each in calls if _is_finite(each)] or calls  # all of them may have masks of -inf
+
+    def replay(self, model: nn.Module, call: Any) -> None:
+        """Make one of the calls again, on the model or a copy."""
+        weight, follow_the_model = next(model.parameters()), {self._dtype, torch.float16, torch.bfloat16}
+
+        def convert(tensor: Tensor) -> Tensor:
+            # The model may have been moved or cast since, and 16-bit inputs may have relied on autocast.
+            is_cast = tensor.is_floating_point() and weight.is_floating_point() and tensor.dtype in follow_the_model
+            return tensor.to(weight.device, weight.dtype if is_cast else tensor.dtype, copy=True)
+
+        args, kwargs = _map_tensors(call, convert)
+        model(*args, **kwargs)
+
+    def clear(self) -> None:
+        """Drop all calls."""
+        self._calls.clear()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the calls, except those with objects that only a pickle could hold."""
+        plain = Tensor | int | float | str | None
+        return {"inputs": [list(each) for each in self._calls if all(isinstance(x, plain) for x in _leaves(each))]}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load the result of :meth:`state_dict`."""
+        self._calls = deque(map(tuple, state["inputs"]))
+
+
+class EagerHook:
+    """A module hook that calls a function outside torch.compile, if a condition holds. A copy or pickle never does."""
+
+    def __init__(self, call: Callable[..., None] | None = None, condition: Callable[[], bool] = lambda: True) -> None:
+        self._call, self._condition = None if call is None else torch.compiler.disable(call), condition
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return EagerHook, ()
+
+    def __call__(self, _module: nn.Module, *arguments: Any) -> None:
+        """Call the function with the hook's arguments, without the module."""
+        if self._call is not None and self._condition():
+            self._call(*arguments)
+
+
+def _map_tensors(value: Any, function: Callable[[Tensor], Tensor]) -> Any:
+    """Return nested lists, tuples and dicts with a function applied to their tensors."""
+    if isinstance(value, Tensor):
+        return function(value)
+    if type(value) in (list, tuple):
+        return type(value)(_map_tensors(each, function) for each in value)
+    if type(value) is dict:
+        return {key: _map_tensors(each, function) for key, each in value.items()}
+    return value
+
+
+def _leaves(value: Any) -> Iterator[Any]:
+    """Yield the contents of nested lists, tuples and dicts."""
+    if type(value) in (list, tuple, dict):
+        for each in value.values() if type(value) is dict else value:
+            yield from _leaves(each)
+    else:
+        yield value
+
+
+def _is_finite(inputs: Any) -> bool:
+    tensors = (each for each in _leaves(inputs) if isinstance(each, Tensor) and each.layout == torch.strided)
+    return all(each.isfinite().all() for each in tensors)

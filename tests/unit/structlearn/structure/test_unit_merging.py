@@ -1,0 +1,86 @@
+"""Merging removed units into the remaining ones, against closed forms."""
+
+import copy
+import json
+
+import pytest
+import torch
+from torch import nn
+
+from structlearn.pruning.cut_decision import Decision
+from structlearn.structure import Plan, Structure, unit_merging
+from structlearn.structure.unit_merging import merging_shifts
+
+FIRST_FOUR = Plan({"0": (0, 1, 2, 3)})
+
+
+def conv1d_of_gpt2(inputs, outputs):
+    pytest.importorskip("transformers")
+    from transformers.pytorch_utils import Conv1D
+
+    return Conv1D(outputs, inputs)
+
+
+def cut(model, inputs, plan=FIRST_FOUR):
+    """Return a pruned copy. The decision takes the way of a lost rank's, as JSON."""
+    structure = Structure(copy.deepcopy(model), inputs[:2])
+    shifts = merging_shifts(structure, plan, lambda: [structure.model(each) for each in inputs.chunk(3)])
+    Decision.from_dict(json.loads(json.dumps(Decision(plan, shifts).as_dict()))).shift(structure)
+    structure.apply(plan)
+    return structure.model
+
+
+@pytest.mark.parametrize(
+    ("layer", "shape"),
+    [
+        (nn.Linear, (5,)),
+        (lambda *sizes: nn.Linear(*sizes, bias=False), (7, 5)),
+        (lambda *sizes: nn.Conv1d(*sizes, 3), (5, 7)),
+        (lambda *sizes: nn.Conv2d(*sizes, 3, padding=1, bias=False), (5, 6, 6)),
+        (conv1d_of_gpt2, (7, 5)),
+    ],
+)
+def test_units_that_are_multiples_of_others_are_removed_without_a_change(layer, shape):
+    torch.manual_seed(0)
+    model, inputs = nn.Sequential(layer(5, 6), nn.ReLU(), layer(6, 3)), torch.randn(3000, *shape)
+    with torch.no_grad():
+        for each in model[0].parameters():
+            rows = each.t() if layer is conv1d_of_gpt2 else each
+            rows[4:] = 2 * rows[:2]
+    assert (cut(model, inputs)(inputs) - model(inputs)).norm() < 0.01 * model(inputs).norm()
+
+
+def test_without_a_ridge_the_next_layer_is_the_least_squares_fit_of_its_old_outputs(monkeypatch):
+    monkeypatch.setattr(unit_merging, "RIDGE", 0.0)
+    monkeypatch.setattr(unit_merging, "MIN_RIDGE", 0.0)
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(5, 6), nn.Softplus(), nn.Linear(6, 3)).double()
+    inputs = torch.randn(90, 5, dtype=torch.float64)
+    remaining = nn.functional.pad(model[:2](inputs)[:, :4], (0, 1), value=1.0)
+    expected = remaining @ torch.linalg.lstsq(remaining, model(inputs)).solution
+    torch.testing.assert_close(cut(model, inputs)(inputs), expected)
+
+
+def test_the_model_its_modes_and_the_random_numbers_are_unchanged():
+    model = nn.Sequential(nn.Linear(5, 6), nn.BatchNorm1d(6), nn.Dropout(), nn.Linear(6, 3))
+    inputs, state = torch.randn(30, 5), copy.deepcopy(model.state_dict())
+    structure, random = Structure(model, inputs), torch.get_rng_state()
+    assert set(merging_shifts(structure, FIRST_FOUR, lambda: model(inputs))) == {"3.weight", "3.bias"}
+    torch.testing.assert_close(model.state_dict(), state, rtol=0, atol=0)
+    assert all(each.training and not each._forward_hooks for each in model.modules())
+    assert torch.get_rng_state().equal(random)
+
+
+@pytest.mark.parametrize("case", ["frozen", "too wide", "not finite", "constant", "never called"])
+def test_a_layer_that_cannot_be_fitted_is_left_as_it_is(case, monkeypatch):
+    model, inputs = nn.Sequential(nn.Linear(5, 6), nn.Tanh(), nn.Linear(6, 3, bias=False)), torch.randn(30, 5)
+    model[2].requires_grad_(case != "frozen")
+    if case == "too wide":
+        monkeypatch.setattr(unit_merging, "MAX_INPUTS", 5)
+    elif case == "not finite":
+        inputs[3] = torch.nan
+    elif case == "constant":
+        for each in model[0].parameters():
+            nn.init.zeros_(each)
+    structure = Structure(model, inputs)
+    assert merging_shifts(structure, FIRST_FOUR, lambda: case == "never called" or model(inputs)) == {}
