@@ -5,13 +5,17 @@ from __future__ import annotations
 import csv
 import io
 import os
-from typing import TYPE_CHECKING, Any
+from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
+from multiprocessing import get_context
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from structlearn.analysis.records.record_schema import RecordError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
     from pathlib import Path
+
+RunT = TypeVar("RunT")
 
 
 class ResumableCsv:
@@ -75,6 +79,25 @@ class ResumableCsv:
                 new.append(values)
         with self._path.open("a", newline="", encoding="utf-8") as file:
             file.write(_to_csv(new))
+
+    def complete(
+        self, missing: Callable[[], list[RunT]], compute: Callable[[RunT], Mapping[str, Any]], processes: int
+    ) -> Iterator[RunT]:
+        """Compute and append rows in new processes until none is missing, and yield each finished run.
+
+        Args:
+            missing: Returns the runs without a row, in the order to start them. They may depend on earlier rows.
+            compute: Returns a run's row. Other processes must be able to import it.
+            processes: The number of runs at a time.
+        """
+        running: dict[Future[Mapping[str, Any]], RunT] = {}
+        with ProcessPoolExecutor(processes, get_context("spawn")) as pool:
+            while runs := missing():
+                for run in [each for each in runs if each not in running.values()][: processes - len(running)]:
+                    running[pool.submit(compute, run)] = run
+                for future in wait(running, timeout=3600, return_when=FIRST_COMPLETED).done:
+                    self.append(future.result())
+                    yield running.pop(future)
 
     def _add_if_new(self, values: list[str]) -> bool:
         """Store a row if its key is new; return whether it was."""

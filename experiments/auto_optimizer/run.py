@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import argparse
 import math
-from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
+from functools import partial
 from itertools import islice
-from multiprocessing import get_context
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -163,15 +162,9 @@ def main() -> None:
     parser.add_argument("--processes", type=int, default=2)
     options = parser.parse_args()
     table = ResumableCsv(options.results / "runs.csv", COLUMNS, Run._fields)
-    running: dict[Future[dict[str, Any]], Run] = {}
-    with ProcessPoolExecutor(options.processes, get_context("spawn")) as pool:
-        while missing := missing_runs(options.tasks, options.sides, table):
-            waiting = [run for run in missing if run not in running.values()]
-            for run in waiting[: options.processes - len(running)]:
-                running[pool.submit(train, run, options.data)] = run
-            for future in wait(running, timeout=3600, return_when=FIRST_COMPLETED).done:
-                table.append(future.result())
-                print(running.pop(future), flush=True)
+    missing = partial(missing_runs, options.tasks, options.sides, table)
+    for run in table.complete(missing, partial(train, folder=options.data), options.processes):
+        print(run, flush=True)
 
 
 if __name__ == "__main__":

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import argparse
 import time
-from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
+from functools import partial
 from itertools import product
-from multiprocessing import get_context
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -157,7 +156,7 @@ def runs_of_task(name: str, table: ResumableCsv) -> Iterator[Run]:
         spent = [costs.get(tuple(map(str, compared.get(side, ())))) for side in ("budget", "narrow")]
         if spent[0] and spent[1]:
             yield compared["narrow"]._replace(side="narrow_equal_flops", steps=round(task.steps * spent[0] / spent[1]))
-        if task.pretrained and "budget" in compared:
+        if task.pretrained and "budget" in compared and budget == BUDGETS[0]:
             yield compared["budget"]._replace(side="budget_without_teacher")
     yield narrow._replace(side="uncut", budget=1.0, lr=FINE_TUNING_LR if task.pretrained else narrow.lr)
 
@@ -181,15 +180,9 @@ def main() -> None:
     for task in (TASKS[name] for name in options.tasks):  # write the files that the processes share
         load(task, options.data, "train"), load(task, options.data, "test"), uncut_model(task, options.data, 0)
     table = ResumableCsv(options.results / "runs.csv", COLUMNS, Run._fields)
-    running: dict[Future[dict[str, Any]], Run] = {}
-    with ProcessPoolExecutor(options.processes, get_context("spawn")) as pool:
-        while missing := missing_runs(options.tasks, options.sides, table):
-            waiting = [run for run in missing if run not in running.values()]
-            for run in waiting[: options.processes - len(running)]:
-                running[pool.submit(train, run, options.data)] = run
-            for future in wait(running, timeout=3600, return_when=FIRST_COMPLETED).done:
-                table.append(future.result())
-                print(running.pop(future), flush=True)
+    missing = partial(missing_runs, options.tasks, options.sides, table)
+    for run in table.complete(missing, partial(train, folder=options.data), options.processes):
+        print(run, flush=True)
 
 
 if __name__ == "__main__":

@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Callable, Iterator
-from itertools import islice
 from typing import Any, NamedTuple
 
 import torch
@@ -114,7 +113,7 @@ def build_run_model(
 
     def first_inputs() -> Iterator[Any]:
         count = math.ceil(MERGING_SAMPLES / config.data.batch_size)
-        return map(plain[0].call.inputs, islice(loader.for_rank(0, 1).epoch_batches(0), count))
+        return map(plain[0].call.inputs, loader.for_rank(0, 1).unaugmented_batches(count))
 
     with as_config_errors(methods):
         load = load_weights.make_weight_loader(config, comm, pretrained, dataset, notify)

@@ -54,12 +54,15 @@ def agree_among_survivors(
         exchange.state_dict(),
         exchange.consensus_errors,
         pruning.version,
-        pruning.last_decision.as_dict(),
         list(pruning.cuts_made),
     ]
     everyone = comm.all_gather(local, "agree on how to continue without a lost rank")
-    epochs, steps, states, errors, versions, cuts, cuts_made = zip(*everyone, strict=True)
-    newest = max(versions)
+    epochs, steps, states, errors, versions, cuts_made = zip(*everyone, strict=True)
+    newest, cut = max(versions), Decision()
+    if min(versions) < newest:  # a decision may be as large as the model, so only one rank sends it
+        sender = versions.index(newest)
+        sent = comm.all_gather(pruning.last_decision.as_dict() if comm.rank == sender else None, "hear the last cut")
+        cut = Decision.from_dict(sent[sender]) if pruning.version < newest else cut
     state, mass = exchange.state_after_rank_loss(states, comm.rank, before.size)
     return SurvivorAgreement(
         lost=tuple(sorted(set(before.original_ranks) - set(comm.original_ranks))),
@@ -68,6 +71,6 @@ def agree_among_survivors(
         exchange=state,
         mass=mass,
         consensus_errors=[(int(at), float(error)) for at, error in errors[0]],
-        cut=Decision.from_dict(cuts[versions.index(newest)]) if pruning.version < newest else Decision(),
+        cut=cut,
         cuts_made=max(map(tuple, cuts_made)),
     )

@@ -151,6 +151,8 @@ class SizeLimit:
                 sizes[key] = size_of(widths)
             if sizes[key] > limit * (1 - self.measure.margin):
                 high = min(guess, estimate(widths))
+                if sizes[key] <= limit and not best_size:  # inside the margin: better than the smallest model
+                    best = widths
             elif sizes[key] >= (1 - TOLERANCE) * limit or (widths == current).all():
                 return widths
             else:
@@ -158,7 +160,7 @@ class SizeLimit:
                 if sizes[key] > best_size:
                     best, best_size = widths, sizes[key]
             if not low:  # a step that is too long is cheaper than several that are too short
-                guess = high * min(0.98, (aim / sizes[key]) ** 2)
+                guess = high * min(0.98, (aim / sizes[key]) ** max(2, len(sizes)))
             else:
                 guess = guess * aim / sizes[key] if high == inf else (low + high) / 2
         return best

@@ -97,6 +97,11 @@ class StepPruner(BasePruner):
         """The strength of the penalty in the coming step; None if the pruner has none."""
         return None
 
+    def remaining_share(self) -> float:
+        """Return the fraction of the current size's steps that is left; 0 once training goes beyond the schedule."""
+        stage, step = divmod(self.steps, self.schedule.stage_steps)
+        return 1 - step / self.schedule.stage_steps if stage < self.schedule.stages else 0.0
+
     def size_warning(self) -> str:
         """Return what the user should know about how the last size was reached; mostly nothing."""
         return ""

@@ -43,7 +43,9 @@ class budget(UnitRemoval, SizeTarget):
         from structlearn.regularizers import SelfDistillation, distillation_obstacle
 
         optional = self.distill is None
-        if self.distill is False or (optional and distillation_obstacle(model, setting.task)):
+        if self.distill is False or (
+            optional and (setting.is_task_assumed or distillation_obstacle(model, setting.task))
+        ):
             return None
         distillation, pretrained = SelfDistillation(model, task=setting.task, optional=optional), setting.keeps(model)
         if not pretrained:

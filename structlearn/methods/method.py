@@ -44,6 +44,8 @@ class Setting:
     """For a pruner: returns a copy of the model as it would be exported after one more cut."""
     typical_inputs: "Callable[[], Example] | None" = None
     """For a pruner: returns inputs on the model's device, the same on all ranks."""
+    is_task_assumed: bool = False
+    """Whether only a custom criterion knows what the outputs mean, so that `task` is no more than the default."""
 
     @property
     def example(self) -> "Example":

@@ -55,8 +55,8 @@ class SizeTarget:
     """Samples in the batch whose latency is measured; null: as many as in a training batch (for `prepare`: in the
     example)."""
     multiple_of: Count | None = None
-    """Pruned layers have a multiple of this many units. null: a multiple of 8, which devices compute fastest, unless
-    the size would then be more than 5 % below the budget."""
+    """Pruned layers have a multiple of this many units. null: a multiple of 8, which devices compute fastest (in
+    narrow layers, of 4), unless the size would then be more than 5 % below the budget."""
     until_step: Count | None = None
     """Step at which the size is reached; the remaining steps are fine-tuning. null: after 40 % of the steps;
     for a `target`, after half of them."""

@@ -8,12 +8,15 @@ from typing import TYPE_CHECKING, Any
 from structlearn.is_pretrained import has_learned_structure
 from structlearn.process_group import Collectives
 from structlearn.regularizers.distillation import Distillation, FrozenTeacher, has_teacher
+from structlearn.regularizers.feature_matching import FeatureMatching, remove_feature_hooks
 from structlearn.regularizers.output_layer import find_output_layer
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from torch import Tensor, nn
+
+    from structlearn.structure import Structure
 
 
 class SelfDistillation(Distillation):
@@ -21,6 +24,9 @@ class SelfDistillation(Distillation):
 
     The copy is made in :meth:`begin`. If the output layer is new, its logits are noise: then :attr:`waits_for_cut`,
     and whoever prunes the model calls :meth:`set_teacher` right before the first cut. There is no term until then.
+
+    Only a teacher with trained outputs also teaches its hidden features (:class:`FeatureMatching`). Otherwise these
+    have not adapted to the task, and would hold the model back.
 
     Args:
         model: The model.
@@ -40,12 +46,18 @@ class SelfDistillation(Distillation):
         self._has_forward = "forward" in vars(model)
         self.has_trained_outputs: bool | None = None
         self.waits_for_cut = False
+        self._features: FeatureMatching | None = None
 
-    def begin(self) -> None:
+    def begin(self, structure: Structure, remaining: Callable[[], float]) -> None:
         """Make the teacher of the initial weights, unless the model has another one, or a new output layer.
 
         In a torch.distributed group, all ranks call this, and rank 0 decides: only it may have loaded the weights.
+
+        Args:
+            structure: The structure of the model, which is still uncut.
+            remaining: Returns the fraction of the training that is left.
         """
+        self._features = FeatureMatching(structure, remaining)
         enabled = self.enabled and not (self.optional and has_teacher(self.model))
         if enabled and self.has_trained_outputs is None:
             self.has_trained_outputs = _has_trained_output_layer(self.model)
@@ -77,13 +89,23 @@ class SelfDistillation(Distillation):
 
     def loss(self, targets: Tensor | None) -> Tensor | None:
         """Return the term of the last batch, once there is a teacher."""
-        try:
+        if self.teacher is None or self._features is None:
             return super().loss(targets)
+        try:
+            with self._features.comparing(self.teacher) as feature_terms:
+                term = super().loss(targets)
+            return None if term is None else sum(feature_terms, term)
         except ValueError as error:
             if not self.optional:
                 raise
             self._give_up(str(error))
             return None
+
+    def restructured(self) -> None:
+        """Forget the last call, and find the teacher's counterparts of the remaining units."""
+        super().restructured()
+        if self.teacher is not None and self.has_trained_outputs and self._features is not None:
+            self._features.restructured()
 
     def missed(self) -> None:
         """Continue without a teacher."""
@@ -102,6 +124,7 @@ class SelfDistillation(Distillation):
         """Remove the hooks, and release the teacher."""
         if self._is_listening:  # otherwise they are those of another teacher
             super().remove()
+        remove_feature_hooks(self.model)
         self.waits_for_cut = False
 
     def state_dict(self) -> dict[str, Any]:
@@ -109,7 +132,11 @@ class SelfDistillation(Distillation):
         if self.teacher is None and not self.waits_for_cut:
             return {}
         weights = None if self.teacher is None else dict(self.teacher.state_dict())
-        return {"waits_for_cut": self.waits_for_cut, "teacher": weights}
+        return {
+            "waits_for_cut": self.waits_for_cut,
+            "has_trained_outputs": self.has_trained_outputs,
+            "teacher": weights,
+        }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load the result of :meth:`state_dict`, before the model is pruned as it was then."""
@@ -117,7 +144,10 @@ class SelfDistillation(Distillation):
             self.remove()
             return
         self._register_hooks()
-        self.waits_for_cut = bool(state["waits_for_cut"])
+        self.waits_for_cut, self.has_trained_outputs = (
+            bool(state["waits_for_cut"]),
+            bool(state.get("has_trained_outputs")),
+        )
         if state["teacher"] is None:
             self._teacher = None
             return

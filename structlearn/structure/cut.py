@@ -70,6 +70,10 @@ class Cut:
         """Names of the parameters and buffers that change."""
         return list(self._index)
 
+    def kept_entries(self, name: str, axis: int) -> Tensor | None:
+        """Return the old indices of the entries that remain on an axis of a tensor; None if the axis is unchanged."""
+        return self._index.get(name, {}).get(axis)
+
     def select(self, name: str, value: Tensor) -> Tensor:
         """Prune `value` like the tensor `name`, whose old shape it has: momentum, a mask, a center variable.
 

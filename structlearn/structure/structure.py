@@ -150,13 +150,18 @@ class Structure:
                     f"from 0 to {size - 1}, and each may stay once"
                 )
 
+    def cut_for(self, plan: Plan) -> Cut:
+        """Return the cut that :meth:`apply` would make, without changing anything."""
+        self.check(plan)
+        return Cut(plan, self.version + 1, self._axes, self._sets, dict(self.model.named_parameters()))
+
     @torch.no_grad()
     def apply(self, plan: Plan, optimizer: Optimizer | None = None) -> Cut:
         """Prune and permute units in place: parameters, gradients, buffers, size attributes and optimizer state.
 
         Parameters stay the same objects, so optimizers, hooks, names and references stay valid, which they would not
-        with new layers or new parameters. Optimizer state with the shape of its parameter is pruned with it. An
-        optimizer with other state must prune that in a method `restructure(cut)`.
+        with new layers or new parameters. Optimizer state is pruned with its parameter if it has that shape,
+        broadcasts to it, or is flattened. An optimizer with other state must prune that in a method `restructure(cut)`.
 
         Returns:
             The cut. Use it for other tensors shaped like parameters (:meth:`Cut.select`), and for copies of the model
@@ -166,11 +171,9 @@ class Structure:
             ValueError: the plan does not fit the model, or part of the optimizer state cannot be pruned. Nothing is
                 changed.
         """
-        self.check(plan)
-        parameters = dict(self.model.named_parameters())
-        state = collect_optimizer_state(optimizer, parameters)
+        cut = self.cut_for(plan)
+        state = collect_optimizer_state(optimizer, {name: each for each, name in cut.name_of.items()})
         self.version += 1
-        cut = Cut(plan, self.version, self._axes, self._sets, parameters)
         self.plan = self.plan.then(plan)
         cut_tensors(self.model, cut, state)
         update_layer_sizes(self.model, cut)

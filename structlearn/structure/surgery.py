@@ -25,14 +25,24 @@ def collect_optimizer_state(optimizer: Optimizer | None, parameters: Mapping[str
         if optimizer is None or (state := optimizer.state.get(parameter)) is None:
             continue
         for key, value in state.items():
-            if isinstance(value, Tensor) and value.numel() > 1 and value.shape != parameter.shape:
+            if isinstance(value, Tensor) and value.numel() > 1 and _like_parameter(value, parameter) is None:
                 raise ValueError(
                     f"{type(optimizer).__name__} keeps {key!r} of shape {tuple(value.shape)} for {name} of shape "
                     f"{tuple(parameter.shape)}, which cannot be cut with it; use an optimizer whose state has the "
-                    f"shape of its parameters"
+                    f"shape of its parameters, or broadcasts to it"
                 )
         found[name] = state
     return found
+
+
+def _like_parameter(value: Tensor, parameter: Tensor) -> Tensor | None:
+    """Return optimizer state with the axes of its parameter; None if it has others.
+
+    It may have the parameter's shape, broadcast to it as Adafactor's factors do, or be flattened as Prodigy's is.
+    """
+    if value.dim() == parameter.dim():
+        return value if all(own in {1, size} for own, size in zip(value.shape, parameter.shape, strict=True)) else None
+    return value.reshape(parameter.shape) if value.shape == (parameter.numel(),) and len(value) > 1 else None
 
 
 @torch.no_grad()
@@ -44,8 +54,9 @@ def cut_tensors(model: nn.Module, cut: Cut, state: OptimizerStates) -> None:
         if (parameter := parameters.get(name)) is not None:
             gradient, parameter.grad = parameter.grad, None
             for key, value in state.get(name, {}).items():
-                if isinstance(value, Tensor) and value.shape == parameter.shape:
-                    state[name][key] = cut.select(name, value)
+                if isinstance(value, Tensor) and (shaped := _like_parameter(value, parameter)) is not None:
+                    selected = cut.select(name, shaped)
+                    state[name][key] = selected if shaped is value else selected.flatten()
             _replace_data(parameter, cut.select(name, parameter.data))
             if gradient is not None:
                 parameter.grad = cut.select(name, gradient)

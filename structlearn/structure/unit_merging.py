@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
+from collections import Counter
 from contextlib import ExitStack
+from functools import partial
+from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Final
 
 import torch
 from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm
 
 from structlearn.structure.bias_absorption import CONVOLUTIONS, layer_input, removed_inputs
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.torch_utils.reductions import upcast
-from structlearn.torch_utils.restore_state import override_attribute, trial_pass
+from structlearn.torch_utils.restore_state import trial_pass
 from structlearn.torch_utils.train_eval_modes import evaluating
 from structlearn.torch_utils.transposed_linear import TransposedLinear
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from structlearn.structure.plan import Plan
     from structlearn.structure.structure import Structure
@@ -25,6 +30,8 @@ MERGING_SAMPLES: Final = 128
 """The training samples on which removed units are merged into the others."""
 MAX_INPUTS: Final = 8192
 """A layer with more inputs is left as it is: their covariance would take over 256 MiB."""
+MAX_COVARIANCE_ENTRIES: Final = 2**27
+"""The entries that are held at a time. Beyond that, the model runs again for the next layers."""
 MAX_ROWS: Final = 8192
 """The positions that are used of each call of a layer."""
 RIDGE: Final = 0.3
@@ -49,38 +56,42 @@ def merging_shifts(structure: Structure, plan: Plan, run_model: Callable[[], obj
         The shifts, by parameter name.
     """
     model = structure.model
-    uses: dict[Tensor, int] = {}
-    for _, parameter in model.named_parameters(remove_duplicate=False):
-        uses[parameter] = uses.get(parameter, 0) + 1
-    regressions = {
-        name: _Regression(layer, removed)
-        for name, removed in removed_inputs(structure, plan).items()
-        if _can_merge(layer := model.get_submodule(name)) and uses.get(layer.weight) == 1  # type: ignore[arg-type]
-    }
-    if not regressions:
-        return {}
-    training = [each for each in tracking_batch_norms(model).values() if each.training]
-    with trial_pass(model), evaluating(model), ExitStack() as stack:
-        for each in regressions.values():
-            stack.enter_context(each.layer.register_forward_hook(each.observe, with_kwargs=True))
-        for norm in training:
-            stack.enter_context(override_attribute(norm, "training", True))
-        with torch.no_grad():
-            run_model()
-    found = {f"{name}.{key}": shift for name, each in regressions.items() for key, shift in each.shifts().items()}
+    uses = Counter(each for _, each in model.named_parameters(remove_duplicate=False))
+    own = {each for each, count in uses.items() if count == 1 and each.requires_grad and each.is_floating_point()}
+    leaving = removed_inputs(structure, plan)
+    waiting = [name for name in leaving if _can_merge(model.get_submodule(name), own)]
+    found: dict[str, Tensor] = {}
+    while waiting:
+        sizes = list(accumulate(len(leaving[name]) ** 2 for name in waiting))
+        count = max(1, bisect_right(sizes, MAX_COVARIANCE_ENTRIES))
+        group = {name: _Regression(model.get_submodule(name), leaving[name], own) for name in waiting[:count]}
+        _observe(model, group.values(), run_model)
+        found |= {f"{name}.{key}": shift for name, each in group.items() for key, shift in each.shifts().items()}
+        del waiting[:count], group
     return {name: shift for name, shift in found.items() if shift.isfinite().all()}
 
 
-def _can_merge(layer: Any) -> bool:
-    """Return whether a layer's output is its weight times its input, and that weight is trained."""
+def _observe(model: nn.Module, regressions: Iterable[_Regression], run_model: Callable[[], object]) -> None:
+    training = [each for each in tracking_batch_norms(model).values() if each.training]
+    with trial_pass(model), evaluating(model), ExitStack() as stack, torch.no_grad():
+        for each in regressions:
+            stack.enter_context(each.layer.register_forward_hook(each.observe, with_kwargs=True))
+        for norm in training:
+            norm.training = True
+            if isinstance(norm, nn.SyncBatchNorm):  # no other rank takes part; `trial_pass` undoes this
+                norm.forward = partial(_BatchNorm.forward, norm)  # type: ignore[method-assign]
+        run_model()
+
+
+def _can_merge(layer: Any, own: set[nn.Parameter]) -> bool:
+    """Return whether a layer's output is its weight times its input, and that weight is trained and not shared."""
     is_plain = isinstance(layer, TransposedLinear) or any(
         type(layer).forward is each.forward for each in (nn.Linear, *CONVOLUTIONS)
     )
     return (
         is_plain
         and getattr(layer, "groups", 1) == 1
-        and layer.weight.requires_grad
-        and layer.weight.is_floating_point()
+        and layer.weight in own
         and layer.weight.shape[_input_axis(layer)] <= MAX_INPUTS
     )
 
@@ -92,9 +103,9 @@ def _input_axis(layer: nn.Module) -> int:
 class _Regression:
     """The moments of one layer's inputs, and the shifts that follow from them."""
 
-    def __init__(self, layer: Any, removed: Tensor) -> None:
+    def __init__(self, layer: Any, removed: Tensor, own: set[nn.Parameter]) -> None:
         self.layer, self._removed = layer, removed
-        self._has_intercept = layer.bias is not None and layer.bias.requires_grad
+        self._has_intercept = layer.bias in own
         self._rows = 0
         self._origin = upcast(layer.weight).new_zeros(len(removed))
         """Subtracted from the inputs, so that a large mean does not swamp their variance."""
@@ -115,10 +126,11 @@ class _Regression:
         self._sums += rows.sum(0)
         self._products.addmm_(rows.T, rows)  # autocast leaves in-place operators alone
 
-    @torch.no_grad()
     def shifts(self) -> dict[str, Tensor]:
-        if not self._rows:
-            return {}
+        with torch.no_grad(), torch.autocast(self._origin.device.type, enabled=False):
+            return self._solve() if self._rows else {}
+
+    def _solve(self) -> dict[str, Tensor]:
         gone, kept, axis = self._removed, ~self._removed, _input_axis(self.layer)
         mean = self._sums / self._rows * self._has_intercept
         covariance = (self._products / self._rows - torch.outer(mean, mean))[kept]

@@ -5,6 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from torch import nn
+
 from structlearn.checks import check_choice, check_count
 from structlearn.methods.method import Method, Setting, Task
 from structlearn.sparse.weight_scores import checked_samples
@@ -19,8 +21,6 @@ from structlearn.training.training import Training
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
-
-    from torch import nn
 
     from structlearn.torch_utils.example_inputs import Example
 
@@ -84,7 +84,11 @@ def prepare(
     inputs = tuple(example) if isinstance(example, list) else model_inputs(model, example)
     given = None if batches in ((), []) else batches
     steps = None if steps is None else check_count("steps", steps)
-    setting = Setting(task or "classification", samples, inputs, trained, batches=given, steps=steps)
+    takes_logits = criterion in (None, nn.functional.cross_entropy) or isinstance(criterion, nn.CrossEntropyLoss)
+    assumed = task is None and not takes_logits
+    setting = Setting(
+        task or "classification", samples, inputs, trained, batches=given, steps=steps, is_task_assumed=assumed
+    )
     check_methods(methods, criterion=criterion is not None)
     check_options(methods, model, setting)
     loss = InferredTaskLoss() if task is None and criterion is None else criterion

@@ -6,6 +6,7 @@ import logging
 import warnings
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
@@ -13,9 +14,10 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 
 from structlearn.process_group import Collectives, is_first_rank
+from structlearn.pruning.cut_decision import Decision
 from structlearn.sizes import find_size
 from structlearn.structure.surgery import collect_optimizer_state
-from structlearn.structure.unit_merging import MERGING_SAMPLES
+from structlearn.structure.unit_merging import MERGING_SAMPLES, merging_shifts
 from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics, tracking_batch_norms
 from structlearn.torch_utils.train_eval_modes import eval_modules
 from structlearn.training.averaged_evaluation import AveragedEvaluation
@@ -32,7 +34,6 @@ if TYPE_CHECKING:
     from structlearn.budget import StepPruner
     from structlearn.methods.method import Setting
     from structlearn.methods.size_target import SizeTarget
-    from structlearn.pruning.cut_decision import Decision
     from structlearn.regularizers import Regularizers
     from structlearn.sparse.weight_scores import Batches
     from structlearn.step_hook import StepHook
@@ -72,7 +73,7 @@ class StepCuts:
         """Keep the latest training inputs if the pruner will merge units on them, and otherwise stop keeping them."""
         self._remove_hook()
         if self._pruner.merges and self._pruner.next_cut is not None:
-            hook = EagerHook(self._inputs.keep, torch.is_grad_enabled)
+            hook = EagerHook(self._inputs.keep, lambda: self._model.training and torch.is_grad_enabled())
             self._input_hook = self._model.register_forward_pre_hook(hook, with_kwargs=True, prepend=True)
         else:
             self._inputs.clear()
@@ -93,9 +94,9 @@ class StepCuts:
             if has_hook:
                 self.keep_inputs()
 
-    def _run_model(self) -> None:
+    def _run(self, model: nn.Module) -> None:
         for call in self._inputs.calls():
-            self._inputs.replay(self._model, call)
+            self._inputs.replay(model, call)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the latest training inputs."""
@@ -144,7 +145,7 @@ class StepCuts:
         pruner, reached = self._pruner, self._pruner.progress.reached
         copy_teacher_if_due(self._regularizers, pruner, self._hooks)
         collectives = Collectives(next(self._model.parameters()).device)
-        if decision := pruner.decide(pruner.steps, collectives, self._run_model):
+        if decision := pruner.decide(pruner.steps, collectives, partial(self._run, self._model)):
             apply(decision)
         self.keep_inputs()
         if pruner.strength and is_first_rank():
@@ -169,7 +170,10 @@ class StepCuts:
             is_above = find_size(pruner.limit.sizes, size) >= pruner.progress.reached
         if not is_above or not (plan := pruner.final_plan()):
             return
-        pruner.structure.of(model).apply(plan)
+        structure = pruner.structure.of(model)
+        if pruner.merges:
+            Decision(plan, merging_shifts(structure, plan, partial(self._run, model))).shift(structure)
+        structure.apply(plan)
         last = pruner.progress.reached * pruner.schedule.stage_steps + pruner.schedule.until_step
         message = (
             f"the model reaches its budget at step {last}, and has taken {pruner.steps}, so the exported copy is cut "

@@ -173,7 +173,8 @@ class Training(PreparedModel):
             assert isinstance(self.pruner, StepPruner)
             self._step_cuts = StepCuts(self.pruner, method.size_target, setting, self.regularizers, self.acting)
         if distillation := find_self_distillation(self.regularizers):
-            distillation.begin()
+            assert isinstance(self.pruner, StepPruner)
+            distillation.begin(self.structure, self.pruner.remaining_share)
 
     def _cut_if_due(self, *_: Any) -> None:
         assert self._step_cuts is not None

@@ -59,6 +59,24 @@ def other_ranks(comm, folder):
         assert alone.cuts[-1] == 2 * one.cuts[-1]
 
 
+def merged_units(comm, folder):
+    """All ranks add rank 0's shifts to their weights: two train as one does, and ranks that differ meet the budget."""
+    import torch
+    from budget_runs import BudgetRun
+
+    def train(name, comm, **sections):
+        run = BudgetRun(folder / f"merged, {name}", comm, epochs=1, **sections)
+        run.pruner.merges = True
+        return run.train()
+
+    for name in ("gossip", "downpour with a server"):
+        train(name, comm, exchange=ASYNCHRONOUS[name], data=DATA).assert_within_budget()
+    two = train("two", comm, data=DATA)
+    assert len(set(comm.all_gather(repr([each.tolist() for each in two.parts.model.parameters()]), "compare"))) == 1
+    if comm.rank == 0:
+        torch.testing.assert_close(train("one", None).answer.state_dict(), two.answer.state_dict(), rtol=0, atol=1e-4)
+
+
 def steered_penalty(comm, folder):
     """Ranks whose models differ follow rank 0's strength, and resume with the same bits."""
     from budget_runs import BudgetRun
@@ -94,7 +112,7 @@ if __name__ == "__main__":
 
     world = connect_ranks(60.0)
     try:
-        for check in (every_strategy, other_ranks, steered_penalty, refusal_of_one_rank):
+        for check in (every_strategy, other_ranks, merged_units, steered_penalty, refusal_of_one_rank):
             check(world, Path(sys.argv[1]))
     except BaseException:  # noqa: BLE001 - the other rank must not wait
         traceback.print_exc()

@@ -9,7 +9,7 @@ from structlearn.hpc.config.sections.pruning import uses_proximal_steps
 from structlearn.methods.penalties import KinkedPenalty
 from structlearn.methods.schedule_free import ScheduleFreeMethod
 from structlearn.methods.sparsity import ticket
-from structlearn.methods.unit_pruning import UnitPruning, UnitRemoval
+from structlearn.methods.unit_pruning import UnitPruning
 
 
 def optimizer_problems(config: Config) -> Iterator[str]:
@@ -65,17 +65,11 @@ def _schedule_free_problems(config: Config) -> Iterator[str]:
 
 
 def _prodigy_problems(config: Config) -> Iterator[str]:
-    """Check that nothing needs to cut, mix or reset Prodigy's state, or to give it several learning rates."""
+    """Check that nothing needs to mix or reset Prodigy's state, or to give it several learning rates."""
     if isinstance(config.sparsity, ticket):
         yield (
             "sparsity.name: ticket restarts the optimizer at each level, and prodigy cannot restart its estimate of "
             "the learning rate; take optimizer.name: auto, or another sparsity"
-        )
-    elif isinstance(config.pruning, UnitRemoval) or (config.sparsity and config.sparsity.remove_units):
-        key, remedy = ("sparsity.remove_units", "set it false") if config.sparsity else ("pruning", "leave it out")
-        yield (
-            f"{key}: optimizer.name: prodigy keeps flat copies of the weights, from which units cannot be removed; "
-            f"{remedy}, or take optimizer.name: auto"
         )
     if (momentum := getattr(config.exchange, "momentum", "keep")) != "keep":
         yield (

@@ -104,3 +104,13 @@ def test_a_column_that_the_file_does_not_have_is_refused(path):
     with pytest.raises(ValueError, match=r"runs.csv has no columns rate, units"):
         rows.append({"seed": 1, "side": "adam", "units": 3, "rate": 0.1})
     assert path.read_text() == TEXT
+
+
+def test_missing_rows_are_computed_in_other_processes_as_they_become_known(path):
+    table = ResumableCsv(path, ["seed"], ["seed"])
+
+    def missing():
+        return [(("seed", seed),) for seed in range(3 if table.has(0) else 1) if not table.has(seed)]
+
+    assert sorted(table.complete(missing, dict, 2)) == [(("seed", seed),) for seed in range(3)]
+    assert sorted(path.read_text().split()) == ["0", "1", "2", "seed"]

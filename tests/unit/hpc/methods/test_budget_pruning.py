@@ -34,6 +34,8 @@ CASES = {
         "ema": {"decay": 0.9},
         "record": {"noise_every": 3, "smoothness_every": 9},
     },
+    "prodigy": {"optimizer": {"name": "prodigy"}},
+    "Adafactor": {"optimizer": {"name": "torch.optim:Adafactor"}},
     "float16, swa": {"compute": {"precision": "float16", "threads": 1}, "swa": {"start": 0.1}},
     "one epoch, no validation": {"epochs": 1, "data": {"validation": 0}},
     "a stream, by steps": {
@@ -238,7 +240,6 @@ def test_a_narrow_strided_convolution_is_neither_channels_last_nor_compiled(runs
         ({"pruning": {"name": "budget"}}, "pruning: no size is given"),
         ({"pruning": {"flops": 0.5}}, "pruning: got flops and parameters"),
         ({"pruning": {"until_step": 9}, "steps": 9}, "pruning.until_step: got 9, but the run has 9"),
-        ({"optimizer": {"name": "prodigy"}}, "pruning: optimizer.name: prodigy"),
         ({"model": {"name": "mlp", "norm": "layer"}}, "pruning.name: budget removes units"),
         ({"sparsity": {"name": "snip"}}, "each decide which units go"),
     ],

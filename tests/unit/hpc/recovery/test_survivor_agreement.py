@@ -3,6 +3,7 @@
 import time
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
@@ -57,17 +58,19 @@ def test_masses_of_those_who_are_left_are_the_whole_again(held):
 
 def test_they_go_on_where_the_slowest_ended_an_epoch_and_the_best_informed_is():
     everyone = [
-        [2, 40, state([push_sum.INITIAL_WEIGHT // 2]), [[40, 1.5]], 3, CUT.as_dict(), [0, 36]],
-        [1, 41, state([push_sum.INITIAL_WEIGHT]), [], 2, Decision().as_dict(), [0, 30]],
-        [2, 39, state([push_sum.INITIAL_WEIGHT]), [[40, 1.5], [50, 2.0]], 3, CUT.as_dict(), [0, 36]],
+        [2, 40, state([push_sum.INITIAL_WEIGHT // 2]), [[40, 1.5]], 3, [0, 36]],
+        [1, 41, state([push_sum.INITIAL_WEIGHT]), [], 2, [0, 30]],
+        [2, 39, state([push_sum.INITIAL_WEIGHT]), [[40, 1.5], [50, 2.0]], 3, [0, 36]],
     ]
     before = SimpleNamespace(size=4, original_ranks=(0, 1, 2, 3))
     for rank in range(3):
-        comm = SimpleNamespace(original_ranks=(1, 2, 3), rank=rank, all_gather=lambda *_: everyone)
+        gather = Mock(side_effect=[everyone, [CUT.as_dict(), None, None]])
+        comm = SimpleNamespace(original_ranks=(1, 2, 3), rank=rank, all_gather=gather)
         exchange = gossip()
         exchange.consensus_errors, exchange.state_dict = [], dict
-        pruning = SimpleNamespace(version=everyone[rank][4], last_decision=Decision(), cuts_made=everyone[rank][6])
+        pruning = SimpleNamespace(version=everyone[rank][4], last_decision=CUT, cuts_made=everyone[rank][5])
         shrunk = agree_among_survivors(before, comm, 0, 0, exchange, pruning)
+        assert gather.call_args.args[0] == (None if rank else CUT.as_dict())
         assert shrunk.cuts_made == (0, 36)
         assert shrunk.cut == (CUT if rank == 1 else Decision())
         assert (shrunk.lost, shrunk.epoch, shrunk.steps) == ((0,), 1, 4 * 41)

@@ -61,3 +61,10 @@ def test_an_earlier_cut_keeps_the_units_for_which_the_limit_has_room():
     chosen = allocation([100, 1], [1] * 16, [1e-6] * 64)
     assert chosen.approach(1000, 870).tolist() == [16, 64]
     assert chosen.fit(870).tolist() == [8, 64]
+
+
+@pytest.mark.parametrize(("multiple", "narrow", "widths"), [(None, 4, [12, 96]), (None, 8, [8, 96]), (16, 8, [16, 80])])
+def test_only_narrow_sets_have_the_finer_multiple(multiple, narrow, widths):
+    importances = [np.r_[np.ones(12), np.zeros(52)], np.r_[np.ones(99), np.zeros(29)]]
+    found = Allocation(CostPerUnit(1, 1), importances, multiple, narrow).fit({4: 108, 8: 104}[narrow])
+    assert found.tolist() == widths

@@ -7,6 +7,7 @@ import re
 import pytest
 import torch
 from budget_loops import MODELS, STEPS, UNTIL, call, count, fraction, mlp, plain_flops, prepared, problem, train
+from prodigyopt import Prodigy
 from torch import nn
 
 import structlearn
@@ -107,6 +108,7 @@ def test_importance_is_the_squared_gradient_of_a_gate_on_each_unit(kind):
         (torch.optim.Adam, {"foreach": True}),
         (torch.optim.RMSprop, {"momentum": 0.5, "centered": True}),
         (torch.optim.Adagrad, {}),
+        (torch.optim.Adafactor, {}),
     ],
 )
 def test_any_optimizer_keeps_training_after_the_cuts(make, options):
@@ -162,8 +164,8 @@ def test_an_overflow_does_not_spoil_the_importance():
 def test_an_optimizer_whose_state_cannot_be_cut_is_refused_in_its_first_step():
     task = problem()
     run = prepared(task, m.budget(flops=0.5), steps=10_000)
-    with pytest.raises(ValueError, match=r"Adafactor keeps .* which cannot be cut"):
-        train(run, run.optimizer(torch.optim.Adafactor), task, [0])
+    with pytest.raises(ValueError, match=r"Prodigy keeps .* which cannot be cut"):
+        train(run, run.optimizer(Prodigy, slice_p=2), task, [0])
 
 
 OTHERS = {
@@ -220,10 +222,10 @@ def test_a_training_resumed_after_any_step_ends_with_the_same_bits(others):
 @pytest.mark.parametrize("kind", MODELS)
 def test_any_pretrained_model_meets_the_budget_and_is_exported_without_hooks(kind):
     task = problem(kind)
-    run = prepared(task, m.budget(flops=0.4, until_step=6, distill=False), steps=7, trained=True)
+    run = prepared(task, m.budget(flops=0.4, until_step=6), steps=7, trained=True)
     train(run, optimizer := run.optimizer(), task, range(3))
     with pytest.warns(UserWarning, match="cut at once"):
-        assert not run.export_model()._forward_pre_hooks
+        assert not any(each._forward_pre_hooks for each in run.export_model().modules())
     model = train(run, optimizer, task, range(3, 7)).export_model()
     assert_within(0.4, fraction("flops", model, task))
     assert all(each.isfinite().all() for each in model.parameters())
@@ -241,6 +243,23 @@ def test_merging_keeps_the_function_of_a_pretrained_model():
     assert errors[0] < errors[1] / 3
 
 
+def test_merging_ignores_evaluation_and_autocast():
+    task, models = problem("normalized mlp"), []
+    for disturbed in (True, False):
+        run = prepared(task, THIRD, trained=True)
+        optimizer = run.optimizer()
+        for _ in range(STEPS):
+            run.loss(run.model.train()(task.inputs), task.targets).backward()
+            if disturbed:
+                run.model.eval()(task.inputs[:1])
+                run.model.train()
+            with torch.autocast("cpu", enabled=disturbed):
+                optimizer.step()
+            optimizer.zero_grad()
+        models.append(run.export_model())
+    torch.testing.assert_close(*(each(task.inputs) for each in models), rtol=0, atol=0.05)
+
+
 @pytest.mark.parametrize("others", ["auto", "ema"])
 def test_a_pretrained_model_resumes_with_the_same_bits_from_random_weights(others):
     task = problem("normalized mlp")
@@ -252,6 +271,19 @@ def test_a_pretrained_model_resumes_with_the_same_bits_from_random_weights(other
     run.load_state_dict(state)
     model = train(run, optimizer, task, range(4, STEPS)).export_model()
     torch.testing.assert_close(model.state_dict(), whole.export_model().state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("options", "has_teacher"),
+    [
+        ({"criterion": nn.CrossEntropyLoss()}, True),
+        ({"criterion": nn.MSELoss()}, False),
+        ({"criterion": nn.MSELoss(), "task": "regression"}, True),
+    ],
+)
+def test_outputs_whose_meaning_only_a_criterion_knows_are_not_distilled(options, has_teacher):
+    run = structlearn.prepare(mlp(), THIRD, example=torch.randn(2, 8), trained=True, **options)
+    assert bool(run.regularizers.each) == has_teacher
 
 
 def test_only_epochs_within_the_budget_can_be_the_best():

@@ -6,10 +6,12 @@ import pytest
 import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
+from torch.utils.checkpoint import checkpoint
 
 import structlearn
 from structlearn import methods as m
 from structlearn.process_group import Collectives
+from structlearn.regularizers import feature_matching
 from structlearn.training.uncut_teacher import find_self_distillation
 
 X = torch.randn(32, 12, generator=torch.Generator().manual_seed(0))
@@ -24,6 +26,11 @@ def network(*, trained_head=True):
     if trained_head:
         model[3].weight.data += 0.3 * torch.randn(4, 1) * torch.randn(64)
     return model
+
+
+class Checkpointed(nn.Sequential):
+    def forward(self, x):
+        return checkpoint(super().forward, x, use_reentrant=False)
 
 
 def prepared(model, *others, distill=None, **options):
@@ -50,7 +57,8 @@ def assert_equal(one, other):
     torch.testing.assert_close(one, other, rtol=0, atol=0)
 
 
-def test_a_pretrained_model_learns_from_its_initial_weights_as_from_a_given_teacher():
+def test_a_pretrained_model_learns_from_its_initial_weights_as_from_a_given_teacher(monkeypatch):
+    monkeypatch.setattr(feature_matching, "INITIAL_WEIGHT", 0.0)
     run = prepared(network())
     weights = train(run)
     assert_equal(weights, train(prepared(network(), m.distill(teacher=network()))))
@@ -59,6 +67,24 @@ def test_a_pretrained_model_learns_from_its_initial_weights_as_from_a_given_teac
     exported = run.export_model()
     assert exported[0].out_features < 64
     assert not exported._forward_hooks
+
+
+@pytest.mark.parametrize("form", ["plain", "compiled", "checkpointed"])
+def test_the_remaining_units_are_pulled_to_the_teachers_by_a_term_that_falls_to_zero(form, monkeypatch):
+    model = network()
+    run = prepared(Checkpointed(*model) if form == "checkpointed" else model)
+    for steps, remaining in ((STEPS // 2, 0.5), (STEPS // 2, 0.0), (3, 0.0)):
+        train(run, steps)
+        forward = torch.compile(run.model, backend="eager", fullgraph=True) if form == "compiled" else run.model
+        loss = run.loss(forward(X), Y)
+        with monkeypatch.context() as patch:
+            patch.setattr(feature_matching, "INITIAL_WEIGHT", 0.0)
+            expected = run.loss(run.model(X), Y)
+        target = network().eval()[:3](X)[:, run.structure.plan.keep["0"]].detach()
+        features = nn.Sequential(*list(run.model)[:3])(X)
+        expected = expected + 15 * remaining * ((features - target).square().sum() / target.square().sum()).log1p()
+        torch.testing.assert_close(loss, expected)
+        torch.testing.assert_close(*(torch.autograd.grad(each, run.model[0].weight) for each in (loss, expected)))
 
 
 @pytest.mark.parametrize("others", [(), (m.auto(),)], ids=["sgd", "auto"])
@@ -72,6 +98,7 @@ def test_with_a_new_output_layer_the_teacher_is_the_model_right_before_the_first
     train(uncut, 1)
     train(run, STEPS - first_cut + 1)
     assert_equal(teacher_of(run).state_dict(), uncut.export_model().state_dict())
+    assert not run.model[3]._forward_pre_hooks  # its features are not matched
 
 
 @pytest.mark.parametrize(("trained_head", "steps"), [(True, 10), (False, 0), (False, 10)])
@@ -111,7 +138,7 @@ def test_a_loop_with_its_own_loss_gets_one_warning_unless_it_has_asked_for_disti
 
 
 def test_a_criterion_for_other_than_classes_gets_one_warning():
-    run = prepared(network(), criterion=nn.MSELoss())
+    run = prepared(network(), criterion=nn.MSELoss(), task="classification")
     with pytest.warns(UserWarning, match="neither classes nor their probabilities") as caught:
         train(run, 3, lambda outputs, _: run.loss(outputs, X[:, :4]))
     assert len(caught) == 1

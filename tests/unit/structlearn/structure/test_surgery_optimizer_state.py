@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pytest
 import torch
+from prodigyopt import Prodigy
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
@@ -165,14 +166,34 @@ def test_gradients_are_cut_too() -> None:
     cross_entropy(model(x), y).backward()
 
 
+@pytest.mark.parametrize("make", [torch.optim.Adafactor, Prodigy])
+def test_factored_and_flat_state_is_cut_like_its_parameter(make) -> None:
+    model, inputs = nn.Sequential(nn.Linear(3, 4), nn.Tanh(), nn.Linear(4, 2)), torch.randn(5, 3)
+    optimizer = make(model.parameters())
+    train(model, optimizer, [(inputs, torch.arange(5) % 2)] * 2, [])
+    first, second = (copy.deepcopy(optimizer.state[each.weight]) for each in model[::2])
+    Structure(model, inputs).apply(Plan({"0": (3, 1)}), optimizer)
+    if make is Prodigy:
+        for key in ("s", "p0"):
+            first[key], second[key] = (
+                first[key].view(4, 3)[[3, 1]].flatten(),
+                second[key].view(2, 4)[:, [3, 1]].flatten(),
+            )
+        for key in ("exp_avg", "exp_avg_sq"):
+            first[key], second[key] = first[key][[3, 1]], second[key][:, [3, 1]]
+    else:
+        first["row_var"], second["col_var"] = first["row_var"][[3, 1]], second["col_var"][:, [3, 1]]
+    torch.testing.assert_close([optimizer.state[each.weight] for each in model[::2]], [first, second])
+
+
 def test_an_optimizer_whose_state_cannot_be_cut_is_refused_before_anything_changes() -> None:
     model = network("lenet", "sgd")
-    optimizer = torch.optim.Adafactor(model.parameters())
+    optimizer = Prodigy(model.parameters(), slice_p=2)
     data = batches("lenet", 1, 0)
     train(model, optimizer, data, [])
     structure = Structure(model, data[0][0])
     before = copy.deepcopy(model.state_dict())
-    with pytest.raises(ValueError, match=r"Adafactor keeps 'row_var' of shape \(6, 1, 5, 1\).*use an optimizer"):
+    with pytest.raises(ValueError, match=r"Prodigy keeps 's' of shape \(75,\).*use an optimizer"):
         structure.apply(Plan({"features.0": (0,)}), optimizer)
     assert structure.version == 0
     assert all(torch.equal(one, before[name]) for name, one in model.state_dict().items())

@@ -84,3 +84,22 @@ def test_a_layer_that_cannot_be_fitted_is_left_as_it_is(case, monkeypatch):
             nn.init.zeros_(each)
     structure = Structure(model, inputs)
     assert merging_shifts(structure, FIRST_FOUR, lambda: case == "never called" or model(inputs)) == {}
+
+
+def test_layers_may_be_fitted_in_groups_and_a_shared_bias_is_left_alone(monkeypatch):
+    model = nn.Sequential(nn.Linear(5, 6), nn.Tanh(), nn.Linear(6, 6), nn.Tanh(), nn.Linear(6, 3))
+    model.bias, inputs = model[4].bias, torch.randn(30, 5)
+    arguments = Structure(model, inputs), Plan({"0": (0, 1), "2": (2, 3)}), lambda: model(inputs)
+    together = merging_shifts(*arguments)
+    assert set(together) == {"2.weight", "2.bias", "4.weight"}
+    monkeypatch.setattr(unit_merging, "MAX_COVARIANCE_ENTRIES", 40)
+    torch.testing.assert_close(merging_shifts(*arguments), together, rtol=0, atol=0)
+
+
+def test_a_synchronized_batch_norm_uses_only_this_ranks_batch(monkeypatch):
+    model, inputs = nn.Sequential(nn.Linear(5, 6), nn.BatchNorm1d(6), nn.Linear(6, 3)), torch.randn(30, 5)
+    expected = merging_shifts(Structure(model, inputs), FIRST_FOUR, lambda: model(inputs))
+    structure = Structure(nn.SyncBatchNorm.convert_sync_batchnorm(model), inputs)
+    monkeypatch.setattr(nn.SyncBatchNorm, "forward", None)
+    torch.testing.assert_close(merging_shifts(structure, FIRST_FOUR, lambda: structure.model(inputs)), expected)
+    assert "forward" not in vars(structure.model[1])

@@ -62,8 +62,6 @@ def test_a_configuration_without_an_optimizer_has_sgd():
         (["auto", "prodigy"], {"record": {"smoothness_every": 5}}, "record.smoothness_every", "chooses its"),
         (["auto"], {"optimizer": {"lr": 0.1}}, "optimizer.lr", "leave lr out, or take optimizer.name: schedule_free"),
         (["prodigy"], local_sgd("mix"), "exchange.momentum", "take keep"),
-        (["prodigy"], {"pruning": {"name": "norm"}}, "pruning", "flat copies"),
-        (["prodigy"], {"sparsity": {"name": "magnitude"}}, "sparsity.remove_units", "set it false"),
         (["prodigy"], {"optimizer": {"layer_decay": 0.5}}, "optimizer.layer_decay", "one learning rate"),
         (["prodigy"], {"optimizer": {"dcoef2": 2}}, "optimizer.dcoef2", "did you mean d_coef"),
         (["prodigy"], {"optimizer": {"lr": 0}}, "optimizer.lr", "greater than 0"),
@@ -86,6 +84,8 @@ def test_what_cannot_work_gets_one_error(check, names, values, key, words):
         ("schedule_free", group(lr=0.1, warmup_steps=5) | {"record": {"smoothness_every": 5}}),
         ("prodigy", local_sgd("keep") | group(name="sgd", lr=0.1) | {"ema": {}}),
         ("prodigy", {"sparsity": {"name": "magnitude", "remove_units": False}}),
+        ("prodigy", {"sparsity": {"name": "magnitude"}}),
+        ("prodigy", {"pruning": {"name": "norm"}}),
     ],
 )
 def test_what_can_work_is_accepted(check, name, values):

@@ -218,7 +218,10 @@ REFUSALS = [
     (named("torch.optim:SparseAdam"), "fails in a trial step .*dense gradients"),
     (named("mine:Forgetful"), "cannot be resumed from a checkpoint .*other steps"),
     (named("mine:Unstorable"), "cannot be resumed from a checkpoint .*set cannot be written"),
-    (named("torch.optim:Adafactor", pruning=PRUNING), "cannot follow the removal of units .*row_var"),
+    (
+        {"optimizer": {"name": "prodigyopt:Prodigy", "slice_p": 2}, "pruning": PRUNING},
+        "cannot follow the removal of units .*keeps",
+    ),
     (named("mine:Listed", sparsity={"name": "random"}), "cannot follow the removal .*remove_units: false"),
     (named("torch.optim:NAdam", exchange={"name": "persyn", "tau": 2, "momentum": "reset"}), "momentum: keep"),
     (named("torch.optim:Rprop", exchange={"name": "gossip", "rho": 0.5, "momentum": "mix"}), "momentum: keep"),
