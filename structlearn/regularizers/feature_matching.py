@@ -36,7 +36,7 @@ class FeatureMatching:
     def __init__(self, structure: Structure, remaining: Callable[[], float]) -> None:
         model = structure.model
         self._structure, self._uncut, self._remaining = structure, structure.of(model), remaining
-        self._layers = {
+        self._layers: dict[nn.Module, str] = {
             layer: name
             for name, layer in model.named_modules()
             if isinstance(layer, (nn.Linear, TransposedLinear, *CONVOLUTIONS)) and getattr(layer, "groups", 1) == 1
