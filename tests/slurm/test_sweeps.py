@@ -58,8 +58,9 @@ def wait(structlearn, folder: Path, condition) -> list[dict]:
     """The states of the runs when they fulfil a condition."""
     until = time.monotonic() + DEADLINE_S
     while not condition(found := states(structlearn, folder)):
-        logs = "\n".join(path.read_text() for path in folder.rglob("*.log*") if path.is_file())
-        assert time.monotonic() < until, f"{found}\n{logs}"
+        if time.monotonic() > until:  # only now: while jobs run, the folders of their locks come and go
+            logs = "\n".join(path.read_text() for path in folder.rglob("*.log*") if path.is_file())
+            pytest.fail(f"{found}\n{logs}")
         time.sleep(2)  # each look starts a command
     return found
 
