@@ -17,6 +17,7 @@ PINNED = (ROOT / "constraints.txt").read_text().split()
     "name",
     [
         "alrao_screening",
+        "budget_pruning",
         "edge_of_chaos",
         "eigenvalues",
         "gossip_clock",
