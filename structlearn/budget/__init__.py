@@ -3,7 +3,7 @@
 | module | question |
 |---|---|
 | ``cut_schedule.py`` | after which steps are units removed? |
-| ``importance.py`` | how much does the loss depend on each unit? |
+| ``taylor.py`` | how much does the loss depend on each unit? |
 | ``cost_model.py`` | about how large is the model with given widths? |
 | ``measures.py``, ``latency.py`` | how large is it really? |
 | ``allocation.py`` | which widths keep the most importance at a given size? |

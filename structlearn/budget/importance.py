@@ -2,35 +2,22 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
-
-import numpy as np
-import torch
-from torch import Tensor
+from typing import TYPE_CHECKING, Any
 
 from structlearn.budget.step_pruner import StepPruner
-from structlearn.torch_utils.reductions import sum_except_axis, upcast
+from structlearn.budget.taylor import MEMORY, TaylorImportance
 
 if TYPE_CHECKING:
+    from torch import Tensor
+
     from structlearn.budget.cut_schedule import CutSchedule
     from structlearn.budget.size_limit import SizeLimit
     from structlearn.pruning.cut_decision import Decision
     from structlearn.structure import Cut
 
-GATHER_EVERY: Final = 4
-"""Steps between two batches whose gradients are used."""
-SHORT_PRUNING: Final = 600
-"""A model that is pruned in fewer steps gathers twice as often, so that each cut has enough batches."""
-MEMORY: Final = 0.5
-"""The factor by which each cut discounts the importance gathered before it."""
-
 
 class BudgetPruner(StepPruner):
-    """Prunes by Taylor importance (Molchanov et al. 2019): the squared gradient of a factor on each unit's output.
-
-    That gradient is the sum of weight times gradient over the unit's outgoing weights, so it needs no hook in the model
-    and no BatchNorm. Each batch's values are normalized to the sum 1. So neither clipping, a loss scale nor one huge
-    gradient changes their weight.
+    """Prunes by Taylor importance (:mod:`structlearn.budget.taylor`).
 
     Args:
         limit: The sizes, for the model's structure.
@@ -42,72 +29,37 @@ class BudgetPruner(StepPruner):
     def __init__(self, limit: SizeLimit, schedule: CutSchedule, *, merges: bool = False) -> None:
         super().__init__(limit, schedule)
         self.merges = merges
-        self._device = next(self.structure.model.parameters()).device
-        self._gathered = torch.zeros(sum(self.structure.widths.values()), device=self._device)
-        """This rank's sum over batches, for all units."""
-        self._find_outgoing_weights()
-
-    def _find_outgoing_weights(self) -> None:
-        """List the axes of parameters that use units, each with the unit of every entry."""
-        parameters, count = dict(self.structure.model.named_parameters()), len(self._gathered)
-        self._widths = self.structure.widths
-        self._outgoing = [
-            (parameters[each.tensor], each.axis, torch.from_numpy(each.units % (count + 1)).to(self._device))
-            for each in self.structure.axes
-            if each.role == "in" and each.tensor in parameters
-        ]
+        self._taylor = TaylorImportance(self.structure)
 
     def regularise(self) -> None:
         """Add this step's importance, before penalties change the gradients."""
-        every = GATHER_EVERY // 2 if self.schedule.until_step < SHORT_PRUNING else GATHER_EVERY
-        if self.steps % every == 0 and self.is_approaching:
-            self._gather()
-
-    @torch.no_grad()
-    def _gather(self) -> None:
-        slopes = self._gathered.new_zeros(len(self._gathered) + 1)  # the last entry is for units that are never cut
-        for weight, axis, units in self._outgoing:
-            if weight.grad is not None:
-                products = upcast(weight) * weight.grad.to_dense().conj()
-                slopes.index_add_(0, units, sum_except_axis(products.real, axis).to(slopes))
-        squares = slopes[:-1].square_()
-        self._gathered += squares.div_(squares.sum()).nan_to_num_(0.0)  # an infinite or zero gradient adds nothing
+        if self.is_approaching:
+            self._taylor.gather(self.steps, self.schedule)
 
     def statistics(self) -> Tensor:
         """Return the importance that this rank has gathered, for all units."""
-        return self._gathered
+        return self._taylor.gathered
 
     def importance(self, statistics: Tensor) -> dict[str, Tensor]:
-        """Split the importance by set. A set without gradients, as in a frozen model, is ranked by its weights."""
-        found = dict(zip(self._widths, statistics.cpu().split(list(self._widths.values())), strict=True))
-        totals = [float(each.sum()) for each in found.values()]
-        if not all(totals):
-            typical = float(np.mean([each for each in totals if each] or [1.0]))
-            incoming, outgoing = self.structure.norms("out"), self.structure.norms("in")
-            for name in (name for name, total in zip(self._widths, totals, strict=True) if not total):
-                sizes = (incoming[name] * outgoing[name]).double().square().cpu()
-                found[name] = (typical * sizes / sizes.sum()).nan_to_num(0.0)
-        return found
+        """Split the importance by set."""
+        return self._taylor.by_set(statistics)
 
     def accept(self, proposal: dict[str, Any]) -> Decision:
         """Advance the schedule, and discount what was gathered; a new size starts afresh."""
-        self._gathered *= MEMORY if proposal["reached"] == self.progress.reached else 0.0
+        self._taylor.gathered *= MEMORY if proposal["reached"] == self.progress.reached else 0.0
         return super().accept(proposal)
 
     def _after_cut(self, cut: Cut) -> None:
-        parts = zip(self._widths, self._gathered.split(list(self._widths.values())), strict=True)
-        keep = cut.plan.keep
-        self._gathered = torch.cat([each[list(keep[name])] if name in keep else each for name, each in parts])
-        self._find_outgoing_weights()
+        self._taylor.follow(cut.plan)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state, with this rank's importance."""
         state = super().state_dict()
-        state["local"]["importance"] = self._gathered.clone()
+        state["local"]["importance"] = self._taylor.gathered.clone()
         return {**state, "merges": self.merges}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`; the model must already have the shape that it had then."""
         super().load_state_dict(state)
-        self._gathered.copy_(state["local"]["importance"])
+        self._taylor.gathered.copy_(state["local"]["importance"])
         self.merges = bool(state.get("merges"))  # a resumed training may be built with random weights

@@ -14,6 +14,7 @@ from structlearn.budget.cost_model import widths_of
 from structlearn.budget.size_limit import keep_best
 from structlearn.budget.step_pruner import StepPruner
 from structlearn.budget.strength_control import Reading, SteeringSchedule, allowed_excess, strength_factor
+from structlearn.budget.taylor import MEMORY, TaylorImportance
 from structlearn.penalties.penalty import existing_gradients
 from structlearn.pruning.cut_decision import Decision, absorption_shifts
 from structlearn.structure import Plan
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from structlearn.budget.size_limit import SizeLimit
     from structlearn.pruning import Verdict
     from structlearn.pruning.penalty_pruner import StrengthPruner
+    from structlearn.structure import Cut
     from structlearn.torch_utils.example_inputs import Example
 
 NEGLIGIBLE: Final = 0.1
@@ -55,6 +57,9 @@ class TargetPruner(StepPruner):
         multiple: Widths before the last cut are multiples of this; None: of 8.
         samples: Returns typical inputs, on which biases absorb the constant contribution of removed units. None: that
             contribution is lost.
+        pretrained: Whether the scores were formed without the penalty. They then say little about the units that it has
+            not made negligible: a large BatchNorm scale may belong to a unit that is hardly ever active. So those units
+            are ranked by their Taylor importance.
     """
 
     def __init__(
@@ -65,6 +70,7 @@ class TargetPruner(StepPruner):
         *,
         multiple: int | None = None,
         samples: Callable[[], Example] | None = None,
+        pretrained: bool = False,
     ) -> None:
         super().__init__(limit, SteeringSchedule(**asdict(schedule)))
         self.method, self._multiple, self._samples = method, multiple or PREFERRED_MULTIPLE, samples
@@ -75,6 +81,7 @@ class TargetPruner(StepPruner):
         self._penalized = list(self._penalty_gradients())
         self._gathered = torch.zeros(2, device=next(self.structure.model.parameters()).device)
         """This rank's sum of the norms of the loss's gradient since the last update, and their number."""
+        self._taylor = TaylorImportance(self.structure) if pretrained else None
 
     @property
     def strength(self) -> float:
@@ -98,6 +105,8 @@ class TargetPruner(StepPruner):
         if self.steps % MEASURE_EVERY == 0 and (gradients := existing_gradients(self._penalized)):
             norm = _norm(gradients).to(self._gathered)
             self._gathered += torch.stack([norm, norm.isfinite()]).nan_to_num_(0.0, 0.0)
+        if self._taylor is not None:
+            self._taylor.gather(self.steps, self.schedule)
         self.method.regularise()
 
     def after_step(self, optimizer: Optimizer) -> None:
@@ -108,26 +117,33 @@ class TargetPruner(StepPruner):
         super().after_step(optimizer)
 
     def statistics(self) -> Tensor:
-        """Return the sum of the gradient norms that this rank has measured since the last update, and their number."""
-        return self._gathered
+        """Return this rank's sum of gradient norms since the last update, their number, and any Taylor importance."""
+        return (
+            self._gathered
+            if self._taylor is None
+            else torch.cat([self._gathered, self._taylor.gathered.to(self._gathered)])
+        )
 
     def importance(self, statistics: Tensor) -> dict[str, Tensor]:
-        """Return each unit's share of its set's squared scores; the scores of two sets cannot be compared."""
-        return self._importance(self.method.verdicts())
+        """Return each unit's share of its set's squared scores, since the scores of two sets cannot be compared."""
+        return self._importance(self.method.verdicts(), statistics)
 
-    def _importance(self, verdicts: Mapping[str, Verdict]) -> dict[str, Tensor]:
+    def _importance(self, verdicts: Mapping[str, Verdict], statistics: Tensor) -> dict[str, Tensor]:
         found = {}
         for name, (score, goes) in verdicts.items():
             if not (score > 0).any() and not goes.any():  # the method does not judge this set: it has no BatchNorm, say
                 score = (self.structure.norms("out")[name] * self.structure.norms("in")[name]).cpu()  # noqa: PLW2901
             squares = torch.where(score < 0, score.max(), score).double().square()
             found[name] = (squares / squares.sum()).nan_to_num(0.0)
+        if self._taylor is not None:
+            for name, taylor in self._taylor.by_set(statistics[2:]).items():
+                found[name] = taylor * (found[name].cpu() * len(taylor) / NEGLIGIBLE**2).clamp_max(1)
         return found
 
     def propose(self, step: int, statistics: Tensor) -> dict[str, Any]:
         """Decide on the cut and the next strength, without changing anything. Return them as plain data."""
         verdicts, limit = self.method.verdicts(), self.limit.limits[0]
-        importance, left = self._importance(verdicts), len(self.schedule.cuts_after(0, step))
+        importance, left = self._importance(verdicts, statistics), len(self.schedule.cuts_after(0, step))
         widths = widths_of(self.structure)
         needed = np.array([_count_needed(each) for each in verdicts.values()])
         measure = self.limit.measure
@@ -168,7 +184,7 @@ class TargetPruner(StepPruner):
         return Decision(plan)
 
     def _highest_strength(self, statistics: Tensor) -> float:
-        total, count = statistics.tolist()
+        total, count = statistics[:2].tolist()
         pull = float(_norm(self._penalty_gradients().values())) if total else 0.0
         return self.method.max_pressure * total / count / pull if pull else inf
 
@@ -187,13 +203,22 @@ class TargetPruner(StepPruner):
         self.method.strength, self.reading = proposal["strength"], Reading(*proposal["reading"])
         self.forced = proposal["forced"]
         self._gathered.zero_()
+        if self._taylor is not None:
+            self._taylor.gathered *= MEMORY
         return super().accept(proposal)
+
+    def _after_cut(self, cut: Cut) -> None:
+        if self._taylor is not None:
+            self._taylor.follow(cut.plan)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state, with the strength and this rank's measurements."""
         state = super().state_dict()
         state["local"]["gradient_norms"] = self._gathered.clone()
-        return {**state, "strength": self.method.strength, "reading": list(self.reading or ()), "forced": self.forced}
+        if self._taylor is not None:
+            state["local"]["importance"] = self._taylor.gathered.clone()
+        steering = {"strength": self.method.strength, "reading": list(self.reading or ()), "forced": self.forced}
+        return {**state, **steering, "pretrained": self._taylor is not None}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`; the model must already have the shape that it had then."""
@@ -202,6 +227,10 @@ class TargetPruner(StepPruner):
         self.method.strength, self.reading = state["strength"], Reading(*state["reading"]) if state["reading"] else None
         self.forced = state["forced"]
         self._gathered.copy_(state["local"]["gradient_norms"])
+        # A resumed training may be built with random weights.
+        self._taylor = TaylorImportance(self.structure) if state.get("pretrained") else None
+        if self._taylor is not None and "importance" in state["local"]:
+            self._taylor.gathered.copy_(state["local"]["importance"])
 
 
 def _count_needed(verdict: Verdict) -> int:

@@ -4,7 +4,7 @@ import torch
 from torch import nn
 
 from structlearn.budget import BudgetPruner, CutSchedule, SizeLimit
-from structlearn.budget.importance import MEMORY
+from structlearn.budget.taylor import MEMORY
 from structlearn.sizes import Size
 from structlearn.structure import Structure
 
